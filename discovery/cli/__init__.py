@@ -1,4 +1,4 @@
-"""The command line ``discovery`` (CONTRACT section 1): :mod:`root` holds the group, each other module its commands."""
+"""The ``discovery`` command line. :mod:`.root` holds the command group, and the other modules hold its commands."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ _DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
 def main() -> None:
-    """The entry point of the program; ends the process with the exit code."""
-    if sys.version_info < PYTHON_MIN:  # before anything is loaded that an older one cannot read
-        found = ".".join(map(str, sys.version_info[:2]))
-        sys.stderr.write(f"error: discovery needs Python 3.11 or newer; this is {found}\n")
+    """Run the command line and exit with its exit code."""
+    if sys.version_info < PYTHON_MIN:  # before importing anything that an older Python cannot parse
+        version = ".".join(map(str, sys.version_info[:2]))
+        sys.stderr.write(f"error: discovery needs Python 3.11 or newer; this is {version}\n")
         sys.exit(2)
-    if sys.argv[1:2] == ["oci-hook"]:  # a container waits for it: nothing else is loaded
+    if sys.argv[1:2] == ["oci-hook"]:  # fast path: the container's start is blocked until the hook returns
         from discovery.cli import oci_hook
 
         sys.exit(oci_hook.main(sys.argv[2:]))
-    from discovery.cli.root import group  # not at the head: whoever imports one command's module needs not all
+    from discovery.cli.root import group  # imported late, so that importing one command does not load them all
 
-    if isinstance(sys.stdout, io.TextIOWrapper):  # a terminal that is not for UTF-8 gets escapes
+    if isinstance(sys.stdout, io.TextIOWrapper):  # escape characters that the terminal's encoding lacks
         sys.stdout.reconfigure(errors="backslashreplace")
     try:
         group(prog_name="discovery")
-    except OSError as problem:
-        if problem.errno not in _DISK_FULL_ERRNOS:
+    except OSError as error:
+        if error.errno not in _DISK_FULL_ERRNOS:
             raise
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # what is still to be written at the end would fail again
-        sys.exit(f"error: the output cannot be written: {problem.strerror}")
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # otherwise the flush at exit would fail again
+        sys.exit(f"error: cannot write the output: {error.strerror}")

@@ -1,4 +1,4 @@
-"""``python -m discovery.cli``: the command line."""
+"""Entry point of ``python -m discovery.cli``."""
 
 from __future__ import annotations
 

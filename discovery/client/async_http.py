@@ -1,8 +1,8 @@
-"""The registry's API as the agent uses it: servers in turn, over kept connections.
+"""An asyncio client of the HTTP API, with keep-alive connections and failover between servers. Used by the agent.
 
-A request moves on to the next server when one cannot be reached, does not answer in time, or says 429, 502, 503 or
-504. That is safe also for writes: each is repeated until its outcome is known, under its lease or the condition that
-nobody has the id, and repeating an applied one changes nothing.
+A request moves to the next server after a connection error, a timeout, or status 429, 502, 503 or 504. This is also
+safe for the agent's writes: each is conditional on its lease or on the id being free, and is retried until its outcome
+is known, so repeating one that was applied changes nothing.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from yarl import URL
 from discovery.security import client_tls
 
 CONNECT_TIMEOUT_S: Final = 1.0
-TIMEOUT_S: Final = 12.0  # of the only server: longer than its own 10 s for a write
-FAILOVER_TIMEOUT_S: Final = 3.0  # of one of several: another may be asked before this one's outcome is known
+TIMEOUT_S: Final = 12.0  # with a single server; longer than the server's 10 s write timeout
+FAILOVER_TIMEOUT_S: Final = 3.0  # with several servers; the next one is tried while the outcome is still unknown
 FAILOVER_STATUSES: Final = frozenset({429, 502, 503, 504})
 PAGE_SIZE: Final = 1000
 API: Final = "/api/v1"
 
 
 class Unreachable(Exception):
-    """No server could serve the request; the text says why, server by server."""
+    """No server could serve the request. The message gives the reason for each server."""
 
 
 class Response(msgspec.Struct, frozen=True):
-    """An HTTP answer; ``value`` is its JSON, ``None`` without."""
+    """An HTTP response. ``value`` is its JSON body, or ``None`` if it has none."""
 
     status: int
     value: Any
@@ -45,33 +45,42 @@ class Response(msgspec.Struct, frozen=True):
         return 200 <= self.status < 300
 
     def error_text(self) -> str:
-        """What the server says was wrong."""
-        tree = self.value if isinstance(self.value, dict) else {}
-        rules = "; ".join(f"{one.get('field')} {one.get('rule')}" for one in tree.get("errors") or ())
-        return f"{self.status} {rules or tree.get('detail') or tree.get('title') or ''}".strip()
+        """Return the status and the server's error message."""
+        document = self.value if isinstance(self.value, dict) else {}
+        rules = "; ".join(f"{error.get('field')} {error.get('rule')}" for error in document.get("errors") or ())
+        return f"{self.status} {rules or document.get('detail') or document.get('title') or ''}".strip()
+
+
+def describe_error(error: Exception) -> str:
+    """Describe a failed request. aiohttp's own text for a connection error includes the repr of the SSL context."""
+    if isinstance(error, aiohttp.ClientConnectorCertificateError):
+        return client_tls.describe_error(error.certificate_error)
+    if isinstance(error, aiohttp.ClientConnectorError):
+        return client_tls.describe_error(error.os_error)
+    return str(error) or type(error).__name__
 
 
 def _origin(location: str) -> str:
-    """The server of a URL. Raises :class:`aiohttp.ClientError` when it names none."""
+    """Return the origin of a redirect's URL. Raises :class:`aiohttp.ClientError` if it has none."""
     try:
         return str(URL(location).origin())
-    except ValueError as problem:
-        raise aiohttp.ClientPayloadError(f"it leads to {location!r}, which is no server: {problem}") from None
+    except ValueError as error:
+        raise aiohttp.ClientPayloadError(f"invalid redirect to {location!r}: {error}") from None
 
 
 def instance_path(key: tuple[str, str, str]) -> str:
-    """The path of an instance."""
+    """Return the API path of an instance, given its namespace, service and id."""
     namespace, service, id = (quote(part, safe="") for part in key)
     return f"{API}/namespaces/{namespace}/services/{service}/instances/{id}"
 
 
 class AsyncClient:
-    """The servers: the one that answered last comes first, who did not answer last. Use it as an asynchronous context.
+    """An asynchronous context manager that sends requests. It prefers the last server that responded.
 
     Args:
-        servers: their URLs.
-        token: bearer token, ``""`` for none.
-        token_file: with one, read for every request; ``""`` for none.
+        servers: the server URLs.
+        token: a bearer token, or empty.
+        token_file: a token file that is read for every request, or empty.
     """
 
     def __init__(self, servers: Sequence[str], token: str = "", token_file: str = "") -> None:
@@ -100,33 +109,33 @@ class AsyncClient:
         *,
         timeout_s: float | None = None,
     ) -> Response:
-        """One request, on the first server that can serve it.
+        """Send a request to the first server that can serve it.
 
         Args:
-            query: parameters; those that are ``None`` are left out.
+            query: query parameters; those that are ``None`` are omitted.
             body: sent as JSON unless it is ``None``.
-            timeout_s: for each server, unless the usual one.
+            timeout_s: overrides the timeout for each server.
 
         Raises:
-            Unreachable: not one could.
+            Unreachable: no server could serve it.
         """
         timeout_s = timeout_s or (FAILOVER_TIMEOUT_S if len(self._servers) > 1 else TIMEOUT_S)
-        given = {name: str(value) for name, value in (query or {}).items() if value is not None}
-        target = f"{path}?{urlencode(given)}" if given else path
+        parameters = {name: str(value) for name, value in (query or {}).items() if value is not None}
+        target = f"{path}?{urlencode(parameters)}" if parameters else path
         data = None if body is None else json.dumps(body).encode()
         reasons = []
         for url in tuple(self._servers):
             try:
-                answer = await self._exchange(method, url, target, data, timeout_s)
-            except (aiohttp.ClientError, OSError, TimeoutError) as problem:
-                reasons.append(f"{url}: {str(problem) or type(problem).__name__}")
+                response = await self._exchange(method, url, target, data, timeout_s)
+            except (aiohttp.ClientError, OSError, TimeoutError) as error:
+                reasons.append(f"{url}: {describe_error(error)}")
                 self._demote(url)
                 continue
-            if answer.status not in FAILOVER_STATUSES:
+            if response.status not in FAILOVER_STATUSES:
                 self._prefer(url)
                 self.reachable = True
-                return answer
-            reasons.append(f"{url}: {answer.error_text()}")
+                return response
+            reasons.append(f"{url}: {response.error_text()}")
         self.reachable = False
         raise Unreachable("; ".join(reasons))
 
@@ -136,22 +145,22 @@ class AsyncClient:
         return {"Authorization": f"Bearer {self._token}"} if self._token else {}
 
     async def _exchange(self, method: str, url: str, target: str, data: bytes | None, timeout_s: float) -> Response:
-        """One request. An edge names the node that takes what it does not (307): that one is shown the token too."""
-        status, text, elsewhere = await self._request(method, url, target, data, timeout_s)
+        """Send a request to one server. If an edge redirects it (307), repeat it at that node, with the token."""
+        status, text, location = await self._request(method, url, target, data, timeout_s)
         if status == HTTPStatus.TEMPORARY_REDIRECT:
-            status, text, _ = await self._request(method, _origin(elsewhere), target, data, timeout_s)
+            status, text, _ = await self._request(method, _origin(location), target, data, timeout_s)
         try:
             value = json.loads(text) if text else None
         except ValueError:
             value = None
         if 200 <= status < 300 and text and not isinstance(value, dict):
-            raise aiohttp.ClientPayloadError("its answer is no object of JSON: no server of the registry")
+            raise aiohttp.ClientPayloadError("the response is not a JSON object; is this a discovery server?")
         return Response(status, value, url)
 
     async def _request(
         self, method: str, url: str, target: str, data: bytes | None, timeout_s: float
     ) -> tuple[int, bytes, str]:
-        """Status, body, and where else to ask. Followed by aiohttp, a request would lose its token on the way."""
+        """Return the status, body and Location header. Redirects are not followed: aiohttp would drop the token."""
         assert self._session is not None
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=min(CONNECT_TIMEOUT_S, timeout_s))
         async with self._session.request(
@@ -165,23 +174,23 @@ class AsyncClient:
         self._servers[:] = self._servers[index:] + self._servers[:index]
 
     def _demote(self, url: str) -> None:
-        """Ask it last from now on: other requests shall not wait for it as well."""
+        """Move a server to the end of the list, so that other requests do not wait for it too."""
         self._servers.remove(url)
         self._servers.append(url)
 
     async def list_instances(self, meta: str) -> list[dict[str, Any]]:
-        """Every instance of the registry with a ``KEY=VALUE`` in its meta data.
+        """Return all instances whose metadata contains ``KEY=VALUE``.
 
         Raises:
-            Unreachable: no server could serve it.
+            Unreachable: no server could serve the request.
         """
-        found: list[dict[str, Any]] = []
+        instances: list[dict[str, Any]] = []
         after: str | None = None
         while True:
-            answer = await self.send("GET", f"{API}/instances", {"meta": meta, "limit": PAGE_SIZE, "after": after})
-            if not answer.ok:
-                raise Unreachable(f"{answer.server}: {answer.error_text()}")
-            found += answer.value["instances"]
-            after = answer.value.get("next")
+            response = await self.send("GET", f"{API}/instances", {"meta": meta, "limit": PAGE_SIZE, "after": after})
+            if not response.ok:
+                raise Unreachable(f"{response.server}: {response.error_text()}")
+            instances += response.value["instances"]
+            after = response.value.get("next")
             if after is None:
-                return found
+                return instances

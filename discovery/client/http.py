@@ -1,8 +1,8 @@
-"""One HTTP request to whichever server answers: the standard library's client, kept alive, servers tried in turn.
+"""A blocking client of the HTTP API, built on :mod:`http.client`, with keep-alive and failover between servers.
 
-A request moves on to the next server when one cannot be reached, breaks off, or says 502, 503 or 504. A write carries
-an ``Idempotency-Key``, so that repeating it after an unknown outcome is safe (DESIGN guarantee 7). An edge names the
-node that takes what it does not (307); that one is asked then, with the token.
+A request moves to the next server after a connection error or status 502, 503 or 504. Writes carry an
+``Idempotency-Key``, so retrying after an unknown outcome is safe (guarantee 7 in docs/guarantees.md). If an edge
+redirects a request (307), it is repeated at that node, with the token.
 """
 
 from __future__ import annotations
@@ -21,12 +21,10 @@ from discovery.security import client_tls
 
 DEFAULT_SERVER: Final = "http://127.0.0.1:8500"
 CONNECT_TIMEOUT_S: Final = 2.0
-TIMEOUT_S: Final = 15.0  # longer than the server's own 10 s for a write
+TIMEOUT_S: Final = 15.0  # longer than the server's 10 s write timeout
 FAILOVER_STATUSES: Final = frozenset({502, 503, 504})
 API: Final = "/api/v1/"
-ENCODING_ERRORS: Final = (
-    "surrogateescape"  # bytes of the command line that are no UTF-8 are sent, and the server says so
-)
+ENCODING_ERRORS: Final = "surrogateescape"  # send non-UTF-8 arguments unchanged, and let the server validate them
 _BINARY_PATHS: Final = (f"{API}kv/", f"{API}snapshot")
 
 Body = bytes | BinaryIO | None
@@ -35,16 +33,16 @@ ContextFactory = Callable[[], ssl.SSLContext]
 
 
 class Unreachable(Exception):
-    """No server answered; the text has a line for each with its reason."""
+    """No server responded. The message has one line per server with the reason."""
 
 
 class InvalidServer(ValueError):
-    """A server's URL is none."""
+    """A server URL is invalid."""
 
 
 @dataclass(frozen=True)
 class Response:
-    """An HTTP answer, read whole. Header names are lower case."""
+    """A complete HTTP response. Header names are lower case."""
 
     status: int
     headers: Mapping[str, str]
@@ -57,23 +55,23 @@ class Response:
         return 200 <= self.status < 300
 
     def json(self) -> Any:
-        """The body as JSON. Raises :class:`ValueError` when it is none."""
+        """Parse the body as JSON. Raises :class:`ValueError` if it is invalid."""
         return json.loads(self.body)
 
 
 def path(*segments: str) -> str:
-    """A path under ``/api/v1/``: each segment percent-encoded whole."""
+    """Return a path under ``/api/v1/``, with each segment percent-encoded."""
     return API + "/".join(quote(segment, safe="", errors=ENCODING_ERRORS) for segment in segments)
 
 
 def with_query(path: str, query: Mapping[str, object]) -> str:
-    """``path`` with those parameters of ``query`` that are not ``None``; a list repeats its parameter."""
-    given = {name: value for name, value in query.items() if value is not None and value != ()}
-    return f"{path}?{urlencode(given, doseq=True, errors=ENCODING_ERRORS)}" if given else path
+    """Append the parameters of ``query`` that are not ``None`` to ``path``. A list repeats its parameter."""
+    parameters = {name: value for name, value in query.items() if value is not None and value != ()}
+    return f"{path}?{urlencode(parameters, doseq=True, errors=ENCODING_ERRORS)}" if parameters else path
 
 
 class Connection:
-    """A kept-alive connection to one server; opened when needed, opened again once when the server had closed it."""
+    """A keep-alive connection to one server. It opens on demand, and reconnects once if the server has closed it."""
 
     def __init__(self, url: str, tls_context: ContextFactory = client_tls.context) -> None:
         self.url = url
@@ -82,19 +80,19 @@ class Connection:
         self._http: http.client.HTTPConnection | None = None
 
     def close(self) -> None:
-        """Close it; the next request opens it again."""
+        """Close the connection. The next request reopens it."""
         if self._http is not None:
             self._http.close()
             self._http = None
 
-    def https_hint(self, problem: Exception) -> str:
-        """What to write instead when that is why a request by plain HTTP failed; empty: it is not."""
+    def https_hint(self, error: Exception) -> str:
+        """Return a hint if a plain HTTP request failed because the server expects HTTPS, otherwise an empty string."""
         parts = self._parts
-        if parts.scheme != "http" or not isinstance(problem, ConnectionResetError | http.client.BadStatusLine):
+        if parts.scheme != "http" or not isinstance(error, ConnectionResetError | http.client.BadStatusLine):
             return ""
         if not client_tls.speaks_tls(parts.hostname or "", parts.port or 80, CONNECT_TIMEOUT_S):
             return ""
-        return f"it speaks HTTPS: write https://{parts.netloc}"
+        return f"the server expects HTTPS: use https://{parts.netloc}"
 
     def request(
         self,
@@ -105,22 +103,22 @@ class Connection:
         timeout_s: float,
         read_body: BodyReader = http.client.HTTPResponse.read,
     ) -> Response:
-        """One request.
+        """Send one request.
 
         Args:
-            body: a file is sent from its beginning.
-            timeout_s: for the whole request but a slow body: connecting, sending and each wait for data.
-            take: reads the body of a success; what it returns is the answer's body.
+            body: bytes, or a file, which is sent from its start.
+            timeout_s: applies separately to connecting, sending and each wait for data.
+            read_body: reads the body of a successful response and returns the bytes to keep.
 
         Raises:
-            OSError, http.client.HTTPException: no answer came.
+            OSError, http.client.HTTPException: no response was received.
         """
-        kept = self._http is not None
+        reused = self._http is not None
         try:
             return self._exchange(method, path, body, headers, timeout_s, read_body)
         except (ConnectionError, http.client.BadStatusLine):
             self.close()
-            if not kept:
+            if not reused:
                 raise
             return self._exchange(method, path, body, headers, timeout_s, read_body)
 
@@ -142,7 +140,10 @@ class Connection:
     def _send(
         self, connection: http.client.HTTPConnection, method: str, path: str, body: Body, headers: Mapping[str, str]
     ) -> None:
-        """Send; a server that will not take a file says why without reading to its end, which is no error here."""
+        """Send the request.
+
+        A server may reject a file before reading all of it; its response is then still readable.
+        """
         is_file = body is not None and not isinstance(body, bytes)
         if is_file:
             body.seek(0)  # type: ignore[union-attr]
@@ -169,25 +170,25 @@ class Connection:
 def _parse(url: str) -> SplitResult:
     try:
         parts = urlsplit(url if "//" in url else f"http://{url}")
-        fine = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
+        valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
     except ValueError:
-        fine = False
-    if not fine:
-        raise InvalidServer(f"{url!r} is no server: write http://HOST:PORT")
+        valid = False
+    if not valid:
+        raise InvalidServer(f"{url!r} is not a server URL: use http://HOST:PORT")
     return parts
 
 
 @dataclass
 class Client:
-    """Servers in the order to try them; the one that answered last is asked first.
+    """A client that tries its servers in order, starting with the last one that responded.
 
     Args:
-        token: bearer token, ``""`` for none.
-        token_file: with one, read for every request: it may become another while a process lives.
-        trusting: which certificates are believed with HTTPS; asked for every new connection.
+        token: a bearer token, or empty.
+        token_file: a token file that is read for every request, so that the token can be rotated.
+        tls_context: returns the TLS context for each new HTTPS connection.
 
     Raises:
-        BadServer: a URL is none.
+        InvalidServer: a server URL is invalid.
     """
 
     servers: Sequence[str]
@@ -202,14 +203,14 @@ class Client:
         self._connections = [Connection(url, self.tls_context) for url in self.servers or (DEFAULT_SERVER,)]
 
     def get(self, path: str) -> Response:
-        """Read. Raises :class:`Unreachable`."""
+        """Send a GET request. Raises :class:`Unreachable`."""
         return self.send("GET", path)
 
     def write(self, method: str, path: str, body: object = None) -> Response:
-        """Change something, safely repeated on the next server. Raises :class:`Unreachable`.
+        """Send a write with an idempotency key, so that failover is safe. Raises :class:`Unreachable`.
 
         Args:
-            body: bytes as they are, anything else as JSON, ``None`` for no body.
+            body: bytes are sent unchanged, ``None`` means no body, and anything else is sent as JSON.
         """
         if body is not None and not isinstance(body, bytes):
             body = json.dumps(body, ensure_ascii=False).encode(errors=ENCODING_ERRORS)
@@ -226,51 +227,55 @@ class Client:
         failover_on: frozenset[int] = FAILOVER_STATUSES,
         read_body: BodyReader = http.client.HTTPResponse.read,
     ) -> Response:
-        """One request, on the first server that can serve it; else the last refusal.
+        """Send a request to the first server that can serve it. If none can, return the last error response.
 
         Args:
-            timeout_s: for each server, instead of the client's own.
-            pass_on: answers after which the next server is asked.
-            take: reads the body of a success, as in :meth:`Connection.request`; anew for each server.
+            timeout_s: overrides the client's timeout for each server.
+            failover_on: statuses after which the next server is tried.
+            read_body: as in :meth:`Connection.request`; it may be called once per server.
 
         Raises:
-            Unreachable: not one server answered.
+            Unreachable: no server responded.
         """
-        sent = dict(headers or {})
+        request_headers = dict(headers or {})
         if body is not None:
-            sent["Content-Type"] = "application/octet-stream" if path.startswith(_BINARY_PATHS) else "application/json"
+            request_headers["Content-Type"] = (
+                "application/octet-stream" if path.startswith(_BINARY_PATHS) else "application/json"
+            )
         if self.token_file is not None:
             self.token = client_tls.read_token(self.token_file, self.token)
         if self.token:
-            sent["Authorization"] = f"Bearer {self.token}"
-        refusal: Response | None = None
+            request_headers["Authorization"] = f"Bearer {self.token}"
+        last_error: Response | None = None
         reasons = []
         for connection in list(self._connections):
             try:
-                answer = connection.request(method, path, body, sent, timeout_s or self.timeout_s, read_body)
-                if answer.status == http.client.TEMPORARY_REDIRECT:
-                    node = self._redirect_target(answer.headers.get("location", ""))
-                    answer = node.request(method, path, body, sent, timeout_s or self.timeout_s, read_body)
-            except (OSError, http.client.HTTPException, InvalidServer) as problem:
-                reasons.append(f"{connection.url}: {connection.https_hint(problem) or _reason(problem)}")
+                response = connection.request(
+                    method, path, body, request_headers, timeout_s or self.timeout_s, read_body
+                )
+                if response.status == http.client.TEMPORARY_REDIRECT:
+                    node = self._redirect_target(response.headers.get("location", ""))
+                    response = node.request(method, path, body, request_headers, timeout_s or self.timeout_s, read_body)
+            except (OSError, http.client.HTTPException, InvalidServer) as error:
+                reasons.append(f"{connection.url}: {connection.https_hint(error) or client_tls.describe_error(error)}")
                 continue
-            if answer.status not in failover_on:
+            if response.status not in failover_on:
                 self._prefer(connection)
-                return answer
-            refusal = answer
-        if refusal is not None:
-            return refusal
+                return response
+            last_error = response
+        if last_error is not None:
+            return last_error
         raise Unreachable("no server answered\n" + "\n".join(f"  {reason}" for reason in reasons))
 
     def _redirect_target(self, location: str) -> Connection:
-        """Of an edge, the node that it names."""
+        """Return the connection to the node that an edge redirects to."""
         parts = urlsplit(location)
         return self._redirect_targets.setdefault(
             parts.netloc, Connection(f"{parts.scheme}://{parts.netloc}", self.tls_context)
         )
 
     def _prefer(self, connection: Connection) -> None:
-        """Ask ``connection`` first from now on; the others keep their turn."""
+        """Rotate the list so that ``connection`` is tried first."""
         index = self._connections.index(connection)
         self._connections[:] = self._connections[index:] + self._connections[:index]
 
@@ -284,10 +289,3 @@ class Client:
         """Close all connections."""
         for connection in (*self._connections, *self._redirect_targets.values()):
             connection.close()
-
-
-def _reason(problem: Exception) -> str:
-    if isinstance(problem, TimeoutError):
-        return "no answer in time"
-    text = problem.strerror if isinstance(problem, OSError) else None
-    return text or str(problem) or type(problem).__name__

@@ -9,20 +9,26 @@ from discovery.client.http import Response
 
 
 def printable(value: object) -> str:
-    """One cell. Control characters are escaped: a name or value must not steer the reader's terminal."""
+    """Format a value with control characters escaped, so that it cannot control the terminal."""
     text = "-" if value is None or value == "" else str(value)
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
 
 
-def format_problem(answer: Response) -> str:
-    """The problem of an answer (RFC 9457) as text: the detail, then each field with its rule."""
+def format_problem(response: Response) -> str:
+    """Format an error response: a headline, then one line for each invalid field that the headline does not cover."""
     try:
-        body = answer.json()
-        lines = [f"{body.get('detail') or body.get('title')} ({answer.status} from {answer.server})"]
-        for error in body.get("errors", ()):
-            lines.append(f"  {error['field']}: {error['rule']}{_value_suffix(error)}")
+        body = response.json()
+        errors = body.get("errors", ())
+        rules = [f"{error['field']} {error['rule']}" for error in errors]
+        headline = body.get("detail") or body.get("title")
+        if headline in (*rules[:1], "; ".join(rules)):  # the detail only repeats the list, which also has the values
+            headline = body.get("title") or "Invalid input"
+        lines = [f"{headline} ({response.status} from {response.server})"]
+        for error, rule in zip(errors, rules, strict=True):
+            if rule not in str(headline):
+                lines.append(f"  {error['field']}: {error['rule']}{_value_suffix(error)}")
     except (ValueError, AttributeError, KeyError, TypeError):
-        return f"{answer.server} answered {answer.status}"
+        return f"{response.server} responded with status {response.status}"
     return "\n".join(_printable_line(line) for line in lines)
 
 

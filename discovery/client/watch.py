@@ -1,4 +1,4 @@
-"""A watch over servers in turn: when one breaks off, the next goes on after the last whole group."""
+"""A watch with failover: if a server fails, the next one resumes after the last complete group of changes."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from discovery.client.http import API, DEFAULT_SERVER, FAILOVER_STATUSES, Connection, Response, Unreachable, with_query
+from discovery.security import client_tls
 
-READ_TIMEOUT_S: Final = 40.0  # a node says something every 15 s
+READ_TIMEOUT_S: Final = 40.0  # a node sends a progress message every 15 s
 RETRY_S_MIN: Final = 0.2
 RETRY_S_MAX: Final = 5.0
 
@@ -18,32 +19,32 @@ GroupHandler = Callable[[Sequence[tuple[bytes, Mapping[str, Any]]]], object]
 
 
 class WatchRejected(Exception):
-    """A server refused the watch for good; ``answer`` says why."""
+    """A server rejected the watch with an error that a retry will not fix."""
 
-    def __init__(self, answer: Response) -> None:
-        super().__init__(answer.status)
-        self.response = answer
+    def __init__(self, response: Response) -> None:
+        super().__init__(response.status)
+        self.response = response
 
 
 class _HandlerError(Exception):
-    """``show`` failed: a fault of our own output, which must not pass for one of the server."""
+    """Wraps an OSError from ``on_group``, so that it is not mistaken for a connection error."""
 
-    def __init__(self, problem: OSError) -> None:
-        super().__init__(problem)
-        self.error = problem
+    def __init__(self, error: OSError) -> None:
+        super().__init__(error)
+        self.error = error
 
 
 class Watch:
-    """A watch.
+    """A resumable watch. A group holds the changes of one revision.
 
     Args:
-        query: what is watched, as the API takes it.
-        since: the revision to go on from; ``None``: begin with the present state.
-        show: is given each whole group, line and object; also ``synced`` and ``progress``.
-        pause: waits so many seconds.
+        query: the API query parameters that select what to watch.
+        since: the revision to resume after, or ``None`` to start with the current state.
+        on_group: receives each complete group as pairs of raw line and object, including ``synced`` and ``progress``.
+        sleep: waits for a number of seconds.
 
     Attributes:
-        since: where it stands.
+        since: the revision of the last complete group.
     """
 
     def __init__(
@@ -65,14 +66,14 @@ class Watch:
         self._received = False
 
     def run(self) -> None:
-        """Go on for ever.
+        """Watch until an exception is raised.
 
         Raises:
-            Unreachable: no server answered, from the beginning on.
-            Refused: the request is wrong, or what it goes on from is compacted.
-            OSError: of ``show``, whose reader has gone, or whose disk is full.
+            Unreachable: no server responded in the first round of attempts.
+            WatchRejected: the request is invalid, or its revision has been compacted.
+            OSError: raised by ``on_group``, for example after a broken pipe or on a full disk.
         """
-        ever, pause_s = False, RETRY_S_MIN
+        ever_connected, delay_s = False, RETRY_S_MIN
         while True:
             reasons = []
             self._received = False
@@ -81,43 +82,43 @@ class Watch:
                 if self._received:
                     self._connections.append(self._connections.pop(0))
                     break
-            ever |= self._received
-            if not ever:
+            ever_connected |= self._received
+            if not ever_connected:
                 raise Unreachable("no server answered\n" + "\n".join(f"  {reason}" for reason in reasons))
-            pause_s = RETRY_S_MIN if self._received else min(pause_s * 2, RETRY_S_MAX)
+            delay_s = RETRY_S_MIN if self._received else min(delay_s * 2, RETRY_S_MAX)
             if not self._received:
-                self._sleep(pause_s)
+                self._sleep(delay_s)
 
     def _attempt(self, connection: Connection) -> str:
-        """Follow one server until it breaks off; why it did."""
-        where = with_query(f"{API}watch", {**self._query, "since": self.since, "history": self._history})
+        """Watch one server until the stream ends, and return the reason."""
+        path = with_query(f"{API}watch", {**self._query, "since": self.since, "history": self._history})
         try:
-            answer = connection.request("GET", where, None, self._headers, READ_TIMEOUT_S, self._read_stream)
-        except (OSError, http.client.HTTPException) as problem:
-            return str(problem) or type(problem).__name__
-        except _HandlerError as unshown:
-            raise unshown.error from None
+            response = connection.request("GET", path, None, self._headers, READ_TIMEOUT_S, self._read_stream)
+        except (OSError, http.client.HTTPException) as error:
+            return client_tls.describe_error(error)
+        except _HandlerError as wrapper:
+            raise wrapper.error from None
         finally:
             connection.close()
-        if not answer.ok and answer.status not in FAILOVER_STATUSES:
-            raise WatchRejected(answer)
-        return "broke off" if answer.ok else _describe_error(answer)
+        if not response.ok and response.status not in FAILOVER_STATUSES:
+            raise WatchRejected(response)
+        return "the stream ended" if response.ok else _describe_error(response)
 
     def _read_stream(self, response: http.client.HTTPResponse) -> bytes:
-        """Read objects for as long as they come; a group is shown once it is whole."""
+        """Read the stream and deliver each group once it is complete."""
         history = response.headers.get("X-Registry-History")
         group: list[tuple[bytes, Mapping[str, Any]]] = []
         for line in response:
             if not line.endswith(b"\n"):
                 break
-            told = json.loads(line)
-            if told["kind"] == "end":
+            message = json.loads(line)
+            if message["kind"] == "end":
                 break
-            group.append((line, told))
-            if not told.get("more"):
+            group.append((line, message))
+            if not message.get("more"):
                 self._received = True
                 self._history = history
-                self.since = told["revision"]
+                self.since = message["revision"]
                 self._deliver(group)
                 group = []
         return b""
@@ -125,13 +126,13 @@ class Watch:
     def _deliver(self, group: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
         try:
             self._on_group(group)
-        except OSError as problem:
-            raise _HandlerError(problem) from problem
+        except OSError as error:
+            raise _HandlerError(error) from error
 
 
-def _describe_error(answer: Response) -> str:
-    """Why a server cannot serve the watch now."""
+def _describe_error(response: Response) -> str:
+    """Describe an error response."""
     try:
-        return f"answered {answer.status}: {answer.json()['detail']}"
+        return f"status {response.status}: {response.json()['detail']}"
     except (ValueError, KeyError, TypeError):
-        return f"answered {answer.status}"
+        return f"status {response.status}"

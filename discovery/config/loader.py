@@ -1,8 +1,8 @@
-"""How defaults, the TOML file, the variables and the flags become one checked :class:`Config`.
+"""Merge the defaults, the TOML file, environment variables and flags into a validated :class:`Config`.
 
-Defaults < file < environment < flag; a key of the file that is not in the table of options is refused, a
-``DISCOVERY_*`` variable that is not in it is ignored (Kubernetes injects some). Types are checked by msgspec,
-rules that need more than a type stand in :mod:`discovery.config.validation`.
+Each source overrides the ones before it. An unknown key in the file is an error, but an unknown ``DISCOVERY_*``
+variable is ignored, because Kubernetes injects some. msgspec checks the types, and :mod:`discovery.config.validation`
+checks everything else.
 """
 
 from __future__ import annotations
@@ -17,75 +17,74 @@ from typing import Any
 import msgspec
 
 from discovery import limits
-from discovery.config import config_edge, validation
+from discovery.config import validation
 from discovery.config.schema import BY_KEY, OPTIONS, SECTIONS, Config, Option, RawConfig, config_error
 from discovery.errors import ConfigError
 
-_TABLE_FORMS = {"dns.tsig_keys": "NAME=FILE"}
 __all__ = ["BY_KEY", "OPTIONS", "Config", "Option", "load"]
 
 
 def load(file: Path | None, env: Mapping[str, str], flags: Mapping[str, Any]) -> Config:
-    """Combine defaults, ``file``, ``env`` and ``flags`` and check the result.
+    """Combine the defaults, ``file``, ``env`` and ``flags``, and validate the result.
 
     Args:
-        file: the TOML file of ``--config``, or ``None``.
+        file: the TOML file given with ``--config``, or ``None``.
         env: the process environment.
-        flags: by :attr:`Option.name`; ``None`` and empty tuples count as not given. Values may be text.
+        flags: values by :attr:`Option.name`, possibly as text. ``None`` and empty tuples mean "not given".
 
     Raises:
-        ConfigError: naming the file and key, the variable or the flag, and the rule it breaks.
+        ConfigError: names the file and key, variable or flag, and the rule that it violates.
     """
-    config, settings = load_with_errors(file, env, flags)
-    if not settings.errors:
+    config, raw = load_with_errors(file, env, flags)
+    if not raw.errors:
         return config
-    first, *others = settings.errors
+    first, *others = raw.errors
     if others:
         raise ConfigError(f"{first.detail} (and {len(others)} more: see discovery check-config)", first.errors)
     raise first
 
 
 def load_with_errors(file: Path | None, env: Mapping[str, str], flags: Mapping[str, Any]) -> tuple[Config, RawConfig]:
-    """As :func:`load`, but what is at fault is noted, all of it, and left at its default.
+    """Like :func:`load`, but collect all errors and use the default for each invalid value.
 
     Returns:
-        What would hold, and :class:`RawConfig` with where each value came from and the faults.
+        The effective configuration, and a :class:`RawConfig` with the source of each value and the errors.
     """
-    settings = RawConfig()
-    _put_defaults(settings, env)
+    raw = RawConfig()
+    _put_defaults(raw, env)
     if file is not None:
-        with settings.collecting_errors():
-            _put_file(settings, file)
-    _put_variables(settings, env)
-    _put_flags(settings, flags)
-    _drop_invalid_text(settings)
-    config_edge.put_edge_defaults(settings, env)
-    return validation.validate(_convert(settings), settings), settings
+        with raw.collecting_errors():
+            _put_file(raw, file)
+    _put_variables(raw, env)
+    _put_flags(raw, flags)
+    _drop_invalid_text(raw)
+    validation.put_edge_defaults(raw, env)
+    return validation.validate(_convert(raw), raw), raw
 
 
-def _put_defaults(settings: RawConfig, env: Mapping[str, str]) -> None:
-    """The defaults that depend on where we run."""
+def _put_defaults(raw: RawConfig, env: Mapping[str, str]) -> None:
+    """Set the defaults that depend on the host."""
     state = env.get("STATE_DIRECTORY", "").split(":")[0]  # systemd lists several with colons
-    settings.values["data_dir"] = state or "discovery-data"
-    settings.values["dns.workers"] = min(len(os.sched_getaffinity(0)), limits.DNS_WORKERS_MAX)
+    raw.values["data_dir"] = state or "discovery-data"
+    raw.values["dns.workers"] = min(len(os.sched_getaffinity(0)), limits.DNS_WORKERS_MAX)
 
 
-def _put_file(settings: RawConfig, file: Path) -> None:
+def _put_file(raw: RawConfig, file: Path) -> None:
     try:
         tree = tomllib.loads(file.read_text(encoding="utf-8"))
-    except OSError as problem:
-        raise config_error(str(file), f"cannot be read: {problem.strerror}") from problem
-    except UnicodeDecodeError as problem:
-        raise config_error(str(file), "must be UTF-8") from problem
-    except (ValueError, RecursionError) as problem:  # a number of thousands of digits, lists in lists without end
-        raise config_error(str(file), f"is no TOML: {problem}") from problem
+    except OSError as error:
+        raise config_error(str(file), f"cannot be read: {error.strerror}") from error
+    except UnicodeDecodeError as error:
+        raise config_error(str(file), "must be UTF-8") from error
+    except (ValueError, RecursionError) as error:  # a huge integer, or lists that are nested too deeply
+        raise config_error(str(file), f"is not valid TOML: {error}") from error
     for key, value in _flatten(tree):
-        with settings.collecting_errors():
+        with raw.collecting_errors():
             if key in SECTIONS:
                 raise config_error(f"{file}: {key}", "must be a table", key, value)
             if key not in BY_KEY:
-                raise config_error(f"{file}: {key}", f"is no known key{_suggestion(key)}", key)
-            settings.put(key, value, f"{file}: {key}")
+                raise config_error(f"{file}: {key}", f"is not a known key{_suggestion(key)}", key)
+            raw.put(key, value, f"{file}: {key}")
 
 
 def _flatten(tree: Mapping[str, Any]) -> Iterable[tuple[str, Any]]:
@@ -101,28 +100,28 @@ def _suggestion(key: str) -> str:
     return f" (did you mean {close[0]}?)" if close else ""
 
 
-def _put_variables(settings: RawConfig, env: Mapping[str, str]) -> None:
-    """Variables; one that is set but empty counts as not set, as container files write it."""
+def _put_variables(raw: RawConfig, env: Mapping[str, str]) -> None:
+    """Apply the environment variables. An empty one counts as unset, which is common in Compose files."""
     for option in OPTIONS:
-        given = [name for name in option.variables if env.get(name)]
-        with settings.collecting_errors():
-            if len({env[name] for name in given}) > 1:
-                raise config_error(" and ".join(given), "mean the same option and differ", option.key)
-            for name in given[:1]:
-                settings.put(option.key, _parse(option, env[name], name), name)
+        names = [name for name in option.variables if env.get(name)]
+        with raw.collecting_errors():
+            if len({env[name] for name in names}) > 1:
+                raise config_error(" and ".join(names), "set the same option to different values", option.key)
+            for name in names[:1]:
+                raw.put(option.key, _parse(option, env[name], name), name)
 
 
-def _put_flags(settings: RawConfig, flags: Mapping[str, Any]) -> None:
+def _put_flags(raw: RawConfig, flags: Mapping[str, Any]) -> None:
     for option in OPTIONS:
         value = flags.get(option.name)
         if value is None or value == ():
             continue
-        with settings.collecting_errors():
-            settings.put(option.key, _parse(option, value, option.flag), option.flag)
+        with raw.collecting_errors():
+            raw.put(option.key, _parse(option, value, option.flag), option.flag)
 
 
 def _parse(option: Option, value: Any, origin: str) -> Any:
-    """The value of a variable (text; lists by comma) or a flag (text, or a tuple when it was repeated)."""
+    """Parse a variable (text, with commas between list items) or a flag (text, or a tuple if it is repeatable)."""
     if option.kind in ("list", "table", "lists"):
         items = [item.strip() for item in value.split(",")] if isinstance(value, str) else list(value)
         if option.kind == "lists":
@@ -154,14 +153,14 @@ def _parse_table(items: Iterable[str], origin: str, key: str) -> dict[str, str]:
     for item in items:
         name, equals, value = item.partition("=")
         if not equals:
-            raise config_error(origin, f"must be {_TABLE_FORMS.get(key, 'ID=HOST:PORT')}", key, item)
+            raise config_error(origin, f"must be {BY_KEY[key].metavar}", key, item)
         if table.setdefault(name.strip(), value.strip()) != value.strip():
-            raise config_error(origin, f"names {name.strip()} twice", key, item)
+            raise config_error(origin, f"lists {name.strip()} twice", key, item)
     return table
 
 
 def _parse_lists(items: Iterable[str], origin: str, key: str) -> dict[str, list[str]]:
-    """``NAME=CIDR`` each; a name may come again."""
+    """Parse ``NAME=CIDR`` items. A name may be repeated."""
     lists: dict[str, list[str]] = {}
     for item in items:
         name, equals, value = item.partition("=")
@@ -171,13 +170,13 @@ def _parse_lists(items: Iterable[str], origin: str, key: str) -> dict[str, list[
     return lists
 
 
-def _drop_invalid_text(settings: RawConfig) -> None:
-    """Refuse text that no path, name or address can have, so that every rule may hand it to the system."""
-    for key, value in list(settings.values.items()):
+def _drop_invalid_text(raw: RawConfig) -> None:
+    """Reject NUL characters and invalid UTF-8, so that the rules can safely pass any value to the operating system."""
+    for key, value in list(raw.values.items()):
         if not _is_valid_text(value):
-            with settings.collecting_errors():
-                settings.reject(key, "must be UTF-8 without NUL", value)
-            del settings.values[key]
+            with raw.collecting_errors():
+                raw.reject(key, "must be UTF-8 without NUL", value)
+            del raw.values[key]
 
 
 def _is_valid_text(value: Any) -> bool:
@@ -185,26 +184,26 @@ def _is_valid_text(value: Any) -> bool:
         return all(_is_valid_text(part) for pair in value.items() for part in pair)
     if isinstance(value, list | tuple):
         return all(map(_is_valid_text, value))
-    # Bytes of a variable that are no UTF-8 come as lone surrogates.
+    # Python decodes invalid UTF-8 in a variable as lone surrogates.
     return not isinstance(value, str) or not any(letter == "\0" or "\ud800" <= letter <= "\udfff" for letter in value)
 
 
-def _convert(settings: RawConfig) -> Config:
+def _convert(raw: RawConfig) -> Config:
     while True:
         try:
-            return msgspec.convert(settings.nested(), Config)
-        except msgspec.ValidationError as problem:
-            text, _, path = str(problem).partition(" - at `$.")
+            return msgspec.convert(raw.nested(), Config)
+        except msgspec.ValidationError as error:
+            text, _, path = str(error).partition(" - at `$.")
             key = path.rstrip("`").split("[")[0] or "configuration"
             key = key if key in BY_KEY else key.split(".")[0]
-            with settings.collecting_errors():
-                settings.reject(key, _describe_type_error(text))
-            del settings.values[key]
+            with raw.collecting_errors():
+                raw.reject(key, _describe_type_error(text))
+            del raw.values[key]
 
 
 def _describe_type_error(text: str) -> str:
-    """A type error of msgspec in words: "Expected `int`, got `str`" is "must be an integer, not text"."""
+    """Reword a msgspec type error: "Expected `int`, got `str`" becomes "must be an integer, not text"."""
     words = {"str": "text", "int": "an integer", "bool": "true or false", "array": "a list", "object": "a table"}
     expected, _, got = text.removeprefix("Expected ").partition(", got ")
-    wanted, found = expected.strip("`"), got.strip("`")
-    return f"must be {words.get(wanted, wanted)}, not {words.get(found, found)}"
+    expected_type, actual_type = expected.strip("`"), got.strip("`")
+    return f"must be {words.get(expected_type, expected_type)}, not {words.get(actual_type, actual_type)}"

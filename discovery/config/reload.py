@@ -1,7 +1,8 @@
-"""What a changed configuration changes while the node runs (SIGHUP), and what waits for a restart. Pure.
+"""Decide which configuration changes apply on SIGHUP and which need a restart. No I/O.
 
-What DNS workers are told holds with their next start, so they are replaced one by one (:mod:`discovery.supervisor.upgrade`); the
-node process is told. Addresses, identity and what protects the node are fixed for the life of its processes.
+DNS workers read their settings only at start-up, so a reload replaces them one at a time
+(:mod:`discovery.supervisor.upgrade`). The node process receives the new settings in a control message. Addresses,
+identity and security options cannot change while the node runs.
 """
 
 from __future__ import annotations
@@ -20,21 +21,20 @@ RELOADABLE: Final = frozenset({
 
 
 class Change(msgspec.Struct, frozen=True):
-    """``config`` holds from now on; ``done``: the keys that changed, ``waiting``: those that wait for a restart."""
+    """The effective ``config`` after a reload, the keys that were applied, and those that need a restart."""
 
     config: Config
     applied: tuple[str, ...]
     needs_restart: tuple[str, ...]
 
     def __str__(self) -> str:
-        """A sentence for the log."""
-        done = f"{', '.join(self.applied)} changed" if self.applied else "no option changed"
-        verb = "waits" if len(self.needs_restart) == 1 else "wait"
-        return done + (f"; {', '.join(self.needs_restart)} {verb} for a restart" if self.needs_restart else "")
+        """Describe the change for the log."""
+        applied = f"{', '.join(self.applied)} changed" if self.applied else "no option changed"
+        return applied + (f"; restart required for {', '.join(self.needs_restart)}" if self.needs_restart else "")
 
 
 def compare(before: Config, after: Config) -> Change:
-    """What changes from ``before``, which holds, to ``after``, which is read."""
+    """Apply the reloadable differences between the running configuration ``before`` and the new one ``after``."""
     changed = [option.key for option in OPTIONS if value_of(before, option.key) != value_of(after, option.key)]
     config = before
     for key in RELOADABLE.intersection(changed):

@@ -1,6 +1,7 @@
-"""What ``discovery serve`` can be told: one table of options, and the shape of the configuration.
+"""The table of configuration options and the structure of the configuration.
 
-:data:`OPTIONS` names every option once; file keys, flags and variables follow from it.
+:data:`OPTIONS` defines every option once. File keys, flags, variables, ``--help`` and the configuration reference are
+all derived from it.
 """
 
 from __future__ import annotations
@@ -17,107 +18,157 @@ from discovery.errors import ConfigError, FieldError
 Kind = Literal["text", "integer", "boolean", "list", "table", "lists"]
 
 
-class Option(msgspec.Struct, frozen=True):
-    """One option: its key in the file and, derived from it, its flag and its variables.
+NODE: Final = "Node"
+CLUSTER: Final = "Cluster"
+EDGE: Final = "Edge"
+HTTP: Final = "HTTP API"
+DNS: Final = "DNS"
+FORWARDING: Final = "DNS forwarding"
+TRANSFERS: Final = "DNS zone transfers and updates"
+BACKUPS: Final = "Backups"
+CONTAINERS: Final = "Containers"
+INTEGRATIONS: Final = "Health checks and Envoy"
+LOGGING: Final = "Logging"
+GROUPS: Final = (NODE, CLUSTER, EDGE, HTTP, DNS, FORWARDING, TRANSFERS, BACKUPS, CONTAINERS, INTEGRATIONS, LOGGING)
+"""Headings for ``--help`` and the configuration reference, in display order."""
 
-    ``short`` replaces the key in the flag where the contract has a shorter name (``--http`` for ``http.listen``).
+
+class Option(msgspec.Struct, frozen=True):
+    """A configuration option. Its flags and environment variables are derived from its key.
+
+    Args:
+        key: the name in the TOML file, such as ``dns.ttl``.
+        group: one of :data:`GROUPS`.
+        metavar: the placeholder for its value in ``--help``.
+        short: replaces the key in the preferred flag and variable (``--http`` for ``http.listen``).
+        default_note: describes a default that is computed at start-up.
     """
 
     key: str
     kind: Kind
+    group: str
+    metavar: str
     help: str
     short: str = ""
+    default_note: str = ""
+
+    @property
+    def default_values(self) -> tuple[str, ...]:
+        """The default in :class:`Config` as text, one item per list entry; empty if there is none."""
+        value = value_of(Config(), self.key)
+        if isinstance(value, tuple | dict):
+            return tuple(value)
+        return () if value == "" else (str(value).lower(),)
 
     @property
     def name(self) -> str:
-        """The name of the flag as a parameter: ``dns_workers``."""
+        """The flag's name as a Python parameter, such as ``dns_workers``."""
         return (self.short or self.key).replace(".", "_").replace("-", "_")
 
     @property
     def flag(self) -> str:
-        """The flag: ``--dns-workers``."""
+        """The preferred flag, such as ``--dns-workers``."""
         return "--" + self.name.replace("_", "-")
 
     @property
     def flags(self) -> tuple[str, ...]:
-        """All that the flag is called on the line: its name, and the key's where that is longer (``--http-listen``)."""
+        """All flags: the preferred one, then the long form if it differs (``--http``, ``--http-listen``)."""
         return tuple(dict.fromkeys((self.flag, "--" + self.key.replace(".", "-").replace("_", "-"))))
 
     @property
     def variables(self) -> tuple[str, ...]:
-        """The environment variables, the one that follows the flag first: ``DISCOVERY_DNS_WORKERS``."""
+        """The environment variables, preferred one first, such as ``DISCOVERY_DNS_WORKERS``."""
         names = (self.name, self.key.replace(".", "_"))
         return tuple(dict.fromkeys("DISCOVERY_" + name.upper() for name in names))
 
 
 OPTIONS: Final[tuple[Option, ...]] = (
-    Option("id", "text", "Node id, a DNS label; required with peers  [n1]"),
-    Option("data_dir", "text", "Data directory  [$STATE_DIRECTORY or ./discovery-data]"),
-    Option("zone", "text", "DNS zone served  [cluster.local]"),
-    Option("peers", "table", "A member of the cluster to found, ID=HOST:PORT (repeat)", short="peer"),
-    Option("restore", "text", "Backup file to bootstrap a new cluster from; ignored once the cluster has a state"),
-    Option("backup.dir", "text", "Directory for scheduled backups  [no backups]"),
-    Option("backup.interval", "integer", "Time between scheduled backups, seconds  [3600]"),
-    Option("backup.keep", "integer", "Number of scheduled backups to keep  [48]"),
-    Option("networks", "lists", "Addresses of clients on a network, NAME=CIDR (repeat)", short="network"),
-    Option("http.listen", "list", "HTTP address (repeat)  [127.0.0.1:8500]", short="http"),
-    Option("http.advertise", "text", "URL under which others reach this node's HTTP"),
-    Option("http.cert", "text", "Certificate for HTTPS; without it HTTP is plain"),
-    Option("http.key", "text", "Key of that certificate"),
-    Option("http.client_ca", "text", "Authorities of which clients must show a certificate"),
-    Option(
-        "http.anonymous",
-        "text",
-        "What requests without a token may do: none, read, register or operate  [operate; edges: inherit]",
-    ),
-    Option("http.rate_limit", "integer", "Requests a second from one address, 0 = no limit  [0]"),
-    Option("http.insecure", "boolean", "Serve HTTP beyond loopback without tokens"),
-    Option("dns.listen", "list", "DNS address, UDP and TCP (repeat)  [127.0.0.1:8600]", short="dns"),
-    Option("dns.tls_listen", "list", "Address for DNS over TLS, such as 10.0.0.1:853 (repeat)", short="dns.tls"),
-    Option("dns.https_listen", "list", "Address for DNS over HTTPS, such as 10.0.0.1:443 (repeat)", short="dns.https"),
-    Option("dns.advertise", "text", "Address of this name server in its zone"),
-    Option("dns.workers", "integer", "DNS worker processes  [one per core]"),
-    Option("dns.ttl", "integer", "Default and cap of record TTLs, seconds  [5]"),
-    Option("dns.udp_max", "integer", "Largest UDP answer, bytes  [1232]"),
-    Option("dns.max_answers", "integer", "Most records of one type in an answer, up to 4096  [100]"),
-    Option("dns.rate_limit", "integer", "UDP answers a second to a network of clients, 0 = no limit  [200]"),
-    Option("dns.rate_slip", "integer", "Beyond the limit, every how manieth is answered with TC  [2]"),
-    Option("dns.rate_exempt", "list", "Networks of clients without that limit (repeat)  [private ones]"),
-    Option("dns.forward", "list", "Server for names outside the zone: ADDRESS, ZONE=ADDRESS or a resolv.conf (repeat)"),
-    Option("dns.forward_clients", "list", "Networks whose questions are sent on (repeat)  [loopback and private ones]"),
-    Option("dns.reverse_zones", "list", "Networks whose PTR names are ours (repeat)"),
-    Option("dns.tsig_keys", "table", "Key for zone transfers, NAME=FILE (repeat)", short="dns.tsig_key"),
-    Option("dns.update_keys", "list", "Name of a key for dynamic updates (repeat)", short="dns.update_key"),
-    Option("dns.notify", "list", "Secondary to tell of changes, ADDRESS or KEY=ADDRESS (repeat)"),
-    Option("dns.consul_zone", "text", "Second zone with names in Consul's form, such as consul"),
-    Option(
-        "containers.engines", "list", "Register containers of this engine, unix:///PATH (repeat)", "containers.engine"
-    ),
-    Option("containers.host", "text", "Name of this host in their registrations, of no other  [the node's id]"),
-    Option("containers.host_address", "text", "Address of those on the host's network  [the advertised one]"),
-    Option("containers.network", "text", "Of a container's networks prefer this one"),
-    Option("containers.listen", "text", "Serve the agent's /metrics, /healthz and /events at HOST:PORT"),
-    Option("checks.allow", "list", "Network that health checks may go to (repeat)  [private ones]"),
-    Option(
-        "xds.listen", "list", "Serve Envoy's xDS, clusters and endpoints by push, at HOST:PORT (repeat)", short="xds"
-    ),
-    Option("edge.follow", "list", "Node to follow, http://HOST:PORT (repeat)", short="follow"),
-    Option("edge.token_file", "text", "File with a token that may read everything", short="token_file"),
-    Option(
-        "edge.accept_history",
-        "text",
-        "History id of an unrelated cluster that may replace this edge's state",
-        short="accept_history",
-    ),
-    Option("raft.listen", "text", "Raft address  [127.0.0.1:8300]", short="raft"),
-    Option("raft.advertise", "text", "Raft address that peers dial, HOST:PORT"),
-    Option("raft.secret_file", "text", "File with the cluster secret"),
-    Option("tls.cert", "text", "Certificate of this node, shown to peers; its id is a DNS name in it"),
-    Option("tls.key", "text", "Key of that certificate"),
-    Option("tls.ca", "text", "Authorities that peers' certificates must be of"),
-    Option("log.format", "text", "text or json  [text]"),
-    Option("log.level", "text", "debug, info, warning or error  [info]"),
-)
+    Option("id", "text", NODE, "ID", "Unique node id, a DNS label. Required with --peer",
+           default_note="n1, or edge on an edge"),
+    Option("data_dir", "text", NODE, "DIR", "Data directory", default_note="$STATE_DIRECTORY or ./discovery-data"),
+    Option("zone", "text", NODE, "ZONE", "DNS zone to serve. Must be the same on all nodes"),
+    Option("peers", "table", CLUSTER, "ID=HOST:PORT", "Id and Raft address of a member of the initial cluster",
+           short="peer"),
+    Option("restore", "text", BACKUPS, "FILE",
+           "Backup file to bootstrap a new cluster from. Ignored once the cluster has a state"),
+    Option("backup.dir", "text", BACKUPS, "DIR", "Directory for scheduled backups. Setting it enables them"),
+    Option("backup.interval", "integer", BACKUPS, "SECONDS", "Time between scheduled backups"),
+    Option("backup.keep", "integer", BACKUPS, "N", "Number of scheduled backups to keep"),
+    Option("networks", "lists", DNS, "NAME=CIDR",
+           "Address range of a named network. Clients in it receive the addresses registered on that network",
+           short="network"),
+    Option("http.listen", "list", HTTP, "IP:PORT", "Address of the HTTP API and web UI", short="http"),
+    Option("http.advertise", "text", HTTP, "URL", "URL at which other hosts reach this node's API",
+           default_note="the listen address"),
+    Option("http.cert", "text", HTTP, "FILE", "Server certificate. Setting it enables HTTPS"),
+    Option("http.key", "text", HTTP, "FILE", "Private key for --http-cert"),
+    Option("http.client_ca", "text", HTTP, "FILE",
+           "CA bundle used to verify client certificates. Setting it makes them mandatory"),
+    Option("http.anonymous", "text", HTTP, "LEVEL",
+           "Permission of requests without a token: none, read, register or operate. "
+           "An edge also accepts inherit, which requires a token if its cluster does",
+           default_note="operate; on an edge inherit, or none if it presents a client certificate but requires none"),
+    Option("http.rate_limit", "integer", HTTP, "N", "Maximum requests per second from one address; 0 means no limit"),
+    Option("http.insecure", "boolean", HTTP, "",
+           "Allow a non-loopback address even though requests without a token can write"),
+    Option("dns.listen", "list", DNS, "IP:PORT", "Address for DNS over UDP and TCP", short="dns"),
+    Option("dns.tls_listen", "list", DNS, "IP:PORT", "Address for DNS over TLS. Requires --http-cert", short="dns.tls"),
+    Option("dns.https_listen", "list", DNS, "IP:PORT", "Address for DNS over HTTPS. Requires --http-cert",
+           short="dns.https"),
+    Option("dns.advertise", "text", DNS, "IP", "Address published for this name server in the zone",
+           default_note="the listen addresses"),
+    Option("dns.workers", "integer", DNS, "N", "Number of DNS worker processes", default_note="one per CPU core"),
+    Option("dns.ttl", "integer", DNS, "SECONDS", "Default and maximum TTL of records"),
+    Option("dns.udp_max", "integer", DNS, "BYTES", "Maximum size of a UDP response"),
+    Option("dns.max_answers", "integer", DNS, "N",
+           f"Maximum records of one type in a response, up to {limits.DNS_ANSWERS_MAX}"),
+    Option("dns.rate_limit", "integer", DNS, "N",
+           "Maximum UDP responses per second to one client network; 0 means no limit"),
+    Option("dns.rate_slip", "integer", DNS, "N",
+           "Send a truncated (TC) response to every Nth query over the rate limit; 0 drops all"),
+    Option("dns.rate_exempt", "list", DNS, "CIDR", "Client network that is exempt from the rate limit"),
+    Option("dns.forward", "list", FORWARDING, "UPSTREAM",
+           "Upstream server for names outside the zone: IP, IP:PORT, ZONE=IP, or the absolute path of a resolv.conf"),
+    Option("dns.forward_clients", "list", FORWARDING, "CIDR", "Client network that may use forwarding"),
+    Option("dns.reverse_zones", "list", DNS, "CIDR", "Network for which reverse (PTR) queries are answered"),
+    Option("dns.tsig_keys", "table", TRANSFERS, "NAME=FILE", "Name and file of a TSIG key that may transfer the zone",
+           short="dns.tsig_key"),
+    Option("dns.update_keys", "list", TRANSFERS, "NAME", "Name of a TSIG key that may also send dynamic updates",
+           short="dns.update_key"),
+    Option("dns.notify", "list", TRANSFERS, "ADDRESS", "Secondary server to notify of changes: IP, IP:PORT or KEY=IP"),
+    Option("dns.consul_zone", "text", DNS, "ZONE", "Additional zone with Consul-style names, such as consul"),
+    Option("containers.engines", "list", CONTAINERS, "URL",
+           "Socket of a Docker or Podman engine whose containers are registered, as unix:///PATH",
+           short="containers.engine"),
+    Option("containers.host", "text", CONTAINERS, "NAME",
+           "Name of this host in container registrations. Must be unique in the cluster", default_note="the node id"),
+    Option("containers.host_address", "text", CONTAINERS, "IP",
+           "Address registered for published ports and for containers on the host network",
+           default_note="the advertised address"),
+    Option("containers.network", "text", CONTAINERS, "NAME", "Network to prefer if a container has several"),
+    Option("containers.listen", "text", CONTAINERS, "IP:PORT",
+           "Address of the container agent's /metrics, /healthz and /events"),
+    Option("checks.allow", "list", INTEGRATIONS, "CIDR",
+           "Network that health checks may connect to. Loopback applies only if the node itself listens on loopback"),
+    Option("xds.listen", "list", INTEGRATIONS, "IP:PORT",
+           "Address of the xDS server, which pushes clusters and endpoints to Envoy", short="xds"),
+    Option("edge.follow", "list", EDGE, "URL", "API URL of a node to follow. At least one is required", short="follow"),
+    Option("edge.token_file", "text", EDGE, "FILE", "File with a token that has permission to read everything",
+           short="token_file"),
+    Option("edge.accept_history", "text", EDGE, "ID",
+           "History id of an unrelated cluster that may replace this edge's state", short="accept_history"),
+    Option("raft.listen", "text", CLUSTER, "IP:PORT", "Address for Raft connections from peers", short="raft"),
+    Option("raft.advertise", "text", CLUSTER, "HOST:PORT", "Raft address that peers connect to",
+           default_note="the listen address"),
+    Option("raft.secret_file", "text", CLUSTER, "FILE",
+           "File with a shared secret of at least 16 bytes that authenticates peers"),
+    Option("tls.cert", "text", CLUSTER, "FILE",
+           "Certificate for mutual TLS between peers. Must contain the node id as a DNS name"),
+    Option("tls.key", "text", CLUSTER, "FILE", "Private key for --tls-cert"),
+    Option("tls.ca", "text", CLUSTER, "FILE", "CA bundle used to verify peer certificates"),
+    Option("log.format", "text", LOGGING, "FORMAT", "Log format: text or json"),
+    Option("log.level", "text", LOGGING, "LEVEL", "Minimum log level: debug, info, warning or error"),
+)  # fmt: skip
 BY_KEY: Final = {option.key: option for option in OPTIONS}
 SECTIONS: Final = ("http", "dns", "containers", "checks", "backup", "xds", "edge", "raft", "tls", "log")
 FORWARD_CLIENTS: Final = (
@@ -127,11 +178,12 @@ FORWARD_CLIENTS: Final = (
 
 
 RATE_EXEMPT: Final = FORWARD_CLIENTS
-"""Networks of clients that are not limited: NAT puts whole hosts behind one address, and musl 1.2.3 has no TCP."""
+"""Client networks exempt from rate limiting: NAT puts many clients behind one address, and musl 1.2.3 cannot use TCP.
+"""
 
 
 CHECKS_ALLOW: Final = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7", "127.0.0.0/8", "::1/128")
-"""Loopback counts on nodes that are on loopback themselves."""
+"""The loopback entries apply only to nodes that listen on loopback themselves."""
 
 
 class Http(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -148,7 +200,7 @@ class Http(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Section ``[dns]``. ``ttl`` in seconds, ``udp_max`` in bytes."""
+    """Section ``[dns]``. ``ttl`` is in seconds, and ``udp_max`` in bytes."""
 
     listen: tuple[str, ...] = ("127.0.0.1:8600",)
     tls_listen: tuple[str, ...] = ()
@@ -171,7 +223,7 @@ class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Containers(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Section ``[containers]``: the agent beside the node; without engines there is none."""
+    """Section ``[containers]``: the node's container agent, enabled by ``engines``."""
 
     engines: tuple[str, ...] = ()
     host: str = ""
@@ -181,7 +233,7 @@ class Containers(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Checks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Section ``[checks]``: of instances, by the nodes."""
+    """Section ``[checks]``: the health checks that nodes run against instances."""
 
     allow: tuple[str, ...] = CHECKS_ALLOW
 
@@ -195,13 +247,13 @@ class Backup(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Xds(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Section ``[xds]``: what Envoys follow by gRPC; without an address there is none."""
+    """Section ``[xds]``: the xDS server for Envoy, enabled by ``listen``."""
 
     listen: tuple[str, ...] = ()
 
 
 class Edge(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Section ``[edge]``: the nodes that ``discovery edge`` follows; ``discovery serve`` has none."""
+    """Section ``[edge]``, used only by ``discovery edge``."""
 
     follow: tuple[str, ...] = ()
     token_file: str = ""
@@ -232,10 +284,10 @@ class Log(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Everything a node is told, checked and complete.
+    """The complete, validated configuration of a node or an edge.
 
-    ``peers`` maps the id of every configured *other* member to its Raft address ``HOST:PORT``; ``networks`` the name of
-    each network of clients to its ranges in CIDR text.
+    ``peers`` maps the id of every *other* configured member to its Raft address, ``HOST:PORT``. ``networks`` maps the
+    name of each client network to its CIDR ranges.
     """
 
     id: str = "n1"
@@ -257,7 +309,7 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def value_of(config: Config, key: str) -> Any:
-    """What ``config`` has under the key of an option, such as ``dns.ttl``."""
+    """Return the value of an option, given its key, such as ``dns.ttl``."""
     value: Any = config
     for name in key.split("."):
         value = getattr(value, name)
@@ -265,16 +317,16 @@ def value_of(config: Config, key: str) -> Any:
 
 
 def with_value(config: Config, key: str, value: Any) -> Config:
-    """``config`` with ``value`` under the key of an option."""
+    """Return a copy of ``config`` with the option ``key`` set to ``value``."""
     section, _, name = key.rpartition(".")
     if not section:
         return msgspec.structs.replace(config, **{name: value})
-    place = msgspec.structs.replace(getattr(config, section), **{name: value})
-    return msgspec.structs.replace(config, **{section: place})
+    new_section = msgspec.structs.replace(getattr(config, section), **{name: value})
+    return msgspec.structs.replace(config, **{section: new_section})
 
 
 class RawConfig:
-    """The values given, by key, each with where it came from (so that an error can say it), and what is wrong."""
+    """The unvalidated values by key, the source of each for error messages, and the errors found so far."""
 
     def __init__(self) -> None:
         self.values: dict[str, Any] = {}
@@ -283,25 +335,25 @@ class RawConfig:
 
     @contextmanager
     def collecting_errors(self) -> Iterator[None]:
-        """Note what is refused in the block and go on after it: people want to see all faults at once."""
+        """Record a ConfigError raised in the block and continue, so that all errors can be reported at once."""
         try:
             yield
-        except ConfigError as fault:
-            self.errors.append(fault)
+        except ConfigError as error:
+            self.errors.append(error)
 
     def put(self, key: str, value: Any, origin: str) -> None:
-        """Set ``key``; a later layer replaces the value of an earlier one whole."""
+        """Set ``key``, replacing any value from an earlier source. Lists and tables are not merged."""
         self.values[key] = value
         self.origins[key] = origin
 
     def reject(self, key: str, rule: str, value: Any = None) -> NoReturn:
-        """Raise the :class:`ConfigError` for ``key``, naming file or option, key and rule."""
+        """Raise a :class:`ConfigError` that names the source of ``key`` and the violated rule."""
         option = BY_KEY.get(key)
         origin = self.origins.get(key) or (f"{option.flag} (key {key})" if option else key)
         raise config_error(origin, rule, key, value)
 
     def nested(self) -> dict[str, Any]:
-        """The values in the shape of the file."""
+        """Return the values nested by section, as in the file."""
         tree: dict[str, Any] = {}
         for key, value in self.values.items():
             section, _, name = key.rpartition(".")
@@ -310,6 +362,6 @@ class RawConfig:
 
 
 def config_error(origin: str, rule: str, key: str = "", value: Any = None) -> ConfigError:
-    """A configuration error as a sentence: where, which rule, and what was found instead."""
-    found = "" if value is None else f" (got {value!r})"
-    return ConfigError(f"{origin}: {rule}{found}", (FieldError(key or origin, rule, value),))
+    """Build a configuration error from the source, the violated rule and the offending value."""
+    suffix = "" if value is None else f" (got {value!r})"
+    return ConfigError(f"{origin}: {rule}{suffix}", (FieldError(key or origin, rule, value),))

@@ -1,7 +1,7 @@
-"""Where questions outside the zone go, as ``--dns-forward`` says it: addresses, zones of their own, a resolv.conf.
+"""Parse ``--dns-forward``: the upstream servers for queries outside the zone.
 
-``ADDRESS``, ``ADDRESS:PORT`` and ``[IPv6]:PORT`` take every name outside the zone, ``ZONE=ADDRESS`` those of one zone,
-``/path`` names a file in the form of resolv.conf(5), of which the ``nameserver`` lines count.
+``ADDRESS``, ``ADDRESS:PORT`` and ``[IPv6]:PORT`` serve all such names, and ``ZONE=ADDRESS`` serves one zone. An
+absolute path names a resolv.conf(5) file, whose ``nameserver`` lines are used.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ FORWARD_RULE: Final = "must be an IP address with or without port, ZONE=ADDRESS,
 
 
 class Target(msgspec.Struct, frozen=True):
-    """One server and the zone it is asked for: ``""`` means every name that is in no other zone."""
+    """An upstream server and the zone it serves. An empty zone matches every name that no other zone does."""
 
     zone: str
     host: str
@@ -27,14 +27,14 @@ class Target(msgspec.Struct, frozen=True):
 
 
 class InvalidTarget(ValueError):
-    """An entry that names no server."""
+    """An entry does not specify a usable server."""
 
 
 def parse(entry: str) -> list[Target]:
-    """The servers of one entry; of a file all that it names now.
+    """Return the servers of one entry. A file is read now.
 
     Raises:
-        BadTarget: with the rule that it breaks.
+        InvalidTarget: the message is the violated rule.
     """
     if entry.startswith("/"):
         return [Target("", host, DNS_PORT) for host in _name_servers(entry)]
@@ -47,17 +47,17 @@ def parse(entry: str) -> list[Target]:
 def _name_servers(path: str) -> list[str]:
     try:
         lines = Path(path).read_text(encoding="utf-8", errors="replace").splitlines()
-    except OSError as problem:
-        raise InvalidTarget(f"cannot be read: {problem.strerror}") from None
+    except OSError as error:
+        raise InvalidTarget(f"cannot be read: {error.strerror}") from None
     words = [line.split() for line in lines]
     hosts = [_parse_address(word[1])[0] for word in words if len(word) > 1 and word[0] == "nameserver"]
     if not hosts:
-        raise InvalidTarget("has no line with a nameserver")
+        raise InvalidTarget("has no nameserver line")
     return list(dict.fromkeys(hosts))
 
 
 def _parse_address(text: str) -> tuple[str, int]:
-    """Canonical host and port. Raises :class:`InvalidTarget`."""
+    """Return the canonical host and the port. Raises :class:`InvalidTarget`."""
     host, port = text, str(DNS_PORT)
     if not text.endswith("]") and (text.startswith("[") or text.count(":") == 1):
         host, _, port = text.rpartition(":")
@@ -68,30 +68,30 @@ def _parse_address(text: str) -> tuple[str, int]:
     if not port.isascii() or not port.isdecimal() or not 1 <= int(port) <= 65535:
         raise InvalidTarget("must have a port of 1..65535")
     if ip.is_unspecified or ip.is_multicast or str(ip) == "255.255.255.255":
-        raise InvalidTarget("must be the address of one server")
+        raise InvalidTarget("must be a unicast address")
     if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped is not None:
         ip = ip.ipv4_mapped
     return str(ip), int(port)
 
 
 def parse_excluding_self(entry: str, own: Sequence[tuple[str, int]]) -> list[Target]:
-    """The servers of an entry that are not ourselves: asking those would go round for ever.
+    """Return the servers of an entry, except for this server itself, which would cause a forwarding loop.
 
     Args:
-        entry: see :func:`parse`; a file may name us beside others, the others count.
-        own: host and port of each address that we answer on.
+        entry: see :func:`parse`. A file may list this server among others.
+        own: the host and port of each address that this server listens on.
 
     Raises:
-        BadTarget: when nothing is left, or for what :func:`parse` refuses.
+        InvalidTarget: the entry is invalid, or no other server remains.
     """
     targets = [target for target in parse(entry) if not is_own(target, own)]
     if not targets:
-        raise InvalidTarget("is this server itself: its questions would come back for ever")
+        raise InvalidTarget("is this server itself, which would cause a forwarding loop")
     return targets
 
 
 def is_own(target: Target, own: Iterable[tuple[str, int]]) -> bool:
-    """Whether ``target`` is one of the addresses ``own``; a wildcard there stands for every address of this host."""
+    """Return whether ``target`` is one of the ``own`` addresses. A wildcard matches every address of this host."""
     return any(
         port == target.port and (host == target.host or (_is_wildcard(host) and _is_local(target.host)))
         for host, port in own
@@ -103,7 +103,7 @@ def _is_wildcard(host: str) -> bool:
 
 
 def _is_local(host: str) -> bool:
-    """Whether packets to ``host`` stay on this host: the kernel lets a socket have such an address, no other."""
+    """Return whether ``host`` is an address of this machine, by trying to bind to it."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:

@@ -1,14 +1,16 @@
-"""The rules of the configuration that need more than a type: addresses, ids, and what protects what.
+"""Validate the configuration beyond its types: addresses, ids, limits, files and security.
 
-Each rule is a function of the whole configuration that refuses through :class:`~discovery.config.schema.RawConfig`,
-which knows where the value came from. Advertised addresses are filled in here (CONTRACT section 1).
+Each rule is a function of the entire configuration. It reports an error through
+:class:`~discovery.config.schema.RawConfig`, which knows the source of each value. This module also fills in the
+advertised addresses.
 """
 
 from __future__ import annotations
 
 import ipaddress
+import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 from urllib.parse import SplitResult, urlsplit
@@ -16,15 +18,17 @@ from urllib.parse import SplitResult, urlsplit
 import msgspec
 
 from discovery import limits, model
-from discovery.config import config_edge, config_faults, config_networks, config_servers, upstreams
-from discovery.config.schema import Config, RawConfig
+from discovery.config import upstreams
+from discovery.config.schema import OPTIONS, Config, RawConfig, value_of, with_value
 from discovery.core.acl import INHERIT
+from discovery.errors import ConfigError
+from discovery.security import client_tls, server_tls, tsig_keyfile
 
-SECRET_BYTES_MIN: Final = 16  # a shorter one could be guessed from one recorded handshake
+SECRET_BYTES_MIN: Final = 16  # a shorter secret could be brute-forced from one recorded handshake
 HOST_NAME: Final = re.compile(
     r"(?=.{1,253}\Z)[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?(\.[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?)*\.?", re.I
 )
-WILDCARDS: Final = ("0.0.0.0", "::")  # noqa: S104 -- recognised, not bound
+WILDCARDS: Final = ("0.0.0.0", "::")  # noqa: S104 -- only compared, never bound
 LEVELS: Final = ("debug", "info", "warning", "error")
 ANONYMOUS: Final = ("none", "read", "register", "operate")
 FORMATS: Final = ("text", "json")
@@ -33,7 +37,7 @@ PEER_RULE: Final = "must be HOST:PORT"
 
 
 def split_address(text: str) -> tuple[str, int] | None:
-    """Host and port of ``HOST:PORT`` or ``[IPv6]:PORT``; ``None`` when it is neither, or the port is no port."""
+    """Split ``HOST:PORT`` or ``[IPv6]:PORT`` into host and port. Return ``None`` if the text is invalid."""
     host, colon, port = text.rpartition(":")
     if not colon or not port.isascii() or not port.isdecimal() or len(port) > 5 or int(port) > 65535:
         return None
@@ -43,25 +47,25 @@ def split_address(text: str) -> tuple[str, int] | None:
 
 
 def join_address(host: str, port: int) -> str:
-    """``HOST:PORT``, an IPv6 host in brackets."""
+    """Return ``HOST:PORT``, with an IPv6 host in brackets."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def listen_address(text: str) -> tuple[str, int] | None:
-    """IP address (canonical text) and port of an address to listen on, or ``None``."""
+    """Return the canonical IP address and the port of a listen address, or ``None`` if it is invalid."""
     parts = split_address(text)
     ip = _parse_ip(parts[0]) if parts else None
     return (str(ip), parts[1]) if parts and ip else None
 
 
 def is_loopback(text: str) -> bool:
-    """Whether the listening address ``text`` is reachable from this host only."""
+    """Return whether a listen address is reachable only from this host."""
     parts = listen_address(text)
     return parts is not None and ipaddress.ip_address(parts[0]).is_loopback
 
 
 def is_wildcard(text: str) -> bool:
-    """Whether ``text`` means every address of the host."""
+    """Return whether a listen address stands for all addresses of the host."""
     parts = listen_address(text)
     return parts is not None and parts[0] in WILDCARDS
 
@@ -73,69 +77,111 @@ def _parse_ip(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None
         return None
 
 
-def validate(config: Config, settings: RawConfig) -> Config:
-    """The configuration with defaults filled in; what is refused is noted in ``settings``, and at its default."""
-    sound = config
+def validate(config: Config, raw: RawConfig) -> Config:
+    """Return the normalized configuration. Record errors in ``raw``, and reset invalid options to their defaults."""
+    valid = config
     for rule in _RULES:
-        refused = config_faults.collect_errors(rule, config, settings)
-        settings.errors += refused
-        for fault in refused:
-            sound = config_faults.without_invalid(sound, fault)
-    return _normalize(sound, settings)
+        errors = collect_errors(rule, config, raw)
+        raw.errors += errors
+        for error in errors:
+            valid = without_invalid(valid, error)
+    return _normalize(valid, raw)
 
 
-def _check_identity(config: Config, settings: RawConfig) -> None:
+def collect_errors(rule: Callable[[Config, RawConfig], None], config: Config, raw: RawConfig) -> list[ConfigError]:
+    """Return all errors of one rule. Rerun it without each invalid value until it passes or repeats itself."""
+    errors: list[ConfigError] = []
+    while True:
+        try:
+            rule(config, raw)
+            return errors
+        except ConfigError as error:
+            before, config = config, without_invalid(config, error)
+            if config == before and error.errors[0].field in {earlier.errors[0].field for earlier in errors}:
+                return errors  # this error is only a consequence of removing the invalid value
+            errors.append(error)
+            if config == before:
+                return errors
+
+
+def without_invalid(config: Config, error: ConfigError) -> Config:
+    """Return ``config`` without the invalid entry, or with the invalid option reset to its default."""
+    [field_error] = error.errors
+    remaining = _remaining_entries(value_of(config, field_error.field), field_error.value) or value_of(
+        Config(), field_error.field
+    )
+    return with_value(config, field_error.field, remaining)
+
+
+def _remaining_entries(entries: object, value: object) -> object:
+    """Return a list or table without the entry that contains ``value``, or ``None`` if there is no such entry."""
+    if isinstance(entries, tuple) and value in entries:
+        return tuple(entry for entry in entries if entry != value)
+    if isinstance(entries, dict):
+        remaining = {key: item for key, item in entries.items() if value not in (key, item, *_tuple_items(item))}
+        return remaining if len(remaining) < len(entries) else None
+    return None
+
+
+def _tuple_items(item: object) -> tuple[object, ...]:
+    return item if isinstance(item, tuple) else ()
+
+
+# Identity, addresses and security
+
+
+def _check_identity(config: Config, raw: RawConfig) -> None:
     if not model.is_label(config.id):
-        settings.reject("id", "must be a DNS label: a-z, 0-9 and hyphens, at most 63", config.id)
-    if config.peers and "id" not in settings.origins:
-        settings.reject("id", "is required with peers")
+        raw.reject("id", "must be a DNS label: a-z, 0-9 and hyphens, at most 63", config.id)
+    if config.peers and "id" not in raw.origins:
+        raw.reject("id", "is required with peers")
     if not config.data_dir:
-        settings.reject("data_dir", "must not be empty")
+        raw.reject("data_dir", "must not be empty")
 
 
-def _check_zones(config: Config, settings: RawConfig) -> None:
-    _check_zone_name("zone", config.zone, settings)
+def _check_zones(config: Config, raw: RawConfig) -> None:
+    _check_zone_name("zone", config.zone, raw)
     if not config.dns.consul_zone:
         return
-    _check_zone_name("dns.consul_zone", config.dns.consul_zone, settings)
+    _check_zone_name("dns.consul_zone", config.dns.consul_zone, raw)
     zone, consul = _canonical(config.zone), _canonical(config.dns.consul_zone)
     if f".{zone}".endswith(f".{consul}") or f".{consul}".endswith(f".{zone}"):
-        settings.reject("dns.consul_zone", "must stand beside the zone, not in or above it", config.dns.consul_zone)
+        raw.reject("dns.consul_zone", "must not contain the main zone or be part of it", config.dns.consul_zone)
 
 
 def _canonical(zone: str) -> str:
     return zone.removesuffix(".").lower()
 
 
-def _check_zone_name(key: str, given: str, settings: RawConfig) -> None:
-    zone = _canonical(given)
+def _check_zone_name(key: str, text: str, raw: RawConfig) -> None:
+    zone = _canonical(text)
     if not zone or len(zone) > limits.ZONE_CHARS_MAX:
-        settings.reject(key, f"must have 1..{limits.ZONE_CHARS_MAX} characters", given)
+        raw.reject(key, f"must have 1..{limits.ZONE_CHARS_MAX} characters", text)
     if not all(model.is_label(label) for label in zone.split(".")):
-        settings.reject(key, "must be DNS labels joined by dots", given)
+        raw.reject(key, "must be DNS labels joined by dots", text)
 
 
-def _check_peers(config: Config, settings: RawConfig) -> None:
+def _check_peers(config: Config, raw: RawConfig) -> None:
     for peer, address in config.peers.items():
         if not model.is_label(peer):
-            settings.reject("peers", "must name each peer by its id, a DNS label", peer)
-        _check_host_port("peers", f"{PEER_RULE} ({peer})", address, settings)
+            raw.reject("peers", "must have peer ids that are DNS labels", peer)
+        _check_host_port("peers", f"{PEER_RULE} ({peer})", address, raw)
     if len(set(config.peers) | {config.id}) > limits.PEERS_MAX:
-        settings.reject("peers", f"must make a cluster of at most {limits.PEERS_MAX} nodes")
+        raw.reject("peers", f"must describe a cluster of at most {limits.PEERS_MAX} nodes")
     others = [address for peer, address in config.peers.items() if peer != config.id]
     if len(set(others)) != len(others):
-        settings.reject("peers", "must give each peer its own address")
+        raw.reject("peers", "must give each peer its own address")
 
 
-def _check_host_port(key: str, rule: str, text: str, settings: RawConfig) -> None:
+def _check_host_port(key: str, rule: str, text: str, raw: RawConfig) -> None:
     parts = split_address(text)
     if parts is None or parts[1] == 0 or not (_parse_ip(parts[0]) or HOST_NAME.fullmatch(parts[0])):
-        settings.reject(key, rule, text)
+        raw.reject(key, rule, text)
     if parts[0] in WILDCARDS:
-        settings.reject(key, "must be an address that others can dial", text)
+        raw.reject(key, "must be an address that other hosts can connect to", text)
 
 
-def _check_listeners(config: Config, settings: RawConfig) -> None:
+def _check_listeners(config: Config, raw: RawConfig) -> None:
     for key, addresses in (
         ("http.listen", config.http.listen),
         ("dns.listen", config.dns.listen),
@@ -145,15 +191,15 @@ def _check_listeners(config: Config, settings: RawConfig) -> None:
         ("xds.listen", config.xds.listen),
     ):
         if not addresses and key in ("http.listen", "dns.listen"):
-            settings.reject(key, "must name at least one address")
+            raw.reject(key, "must list at least one address")
         for address in addresses:
             if listen_address(address) is None:
-                settings.reject(key, LISTEN_RULE, address)
+                raw.reject(key, LISTEN_RULE, address)
         if len(set(addresses)) != len(addresses):
-            settings.reject(key, "names an address twice")
+            raw.reject(key, "lists an address twice")
 
 
-def _check_advertised(config: Config, settings: RawConfig) -> None:
+def _check_advertised(config: Config, raw: RawConfig) -> None:
     if config.http.advertise:
         url = _split_url(config.http.advertise)
         if (
@@ -164,19 +210,19 @@ def _check_advertised(config: Config, settings: RawConfig) -> None:
             or url.fragment
             or "@" in url.netloc
         ):
-            example = "https://10.0.0.1:8500, as there is a certificate" if config.http.cert else "http://10.0.0.1:8500"
-            settings.reject("http.advertise", f"must be a URL such as {example}", config.http.advertise)
-        _check_host_port("http.advertise", "must be http://HOST:PORT", _with_port(url.netloc), settings)
+            example = "https://10.0.0.1:8500, as --http-cert is set" if config.http.cert else "http://10.0.0.1:8500"
+            raw.reject("http.advertise", f"must be a URL such as {example}", config.http.advertise)
+        _check_host_port("http.advertise", "must be http://HOST:PORT", _with_port(url.netloc), raw)
     if config.dns.advertise and (_parse_ip(config.dns.advertise) is None or config.dns.advertise in WILDCARDS):
-        settings.reject("dns.advertise", "must be an IP address that others can reach", config.dns.advertise)
+        raw.reject("dns.advertise", "must be an IP address that other hosts can reach", config.dns.advertise)
     if config.raft.advertise:
-        _check_host_port("raft.advertise", PEER_RULE, config.raft.advertise, settings)
+        _check_host_port("raft.advertise", PEER_RULE, config.raft.advertise, raw)
     if set(config.peers) - {config.id}:
-        _check_advertise_required(config, settings)
+        _check_advertise_required(config, raw)
 
 
 def _split_url(text: str) -> SplitResult:
-    """The parts of ``text``, all of them empty when it is no URL at all, as with a bracket missing."""
+    """Split a URL. Return empty parts if it is malformed, for example if a bracket is missing."""
     try:
         return urlsplit(text)
     except ValueError:
@@ -187,103 +233,107 @@ def _with_port(netloc: str) -> str:
     return netloc if split_address(netloc) else f"{netloc}:80"
 
 
-def _check_advertise_required(config: Config, settings: RawConfig) -> None:
+def _check_advertise_required(config: Config, raw: RawConfig) -> None:
     raft = config.raft.advertise or config.peers.get(config.id, "")
-    for key, given, addresses in (
+    for key, advertised, addresses in (
         ("http.advertise", config.http.advertise, config.http.listen),
         ("dns.advertise", config.dns.advertise, config.dns.listen),
         ("raft.advertise", raft, (config.raft.listen,)),
     ):
-        if not given and all(is_wildcard(address) for address in addresses):
-            settings.reject(key, f"is required with peers when the listening address is a wildcard ({addresses[0]})")
+        if not advertised and all(is_wildcard(address) for address in addresses):
+            raw.reject(key, f"is required with peers when the listen address is a wildcard ({addresses[0]})")
 
 
-def check_exposure(config: Config, settings: RawConfig) -> None:
-    """Nothing listens beyond loopback unprotected by mistake (DESIGN section 8)."""
+def check_exposure(config: Config, raw: RawConfig) -> None:
+    """Reject listeners on non-loopback addresses that have no authentication, unless it was waived explicitly."""
     if not is_loopback(config.raft.listen) and not config.raft.secret_file and not config.tls.cert:
-        settings.reject(
+        raw.reject(
             "raft.listen",
-            "beyond loopback needs certificates (--tls-cert, --tls-key, --tls-ca) or a cluster secret "
+            "a non-loopback address needs certificates (--tls-cert, --tls-key, --tls-ca) or a cluster secret "
             "(--raft-secret-file)",
             config.raft.listen,
         )
-    known = config.http.insecure or config.http.anonymous in ("none", "read")
+    permitted = config.http.insecure or config.http.anonymous in ("none", "read")
     for key, addresses in (("http.listen", config.http.listen), ("xds.listen", config.xds.listen)):
         for address in addresses:
-            if not is_loopback(address) and not known:
+            if not is_loopback(address) and not permitted:
                 rule = (
-                    "beyond loopback needs --http-anonymous none (or read), so that others need a token, or "
-                    "--http-insecure"
+                    "a non-loopback address needs --http-anonymous none (or read), so that clients must use a token, "
+                    "or --http-insecure"
                 )
-                settings.reject(key, rule, address)
+                raw.reject(key, rule, address)
 
 
-def _check_secret(config: Config, settings: RawConfig) -> None:
+def _check_secret(config: Config, raw: RawConfig) -> None:
     if not config.raft.secret_file:
         return
     try:
         read_secret(config)
-    except OSError as problem:
-        settings.reject("raft.secret_file", f"cannot be read: {problem.strerror}", config.raft.secret_file)
-    except ValueError as problem:
-        settings.reject("raft.secret_file", str(problem), config.raft.secret_file)
+    except OSError as error:
+        raw.reject("raft.secret_file", f"cannot be read: {error.strerror}", config.raft.secret_file)
+    except ValueError as error:
+        raw.reject("raft.secret_file", str(error), config.raft.secret_file)
 
 
 def read_secret(config: Config) -> bytes | None:
-    """The cluster secret without the line end, or ``None`` when no file is configured.
+    """Return the cluster secret without surrounding whitespace, or ``None`` if no file is configured.
 
     Raises:
         OSError: the file cannot be read.
-        ValueError: it holds too little.
+        ValueError: the secret is too short.
     """
     if not config.raft.secret_file:
         return None
     secret = Path(config.raft.secret_file).read_bytes().strip()
     if len(secret) < SECRET_BYTES_MIN:
-        raise ValueError(f"must hold at least {SECRET_BYTES_MIN} bytes")
+        raise ValueError(f"must contain at least {SECRET_BYTES_MIN} bytes")
     return secret
 
 
-def _check_peer_certificate(config: Config, settings: RawConfig) -> None:
-    """Files that make no identity are refused; one that has expired is not: the node still serves what it knows."""
+def _check_peer_certificate(config: Config, raw: RawConfig) -> None:
+    """Reject unusable peer certificate files.
+
+    Accept an expired certificate, so that the node can still serve its data.
+    """
     paths = msgspec.structs.asdict(config.tls)
     if not any(paths.values()):
         return
     for part, path in paths.items():
         if not path:
-            settings.reject(f"tls.{part}", "is required with the other two of --tls-cert, --tls-key and --tls-ca")
-    from discovery.security import server_tls  # not at the head: only who has a certificate pays for OpenSSL
+            raw.reject(f"tls.{part}", "is required: --tls-cert, --tls-key and --tls-ca must be set together")
 
     try:
         server_tls.load(server_tls.TlsFiles(config.tls.cert, config.tls.key, config.tls.ca), config.id)
-    except server_tls.InvalidCertificate as problem:
-        settings.reject(f"tls.{problem.part}", str(problem))
+    except server_tls.InvalidCertificate as error:
+        raw.reject(f"tls.{error.part}", str(error))
 
 
-def _check_https_certificate(config: Config, settings: RawConfig) -> None:
-    """The same of the certificate for clients."""
+def _check_https_certificate(config: Config, raw: RawConfig) -> None:
+    """Reject unusable HTTPS certificate files. Accept an expired certificate."""
     http = config.http
     if not (http.cert or http.key or http.client_ca):
         return
     for part, path in (("cert", http.cert), ("key", http.key)):
         if not path:
-            settings.reject(f"http.{part}", "is required for HTTPS: --http-cert with --http-key")
-    from discovery.security import server_tls
+            raw.reject(f"http.{part}", "is required for HTTPS: set both --http-cert and --http-key")
 
     try:
         server_tls.load_https(server_tls.TlsFiles(http.cert, http.key, http.client_ca), advertised_host(config))
-    except server_tls.InvalidCertificate as problem:
-        settings.reject("http.client_ca" if problem.part == "ca" else f"http.{problem.part}", str(problem))
+    except server_tls.InvalidCertificate as error:
+        raw.reject("http.client_ca" if error.part == "ca" else f"http.{error.part}", str(error))
 
 
 def advertised_host(config: Config) -> str:
-    """The host of the advertised URL, or an empty text: there is none, or it cannot be one."""
+    """Return the host of the advertised URL, or an empty string if it is unset or invalid."""
     host = _split_url(config.http.advertise).hostname or ""
     return host if _parse_ip(host) or HOST_NAME.fullmatch(host) else ""
 
 
-def _check_ranges(config: Config, settings: RawConfig) -> None:
-    for key, value, least, most in (
+# Numbers and backups
+
+
+def _check_ranges(config: Config, raw: RawConfig) -> None:
+    for key, value, minimum, maximum in (
         ("http.rate_limit", config.http.rate_limit, 0, limits.HTTP_RATE_MAX),
         ("backup.interval", config.backup.interval, 1, limits.BACKUP_INTERVAL_S_MAX),
         ("backup.keep", config.backup.keep, 1, limits.BACKUP_KEEP_MAX),
@@ -294,72 +344,258 @@ def _check_ranges(config: Config, settings: RawConfig) -> None:
         ("dns.rate_limit", config.dns.rate_limit, 0, limits.DNS_RATE_MAX),
         ("dns.rate_slip", config.dns.rate_slip, 0, limits.DNS_RATE_MAX),
     ):
-        if not least <= value <= most:
-            settings.reject(key, f"must be {least}..{most}", value)
+        if not minimum <= value <= maximum:
+            raw.reject(key, f"must be {minimum}..{maximum}", value)
 
 
-def _check_backup(config: Config, settings: RawConfig) -> None:
+def _check_backup(config: Config, raw: RawConfig) -> None:
     for key, path in (("restore", config.restore), ("backup.dir", config.backup.dir)):
         if path and config.edge.follow:
-            settings.reject(key, "is not for an edge: set it on a node")
+            raw.reject(key, "is not for an edge: set it on a node")
     for key in ("backup.interval", "backup.keep"):
-        if key in settings.origins and not config.backup.dir:
-            settings.reject(key, "has no effect without backup.dir: set --backup-dir to enable backups")
+        if key in raw.origins and not config.backup.dir:
+            raw.reject(key, "has no effect without backup.dir: set --backup-dir to enable backups")
 
 
-def _check_forward(config: Config, settings: RawConfig) -> None:
-    """Servers that are there to be asked, none of them ourselves."""
+# Networks
+
+
+def _check_cidrs(config: Config, raw: RawConfig) -> None:
+    for key, texts in (
+        ("dns.reverse_zones", config.dns.reverse_zones),
+        ("dns.forward_clients", config.dns.forward_clients),
+        ("dns.rate_exempt", config.dns.rate_exempt),
+        ("checks.allow", config.checks.allow),
+    ):
+        for text in texts:
+            try:
+                ipaddress.ip_network(text)
+            except ValueError as error:
+                raw.reject(key, f"must be networks such as 10.0.0.0/8 ({error})", text)
+
+
+def _check_allowlist_size(config: Config, raw: RawConfig) -> None:
+    if len(config.checks.allow) > limits.CHECK_NETWORKS_MAX:
+        raw.reject("checks.allow", f"must list at most {limits.CHECK_NETWORKS_MAX} networks", len(config.checks.allow))
+
+
+def _check_client_networks(config: Config, raw: RawConfig) -> None:
+    """Check the client networks. A range may belong to only one of them."""
+    if len(config.networks) > limits.NETWORKS_MAX:
+        raw.reject("networks", f"must define at most {limits.NETWORKS_MAX} networks", len(config.networks))
+    owners: dict[object, str] = {}
+    for name, texts in config.networks.items():
+        if not model.is_label(name):
+            raw.reject("networks", "must have names that are DNS labels: a-z, 0-9 and hyphens, at most 63", name)
+        if not 1 <= len(texts) <= limits.NETWORK_RANGES_MAX:
+            raw.reject("networks", f"must have 1..{limits.NETWORK_RANGES_MAX} ranges each ({name})", len(texts))
+        for text in texts:
+            try:
+                network = ipaddress.ip_network(text)
+            except ValueError as error:
+                raw.reject("networks", f"must be ranges such as 10.1.0.0/16 ({error})", text)
+            if owners.setdefault(network, name) != name:
+                raw.reject("networks", f"must not have a range twice, in {owners[network]} and {name}", text)
+
+
+def _check_total_size(config: Config, raw: RawConfig) -> None:
+    """Check that the options fit in one command-line argument.
+
+    Linux allows 128 KiB, and the DNS options appear twice.
+    """
+    if _json_size(config) <= limits.OPTIONS_BYTES_MAX:
+        return
+    longest = max(OPTIONS, key=lambda option: _json_size(value_of(config, option.key))).key
+    rule = f"is too long: all options together must not exceed {limits.OPTIONS_BYTES_MAX} bytes as JSON"
+    raw.reject(longest, rule, _json_size(config))
+
+
+def _json_size(value: object) -> int:
+    return len(json.dumps(msgspec.to_builtins(value)))
+
+
+# Other DNS servers and encrypted DNS
+
+
+def _check_forward(config: Config, raw: RawConfig) -> None:
+    """Check the DNS upstreams. None may be this server itself."""
     own = [address for text in config.dns.listen if (address := listen_address(text))]
     targets = []
     for entry in config.dns.forward:
         try:
             targets += upstreams.parse_excluding_self(entry, own)
-        except upstreams.InvalidTarget as problem:
-            settings.reject("dns.forward", str(problem), entry)
+        except upstreams.InvalidTarget as error:
+            raw.reject("dns.forward", str(error), entry)
     zones = [f".{_canonical(zone)}" for zone in (config.zone, config.dns.consul_zone) if zone]
     for target in targets:
         if f".{target.zone}".endswith(tuple(zones)):
-            settings.reject("dns.forward", "must not name our own zone, or one in it", target.zone)
+            raw.reject("dns.forward", "must not forward a zone that this server serves, or part of one", target.zone)
         if target.zone and (len(target.zone) > 253 or not HOST_NAME.fullmatch(target.zone)):
-            settings.reject("dns.forward", "must name a zone before =, such as corp.example=10.0.0.1", target.zone)
+            raw.reject("dns.forward", "must name a zone before =, such as corp.example=10.0.0.1", target.zone)
     if len({(target.host, target.port) for target in targets}) > limits.DNS_FORWARD_UPSTREAMS_MAX:
-        settings.reject("dns.forward", f"must name at most {limits.DNS_FORWARD_UPSTREAMS_MAX} servers")
+        raw.reject("dns.forward", f"must list at most {limits.DNS_FORWARD_UPSTREAMS_MAX} servers")
 
 
-def _check_containers(config: Config, settings: RawConfig) -> None:
-    given = config.containers
-    for url in given.engines:
+def _check_tsig_keys(config: Config, raw: RawConfig) -> None:
+    """Check that the keys can be loaded. Otherwise the error would surface hours later, on a secondary."""
+    if len(config.dns.tsig_keys) > limits.TSIG_KEYS_MAX:
+        raw.reject("dns.tsig_keys", f"must list at most {limits.TSIG_KEYS_MAX} keys", len(config.dns.tsig_keys))
+    for name, path in config.dns.tsig_keys.items():
+        if not tsig_keyfile.NAME.fullmatch(name):
+            raw.reject("dns.tsig_keys", "must have key names that are domain names, such as transfer.example", name)
+        try:
+            tsig_keyfile.load(name, path)
+        except tsig_keyfile.InvalidKeyFile as error:
+            raw.reject("dns.tsig_keys", f"the file of key {name} {error}", path)
+
+
+def _check_update_keys(config: Config, raw: RawConfig) -> None:
+    for name in config.dns.update_keys:
+        if name not in config.dns.tsig_keys:
+            raw.reject("dns.update_keys", "must name keys from dns.tsig_keys", name)
+
+
+def _check_notify(config: Config, raw: RawConfig) -> None:
+    if config.dns.notify and not config.dns.tsig_keys:
+        raw.reject("dns.notify", "needs dns.tsig_keys, because a secondary cannot transfer the zone without a key")
+    if len(config.dns.notify) > limits.DNS_SECONDARIES_MAX:
+        raw.reject("dns.notify", f"must list at most {limits.DNS_SECONDARIES_MAX} servers", len(config.dns.notify))
+    for entry in config.dns.notify:
+        try:
+            target = None if entry.startswith("/") else upstreams.parse(entry)[0]
+        except upstreams.InvalidTarget:
+            target = None
+        if target is None:
+            raw.reject("dns.notify", "must be ADDRESS, ADDRESS:PORT or KEY=ADDRESS", entry)
+        if target.zone and target.zone not in {name.removesuffix(".").lower() for name in config.dns.tsig_keys}:
+            raw.reject("dns.notify", "must name a key from dns.tsig_keys before =", entry)
+
+
+def _check_encrypted_dns(config: Config, raw: RawConfig) -> None:
+    """Check that DNS over TLS and HTTPS have a certificate. They use the one of the HTTP API."""
+    for key, addresses in (("dns.tls_listen", config.dns.tls_listen), ("dns.https_listen", config.dns.https_listen)):
+        if addresses and not config.http.cert:
+            raw.reject(key, "needs a certificate: --http-cert with --http-key", addresses[0])
+
+
+# Edges
+
+
+def put_edge_defaults(raw: RawConfig, env: Mapping[str, str]) -> None:
+    """Make an edge as closed as its cluster unless ``http.anonymous`` is set.
+
+    An edge that presents a client certificate must not pass the data on to clients with no credentials at all.
+    """
+    if raw.values.get("edge.follow"):
+        bypasses_mtls = env.get(client_tls.CERT_VARIABLE) and not raw.values.get("http.client_ca")
+        raw.values.setdefault("http.anonymous", "none" if bypasses_mtls else INHERIT)
+
+
+def _check_edge_follow(config: Config, raw: RawConfig) -> None:
+    follow = config.edge.follow
+    if len(follow) > limits.EDGE_NODES_MAX:
+        raw.reject("edge.follow", f"must list at most {limits.EDGE_NODES_MAX} nodes", len(follow))
+    for url in follow:
+        if not _is_node_url(url):
+            raw.reject("edge.follow", "must be URLs such as http://10.0.0.1:8500", url)
+    if len(set(follow)) != len(follow):
+        raw.reject("edge.follow", "lists a node twice")
+
+
+def _is_node_url(url: str) -> bool:
+    try:
+        parts = urlsplit(url)
+        return parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0 and not url.endswith("/")
+    except ValueError:
+        return False
+
+
+def _check_edge_token(config: Config, raw: RawConfig) -> None:
+    if not config.edge.follow or not config.edge.token_file:
+        return
+    try:
+        Path(config.edge.token_file).read_text("ascii")
+    except (OSError, UnicodeDecodeError) as error:
+        raw.reject("edge.token_file", f"cannot be read: {error}", config.edge.token_file)
+
+
+def _check_node_only_options(config: Config, raw: RawConfig) -> None:
+    """Reject options that need a cluster member."""
+    for key, value, remedy in (
+        ("peers", config.peers, "an edge is not a cluster member"),
+        ("dns.update_keys", config.dns.update_keys, "send dynamic updates to a node"),
+        ("containers.engines", config.containers.engines, "run discovery agent separately"),
+        ("xds.listen", config.xds.listen, "connect Envoy to a node"),
+    ):
+        if config.edge.follow and value:
+            raw.reject(key, f"is not for an edge: {remedy}")
+
+
+# Containers and enumerated values
+
+
+def _check_containers(config: Config, raw: RawConfig) -> None:
+    containers = config.containers
+    for url in containers.engines:
         if not url.startswith("unix:///") or not url.removeprefix("unix:///"):
-            settings.reject("containers.engines", "must be unix:///PATH", url)
-    if given.host_address and (_parse_ip(given.host_address) is None or given.host_address in WILDCARDS):
-        settings.reject("containers.host_address", "must be an IP address that others can reach", given.host_address)
-    if given.listen and listen_address(given.listen) is None:
-        settings.reject("containers.listen", LISTEN_RULE, given.listen)
+            raw.reject("containers.engines", "must be unix:///PATH", url)
+    if containers.host_address and (_parse_ip(containers.host_address) is None or containers.host_address in WILDCARDS):
+        raw.reject(
+            "containers.host_address", "must be an IP address that other hosts can reach", containers.host_address
+        )
+    if containers.listen and listen_address(containers.listen) is None:
+        raw.reject("containers.listen", LISTEN_RULE, containers.listen)
 
 
-def _check_choices(config: Config, settings: RawConfig) -> None:
-    for key, value, words in (
+def _check_choices(config: Config, raw: RawConfig) -> None:
+    for key, value, choices in (
         ("log.format", config.log.format, FORMATS),
         ("log.level", config.log.level, LEVELS),
         ("http.anonymous", config.http.anonymous, (*ANONYMOUS, INHERIT) if config.edge.follow else ANONYMOUS),
     ):
-        if value not in words:
-            settings.reject(key, f"must be {' or '.join(words)}", value)
+        if value not in choices:
+            raw.reject(key, f"must be {', '.join(choices[:-1])} or {choices[-1]}", value)
 
 
 _RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (
-    _check_identity, _check_zones, _check_peers, _check_listeners, _check_advertised, check_exposure, _check_secret, _check_peer_certificate, _check_https_certificate, _check_ranges, _check_backup,
-    *config_networks.RULES, _check_forward, *config_servers.RULES, *config_edge.RULES, _check_containers, _check_choices,
-)  # fmt: skip
+    _check_identity,
+    _check_zones,
+    _check_peers,
+    _check_listeners,
+    _check_advertised,
+    check_exposure,
+    _check_secret,
+    _check_peer_certificate,
+    _check_https_certificate,
+    _check_ranges,
+    _check_backup,
+    _check_cidrs,
+    _check_allowlist_size,
+    _check_client_networks,
+    _check_total_size,
+    _check_forward,
+    _check_tsig_keys,
+    _check_notify,
+    _check_update_keys,
+    _check_encrypted_dns,
+    _check_edge_follow,
+    _check_edge_token,
+    _check_node_only_options,
+    _check_containers,
+    _check_choices,
+)
 
 
-def _normalize(config: Config, settings: RawConfig) -> Config:
-    """Canonical zone and reverse zones, peers without ourselves, our own entry as the address we advertise."""
+def _normalize(config: Config, raw: RawConfig) -> Config:
+    """Canonicalize zones, URLs and paths.
+
+    Remove this node from ``peers``; with a wildcard listener, advertise that entry.
+    """
     others = {peer: address for peer, address in config.peers.items() if peer != config.id}
     own = config.peers.get(config.id, "") if is_wildcard(config.raft.listen) else ""
     return msgspec.structs.replace(
         config,
-        id="edge" if config.edge.follow and "id" not in settings.origins else config.id,
+        id="edge" if config.edge.follow and "id" not in raw.origins else config.id,
         zone=_canonical(config.zone),
         dns=msgspec.structs.replace(config.dns, consul_zone=_canonical(config.dns.consul_zone)),
         peers=others,

@@ -1,8 +1,8 @@
-"""How an edge follows the nodes over HTTP: one at a time, another when that one is silent, behind or without a leader.
+"""The edge's client of the nodes' change feed. It switches nodes if one is silent, behind or without a leader.
 
-Within one history it never takes an older state than it has. It takes another history only if that comes from a restore
-or the operator named it: a newly bootstrapped cluster would empty DNS. A strong read must also confirm that history, so
-that a node which missed the restore cannot bring back the previous state.
+Within one history, the edge never accepts a state older than its own. It accepts another history only if that comes
+from a restore or the operator named it, because a newly bootstrapped cluster would empty DNS. A strong read must also
+confirm that history, so that a node which missed the restore cannot bring back the previous state.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Final, NoReturn
 import aiohttp
 
 from discovery import limits
+from discovery.client.async_http import describe_error
 from discovery.edge.replica import Replica
 from discovery.errors import ConfigError, CorruptData, Unavailable
 from discovery.feed import edge_frames, frames
@@ -29,41 +30,41 @@ logger: Final = logging.getLogger(__name__)
 PATH: Final = "/api/v1/feed"
 CLUSTER_PATH: Final = "/api/v1/cluster"
 CONNECT_TIMEOUT_S: Final = 2.0
-READ_TIMEOUT_S: Final = 3.0  # a node says something every second
+READ_TIMEOUT_S: Final = 3.0  # a node sends its state every second
 SNAPSHOT_READ_TIMEOUT_S: Final = 30.0
 RETRY_S_MIN: Final = 0.1
 RETRY_S_MAX: Final = 1.0
 WARNING_INTERVAL_S: Final = 10.0
-TLS_CONTEXT_TTL_S: Final = 60.0  # for which certificates of authorities are not read again
+TLS_CONTEXT_TTL_S: Final = 60.0  # the CA file is read again after this time
 _FAILURES: Final = (aiohttp.ClientError, OSError, TimeoutError, frames.FeedError, CorruptData, ValueError)
 
 
 class FollowError(OSError):
-    """The node is no good now; the text says why."""
+    """The current node cannot be followed. The message gives the reason."""
 
 
 class FeedClient:
-    """Keeps a replica in step.
+    """Keeps a replica up to date.
 
     Args:
-        urls: of the nodes. Each follower begins with another, so that many spread over them.
-        token_file: with the token to show, read again for each connection; empty: none.
-        zone: that the cluster must serve; empty: any.
+        urls: the node URLs. They are shuffled, so that edges spread across the nodes.
+        token_file: a token file that is read for each connection, or empty.
+        zone: the zone that the cluster must serve, or empty for any.
         accept_history: id of a history to follow even if it does not come from a restore.
 
     Attributes:
-        url: of the node that is followed, or that was last.
-        following: whether one is.
-        begun: set once one was: the state was the latest then.
-        switches: how often it went to another one.
-        states: how many whole states were read.
+        url: the current node, or the next one to try.
+        following: whether a node is being followed.
+        synced: set once the replica has caught up with a node for the first time.
+        switches: the number of switches to another node.
+        snapshots: the number of full snapshots loaded.
     """
 
     def __init__(
         self, replica: Replica, urls: Sequence[str], token_file: str = "", zone: str = "", accept_history: str = ""
     ) -> None:
         self._replica = replica
-        self._urls = random.sample(urls, len(urls))  # no secret
+        self._urls = random.sample(urls, len(urls))  # need not be unpredictable
         self._token_file = token_file
         self._zone = zone
         self._accept_history = accept_history
@@ -80,8 +81,11 @@ class FeedClient:
         replica.fetch_latest_revision = self.latest_revision
 
     async def run(self) -> None:
-        """Follow for ever. Raises ConfigError: the cluster serves another zone, and nothing is known yet."""
-        pause_s = RETRY_S_MIN
+        """Follow the nodes until canceled.
+
+        Raises ConfigError if the cluster serves another zone and no state is known.
+        """
+        delay_s = RETRY_S_MIN
         async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as self._session:
             while True:
                 reasons = []
@@ -91,18 +95,18 @@ class FeedClient:
                     self._next_node()
                     if self._made_contact:
                         break
-                pause_s = RETRY_S_MIN if self._made_contact else min(2 * pause_s, RETRY_S_MAX)
+                delay_s = RETRY_S_MIN if self._made_contact else min(2 * delay_s, RETRY_S_MAX)
                 self._log_failures(reasons)
-                await asyncio.sleep(pause_s * random.random())  # noqa: S311 -- so that many do not come at once
+                await asyncio.sleep(delay_s * random.random())  # noqa: S311 -- jitter, so that edges do not reconnect all at once
 
     def _log_failures(self, reasons: Sequence[str]) -> None:
-        """Say why the feed ended; while no node is any good, now and then."""
+        """Log why the feed ended. While no node can be followed, warn at intervals."""
         now = asyncio.get_running_loop().time()
         if self._made_contact:
             logger.info("the feed ended: %s", "; ".join(reasons))
             self._warned_at = float("-inf")
         elif now - self._warned_at >= WARNING_INTERVAL_S:
-            logger.warning("no node can be followed, answering on from what is known: %s", "; ".join(reasons))
+            logger.warning("cannot follow any node, serving the last known state: %s", "; ".join(reasons))
             self._warned_at = now
 
     def _next_node(self) -> None:
@@ -112,18 +116,18 @@ class FeedClient:
         self.url = self._urls[0]
 
     async def _attempt(self) -> str:
-        """Follow the present node until that ends; why it did."""
+        """Follow the current node until it fails, and return the reason."""
         try:
             while True:
                 if self._corrupt or not self._replica.store.history or not await self._follow_changes():
                     await self._load_snapshot()
-        except _FAILURES as problem:
-            return str(problem) or type(problem).__name__
+        except _FAILURES as error:
+            return describe_error(error)
         finally:
             self.following = False
 
     def _get(
-        self, query: dict[str, str], silent_s: float, path: str = PATH, *, anonymous: bool = False
+        self, query: dict[str, str], read_timeout_s: float, path: str = PATH, *, anonymous: bool = False
     ) -> aiohttp.client._RequestContextManager:
         assert self._session is not None
         token = Path(self._token_file).read_text("ascii").strip() if self._token_file and not anonymous else ""
@@ -132,7 +136,7 @@ class FeedClient:
             params=query,
             headers={"Authorization": f"Bearer {token}"} if token else {},
             ssl=self._tls_context() if self.url.startswith("https:") else True,
-            timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=silent_s),
+            timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=read_timeout_s),
         )
 
     def _tls_context(self) -> ssl.SSLContext:
@@ -142,9 +146,10 @@ class FeedClient:
         return self._tls[1]
 
     async def _requires_token(self, feed_response: aiohttp.ClientResponse) -> bool:
-        """Find out whether the node refuses anonymous reads. Raises Left if its answer is inconclusive.
+        """Return whether the node rejects anonymous reads. Raises FollowError if its response is inconclusive.
 
-        Once per connection is enough, because a node ends its feeds when it closes. Probing works with every version.
+        Once per connection is enough, because a node ends its feeds when it starts to require tokens. Probing works
+        with every version.
         """
         if not self._token_file:
             return feed_response.status == 401
@@ -157,7 +162,7 @@ class FeedClient:
     # Changes
 
     async def _follow_changes(self) -> bool:
-        """Apply what comes; false when the node has not kept all that is missing here."""
+        """Apply changes as they arrive. Return false if the node has compacted changes that the replica lacks."""
         store = self._replica.store
         async with self._get({"history": store.history, "since": str(store.revision)}, READ_TIMEOUT_S) as response:
             if response.status == 410:
@@ -169,7 +174,7 @@ class FeedClient:
             async for data in response.content.iter_any():
                 for body in splitter.push(data):
                     self._handle_frame(edge_frames.decode(body))
-        raise FollowError("the connection ended")
+        raise FollowError("the connection was closed")
 
     def _handle_frame(self, frame: edge_frames.Frame) -> None:
         match frame:
@@ -185,48 +190,48 @@ class FeedClient:
         try:
             self._replica.apply(frame)
         except CorruptData:
-            self._corrupt = True  # half a change may be in it
+            self._corrupt = True  # the change may have been applied in part
             raise
 
     def _on_node_state(self, state: edge_frames.State) -> None:
-        """The node is there; but one that has lost the others may not be the best to follow."""
+        """Record that the node is up. Raise FollowError if it has lost its leader and there are other nodes to try."""
         if not self.following:
             self.following = self._made_contact = True
             self.synced.set()
             logger.info("following %s from revision %d", self.url, self._replica.store.revision)
         if state.stale_ms >= READ_TIMEOUT_S * 1000 and len(self._urls) > 1:
             self._made_contact = False
-            raise FollowError(f"it has known no leader for {state.stale_ms / 1000:.0f} s")
+            raise FollowError(f"the node has had no leader for {state.stale_ms / 1000:.0f} s")
 
-    # Whole states
+    # Snapshots
 
     async def _load_snapshot(self) -> None:
-        """Go on from the state of the node as it is now."""
+        """Replace the replica's state with a snapshot from the current node."""
         async with self._get({}, SNAPSHOT_READ_TIMEOUT_S) as response:
             await _check_response(response)
             self._check_snapshot(response)
             await self._confirm_history(response.headers["X-Registry-History"])
             token_required = await self._requires_token(response)
-            pieces = [data async for data in response.content.iter_any()]
-        store = await asyncio.to_thread(edge_frames.unpack, pieces)
+            chunks = [data async for data in response.content.iter_any()]
+        store = await asyncio.to_thread(edge_frames.unpack, chunks)
         self._corrupt = False
         self.snapshots += 1
-        logger.info("read the state at revision %d, %d bytes", store.revision, sum(map(len, pieces)))
+        logger.info("loaded a snapshot at revision %d, %d bytes", store.revision, sum(map(len, chunks)))
         self._replica.token_required = token_required
         self._replica.install(store)
 
     def _check_snapshot(self, response: aiohttp.ClientResponse) -> None:
         headers, own = response.headers, self._replica.store
         if self._zone and (zone := headers["X-Registry-Zone"]) != self._zone:
-            text = f"the cluster of {self.url} serves the zone {zone}: give --zone {zone}"
-            raise FollowError(text) if own.history else ConfigError(text)  # what is answered already goes on
+            text = f"the cluster of {self.url} serves the zone {zone}: use --zone {zone}"
+            raise FollowError(text) if own.history else ConfigError(text)  # an edge that is serving keeps running
         history, revision = headers["X-Registry-History"], int(headers["X-Registry-Revision"])
         if history == own.history and revision < own.revision:
-            raise FollowError(f"it is at revision {revision}, before {own.revision}")
+            raise FollowError(f"the node is at revision {revision}, behind this edge at {own.revision}")
         if own.history in ("", history):
             return
         if int(headers["X-Registry-Staleness-Ms"]) >= limits.STALE_AFTER_S * 1000:
-            raise FollowError("it has another history and knows no leader")
+            raise FollowError("the node has a different history and no leader")
         if history == self._accept_history:
             return
         if history in self._replica.previous_histories:
@@ -244,7 +249,7 @@ class FeedClient:
         async with self._get({"consistency": "strong"}, limits.BARRIER_TIMEOUT_S, CLUSTER_PATH) as response:
             await _check_response(response)
             if response.headers["X-Registry-History"] != history:
-                raise FollowError("it served a history that a restore has replaced")
+                raise FollowError("the node served a history that a restore has replaced")
 
     def _refuse_history(self, history: str, advice: str) -> NoReturn:
         """Raise Left with the remedy, and log it at once the first time."""
@@ -257,21 +262,21 @@ class FeedClient:
     # Strong reads
 
     async def latest_revision(self) -> int:
-        """A revision that holds all that was acknowledged before this call. Raises Unavailable."""
+        """Return a revision that includes every write acknowledged before this call. Raises Unavailable."""
         try:
             async with self._get({"consistency": "strong"}, limits.BARRIER_TIMEOUT_S, CLUSTER_PATH) as response:
                 await _check_response(response)
                 if response.headers["X-Registry-History"] != self._replica.store.history:
-                    raise FollowError("it has another history")
+                    raise FollowError("the node has a different history")
                 return int(response.headers["X-Registry-Revision"])
-        except _FAILURES as problem:
-            raise Unavailable(f"no node confirms what is the latest: {self.url}: {problem}") from None
+        except _FAILURES as error:
+            raise Unavailable(f"cannot confirm the latest revision with {self.url}: {describe_error(error)}") from None
 
 
 async def _check_response(response: aiohttp.ClientResponse) -> None:
-    """Raise Left unless the answer is a good one, and a node's: a proxy may say 200 to everything."""
+    """Raise FollowError unless the response is a 200 from a node. A proxy might return 200 for everything."""
     if response.status != 200:
         text = await response.content.read(limits.HTTP_HEADER_BYTES_MAX)
-        raise FollowError(f"answered {response.status}: {text.decode('utf-8', 'replace')}")
+        raise FollowError(f"status {response.status}: {text.decode('utf-8', 'replace')}")
     if "X-Registry-History" not in response.headers:
-        raise FollowError("something answers there that is no node")
+        raise FollowError("the server is not a discovery node")

@@ -1,7 +1,8 @@
-"""The process of an edge: ``python -m discovery.edge``, in the place of the node process under the same supervisor.
+"""The edge process, ``python -m discovery.edge``. The supervisor runs it in place of the node process.
 
-It follows the nodes over HTTP, hands what it hears to the DNS workers of this host, and answers what can be read. While
-no node can be reached it goes on with what it knows; that is on the disk too, so that it may be started in an outage.
+It follows a node over HTTP, feeds the changes to this host's DNS workers, and serves API reads. While no node is
+reachable, it serves its last known state. That state is also saved to disk, so that the edge can start during an
+outage.
 """
 
 from __future__ import annotations
@@ -38,12 +39,12 @@ from discovery.raft.storage.data_dir import DataDirectory, DirectoryInUse
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import liveness, log
 
-logger: Final = logging.getLogger("discovery.edge")  # not __main__
+logger: Final = logging.getLogger("discovery.edge")
 
 STATE_FILE: Final = "edge.state"
 METADATA_FILE: Final = "edge.json"
 SAVE_INTERVAL_S: Final = 5.0
-SAVE_TIME_FRACTION: Final = 0.01  # of the time at most
+SAVE_TIME_FRACTION: Final = 0.01  # saving may take at most this share of the time
 FRESHNESS_INTERVAL_S: Final = 0.5
 LOCK_TIMEOUT_S: Final = 1.0
 LOCK_POLL_S: Final = 0.02
@@ -58,28 +59,28 @@ class Metadata(msgspec.Struct, frozen=True):
 
 
 class StateFile:
-    """The state on the disk; the file's time says until when it was known to be the latest.
+    """The edge's saved state. The file's modification time records when the state was last known to be current.
 
     Raises:
-        ConfigError: another process has the directory, or it is a node's.
+        ConfigError: the data directory is locked by another process or belongs to a node.
     """
 
     def __init__(self, config: Config) -> None:
         self._directory = _lock_directory(Path(config.data_dir))
         self._path = self._directory.path / STATE_FILE
         if (self._directory.path / "identity.json").exists():
-            raise ConfigError(f"data_dir {config.data_dir}: belongs to a node of a cluster: give --data-dir")
+            raise ConfigError(f"data_dir {config.data_dir}: belongs to a node; give the edge its own --data-dir")
         self._saved: tuple[str, int, object] = ("", 0, None)
         self._metadata_path = self._directory.path / METADATA_FILE
         self._saved_metadata: Metadata | None = None
         self._has_token = bool(config.edge.token_file)
 
     def close(self) -> None:
-        """Give the directory free."""
+        """Unlock the data directory."""
         self._directory.close()
 
     def load(self, replica: Replica) -> None:
-        """Begin with what was saved, if it can be read."""
+        """Install the saved state in ``replica``, if it is readable."""
         metadata = self._load_metadata()
         replica.token_required = metadata.token_required
         replica.previous_histories.extend(metadata.previous_histories)
@@ -90,11 +91,11 @@ class StateFile:
         except FileNotFoundError:
             return
         except (OSError, CorruptData) as problem:
-            logger.warning("%s cannot be used, so it takes a node to begin: %s", self._path, problem)
+            logger.warning("cannot load the saved state from %s, waiting for a node: %s", self._path, problem)
             return
         self._saved = (store.history, store.revision, store.token_table)
         replica.install(store, age_s)
-        logger.info("beginning with the state at revision %d, the latest %.0f s ago", store.revision, age_s)
+        logger.info("loaded the saved state at revision %d, current %.0f s ago", store.revision, age_s)
 
     def _load_metadata(self) -> Metadata:
         """Read the metadata. Without it, assume a closed cluster if the edge itself uses a token."""
@@ -107,31 +108,29 @@ class StateFile:
             return Metadata(token_required=True)
 
     async def save(self, replica: Replica) -> None:
-        """Write what has changed since."""
+        """Save the state if it has changed, and update its timestamp."""
         store = replica.store
-        now = (store.history, store.revision, store.token_table)  # tokens move no revision
+        version = (store.history, store.revision, store.token_table)  # token changes do not advance the revision
         if not store.history:
             return
-        latest_at = time.time() - replica.staleness_ms() / 1000
+        current_at = time.time() - replica.staleness_ms() / 1000
         metadata = Metadata(replica.token_required, tuple(replica.previous_histories))
-        snapshot = store.snapshot() if now != self._saved else None
+        snapshot = store.snapshot() if version != self._saved else None
         try:
             if metadata != self._saved_metadata:  # first, so that a crash cannot leave private data marked as open
                 await asyncio.to_thread(_write_atomically, self._metadata_path, [msgspec.json.encode(metadata)])
                 self._saved_metadata = metadata
             if snapshot is not None:
                 await asyncio.to_thread(_write_atomically, self._path, edge_frames.pack(snapshot))
-                self._saved = now
-            os.utime(self._path, (latest_at, latest_at))
-            self._path.chmod(0o600)  # former versions let everybody read it
+                self._saved = version
+            os.utime(self._path, (current_at, current_at))
+            self._path.chmod(0o600)  # earlier versions made the file world-readable
         except OSError as problem:
-            logger.warning(
-                "the state cannot be saved; without a node this edge could not be started again: %s", problem
-            )
+            logger.warning("cannot save the state, which a restart during an outage needs: %s", problem)
 
 
 def _lock_directory(path: Path) -> DataDirectory:
-    """The directory; a predecessor that was killed gets a moment to let go of it."""
+    """Lock the data directory, waiting briefly for a killed predecessor to release it."""
     deadline = time.monotonic() + LOCK_TIMEOUT_S
     while True:
         try:
@@ -142,20 +141,20 @@ def _lock_directory(path: Path) -> DataDirectory:
         time.sleep(LOCK_POLL_S)
 
 
-def _write_atomically(path: Path, pieces: Iterable[bytes]) -> None:
-    """Replace the file whole; only its owner may read it, for it holds the values of all keys."""
-    fresh = path.with_suffix(".new")
-    fresh.unlink(missing_ok=True)  # one that was left behind would keep its mode
-    with os.fdopen(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
-        for piece in pieces:
-            file.write(piece)
+def _write_atomically(path: Path, chunks: Iterable[bytes]) -> None:
+    """Replace a file atomically. Use mode 0600, because the state contains the values of all keys."""
+    temporary = path.with_suffix(".new")
+    temporary.unlink(missing_ok=True)  # a leftover file would keep its mode
+    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb") as file:
+        for chunk in chunks:
+            file.write(chunk)
         file.flush()
         os.fsync(file.fileno())
-    fresh.replace(path)
+    temporary.replace(path)
 
 
 class Edge:
-    """The parts of a running edge. Raises ConfigError."""
+    """The components of a running edge. The constructor raises ConfigError."""
 
     def __init__(self, settings: NodeSettings, control: Control) -> None:
         config = settings.config
@@ -172,10 +171,10 @@ class Edge:
         )
         self._replica.samples.append(self._samples)
 
-    def _on_fatal(self, what: str, error: BaseException) -> None:
+    def _on_fatal(self, task_name: str, error: BaseException) -> None:
         if isinstance(error, ConfigError):
             self._control.fatal(2, error.detail)
-        abort_process(what, error)
+        abort_process(task_name, error)
 
     async def run(self) -> None:
         """Serve until SIGTERM."""
@@ -184,9 +183,8 @@ class Edge:
         self._hub.on_serving(self._control.serving)
         self._control.listen(self._set_workers, self._reload)
         self._state_file.load(self._replica)
-        self._tasks.spawn(
-            "pulse", report_liveness(liveness.LivenessSlot(self._settings.pulse))
-        )  # loading takes as long as it takes
+        # Report liveness only from here on, because loading the state has no time limit.
+        self._tasks.spawn("liveness", report_liveness(liveness.LivenessSlot(self._settings.pulse)))
         if self._frontend.cert_reloader is not None:
             self._tasks.spawn("certificate", self._frontend.cert_reloader.run())
         self._tasks.spawn("feed", self._feed_client.run())
@@ -209,18 +207,18 @@ class Edge:
         self._frontend.reload(settings, "edge")
 
     def _redirect_target(self) -> str:
-        """The node that takes what an edge does not. Raises NotApplied."""
+        """Return the URL of the node to redirect writes to. Raises NotApplied."""
         if not self._feed_client.following:
             urls = ", ".join(self._settings.config.edge.follow)
-            raise NotApplied(f"this is an edge, and it reaches none of the nodes that could do this: {urls}")
+            raise NotApplied(f"this edge must redirect the request to a node, but cannot reach any: {urls}")
         return self._feed_client.url
 
     def _samples(self) -> Iterator[Sample]:
-        follower = self._feed_client
+        client = self._feed_client
         for url in self._settings.config.edge.follow:
-            yield Sample("edge_following", (("url", url),), follower.following and follower.url == url)
-        yield Sample("edge_switches_total", (), follower.switches)
-        yield Sample("edge_states_total", (), follower.snapshots)
+            yield Sample("edge_following", (("url", url),), client.following and client.url == url)
+        yield Sample("edge_switches_total", (), client.switches)
+        yield Sample("edge_states_total", (), client.snapshots)
 
     async def _publish_freshness_loop(self) -> None:
         while True:
@@ -228,26 +226,26 @@ class Edge:
             await asyncio.sleep(FRESHNESS_INTERVAL_S)
 
     async def _save_loop(self) -> None:
-        took_s = 0.0
+        elapsed_s = 0.0
         while True:
-            await asyncio.sleep(max(SAVE_INTERVAL_S, took_s / SAVE_TIME_FRACTION))
-            begun = time.monotonic()
+            await asyncio.sleep(max(SAVE_INTERVAL_S, elapsed_s / SAVE_TIME_FRACTION))
+            started = time.monotonic()
             await self._state_file.save(self._replica)
-            took_s = time.monotonic() - begun
+            elapsed_s = time.monotonic() - started
 
     async def _start_api(self) -> None:
-        """Serve the API, and tell when DNS answers: then an edge is ready, in an outage too.
+        """Start the API, and report readiness once DNS is available, even during an outage.
 
-        What was saved is older than what clients have seen: it is shown only if no node tells the latest at once.
+        The saved state may be older than what clients have seen, so wait briefly for a node before serving it.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.STALE_AFTER_S):
                 await self._feed_client.synced.wait()
         await self._frontend.start(redirect_target=self._redirect_target)
-        while missing := [one.detail for one in self._replica.readiness() if "dns" in one.areas]:
+        while missing := [problem.detail for problem in self._replica.readiness() if "dns" in problem.areas]:
             nodes = ", ".join(self._settings.config.edge.follow)
-            known = self._replica.store.history
-            self._control.waiting("; ".join(missing) if known else f"a node that tells the state: {nodes}")
+            has_state = self._replica.store.history
+            self._control.waiting("; ".join(missing) if has_state else f"the initial state from one of: {nodes}")
             await asyncio.sleep(0.02)
         self._control.ready()
 
@@ -263,8 +261,8 @@ class Edge:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the process of an edge. Returns its exit code."""
-    parser = argparse.ArgumentParser(prog="discovery.edge", description="The process of a discovery edge.")
+    """Run the edge process and return its exit code."""
+    parser = argparse.ArgumentParser(prog="discovery.edge", description="Internal: the edge process.")
     parser.add_argument("--settings", required=True, help="JSON, see discovery/supervisor/launch.py")
     settings = msgspec.json.decode(parser.parse_args(arguments).settings, type=NodeSettings)
     log.setup(settings.config.log.format, settings.config.log.level, process="edge")

@@ -1,7 +1,6 @@
-"""The registry of an edge: a copy that follows a node. To API and DNS workers it is what a node's own registry is.
+"""The edge's read-only copy of the registry. It offers the API and the DNS workers the interface of a node's registry.
 
-It takes no command. What the API passes on to a node never comes here (:mod:`discovery.api.edge_redirect`); who asks all
-the same is refused.
+The API redirects writes to a node (:mod:`discovery.api.edge_redirect`). Any write that still arrives here is rejected.
 """
 
 from __future__ import annotations
@@ -27,26 +26,27 @@ from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
 from discovery.store.replica import groups
 
-READ_ONLY_MESSAGE: Final = "an edge changes nothing: ask a node"
+READ_ONLY_MESSAGE: Final = "an edge is read-only: send the request to a node"
 
 
 class NoEvictions:
-    """An edge evicts nobody."""
+    """Eviction statistics of an edge, which never evicts."""
 
     evicted = 0
 
 
 class Replica:
-    """State and feed of one edge.
+    """The state of an edge, and its feed to the DNS workers.
 
     Args:
-        node_id: of this edge.
-        hub: of its DNS workers.
-        clock: monotonic seconds.
+        node_id: the id of this edge.
+        hub: the feed server for its DNS workers.
+        clock: returns monotonic seconds.
 
     Attributes:
-        ask: asks the node that is followed for a revision that holds all that was acknowledged; raises Unavailable.
-        token_required: whether the cluster refuses anonymous reads, as last observed.
+        fetch_latest_revision: gets a revision that includes all acknowledged writes from the followed node. Raises
+            Unavailable.
+        token_required: whether the cluster rejects anonymous reads, as last observed.
         previous_histories: ids of the histories that this edge has left, oldest first.
     """
 
@@ -66,10 +66,13 @@ class Replica:
         self._node_state = edge_frames.State(None, 0, 0, 0)
         self._node_state_received = asyncio.Event()
 
-    # What comes from the node that is followed
+    # Input from the followed node
 
     def install(self, store: Store, age_s: float | None = None) -> None:
-        """Go on from a whole state; workers resume or read it whole. ``age_s``: how old it is, if it was kept here."""
+        """Replace the state.
+
+        Workers resume or resynchronize. ``age_s`` is the age of a state that was loaded from disk.
+        """
         if self.store.history not in ("", store.history):
             self.previous_histories.append(self.store.history)
         self.store = store
@@ -80,13 +83,13 @@ class Replica:
         self.publish_freshness()
 
     def apply(self, frame: edge_frames.Groups) -> None:
-        """The next revisions. Raises CorruptData: then another state must be installed."""
+        """Apply the next revisions. After CorruptData, the caller must install a new state."""
         for group in self.store.follow(groups(frame.rows), frame.side_data):
             self.hub.publish(group)
             self.waiting.applied(group)
 
     def update_node_state(self, state: edge_frames.State) -> None:
-        """How the node stands."""
+        """Record the status that the followed node reports."""
         if state.tokens is not None:
             self.store.follow_tokens(state.tokens)
         self._node_state = state
@@ -96,68 +99,68 @@ class Replica:
         self.publish_freshness()
 
     def publish_freshness(self) -> None:
-        """Tell the workers how fresh the state is; at least once a second."""
+        """Tell the workers how current the state is. Call this at least once a second."""
         self.hub.publish_state(not self.stale, self.staleness_ms() if self.stale else 0)
 
     @property
     def stale(self) -> bool:
-        """Whether no node that knows a leader was heard for ``limits.STALE_AFTER_S``."""
+        """Whether the last contact with a node that has a leader was ``limits.STALE_AFTER_S`` or more ago."""
         return self._clock() - self._fresh_at >= limits.STALE_AFTER_S
 
-    # What the API asks
+    # The registry interface for the API
 
     def staleness_ms(self) -> int:
-        """How old the state may be."""
+        """Return an upper bound on the age of the state."""
         return round((self._clock() - self._fresh_at) * 1000)
 
     def status(self) -> RaftStatus:
-        """The cluster as the node told; without a leader once that is too long ago."""
-        told = self._node_state
+        """Return the cluster status that the node last reported, without a leader if the report is stale."""
+        state = self._node_state
         return RaftStatus(
             node=self.node_id,
             role="edge",
-            term=told.term,
-            leader=None if self.stale else told.leader,
+            term=state.term,
+            leader=None if self.stale else state.leader,
             ready=False,
             commit=0,
             applied=0,
             last_index=0,
-            members=told.members,
+            members=state.members,
             leaderless_s=self.staleness_ms() / 1000 if self.stale else 0.0,
-            level=told.level,
+            level=state.level,
         )
 
     def readiness(self) -> list[Problem]:
-        """What keeps this edge from being ready. During an outage it is, for DNS."""
-        found = []
+        """Return the reasons why this edge is not ready. During an outage, it remains ready for DNS."""
+        problems = []
         if not self.store.history:
-            found.append(Problem("history", "no node has told this edge the state yet", ALL))
+            problems.append(Problem("history", "this edge has not received the state from a node yet", ALL))
         if self.stale:
-            text = f"no node that knows a leader was heard for {self.staleness_ms() / 1000:.0f} s"
-            found.append(Problem("leader", text, frozenset({"reads", "writes"})))
-        return found + [Problem("dns_workers", detail, frozenset({"dns"})) for detail in self.hub.lagging_workers()]
+            text = f"no contact with a node that has a leader for {self.staleness_ms() / 1000:.0f} s"
+            problems.append(Problem("leader", text, frozenset({"reads", "writes"})))
+        return problems + [Problem("dns_workers", detail, frozenset({"dns"})) for detail in self.hub.lagging_workers()]
 
     async def barrier(self) -> None:
-        """Wait until local reads show all that was acknowledged before this call. Raises Unavailable."""
+        """Wait until local reads include every write acknowledged before this call. Raises Unavailable."""
         try:
             async with asyncio.timeout(limits.BARRIER_TIMEOUT_S):
                 await self.waiting.reached(await self.fetch_latest_revision())
         except TimeoutError:
-            raise Unavailable("this edge does not hear of the latest changes in time: ask a node") from None
+            raise Unavailable("timed out waiting for this edge to catch up: send the request to a node") from None
 
     async def tokens(self) -> None:
-        """Wait until every token that was made before this call is known here. Raises Unavailable.
+        """Wait until every token created before this call is known here. Raises Unavailable.
 
-        They move no revision: the node tells of them when it tells how it stands, once a second.
+        Token changes do not advance the revision. They arrive with the node's status, once a second.
         """
         await self.barrier()
         await self._node_state_received.wait()
 
     async def remaining(self, lease_ids: Sequence[int]) -> dict[int, int | None]:
-        """Unknown here."""
+        """Return ``None`` for each lease, because an edge does not track the remaining time."""
         return dict.fromkeys(lease_ids)
 
-    # What only a node can
+    # Operations that need a node. Each raises NotApplied.
 
     async def write(
         self,
@@ -167,23 +170,18 @@ class Replica:
         actor: str = "",
         timeout_s: float = limits.WRITE_TIMEOUT_S,
     ) -> Written | TxnDone:
-        """Raises NotApplied."""
         _reject_write()
 
     async def visible(self, result: Written | TxnDone, *, cluster: bool = False) -> tuple[bool, list[str]]:
-        """Raises NotApplied."""
         _reject_write()
 
     async def heartbeat(self, items: Sequence[Beat], records: Records | None = None) -> HeartbeatResult:
-        """Raises NotApplied."""
         _reject_write()
 
     async def renew_lease(self, id: int) -> Lease:
-        """Raises NotApplied."""
         _reject_write()
 
     def consensus(self) -> Consensus:
-        """Raises NotApplied."""
         _reject_write()
 
 
@@ -192,4 +190,4 @@ def _reject_write() -> NoReturn:
 
 
 async def _no_node() -> int:
-    raise Unavailable("this edge follows no node yet")
+    raise Unavailable("this edge is not following a node yet")

@@ -68,7 +68,7 @@ class BackupScheduler:
         self._failing = False
 
     async def run(self) -> None:
-        """Take backups until cancelled."""
+        """Take backups until canceled."""
         while True:
             await self.step()
             await asyncio.sleep(min(RETRY_S, self._config.interval) if self._failing else POLL_S)

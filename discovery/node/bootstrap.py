@@ -41,7 +41,7 @@ PENDING_FILE: Final = "restore-pending"
 
 
 class Offer(msgspec.Struct, frozen=True):
-    """A member's answer to the bootstrap request.
+    """A member's response to the bootstrap request.
 
     Args:
         pending: whether the member was given a backup.
@@ -178,8 +178,8 @@ class Bootstrap:
 
     async def _request_offer(self, node: str) -> Offer:
         try:
-            answer = await self._raft.request(node, REQUEST, b"", REQUEST_TIMEOUT_S)
-            return msgspec.msgpack.decode(answer, type=Offer)
+            response = await self._raft.request(node, REQUEST, b"", REQUEST_TIMEOUT_S)
+            return msgspec.msgpack.decode(response, type=Offer)
         except NotFound:  # version 0.1.0 has neither this request nor --restore
             return Offer()
         except (RegistryError, msgspec.MsgspecError) as error:

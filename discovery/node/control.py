@@ -1,7 +1,6 @@
-"""The node's end of the channel to its supervisor: which workers there are, and what the supervisor should say.
+"""The node's end of the control channel to its supervisor. See :mod:`discovery.supervisor.control` for the messages.
 
-One JSON object a line, see :mod:`discovery.supervisor.control`. Writing blocks, for a moment at most: messages are small and
-few, and the last one, the reason of a fatal end, must be out before the process ends.
+Sending blocks briefly. Messages are small and rare, and a ``fatal`` message must be sent before the process exits.
 """
 
 from __future__ import annotations
@@ -25,11 +24,13 @@ ChildList = list[tuple[str, int, float]]
 
 
 class SupervisorMessage(msgspec.Struct, frozen=True):
-    """``workers``: (index, pid) of every DNS worker that runs.
+    """A control message from the supervisor.
 
-    ``reload``: read the files of the certificate again; these settings of DNS and log, if any, hold
-    from now on. A supervisor of a version before says a bool.
-    ``children``: name, starts, and seconds for which the next start is held back, of each process of this node.
+    Args:
+        workers: the index and pid of every running DNS worker.
+        reload: reload the certificates, and apply these DNS and log settings if there are any. Older supervisors send a
+            bool.
+        children: the name, start count and restart delay in seconds of each child process.
     """
 
     workers: WorkerList
@@ -38,7 +39,7 @@ class SupervisorMessage(msgspec.Struct, frozen=True):
 
 
 class Control:
-    """The channel. ``sock`` is connected; it is owned from here on."""
+    """The control channel. It takes ownership of the connected socket ``sock``."""
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock
@@ -52,37 +53,38 @@ class Control:
     def listen(
         self, on_workers: Callable[[WorkerList], None], on_reload: Callable[[dict[str, Any]], None] | None = None
     ) -> None:
-        """Call ``on_workers`` in the running loop with each list of workers that arrives from now on.
+        """Start reading messages in the running event loop.
 
-        ``on_reload`` is called when files should be read again, with the settings that hold from now on, if others do.
+        ``on_workers`` receives each list of workers. ``on_reload`` is called on SIGHUP with the new settings, which are
+        empty if none changed.
         """
         self._on_workers, self._on_reload = on_workers, on_reload or self._on_reload
         asyncio.get_running_loop().add_reader(self._sock.fileno(), self._read)
 
     def close(self) -> None:
-        """Stop listening; only within the loop."""
+        """Stop reading messages. Must be called in the event loop."""
         asyncio.get_running_loop().remove_reader(self._sock.fileno())
 
     def ready(self) -> None:
-        """The node serves."""
+        """Report that the node is serving."""
         self._send({"ready": True})
 
-    def waiting(self, what: str) -> None:
-        """What the node waits for before it is ready; said once while it stays the same."""
-        if what != self._last_waiting:
-            self._last_waiting = what
-            self._send({"waiting": what})
+    def waiting(self, reason: str) -> None:
+        """Report what the node is waiting for, unless that is unchanged."""
+        if reason != self._last_waiting:
+            self._last_waiting = reason
+            self._send({"waiting": reason})
 
     def serving(self, workers: list[int]) -> None:
-        """Which workers have joined their port, by process id."""
+        """Report the pids of the workers that are serving on the DNS port."""
         self._send({"serving": workers})
 
     def fatal(self, code: int, text: str) -> None:
-        """Why the node ends, with the exit code of the whole daemon: a restart would not help."""
+        """Report an error that a restart cannot fix. The supervisor then exits with ``code``."""
         self._send({"fatal": {"exit": code, "text": text}})
 
     def _send(self, message: object) -> None:
-        with contextlib.suppress(OSError):  # a supervisor that has gone takes this process with it
+        with contextlib.suppress(OSError):  # if the supervisor has died, the kernel kills this process too
             self._sock.sendall(json.dumps(message).encode() + b"\n")
 
     def _read(self) -> None:
@@ -97,8 +99,8 @@ class Control:
             return
         *lines, self._received = (self._received + data).split(b"\n")
         for line in lines:
-            told = msgspec.json.decode(line, type=SupervisorMessage)
-            self.children = told.children
-            self._on_workers(told.workers)
-            if told.reload is not False:
-                self._on_reload(told.reload if isinstance(told.reload, dict) else {})
+            message = msgspec.json.decode(line, type=SupervisorMessage)
+            self.children = message.children
+            self._on_workers(message.workers)
+            if message.reload is not False:
+                self._on_reload(message.reload if isinstance(message.reload, dict) else {})

@@ -1,8 +1,8 @@
-"""Dynamic updates of DNS clients in the node process: one message, one command, one answer.
+"""Apply dynamic DNS updates (RFC 2136) in the node process. Each message becomes one command and gets one response.
 
-The signature was checked by the DNS worker that took the message. It is also what makes a message one: a repetition, by
-a client that has heard nothing or by somebody who has listened, changes nothing and gets the answer of the first, on
-every node, for longer than a signature holds.
+The DNS worker that received the message has verified its TSIG signature. The signature also identifies the message. A
+client's retransmission or an eavesdropper's replay changes nothing and gets the original response, on every node and
+for longer than the signature is valid.
 """
 
 from __future__ import annotations
@@ -33,95 +33,100 @@ class UpdateHandler:
     """Applies updates through the registry.
 
     Args:
-        registry: of this node.
-        zone: in text.
-        settings: of the DNS server.
+        registry: this node's registry.
+        zone: the zone name as text.
+        settings: the DNS server's settings.
     """
 
     def __init__(self, registry: Registry, zone: str, settings: Settings) -> None:
         self._registry = registry
         self._origin = records.transfer_origin(zone, settings)
         self._running: set[asyncio.Task[None]] = set()
-        self._retry_lock = asyncio.Lock()  # who got in each other's way tries again one by one, or would do so again
-        self._recent_rcodes: dict[tuple[str, bytes], int] = {}  # response codes of late, by key and MAC
+        self._retry_lock = asyncio.Lock()  # conflicting updates retry one at a time, so that they do not conflict again
+        self._recent_rcodes: dict[tuple[str, bytes], int] = {}  # by key name and MAC
 
-    def submit(self, link: WorkerConnection, frame: frames.Update) -> None:
-        """Apply an update and answer the worker that sent it, later."""
+    def submit(self, connection: WorkerConnection, frame: frames.Update) -> None:
+        """Start applying an update. The response is sent to the worker when it completes."""
         if len(self._running) >= limits.DNS_UPDATES_MAX:
-            link.send(frames.Updated(frame.id, codes.SERVFAIL))
+            connection.send(frames.Updated(frame.id, codes.SERVFAIL))
             return
-        task = asyncio.get_running_loop().create_task(self._respond(link, frame))
+        task = asyncio.get_running_loop().create_task(self._respond(connection, frame))
         self._running.add(task)
         task.add_done_callback(self._running.discard)
 
-    async def _respond(self, link: WorkerConnection, frame: frames.Update) -> None:
+    async def _respond(self, connection: WorkerConnection, frame: frames.Update) -> None:
         rcode = self._recent_rcodes.get((frame.key, frame.mac), codes.SERVFAIL)
         try:
             if rcode == codes.SERVFAIL:
                 rcode = await self.apply(frame)
                 self._remember(frame, rcode)
         except Exception:
-            logger.exception("a dynamic update could not be applied: a defect, report it")
-        link.send(frames.Updated(frame.id, rcode))
+            logger.exception("internal error while applying a dynamic update")
+        connection.send(frames.Updated(frame.id, rcode))
 
     def _remember(self, frame: frames.Update, rcode: int) -> None:
-        """What is sent again need not go through the log again: anybody who has listened can send it, and often."""
+        """Cache the response code, so that replays do not reach the Raft log.
+
+        Any eavesdropper can send them in bulk.
+        """
         if rcode != codes.SERVFAIL:
             self._recent_rcodes[frame.key, frame.mac] = rcode
         if len(self._recent_rcodes) > limits.DNS_UPDATES_ANSWERED_MAX:
             del self._recent_rcodes[next(iter(self._recent_rcodes))]
 
     async def apply(self, frame: frames.Update) -> int:
-        """The response code; NOERROR only once it is committed, SERVFAIL when it is not or nobody knows."""
+        """Return the response code: NOERROR once committed, SERVFAIL after a failure or an unknown outcome."""
         try:
             rcode = await self._attempt(frame, 0)
             if rcode is None:
                 async with asyncio.timeout(limits.WRITE_TIMEOUT_S), self._retry_lock:
                     rcode = await self._retry(frame)
         except ClientError as error:
-            logger.info("an update of DNS client %s was refused: %s", frame.key, error.detail)
+            logger.info("refused a dynamic update signed with key %s: %s", frame.key, error.detail)
             return codes.REFUSED
         except (RegistryError, TimeoutError):
             return codes.SERVFAIL
         return rcode
 
     async def _retry(self, frame: frames.Update) -> int:
-        for number in range(1, ATTEMPTS_MAX):
-            rcode = await self._attempt(frame, number)
+        for attempt in range(1, ATTEMPTS_MAX):
+            rcode = await self._attempt(frame, attempt)
             if rcode is not None:
                 return rcode
         return codes.SERVFAIL
 
-    async def _attempt(self, frame: frames.Update, number: int) -> int | None:
-        """Plan by the state that is, then apply if what was looked at is still as it was; ``None``: it is not.
+    async def _attempt(self, frame: frames.Update, attempt: int) -> int | None:
+        """Plan the update against the current state and apply it. Return ``None`` if the records it read have changed.
 
-        What is refused is written down too, as a command that does nothing: or somebody else could send it again, and
-        have it applied, once its conditions hold.
+        A rejected update is also recorded, as a no-op command. Otherwise an eavesdropper could replay it later, when
+        its prerequisites hold.
         """
-        request = Idempotency(f"dns:{frame.mac.hex()}:{number}", hashlib.sha256(frame.message).digest())
+        request = Idempotency(f"dns:{frame.mac.hex()}:{attempt}", hashlib.sha256(frame.message).digest())
         await self._registry.barrier()
-        refused = 0
+        rejection_rcode = 0
         command: Command = _NO_OP
         try:
             command = self._plan(update.read(frame.message, self._origin.labels))
-        except update.UpdateRejected as refusal:
-            refused = refusal.rcode
+        except update.UpdateRejected as rejection:
+            rejection_rcode = rejection.rcode
         try:
             result = await self._registry.write(command, idempotency=request, actor=f"dns:{frame.key}")
         except PreconditionFailed:
             return None
         if not isinstance(result, Written):
-            return refused or codes.REFUSED
+            return rejection_rcode or codes.REFUSED
         await self._registry.visible(result)
         return codes.NOERROR
 
     def _plan(self, request: update.Request) -> Command:
-        """The command, which knows what it was decided by. Raises :class:`discovery.dns.primary.update.UpdateRejected`."""
+        """Return the update's command, guarded by the records it depends on.
+
+        Raises the update module's rejection error.
+        """
         store = self._registry.store
         command = update.plan(request, self._origin, store)
-        places = update.dependencies(request, self._origin, store)
-        if (
-            not places or self._registry.status().level < feature_levels.EXACT
-        ):  # older versions guard the instance alone
+        dependencies = update.dependencies(request, self._origin, store)
+        # At older feature levels, only the instance itself is guarded.
+        if not dependencies or self._registry.status().level < feature_levels.EXACT:
             return command
-        return Guarded(command, store.revision, places)
+        return Guarded(command, store.revision, dependencies)

@@ -1,7 +1,4 @@
-"""What clients of a host see of a node, or of an edge: HTTP API with its certificate, answers as DNS gives them.
-
-Both processes have a registry behind it, a hub for DNS workers beside it, and a supervisor above.
-"""
+"""The client-facing part that nodes and edges share: the HTTP API, its certificate, and the resolver behind it."""
 
 from __future__ import annotations
 
@@ -41,21 +38,21 @@ from discovery.system import liveness, log
 logger: Final = logging.getLogger(__name__)
 
 DRAIN_TIMEOUT_S: Final = 5.0
-EMPTY_ALLOWLIST: Final = Allowlist(())  # where nobody runs checks
-SHUTDOWN_TIMEOUT_S: Final = 1.0  # for those that are not done then
+EMPTY_ALLOWLIST: Final = Allowlist(())  # for an edge, which runs no checks
+SHUTDOWN_TIMEOUT_S: Final = 1.0  # for requests that are still running after the drain
 DRAIN_POLL_S: Final = 0.02
 
 
 class Frontend:
-    """The HTTP half of a process.
+    """The HTTP server of a node or an edge.
 
     Args:
-        settings: what the process was told.
-        registry: what is served.
+        settings: the settings from the supervisor.
+        registry: the registry to serve.
 
     Attributes:
-        served: keeps the certificate that clients are shown; ``None``: HTTP is plain.
-        own: the token of this host, ``None`` where nobody needs one.
+        cert_reloader: holds the HTTPS certificate; ``None`` for plain HTTP.
+        local_token: the token in the data directory; ``None`` if requests need no token.
     """
 
     def __init__(self, settings: NodeSettings, registry: Registry) -> None:
@@ -73,16 +70,16 @@ class Frontend:
         streams: XdsStats | None = None,
         redirect_target: Callable[[], str] | None = None,
     ) -> None:
-        """Answer on the sockets of the supervisor; the arguments are those of the API (:mod:`discovery.api.app`)."""
+        """Serve on the sockets inherited from the supervisor. The arguments are passed to :mod:`discovery.api.app`."""
         config = self._settings.config
         host = urlsplit(self._settings.http_url).hostname
-        known = frozenset([host] if host else [])
+        hosts = frozenset([host] if host else [])
         names = own_names(config.id, config.zone, config.dns.consul_zone)
         http = config.http
-        told = app.Settings(
-            config.zone, known, http.anonymous, self.local_token, http.rate_limit, allowlist, redirect_target, names
+        api_settings = app.Settings(
+            config.zone, hosts, http.anonymous, self.local_token, http.rate_limit, allowlist, redirect_target, names
         )
-        self._server = app.make_app(self._registry, resolver=self._resolver, settings=told, streams=streams)
+        self._server = app.make_app(self._registry, resolver=self._resolver, settings=api_settings, streams=streams)
         self._server.certificate = lambda: certificate_status(self.cert_reloader)
         listeners = [socket.socket(fileno=fd) for fd in self._settings.http_fds]
         self._runner = await app.serve(
@@ -90,25 +87,27 @@ class Frontend:
         )
 
     def tls_context(self) -> SSLContext | None:
-        """For listening sockets; ``None``: plain."""
-        served = self.cert_reloader
-        if served is None:
+        """Return the TLS context for listening sockets, or ``None`` for plain HTTP."""
+        reloader = self.cert_reloader
+        if reloader is None:
             return None
-        asks = bool(self._settings.config.http.client_ca)
-        return tls.context(lambda: served.current.server if served.current else None, require_client_cert=asks)
+        requires_client_cert = bool(self._settings.config.http.client_ca)
+        return tls.context(
+            lambda: reloader.current.server if reloader.current else None, require_client_cert=requires_client_cert
+        )
 
     def reload(self, settings: dict[str, Any], process: str) -> None:
-        """SIGHUP: what is told of DNS and log, if anything, holds from now on."""
+        """Apply new DNS and log settings after SIGHUP. ``settings`` is empty if none changed."""
         if settings:
             dns = msgspec.convert(settings, DnsSettings)
             log.setup(dns.log_format, dns.log_level, process=process)
             self._resolver.set_settings(dns)
-            logger.debug("the new options of DNS and log hold here")
+            logger.debug("applied the new DNS and log options")
 
-    # The end
+    # Shutdown
 
     async def stop_accepting(self) -> None:
-        """Take no new connections, say on the others that they end, and let go of all who wait for changes."""
+        """Stop accepting connections, disable keep-alive on open ones, and wake all blocking requests."""
         if self._runner is not None:
             for site in list(self._runner.sites):
                 await site.stop()
@@ -117,36 +116,38 @@ class Frontend:
         self._registry.waiting.close()
 
     async def finish_requests(self) -> None:
-        """Let requests under way end: aiohttp's own shutdown would drop what is still to come of their bodies."""
+        """Wait for requests in flight. aiohttp's own shutdown would discard the unread part of their bodies."""
         if self._runner is None or self._server is None:
             return
         for _ in range(round(DRAIN_TIMEOUT_S / DRAIN_POLL_S)):
-            await asyncio.sleep(DRAIN_POLL_S)  # also at first: who has just been answered may be about to ask again
+            await asyncio.sleep(DRAIN_POLL_S)  # sleep first: a client that just got a response may send another request
             if not self._server.is_busy():
                 break
         await self._runner.cleanup()
 
 
-async def report_liveness(giver: liveness.LivenessSlot) -> None:
-    """Tell the supervisor that this loop goes round; it ends with the drain, which has a deadline of its own."""
+async def report_liveness(slot: liveness.LivenessSlot) -> None:
+    """Report to the supervisor that the event loop is running.
+
+    This stops during the drain, which has its own deadline.
+    """
     while True:
-        giver.touch()
+        slot.touch()
         await asyncio.sleep(liveness.INTERVAL_S)
 
 
 def _create_local_token(config: Config) -> Token | None:
-    """The node's own token, by which people on this host get in whatever becomes of the others."""
+    """Create the node's local token, which gives this host's operators access even if all other tokens are lost."""
     if config.http.anonymous == "operate":
         return None
     try:
         return tokens.write_local_token(Path(config.data_dir), config.id)
     except OSError as error:
-        logger.warning("cannot write the token of this host: %s; those of the cluster work all the same", error)
+        logger.warning("cannot write operator-token, cluster tokens still work: %s", error)
         return None
 
 
 def _https_reloader(config: Config) -> CertReloader | None:
-    """Of the certificate that clients are shown."""
     http = config.http
     if not http.cert:
         return None

@@ -1,8 +1,9 @@
-"""The node process: ``python -m discovery.node``, started and watched by the supervisor.
+"""The node process, ``python -m discovery.node``, which the supervisor starts and monitors.
 
-Joins the rooms: data directory, Raft, registry, feed, HTTP API, own place in the catalogue. It ends with exit code 0
-after SIGTERM; with 2 or 1 for a configuration or data directory that a restart cannot mend, having told the supervisor
-why; and at once, with 1, when a background task dies: a part that is silently missing is worse than a restart.
+It connects the data directory, Raft, the registry, the feed, the HTTP API and the node's own registration. It exits
+with 0 after SIGTERM. For an error that a restart cannot fix, it reports the reason to the supervisor and exits with 2
+(configuration) or 1 (data directory). If a background task dies, it exits immediately with 1, because a restart is
+safer than running without that task.
 """
 
 from __future__ import annotations
@@ -54,21 +55,21 @@ from discovery.system import liveness, log
 if TYPE_CHECKING:
     from discovery.api.xds.server import Server as XdsServer
 
-logger: Final = logging.getLogger("discovery.node")  # not __main__
+logger: Final = logging.getLogger("discovery.node")
 
 READY_POLL_S: Final = 0.02
 LOCK_TIMEOUT_S: Final = 1.0
 LOCK_POLL_S: Final = 0.02
-_GC_THRESHOLD: Final = 50_000  # allocations; records are not tracked by the collector, so that it finds next to none
+_GC_THRESHOLD: Final = 50_000  # allocations; the collector does not track records, so it would find little
 
 
 class Node:
-    """The parts of a running node.
+    """The components of a running node. The constructor reads the data directory and blocks.
 
-    Raises (from the constructor, which reads the data directory, blocking):
-        ConfigError: the directory is in use, or another node's, zone's or cluster's.
-        CorruptData: a file in it is damaged.
-        DiskFull: not even what is there could be made durable.
+    Raises:
+        ConfigError: the directory is in use, or belongs to another node, zone or cluster.
+        CorruptData: a file in it is corrupt.
+        DiskFull: the existing data could not be synced to disk.
     """
 
     def __init__(self, settings: NodeSettings, control: Control) -> None:
@@ -92,7 +93,7 @@ class Node:
         self._xds = self._xds_server() if settings.xds_fds else None
 
     def _open_raft(self, config: RaftConfig) -> Raft:
-        """The member of the cluster; a predecessor that was killed gets a moment to let go of the data directory."""
+        """Open the Raft node, waiting briefly for a killed predecessor to release the data directory."""
         deadline = time.monotonic() + LOCK_TIMEOUT_S
         while True:
             try:
@@ -100,23 +101,23 @@ class Node:
             except data_dir.DirectoryInUse:
                 if time.monotonic() >= deadline:
                     raise
-            except OSError as error:  # not for want of room: that is DiskFull
+            except OSError as error:  # a full disk raises DiskFull instead
                 raise CorruptData(
-                    f"the disk failed while the data directory was read: {error}. Way out: look after the disk, then "
-                    f"start the node again; on a new disk begin with an empty directory as a new member"
+                    f"cannot read the data directory: {error}. Repair the disk and start the node again, "
+                    "or add it as a new member with an empty directory on a new disk"
                 ) from error
             time.sleep(LOCK_POLL_S)
 
-    def _on_fatal(self, what: str, error: BaseException) -> NoReturn:
-        """Raft cannot go on: end at once, and when the disk failed, for good.
+    def _on_fatal(self, task_name: str, error: BaseException) -> NoReturn:
+        """Exit after a fatal Raft error. After a disk error, also stop the supervisor from restarting the node.
 
-        After a failed fsync the kernel may show data as written that is not on the disk; a node started again that
-        believed it would break its promises.
+        After a failed fsync, the page cache may hold data that is not on disk. A restarted node would trust it and
+        could lose acknowledged writes or votes.
         """
         if isinstance(error, OSError | CorruptData | UnsupportedFeatureLevel):
             code = 2 if isinstance(error, UnsupportedFeatureLevel) else 1
-            self._control.fatal(code, f"{what} ({self._settings.config.data_dir}): {error}")
-        abort_process(what, error)
+            self._control.fatal(code, f"{task_name} ({self._settings.config.data_dir}): {error}")
+        abort_process(task_name, error)
 
     async def run(self) -> None:
         """Serve until SIGTERM, then drain."""
@@ -134,29 +135,30 @@ class Node:
             self._registry.samples.append(backups.samples)
             self._spawn("backups", backups.run())
         if self._self_registration is not None:
-            self._spawn("presence", self._self_registration.run())
+            self._spawn("self-registration", self._self_registration.run())
         self._spawn("consul", CheckReaper(self._registry).run())
         await self._stop.wait()
         await self._drain()
 
-    def _spawn(self, what: str, work: Coroutine[Any, Any, None]) -> None:
-        self._tasks.spawn(what, work)
+    def _spawn(self, name: str, coroutine: Coroutine[Any, Any, None]) -> None:
+        self._tasks.spawn(name, coroutine)
 
     async def _start(self) -> None:
         settings = self._settings
         await self._hub.start(settings.feed)
         self._hub.on_serving(self._control.serving)
         updates = UpdateHandler(self._registry, settings.config.zone, msgspec.convert(settings.dns, DnsSettings))
-        self._hub.on_update = lambda link, update: (
-            updates.submit(link, update) if self._registry.store.history else reject_update(link, update)
+        self._hub.on_update = lambda connection, update: (
+            updates.submit(connection, update) if self._registry.store.history else reject_update(connection, update)
         )
-        for keeper in self._cert_reloaders():
-            self._spawn("certificate", keeper.run())
+        for reloader in self._cert_reloaders():
+            self._spawn("certificate", reloader.run())
         self._control.listen(self._set_workers, self._reload)
         await self._raft.start([socket.socket(fileno=settings.raft_fd)])
         await self._registry.start()
-        self._spawn("pulse", report_liveness(self._liveness))  # reading the data directory takes as long as it takes
-        if self._raft.cluster:  # what a new node waits for is told by the API
+        # start only now, because reading the data directory has no time limit
+        self._spawn("liveness", report_liveness(self._liveness))
+        if self._raft.cluster:  # a new node starts its API at once, so that the API can report what it is waiting for
             await self._registry.current.wait()
         await self._frontend.start(self._checks.allowlist, self._xds)
         if self._xds is not None:
@@ -164,34 +166,40 @@ class Node:
             self._spawn("xds", self._xds.watch())
 
     def _cert_reloaders(self) -> list[CertReloader]:
-        return [one for one in (self._peer_cert_reloader, self._frontend.cert_reloader) if one is not None]
+        return [
+            reloader for reloader in (self._peer_cert_reloader, self._frontend.cert_reloader) if reloader is not None
+        ]
 
     def _set_workers(self, workers: WorkerList) -> None:
         self._hub.children = self._control.children
         self._hub.set_workers(workers)
 
     def _reload(self, settings: dict[str, Any]) -> None:
-        """SIGHUP: read the certificates again; what is told of DNS and log holds from now on."""
-        for keeper in self._cert_reloaders():
-            keeper.request_reload()
+        """Reload the certificates and apply new DNS and log settings after SIGHUP."""
+        for reloader in self._cert_reloaders():
+            reloader.request_reload()
         self._frontend.reload(settings, "node")
 
     def _xds_server(self) -> XdsServer:
-        from discovery.api.xds import server  # not at the head: only who serves Envoys pays for HTTP/2
+        # imported at start-up, and only if xDS is enabled, because HTTP/2 costs memory
+        from discovery.api.xds import server
 
         config = self._settings.config
-        gate = auth.make_authorizer(self._registry, config.http.anonymous, self._frontend.local_token)
-        return server.Server(self._registry, config.zone, gate)
+        authorizer = auth.make_authorizer(self._registry, config.http.anonymous, self._frontend.local_token)
+        return server.Server(self._registry, config.zone, authorizer)
 
     async def _report_readiness(self) -> None:
-        """Tell the supervisor what is missing, until nothing is; without a leader everything else only follows."""
+        """Report what the node is waiting for until it is ready.
+
+        Report a missing leader first, as it explains the rest.
+        """
         while missing := self._registry.readiness():
             self._control.waiting(self._raft.waiting() or "; ".join(problem.detail for problem in missing))
             await asyncio.sleep(READY_POLL_S)
         self._control.ready()
 
     async def _drain(self) -> None:
-        """Take no new connections, leave the catalogue, finish requests, hand over leadership, end."""
+        """Stop accepting connections, deregister, finish requests, transfer leadership and stop."""
         logger.info("draining")
         await self._frontend.stop_accepting()
         if self._xds is not None:
@@ -200,7 +208,7 @@ class Node:
         if self._self_registration is not None:
             await self._self_registration.leave()
         await self._frontend.finish_requests()
-        await self._checks.stop()  # late: others take over once this node is gone
+        await self._checks.stop()  # late, because other nodes take over the checks only once this one is gone
         await self._raft.stop()
         await self._registry.stop()
         await self._hub.stop()
@@ -208,27 +216,30 @@ class Node:
 
 
 def examine(config: Config) -> None:
-    """Refuse at the trial of an upgrade what :func:`main` would end with 2 for: that ends the whole daemon.
+    """Fail an upgrade's preflight check if :func:`main` would exit with 2, which would stop the entire daemon.
 
     Raises:
-        ConfigError, CorruptData: the installed packages or the data directory are not for this version.
+        ConfigError, CorruptData: the installed packages or the data directory are incompatible with this version.
     """
     verify_source()
     data_dir.check_directory(Path(config.data_dir), config.id, config.zone, supported())
 
 
 def _check_allowlist(config: Config) -> Allowlist:
-    """Where checks may go: to loopback only from a node that nobody else reaches, as on a developer's machine."""
+    """Return the networks that checks may connect to. Loopback counts only if the node itself listens only there."""
     return Allowlist(config.checks.allow, loopback=all(map(is_loopback, (*config.http.listen, config.raft.listen))))
 
 
 def _peer_reloader(config: Config) -> CertReloader | None:
-    """Of the certificate. One that does not fit any more is no reason not to start: this node still serves DNS."""
+    """Return the reloader of the peer certificate.
+
+    Invalid files do not prevent the start: the node can still serve DNS.
+    """
     tls = config.tls
     return CertReloader(TlsFiles(tls.cert, tls.key, tls.ca), config.id) if tls.cert else None
 
 
-def _raft_config(settings: NodeSettings, keeper: CertReloader | None) -> RaftConfig:
+def _raft_config(settings: NodeSettings, reloader: CertReloader | None) -> RaftConfig:
     config = settings.config
     return RaftConfig(
         node=config.id,
@@ -238,7 +249,7 @@ def _raft_config(settings: NodeSettings, keeper: CertReloader | None) -> RaftCon
         raft=settings.raft_address,
         http=settings.http_url,
         secret=read_secret(config),
-        keeper=keeper,
+        keeper=reloader,
         version=discovery.__version__,
         level=supported(),
     )
@@ -253,16 +264,14 @@ def _create_self_registration(settings: NodeSettings, registry: Registry) -> sel
         settings.config.dns.advertise,
     )
     if instance is None:
-        logger.warning(
-            "no advertised address is an IP address, so this node is not in discovery.system.svc: give --dns-advertise"
-        )
+        logger.warning("cannot register this node in discovery.system.svc without an IP address: set --dns-advertise")
         return None
     return self_registration.SelfRegistration(registry, instance)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run a node process. Returns its exit code."""
-    parser = argparse.ArgumentParser(prog="discovery.node", description="The node process of a discovery node.")
+    """Run the node process and return its exit code."""
+    parser = argparse.ArgumentParser(prog="discovery.node", description="Internal: the node process.")
     parser.add_argument("--settings", required=True, help="JSON, see discovery/supervisor/launch.py")
     settings = msgspec.json.decode(parser.parse_args(arguments).settings, type=NodeSettings)
     log.setup(settings.config.log.format, settings.config.log.level, process="node")
@@ -272,7 +281,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             runner.run(_run(settings, control))
     except DiskFull as error:
         logger.error("the node cannot start: %s", error.detail)
-        return 1  # the supervisor tries again
+        return 1  # the supervisor restarts the process
     except (ConfigError, CorruptData) as error:
         code = 2 if isinstance(error, ConfigError) else 1
         control.fatal(code, error.detail)

@@ -1,8 +1,8 @@
-"""A node's own place in the catalogue: ``discovery.system.svc.<zone>`` (CONTRACT section 3).
+"""Register the node itself as the service ``discovery.system.svc.<zone>``.
 
-Each node registers itself like any service, as instance ``<node id>`` of ``system/discovery`` with a lease that it
-renews; so a node that died leaves DNS as every other instance does, and the list is the same on all nodes. It must
-never harm the node: whatever fails is tried again later.
+Each node is the instance ``<node id>`` of ``system/discovery``, with a lease that it renews. A dead node therefore
+leaves DNS like any other instance, and all nodes return the same list. A failure must not affect the node, so it is
+simply retried.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ LEAVE_TIMEOUT_S: Final = 1.0
 
 
 def own_instance(node: str, http_url: str, dns_address: str, raft_address: str, dns_ip: str = "") -> Instance | None:
-    """What this node registers; ``None`` when no IP address of its own is known (all are host names).
+    """Return the instance that describes this node, or ``None`` if it has only host names and no IP address.
 
     Args:
-        node: its id, which is a label and so its host name.
-        http_url: advertised URL.
-        dns_address: where its DNS answers, ``HOST:PORT``.
-        raft_address: advertised to peers, ``HOST:PORT``.
-        dns_ip: the advertised address of its DNS, or empty.
+        node: the node id, which is a DNS label and serves as the host name.
+        http_url: the advertised URL.
+        dns_address: the DNS listen address, ``HOST:PORT``.
+        raft_address: the advertised Raft address, ``HOST:PORT``.
+        dns_ip: the advertised DNS address, or empty.
     """
     http = urlsplit(http_url)
     dns, raft = split_address(dns_address), split_address(raft_address)
@@ -53,15 +53,15 @@ def own_instance(node: str, http_url: str, dns_address: str, raft_address: str, 
 
 
 def own_names(node: str, zone: str, consul_zone: str = "") -> frozenset[str]:
-    """What clients call this node by DNS, lower case: names of its own and of all nodes, whole and by search lists.
+    """Return the lower-case DNS names that resolve to this node, fully qualified and as shortened by search lists.
 
     Args:
-        node: its id.
-        zone: the DNS suffix.
-        consul_zone: that of names in Consul's form, or empty.
+        node: the node id.
+        zone: the main zone.
+        consul_zone: the zone for Consul-style names, or empty.
     """
-    both = f"{SERVICE}.{NAMESPACE}", f"{node}.{SERVICE}.{NAMESPACE}"
-    names = {f"{name}{end}" for name in both for end in ("", ".svc", f".svc.{zone}")}
+    bases = f"{SERVICE}.{NAMESPACE}", f"{node}.{SERVICE}.{NAMESPACE}"
+    names = {f"{name}{suffix}" for name in bases for suffix in ("", ".svc", f".svc.{zone}")}
     if consul_zone:
         names |= {f"{name}.{consul_zone}" for name in ("consul.service", f"{node}.node")}
     return frozenset(name.lower() for name in names)
@@ -83,17 +83,17 @@ class SelfRegistration:
         self._lease = 0
 
     async def run(self) -> None:
-        """Register, renew, register again after a loss; until cancelled."""
+        """Register and renew until canceled, and register again if the registration is lost."""
         while True:
             try:
                 await (self._renew() if self._lease else self._register())
                 await asyncio.sleep(HEARTBEAT_S)
             except RegistryError as error:
-                logger.debug("not registered: %s", error.detail)
+                logger.debug("self-registration failed: %s", error.detail)
                 await asyncio.sleep(RETRY_S)
 
     async def leave(self) -> None:
-        """Deregister, if the cluster takes it in a moment; otherwise the lease runs out."""
+        """Deregister if the cluster responds quickly. Otherwise the lease expires."""
         if self._lease:
             command = Deregister(*self._name(), holder=self._lease, reason="drained")
             with contextlib.suppress(RegistryError):
@@ -103,27 +103,27 @@ class SelfRegistration:
         return NAMESPACE, SERVICE, self._instance.id
 
     async def _register(self) -> None:
-        """Take the place. After a restart within the TTL the lease is ours still, and nothing changes.
+        """Register the node. After a restart within the TTL, it keeps its lease and nothing changes.
 
-        The state must be read first: after a restart it comes back only as the log is applied again.
+        The barrier comes first, because after a restart the state is complete only once the log has been replayed.
         """
         await self._registry.barrier()
-        found = self._registry.store.instance(*self._name())
+        existing = self._registry.store.instance(*self._name())
         command = Register(
             instance=self._instance,
             status_given=True,
             ttl_ms=TTL_MS,
             ttl_given=True,
             join=0,
-            holder=found.lease if found else 0,
+            holder=existing.lease if existing else 0,
             new_lease=secrets.randbits(62) + 1,
         )
-        written = await self._registry.write(command, actor=self._instance.id)
-        assert isinstance(written, Written)
-        self._lease = written.instance.lease if written.instance else 0
+        result = await self._registry.write(command, actor=self._instance.id)
+        assert isinstance(result, Written)
+        self._lease = result.instance.lease if result.instance else 0
 
     async def _renew(self) -> None:
-        answer = await self._registry.heartbeat([(*self._name(), self._lease)])
-        if answer.missing or answer.conflict:
+        result = await self._registry.heartbeat([(*self._name(), self._lease)])
+        if result.missing or result.conflict:
             self._lease = 0
             await self._register()

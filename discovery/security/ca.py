@@ -1,7 +1,8 @@
-"""A small certificate authority for one cluster: makes its certificate, and one for each node. Bytes in, bytes out.
+"""A small certificate authority (CA) for one cluster. It works on PEM bytes and does no I/O.
 
-The only module that uses the library ``cryptography``; only the command ``discovery certs`` imports it. What it makes
-fits :mod:`discovery.security.server_tls`: the node id is a DNS name of the certificate, which is good for both sides of TLS.
+This is the only module that uses ``cryptography``, and only ``discovery certs`` imports it. Its certificates meet the
+requirements of :mod:`discovery.security.server_tls`: they contain the node id as a DNS name, and are valid for both
+servers and clients.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ from discovery.errors import InvalidInput
 
 DAYS_MAX: Final = 36_500
 _SKEW: Final = datetime.timedelta(hours=1)
-"""A certificate is valid from a little before it was made: the clocks of hosts differ."""
-_CURVE: Final = ec.SECP256R1  # a signature takes 0.03 ms; RSA would hold the loop of a node for milliseconds
+"""Certificates are backdated by this much to allow for clock skew."""
+_CURVE: Final = ec.SECP256R1  # signing takes 0.03 ms; RSA would block a node's event loop for milliseconds
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -36,7 +37,7 @@ class Pair(msgspec.Struct, frozen=True):
 
 
 class Subject(msgspec.Struct, frozen=True):
-    """Whom a certificate is for: the node, and other names and addresses under which its host is reached."""
+    """The subject of a certificate: the node id, and further host names and addresses of its host."""
 
     node: str
     names: tuple[str, ...] = ()
@@ -44,7 +45,10 @@ class Subject(msgspec.Struct, frozen=True):
 
 
 class Description(msgspec.Struct, frozen=True):
-    """What a certificate says. ``begins`` and ``expires`` in seconds since 1970."""
+    """The contents of a certificate.
+
+    ``begins`` and ``expires`` are Unix times. The field names appear in ``--json``.
+    """
 
     subject: str
     issuer: str
@@ -58,18 +62,18 @@ class Description(msgspec.Struct, frozen=True):
 
 
 def new_authority(name: str, days: int, now: float) -> Pair:
-    """A new authority.
+    """Create a self-signed CA.
 
     Args:
-        name: what it is called in the certificates that it signs.
-        days: how long it is valid.
-        now: seconds since 1970.
+        name: its common name.
+        days: its validity period.
+        now: the current Unix time.
 
     Raises:
-        InvalidInput: name or days.
+        InvalidInput: the name or the validity period is invalid.
     """
     if not 1 <= len(name) <= 64 or not name.isprintable():
-        raise InvalidInput(f"the name of an authority must have 1..64 printable characters (got {name!r})")
+        raise InvalidInput(f"the CA name must have 1..64 printable characters (got {name!r})")
     key = ec.generate_private_key(_CURVE())
     subject = _name(name)
     usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
@@ -84,16 +88,16 @@ def new_authority(name: str, days: int, now: float) -> Pair:
 
 
 def issue(authority: Pair, subject: Subject, days: int, now: float) -> Pair:
-    """A certificate for a node, with a new key. It ends with its authority at the latest.
+    """Create a key and a certificate for a node. The certificate expires no later than the CA.
 
     Args:
-        authority: which signs it.
-        subject: whom it is for.
-        days: how long it is valid.
-        now: seconds since 1970.
+        authority: the CA that signs it.
+        subject: the node, with its names and addresses.
+        days: its validity period.
+        now: the current Unix time.
 
     Raises:
-        InvalidInput: id, name, address or days; or the authority is none, its key another's, or it has expired.
+        InvalidInput: the subject or the validity period is invalid, or the CA is unusable or has expired.
     """
     issuer, issuer_key = _load_authority(authority, now)
     names: list[x509.GeneralName] = [x509.DNSName(name) for name in _dns_names(subject)]
@@ -116,27 +120,27 @@ def issue(authority: Pair, subject: Subject, days: int, now: float) -> Pair:
 
 
 def describe(pem: bytes) -> list[Description]:
-    """What the certificates of a PEM file say, in their order.
+    """Describe the certificates in a PEM file, in order.
 
     Raises:
-        InvalidInput: there is none, or one that cannot be read.
+        InvalidInput: the file contains no certificate, or a malformed one.
     """
     try:
-        return [_describe(one) for one in x509.load_pem_x509_certificates(pem)]
+        return [_describe(cert) for cert in x509.load_pem_x509_certificates(pem)]
     except ValueError as error:
-        raise InvalidInput("holds no certificate in PEM") from error
+        raise InvalidInput("contains no PEM certificate") from error
 
 
 def subject_of(pem: bytes, node: str) -> Subject:
-    """Whom the first certificate of a PEM file is for, to issue the next one for the same.
+    """Return the subject of the first certificate in a PEM file, for a renewal.
 
     Raises:
-        InvalidInput: it cannot be read, or is another node's.
+        InvalidInput: the certificate is malformed or belongs to another node.
     """
-    found = describe(pem)[0]
-    if node not in found.names:
-        raise InvalidInput(f"is not the certificate of node {node} but of {', '.join(found.names) or found.subject}")
-    return Subject(node, tuple(name for name in found.names if name != node), found.addresses)
+    description = describe(pem)[0]
+    if node not in description.names:
+        raise InvalidInput(f"is not for node {node}, but for {', '.join(description.names) or description.subject}")
+    return Subject(node, tuple(name for name in description.names if name != node), description.addresses)
 
 
 def _load_authority(authority: Pair, now: float) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
@@ -145,25 +149,25 @@ def _load_authority(authority: Pair, now: float) -> tuple[x509.Certificate, ec.E
         key = serialization.load_pem_private_key(authority.key, password=None)
         cert.verify_directly_issued_by(cert)
     except (ValueError, TypeError, InvalidSignature) as error:
-        raise InvalidInput(f"the authority cannot be used: {error or 'it is not signed by itself'}") from error
+        raise InvalidInput(f"cannot use the CA: {error or 'it is not self-signed'}") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey) or cert.public_key() != key.public_key():
-        raise InvalidInput("the key of the authority is not the one of its certificate")
+        raise InvalidInput("the CA key does not match the CA certificate")
     if not _describe(cert).authority:
-        raise InvalidInput("the certificate of the authority is no authority's")
+        raise InvalidInput("the signing certificate is not a CA certificate")
     if cert.not_valid_after_utc.timestamp() <= now:
-        raise InvalidInput(f"the authority has expired on {cert.not_valid_after_utc:%Y-%m-%d}: make a new one")
+        raise InvalidInput(f"the CA expired on {cert.not_valid_after_utc:%Y-%m-%d}: create a new one")
     return cert, key
 
 
 def _dns_names(subject: Subject) -> list[str]:
     if not model.is_label(subject.node):
-        raise InvalidInput(f"a node id is a DNS label: a-z, 0-9 and hyphens, at most 63 (got {subject.node!r})")
+        raise InvalidInput(f"a node id must be a DNS label: a-z, 0-9 and hyphens, at most 63 (got {subject.node!r})")
     names = [name.removesuffix(".").lower() for name in subject.names]
     for name in names:
         if len(name) > 253 or not all(model.is_label(label) for label in name.split(".")):
-            raise InvalidInput(f"a host name is DNS labels joined by dots (got {name!r})")
+            raise InvalidInput(f"a host name must be DNS labels joined by dots (got {name!r})")
         if "." not in name and name != subject.node:
-            raise InvalidInput(f"a name without a dot would let {subject.node} pass as the node {name!r}")
+            raise InvalidInput(f"a host name needs a dot, or {subject.node} could impersonate node {name!r}")
     return [subject.node, *names]
 
 
@@ -171,7 +175,7 @@ def _parse_address(text: str) -> Address:
     try:
         return ipaddress.ip_address(text)
     except ValueError as error:
-        raise InvalidInput(f"an address is IPv4 or IPv6 (got {text!r})") from error
+        raise InvalidInput(f"an address must be IPv4 or IPv6 (got {text!r})") from error
 
 
 def _name(text: str) -> x509.Name:
@@ -202,9 +206,11 @@ def _builder(
     )
 
 
-def _sign(builder: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey, by: ec.EllipticCurvePrivateKey) -> Pair:
+def _sign(
+    builder: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey, issuer_key: ec.EllipticCurvePrivateKey
+) -> Pair:
     return Pair(
-        builder.sign(by, hashes.SHA256()).public_bytes(serialization.Encoding.PEM),
+        builder.sign(issuer_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM),
         key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),
     )
 
@@ -216,7 +222,7 @@ def _describe(cert: x509.Certificate) -> Description:
     for extension in cert.extensions:
         if isinstance(extension.value, x509.SubjectAlternativeName):
             names = tuple(name.lower() for name in extension.value.get_values_for_type(x509.DNSName))
-            addresses = tuple(str(one) for one in extension.value.get_values_for_type(x509.IPAddress))
+            addresses = tuple(str(address) for address in extension.value.get_values_for_type(x509.IPAddress))
         if isinstance(extension.value, x509.BasicConstraints):
             authority = extension.value.ca
     return Description(

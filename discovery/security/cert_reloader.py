@@ -1,4 +1,4 @@
-"""The certificate in use: read at the start, on SIGHUP and when its files change; kept when the new ones do not fit."""
+"""Load a certificate at start-up, and reload it on SIGHUP or when its files change."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ WARNING_INTERVAL_S: Final = 24 * 3600.0
 
 
 class CertReloader:
-    """The credentials in use. Follows the files; keeps the old ones when the new ones do not fit, and says so.
+    """The credentials in use. If new files are invalid, it logs the error and keeps the previous credentials.
 
     Args:
-        files: where they are.
-        name: own id, or the host that clients of the HTTP API ask for.
-        wall: seconds since 1970.
-        load: reads and judges the files.
+        files: the paths of the files.
+        name: the node id, or the host name that HTTP clients connect to.
+        wall: returns the Unix time.
+        load: reads and validates the files.
     """
 
     def __init__(
@@ -37,23 +37,23 @@ class CertReloader:
     ) -> None:
         self._files, self._name, self._wall, self._load = files, name, wall, load
         self.current: Credentials | None = None
-        """``None``: the files did not fit yet, and nobody can be spoken to."""
+        """``None`` until valid files have been loaded; no TLS connection is possible before that."""
         self.load_error = ""
-        """Why the files as they are now do not fit, or an empty text."""
+        """The error from loading the current files, or an empty string."""
         self._loaded_signature = self._polled_signature = self._signature()
         self._warned_at = 0.0
         self._reload_requested: asyncio.Event | None = None
         self.reload()
 
     def reload(self) -> None:
-        """Read the files, blocking. Connections that stand go on as they are."""
+        """Read the files. This blocks, and does not affect open connections."""
         self._loaded_signature = self._signature()
         try:
             new = self._load(self._files, self._name)
         except InvalidCertificate as error:
             self.load_error = str(error)
-            kept = "the one before stays in use" if self.current else "nobody can be spoken to until it is mended"
-            _log.error("certificate: %s; %s", error, kept)
+            effect = "keeping the previous one" if self.current else "TLS is unavailable until this is fixed"
+            _log.error("cannot load the certificate: %s; %s", error, effect)
             return
         first, self.current, self.load_error = self.current is None, new, ""
         _log.info(
@@ -65,36 +65,36 @@ class CertReloader:
         self._warn_about_validity()
 
     def poll(self) -> None:
-        """Read the files again if they are others and have stayed the same since the last look; remind of the end."""
-        seen, self._polled_signature = self._polled_signature, self._signature()
-        if self._polled_signature != self._loaded_signature and self._polled_signature == seen:
+        """Reload the files if they have changed and then stayed the same for one poll. Repeat expiry warnings daily."""
+        previous, self._polled_signature = self._polled_signature, self._signature()
+        if self._polled_signature != self._loaded_signature and self._polled_signature == previous:
             self.reload()
         elif self._wall() - self._warned_at >= WARNING_INTERVAL_S:
             self._warn_about_validity()
 
     async def run(self) -> None:
-        """Look for ever, in a thread: the disk may stand still, the loop must not."""
+        """Poll forever. File access runs in a thread, so that a hung disk cannot block the event loop."""
         self._reload_requested = asyncio.Event()
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(POLL_INTERVAL_S):
                     await self._reload_requested.wait()
-            asked = self._reload_requested.is_set()
+            requested = self._reload_requested.is_set()
             self._reload_requested.clear()
-            await asyncio.to_thread(self.reload if asked else self.poll)
+            await asyncio.to_thread(self.reload if requested else self.poll)
 
     def request_reload(self) -> None:
-        """Have :meth:`run` read the files now (SIGHUP)."""
+        """Make :meth:`run` reload the files now, as on SIGHUP."""
         if self._reload_requested is not None:
             self._reload_requested.set()
 
     def _warn_about_validity(self) -> None:
         now = self._wall()
         self._warned_at = now
-        trouble = self.current.validity_warning(now) if self.current is not None else ""
-        if self.current is not None and trouble:
+        warning = self.current.validity_warning(now) if self.current is not None else ""
+        if self.current is not None and warning:
             level = logging.WARNING if self.current.not_before <= now < self.current.expires else logging.ERROR
-            _log.log(level, "certificate: %s %s", self._files.cert, trouble)
+            _log.log(level, "certificate needs attention: %s %s", self._files.cert, warning)
 
     def _signature(self) -> tuple[tuple[int, ...], ...]:
         return tuple(_file_signature(path) for path in (self._files.cert, self._files.key, self._files.ca))
@@ -102,7 +102,7 @@ class CertReloader:
 
 def _file_signature(path: str) -> tuple[int, ...]:
     try:
-        found = os.stat(path)
+        stat = os.stat(path)
     except OSError:
         return ()
-    return found.st_ino, found.st_size, found.st_mtime_ns
+    return stat.st_ino, stat.st_size, stat.st_mtime_ns

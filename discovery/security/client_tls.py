@@ -1,7 +1,7 @@
-"""Whom clients of the HTTP API believe, and what they show: from the environment, the same for every command.
+"""TLS settings and tokens for clients of the HTTP API. All commands take them from the same environment variables.
 
-``DISCOVERY_CA_FILE`` names authorities (or the servers' own certificates) to believe instead of the system's;
-``DISCOVERY_CERT_FILE`` and ``DISCOVERY_KEY_FILE`` a certificate for servers that ask for one.
+``DISCOVERY_CA_FILE`` names the CAs, or the servers' own certificates, to trust instead of the system's CAs.
+``DISCOVERY_CERT_FILE`` and ``DISCOVERY_KEY_FILE`` name a client certificate for servers that require one.
 """
 
 from __future__ import annotations
@@ -16,49 +16,70 @@ from typing import Final
 CA_VARIABLE: Final = "DISCOVERY_CA_FILE"
 CERT_VARIABLE: Final = "DISCOVERY_CERT_FILE"
 KEY_VARIABLE: Final = "DISCOVERY_KEY_FILE"
+_EXPIRED: Final = 10  # X509_V_ERR_CERT_HAS_EXPIRED
+_UNTRUSTED: Final = frozenset({2, 7, 18, 19, 20, 21})  # X509_V_ERR_*: the issuer is unknown or did not sign it
 
 
-def read_token(file: str | Path, before: str) -> str:
-    """The bearer token in a file at this moment; while it holds none, as when it is written, the one ``before``."""
+def read_token(file: str | Path, previous: str) -> str:
+    """Return the token in a file, or ``previous`` if the file has no valid token, as happens while it is rewritten."""
     with contextlib.suppress(OSError, UnicodeDecodeError):
         text = Path(file).read_text("ascii").strip()
         if text and text.isprintable():
             return text
-    return before
+    return previous
 
 
 def unverified_context() -> ssl.SSLContext:
-    """For a process of this host that was found by other means, and is told nothing that others may not know."""
-    made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    made.check_hostname = False
-    made.verify_mode = ssl.CERT_NONE
-    return made
+    """Return a context that does not verify the server. Use it only for requests that carry no secrets."""
+    ssl_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    ssl_context.check_hostname = False
+    ssl_context.verify_mode = ssl.CERT_NONE
+    return ssl_context
 
 
-def speaks_tls(host: str, port: int, within_s: float) -> bool:
-    """Whether a server that did not answer plain HTTP wants HTTPS; it is not asked who it is, and told nothing."""
+def speaks_tls(host: str, port: int, timeout_s: float) -> bool:
+    """Return whether a server completes a TLS handshake. Its certificate is not verified, and no request is sent."""
     try:
-        with socket.create_connection((host, port), within_s) as sock, unverified_context().wrap_socket(sock):
+        with socket.create_connection((host, port), timeout_s) as sock, unverified_context().wrap_socket(sock):
             return True
     except OSError:
         return False
 
 
+def describe_error(error: Exception) -> str:
+    """Describe a connection error for the user, with a remedy for the common certificate errors."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        if error.verify_code == _EXPIRED:
+            return "the server's certificate has expired; run `discovery certs renew NODE` and replace its files"
+        if error.verify_code in _UNTRUSTED:
+            return (
+                f"the server's certificate is not signed by a trusted CA ({error.verify_message}); "
+                f"pass the cluster's CA certificate with --ca-file or {CA_VARIABLE}"
+            )
+        return f"cannot verify the server's certificate: {error.verify_message}"
+    if isinstance(error, TimeoutError):
+        return "timed out"
+    if isinstance(error, ConnectionError) and error.errno:
+        return os.strerror(error.errno)  # asyncio replaces strerror with "Connect call failed"
+    text = error.strerror if isinstance(error, OSError) else None
+    return text or str(error) or type(error).__name__
+
+
 def context() -> ssl.SSLContext:
-    """For a connection to a server.
+    """Return the TLS context for a connection to a server.
 
     Raises:
-        OSError: a file cannot be read or is no PEM; the text names it.
+        OSError: a file cannot be read or is not PEM. The message names the file.
     """
-    authorities, cert = os.environ.get(CA_VARIABLE), os.environ.get(CERT_VARIABLE)
+    ca_file, cert = os.environ.get(CA_VARIABLE), os.environ.get(CERT_VARIABLE)
     try:
-        made = ssl.create_default_context(cafile=authorities or None)
-    except OSError as problem:
-        raise OSError(f"{CA_VARIABLE}={authorities}: {problem.strerror or problem}") from problem
-    made.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        ssl_context = ssl.create_default_context(cafile=ca_file or None)
+    except OSError as error:
+        raise OSError(f"{CA_VARIABLE}={ca_file}: {error.strerror or error}") from error
+    ssl_context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if cert:
         try:
-            made.load_cert_chain(cert, os.environ.get(KEY_VARIABLE) or None)
-        except OSError as problem:
-            raise OSError(f"{CERT_VARIABLE}={cert}: {problem.strerror or problem}") from problem
-    return made
+            ssl_context.load_cert_chain(cert, os.environ.get(KEY_VARIABLE) or None)
+        except OSError as error:
+            raise OSError(f"{CERT_VARIABLE}={cert}: {error.strerror or error}") from error
+    return ssl_context

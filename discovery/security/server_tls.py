@@ -1,10 +1,10 @@
-"""What this node shows to its peers, and whom it believes: certificate, key and authorities from files (TLS 1.3).
+"""Load and validate this node's TLS 1.3 credentials: its certificate, its key and the trusted CAs.
 
-A node *is* its certificate's name: one of the DNS names in the subject alternative name is the node id, letter for
-letter after lower-casing. Wildcards, the common name and addresses count for nothing. Files are judged as a peer would
-judge them, by a handshake of the two roles in memory, so that what is wrong is said here and not found by the others.
-What the time says is judged apart: a node whose certificate has expired still serves what it knows, and takes the new
-one as soon as it is there (:mod:`discovery.security.cert_reloader`).
+A node is identified by its certificate: one DNS name in the subject alternative name must equal the node id, ignoring
+case. Wildcards, the common name and IP addresses do not count. The files are validated by an in-memory handshake, as a
+peer would validate them, so that errors are reported on the node that has them. The validity period is checked
+separately: a node with an expired certificate still serves its data, and loads a new one as soon as it appears
+(:mod:`discovery.security.cert_reloader`).
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ Part = Literal["cert", "key", "ca"]
 
 EXPIRY_WARNING_S: Final = 30 * 24 * 3600.0
 _DAY_S: Final = 24 * 3600
-_NO_CHECK_TIME: Final = 0x200000  # X509_V_FLAG_NO_CHECK_TIME, which the module ssl does not name
+_NO_CHECK_TIME: Final = 0x200000  # X509_V_FLAG_NO_CHECK_TIME, which the ssl module does not export
 _HANDSHAKE_ROUNDS_MAX: Final = 8  # a handshake needs three flights
 
 
 class TlsFiles(msgspec.Struct, frozen=True):
-    """Paths of PEM files: the certificate with its intermediates, its key, and the authorities that are trusted."""
+    """Paths of PEM files: the certificate with its intermediates, its key, and the trusted CAs."""
 
     cert: str
     key: str
@@ -33,7 +33,7 @@ class TlsFiles(msgspec.Struct, frozen=True):
 
 
 class InvalidCertificate(Exception):
-    """The files make no identity for this node. The text says which file, why, and what to do; ``part`` is the file."""
+    """The files cannot be used. The message names the file and the reason; ``part`` identifies the file."""
 
     def __init__(self, part: Part, text: str) -> None:
         super().__init__(text)
@@ -41,7 +41,7 @@ class InvalidCertificate(Exception):
 
 
 class Credentials(msgspec.Struct, frozen=True):
-    """What :func:`load` read: contexts for both roles, and from when to when it is valid (seconds since 1970)."""
+    """TLS contexts for both roles and their validity period in Unix time. ``verifiers`` is a noun for warnings."""
 
     server: ssl.SSLContext
     client: ssl.SSLContext
@@ -50,86 +50,86 @@ class Credentials(msgspec.Struct, frozen=True):
     verifiers: str = "peers"
 
     def validity_warning(self, now: float) -> str:
-        """What the time says against them, or an empty text."""
+        """Return a warning if the certificate is not yet valid, expired or expiring, otherwise an empty string."""
         if now < self.not_before:
-            return (
-                f"is not valid before {format_time(self.not_before)}: {self.verifiers} refuse it. Is the clock right?"
-            )
+            return f"is not valid before {format_time(self.not_before)}, so {self.verifiers} reject it. Check the clock"
         if now >= self.expires:
-            return f"has expired on {format_time(self.expires)}: {self.verifiers} refuse it. Put a new one in its place"
+            return f"expired on {format_time(self.expires)}, so {self.verifiers} reject it. Replace it"
         if self.expires - now < EXPIRY_WARNING_S:
             days = int((self.expires - now) / _DAY_S)
-            return f"expires on {format_time(self.expires)}, in {days} days: put a new one in its place before"
+            return f"expires on {format_time(self.expires)}, in {days} days. Replace it before then"
         return ""
 
 
 def format_time(seconds: float) -> str:
-    """A time as people read it."""
+    """Format a Unix time in UTC."""
     return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(seconds))
 
 
 def dns_names(certificate: dict[str, Any]) -> frozenset[str]:
-    """The DNS names, in lower case, of a certificate as :meth:`ssl.SSLObject.getpeercert` shows it."""
+    """Return the lower-case DNS names of a certificate, given as by :meth:`ssl.SSLObject.getpeercert`."""
     return frozenset(value.lower() for kind, value in certificate.get("subjectAltName", ()) if kind == "DNS")
 
 
 def load(files: TlsFiles, node: str) -> Credentials:
-    """Read the files and judge them as a peer would, except for the time. Blocks for some milliseconds.
+    """Load peer credentials and validate them as a peer would, except for their dates. Blocks for a few milliseconds.
 
     Raises:
-        Unfit: a file cannot be read, they do not belong together, or the certificate is not this node's.
+        InvalidCertificate: a file is unreadable, the files do not match, or the certificate is for another node.
     """
     server = _context(ssl.PROTOCOL_TLS_SERVER, files)
     client = _context(ssl.PROTOCOL_TLS_CLIENT, files)
-    server.num_tickets = 0  # every connection shows its certificate anew
+    server.num_tickets = 0  # no session resumption: every connection presents its certificate
     certificate = _self_test(server, client, files)
     names = dns_names(certificate)
     if node not in names:
-        found = ", ".join(sorted(names)) or "no DNS name at all"
+        listed = ", ".join(sorted(names)) or "none"
         raise InvalidCertificate(
-            "cert", f"{files.cert} is not for node {node}, whose id must be a DNS name in it (it has {found})"
+            "cert", f"{files.cert} is not for node {node}, whose id must be a DNS name in it (it has {listed})"
         )
-    begins, expires = _validity(certificate, _intermediates(files), client.get_ca_certs())
-    return Credentials(server, client, begins, expires)
+    not_before, expires = _validity(certificate, _intermediates(files), client.get_ca_certs())
+    return Credentials(server, client, not_before, expires)
 
 
 def load_https(files: TlsFiles, host: str) -> Credentials:
-    """Read and judge the certificate that clients of the HTTP API are shown, except for the time. Blocks for a moment.
+    """Load and validate the HTTPS certificate, except for its dates. Blocks briefly.
 
     Args:
-        files: ``ca`` are the authorities of clients that must show one, or empty.
-        host: under which clients are told to come, or empty.
+        files: ``ca`` is the CA bundle for client certificates, or empty.
+        host: the advertised host name, or empty.
 
     Raises:
-        Unfit: a file cannot be read, they do not belong together, or the certificate is for other hosts.
+        InvalidCertificate: a file is unreadable, the files do not match, or the certificate is for another host.
     """
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     _load_pair(server, files)
-    server.set_alpn_protocols(["http/1.1", "h2"])  # h2 for xDS, whose clients take nothing else
-    client.load_verify_locations(cafile=files.cert)  # whoever believes it has his own reasons
+    server.set_alpn_protocols(["http/1.1", "h2"])  # h2 is for xDS clients, which accept nothing else
+    client.load_verify_locations(cafile=files.cert)  # trust it as is, because the clients' CAs are unknown here
     client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | _NO_CHECK_TIME
     client.check_hostname = bool(host)
     try:
         certificate = _handshake(server, client, host)[0].getpeercert() or {}
     except ssl.SSLCertVerificationError as error:
-        raise InvalidCertificate("cert", f"{files.cert} cannot be shown to clients: {error.verify_message}") from error
+        raise InvalidCertificate(
+            "cert", f"{files.cert} would be rejected by clients: {error.verify_message}"
+        ) from error
     except ssl.SSLError as error:
         raise InvalidCertificate("cert", f"{files.cert} cannot be used for TLS 1.3 ({_reason(error)})") from error
     if files.ca:
         _load_authorities(server, files)
         server.verify_mode = ssl.CERT_REQUIRED
     client_authorities = server.get_ca_certs()
-    begins, expires = _validity(certificate, client.get_ca_certs(), client_authorities)
+    not_before, expires = _validity(certificate, client.get_ca_certs(), client_authorities)
     expires = min(expires, max(map(_not_after, client_authorities), default=expires))
-    return Credentials(server, client, begins, expires, "clients")
+    return Credentials(server, client, not_before, expires, "clients")
 
 
 def _context(protocol: ssl._SSLMethod, files: TlsFiles) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
-    context.check_hostname = False  # who a peer is, is checked against its id, see raft/transport/handshake.py
+    context.check_hostname = False  # the Raft handshake compares the certificate's names with the peer's id
     context.verify_mode = ssl.CERT_REQUIRED
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an intermediate may be all that is trusted
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the only trusted CA may be an intermediate
     _load_pair(context, files)
     _load_authorities(context, files)
     return context
@@ -142,7 +142,7 @@ def _load_pair(context: ssl.SSLContext, files: TlsFiles) -> None:
     try:
         context.load_cert_chain(files.cert, files.key, password=_no_password)
     except _Encrypted:
-        raise InvalidCertificate("key", f"{files.key} is encrypted: a node needs it without a passphrase") from None
+        raise InvalidCertificate("key", f"{files.key} is encrypted; remove its passphrase") from None
     except (ssl.SSLError, OSError) as error:
         _raise_pair_error(files, error)
 
@@ -152,12 +152,14 @@ def _load_authorities(context: ssl.SSLContext, files: TlsFiles) -> None:
     try:
         context.load_verify_locations(cafile=files.ca)
     except (ssl.SSLError, OSError) as error:
-        raise InvalidCertificate("ca", f"{files.ca} holds no certificate of an authority in PEM") from error
+        raise InvalidCertificate("ca", f"{files.ca} contains no CA certificate in PEM format") from error
     if not context.get_ca_certs():
-        raise InvalidCertificate("ca", f"{files.ca} holds certificates, but none of an authority")
+        raise InvalidCertificate("ca", f"{files.ca} contains certificates, but no CA certificate")
 
 
 class _Encrypted(Exception):
+    """The key needs a passphrase."""
+
     pass
 
 
@@ -176,13 +178,11 @@ def _require_readable(part: Part, path: str) -> None:
 def _raise_pair_error(files: TlsFiles, error: OSError) -> NoReturn:
     reason = _reason(error)
     if "KEY_VALUES_MISMATCH" in reason or "KEY_TYPE_MISMATCH" in reason:
-        raise InvalidCertificate(
-            "key", f"{files.key} is not the key of {files.cert}: they were not issued together"
-        ) from error
+        raise InvalidCertificate("key", f"{files.key} does not match the certificate {files.cert}") from error
     if "PEM" not in reason:
-        raise InvalidCertificate("cert", f"{files.cert} with {files.key} cannot be used ({reason})") from error
+        raise InvalidCertificate("cert", f"{files.cert} and {files.key} cannot be used ({reason})") from error
     raise InvalidCertificate(
-        "cert", f"{files.cert} with {files.key} is no certificate with its private key, both in PEM"
+        "cert", f"{files.cert} and {files.key} must be a certificate and its key in PEM format"
     ) from error
 
 
@@ -191,7 +191,7 @@ def _reason(error: OSError) -> str:
 
 
 def _self_test(server: ssl.SSLContext, client: ssl.SSLContext, files: TlsFiles) -> dict[str, Any]:
-    """A handshake of both roles in memory, without regard to the time; gives the certificate."""
+    """Run an in-memory handshake between both roles, ignoring dates, and return the certificate."""
     flags = client.verify_flags
     for context in (server, client):
         context.verify_flags = flags | _NO_CHECK_TIME
@@ -199,9 +199,9 @@ def _self_test(server: ssl.SSLContext, client: ssl.SSLContext, files: TlsFiles) 
         return _handshake(server, client)[1].getpeercert() or {}
     except ssl.SSLCertVerificationError as error:
         if error.verify_code == 26:  # X509_V_ERR_INVALID_PURPOSE
-            text = "must be for servers and clients alike (extended key usage): each node is both"
+            text = "must allow both server and client authentication (extended key usage)"
             raise InvalidCertificate("cert", f"{files.cert} {text}") from error
-        text = f"is not signed by an authority in {files.ca} ({error.verify_message})"
+        text = f"is not signed by a CA in {files.ca} ({error.verify_message})"
         raise InvalidCertificate("cert", f"{files.cert} {text}") from error
     except ssl.SSLError as error:
         raise InvalidCertificate("cert", f"{files.cert} cannot be used for TLS 1.3 ({_reason(error)})") from error
@@ -211,7 +211,7 @@ def _self_test(server: ssl.SSLContext, client: ssl.SSLContext, files: TlsFiles) 
 
 
 def _handshake(server: ssl.SSLContext, client: ssl.SSLContext, host: str = "") -> list[ssl.SSLObject]:
-    """The client's end and the server's after a handshake in memory."""
+    """Run an in-memory handshake and return the client's and the server's end."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = [
         client.wrap_bio(to_client, to_server, server_side=False, server_hostname=host or None),
@@ -244,8 +244,8 @@ def _validity(
     chain = [certificate]
     while chain[-1] not in trusted:
         name = chain[-1]["issuer"]
-        issuers = [one for one in trusted if one["subject"] == name]
-        issuers = issuers or [one for one in intermediates if one["subject"] == name]
+        issuers = [candidate for candidate in trusted if candidate["subject"] == name]
+        issuers = issuers or [candidate for candidate in intermediates if candidate["subject"] == name]
         issuer = max(issuers, key=_not_after, default=None)
         if issuer is None or issuer in chain:
             break

@@ -1,7 +1,7 @@
-"""Bearer tokens: how they are made and recognised, and the one that a node keeps for the people on its host.
+"""Generate and verify bearer tokens, including the local token in a node's data directory.
 
-A token is ``NAME.SECRET``; the secret has 256 random bits. Only its SHA-256 is kept: there is nothing to guess that a
-slow hash would protect. So the look-up is by name, and what is compared in constant time are digests.
+A token is ``NAME.SECRET``, and the secret has 256 random bits. Only its SHA-256 digest is stored; a slow hash would add
+nothing, because the secret cannot be guessed. Tokens are looked up by name, and digests are compared in constant time.
 """
 
 from __future__ import annotations
@@ -20,35 +20,35 @@ _SECRET_BYTES: Final = 32
 
 
 def generate(name: str, rules: tuple[str, ...], expires_ms: int = 0) -> tuple[str, Token]:
-    """A new token, for who will show it, and what is kept of it."""
+    """Create a token. Return the text for the client and the record to store."""
     secret = secrets.token_urlsafe(_SECRET_BYTES)
     return f"{name}.{secret}", Token(name, digest(secret), rules, expires_ms=expires_ms)
 
 
 def digest(secret: str) -> bytes:
-    """What is kept of a secret."""
+    """Return the stored form of a secret."""
     return hashlib.sha256(secret.encode("utf-8", "surrogateescape")).digest()
 
 
 def matches(token: Token, secret: str) -> bool:
-    """Whether it is the token's secret; takes the same time for any that is not."""
+    """Return whether ``secret`` is the token's secret, comparing in constant time."""
     return hmac.compare_digest(token.digest, digest(secret))
 
 
 def write_local_token(directory: Path, node: str) -> Token:
-    """Write a new token of the node's own into its data directory, in place of the former one.
+    """Write a new local token to the data directory, replacing the previous one.
 
-    It may operate, is known to this node alone and is no part of the state: whoever may read the directory gets in,
-    whatever became of all other tokens.
+    It has the operate permission, is valid only on this node, and is not replicated. Anyone who can read the directory
+    therefore has access, even if all other tokens are lost.
 
     Raises:
-        OSError: it cannot be written.
+        OSError: the file cannot be written.
     """
-    text, token = generate(f"operator@{node}", ("operate",))  # no name of a token that is part of the state has an @
+    text, token = generate(f"operator@{node}", ("operate",))  # names of replicated tokens cannot contain @
     path = directory / FILE
-    fresh = directory / f"{FILE}.new"
-    fresh.unlink(missing_ok=True)
-    with os.fdopen(os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+    temporary = directory / f"{FILE}.new"
+    temporary.unlink(missing_ok=True)
+    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
         file.write(text + "\n")
-    fresh.replace(path)
+    temporary.replace(path)
     return token

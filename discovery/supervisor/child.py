@@ -1,4 +1,4 @@
-"""A process that should be running, and how soon it is started again when it dies; part of the supervisor."""
+"""A supervised child process and its restart backoff."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ logger: Final = logging.getLogger("discovery.supervisor")
 
 RESTART_S_MIN: Final = 0.1
 RESTART_S_MAX: Final = 5.0
-STABLE_UPTIME_S: Final = 3.0  # a child that lived this long is restarted at once again
+STABLE_UPTIME_S: Final = 3.0  # a child that ran this long is restarted without delay
 
 
 class Backoff:
-    """When to start a child again: at once, then after 0.1, 0.2, 0.4 … 5 s, at once again after a steady life."""
+    """Restart delays: 0, 0.1, 0.2, 0.4 … 5 s. The sequence starts over after a child has run stably."""
 
     def __init__(self) -> None:
         self.failures = 0
 
     def delay_s(self, uptime_s: float) -> float:
-        """Seconds to wait after a child has died that lived for ``lived_s`` seconds."""
+        """Return the restart delay for a child that exited after ``uptime_s`` seconds."""
         if uptime_s >= STABLE_UPTIME_S:
             self.failures = 0
         self.failures += 1
@@ -33,19 +33,19 @@ class Backoff:
 
 
 class AdoptedProcess:
-    """A child from before the supervisor re-executed itself; as much of :class:`subprocess.Popen` as is used."""
+    """A child that was started before the supervisor re-executed itself. Mimics part of :class:`subprocess.Popen`."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
         self.returncode: int | None = None
 
     def wait(self) -> None:
-        """Reap it."""
+        """Reap the process."""
         os.waitpid(self.pid, 0)
 
 
 class Child:
-    """One process that should be running: the node, or a DNS worker."""
+    """A process that should be running, such as the node process or a DNS worker."""
 
     def __init__(self, name: str, start: Callable[[Child], subprocess.Popen[bytes]]) -> None:
         self.name = name
@@ -58,33 +58,33 @@ class Child:
 
     @property
     def pid(self) -> int | None:
-        """Its process id while it runs."""
+        """The process id, or ``None`` if it is not running."""
         return self.popen.pid if self.popen else None
 
     def status(self, now: float) -> tuple[str, int, float]:
-        """Its name, how often it was started, and for how many seconds its next start is held back (0: it is not)."""
+        """Return the name, the number of starts, and the seconds until the next start (0 if none is scheduled)."""
         return self.name, self.starts, 0.0 if self.due is None else round(max(0.0, self.due - now), 3)
 
     def adopt(self, pid: int) -> None:
-        """It runs already, as process ``pid``; 0: it does not, and is due."""
+        """Take over the running process ``pid``. If ``pid`` is 0, the child stays due to start."""
         if pid:
             self.popen, self.starts, self.due = AdoptedProcess(pid), 1, None
 
     def start(self, now: float) -> None:
-        """Start it; the kernel's refusal (memory, processes) counts as a death."""
+        """Start the process. If that fails, for example for lack of memory, retry as after a crash."""
         self.started, self.due = now, None
         try:
             self.popen = self._start(self)
-        except OSError as problem:
+        except OSError as error:
             delay = max(RESTART_S_MIN, self._backoff.delay_s(0.0))
-            logger.error("cannot start %s, trying again in %.1f s: %s", self.name, delay, problem)
+            logger.error("cannot start %s, retrying in %.1f s: %s", self.name, delay, error)
             self.due = now + delay
         self.starts += 1
 
     def on_exit(self, status: int, now: float, restart: bool) -> float | None:
-        """Record its death; returns the seconds until it is started again, ``None`` when it is not."""
+        """Record the exit. Return the restart delay in seconds, or ``None`` if the child is not restarted."""
         assert self.popen is not None
-        self.popen.returncode = status  # so that Popen does not look for it
+        self.popen.returncode = status  # so that Popen does not try to reap it
         self.popen = None
         if not restart:
             return None
@@ -93,6 +93,6 @@ class Child:
         return delay
 
     def signal(self, number: signal.Signals) -> None:
-        """Send it a signal, if it runs. It is not reaped elsewhere, so the pid is its own."""
+        """Send a signal if the process is running. Only the supervisor reaps it, so its pid cannot have been reused."""
         if self.popen is not None:
             os.kill(self.popen.pid, number)

@@ -1,8 +1,8 @@
-"""The processes of one node, who of them runs, and word between them and the node process; part of the supervisor.
+"""The supervisor's child processes, and the control channel to the node process.
 
-It starts, names and tells; what a death or a signal means for the whole is the supervisor's to decide. A process that
-runs beside node and workers (a *helper*) needs no more than its line in :meth:`discovery.supervisor.launch.Launcher.helpers`: it is
-started again when it dies, told to end when the node drains, and replaced when the version changes.
+This module starts and tracks processes; the supervisor decides how to react to exits and signals. To add a *helper*
+process next to the node and the workers, list it in :meth:`discovery.supervisor.launch.Launcher.helpers`. It is then
+restarted when it exits, stopped when the node drains, and replaced during an upgrade.
 """
 
 from __future__ import annotations
@@ -24,67 +24,72 @@ MessageHandler = Callable[[dict[str, Any]], None]
 
 
 class Children:
-    """Node process, DNS workers and helpers.
+    """The node process, the DNS workers and the helpers.
 
     Attributes:
-        node, workers, helpers: those that should be running.
-        leaving: former workers that a successor replaces, and their index.
-        ready: the node has been ready since the supervisor first started.
-        node_ready: the node process that runs now serves.
-        serving: workers that are on the port, by process id.
+        node, workers, helpers: the children that should be running.
+        retiring: old workers that are being replaced, with their indexes.
+        ready: whether the node has been ready at any time since the daemon started.
+        node_ready: whether the current node process is serving.
+        serving: the pids of the workers that are serving on the DNS port.
         control: the channel to the node process, if it is open.
 
     Args:
-        lines: command lines.
-        selector: calls ``key.data()`` of what is registered when it can be read.
-        take: called with each message of the node process, after it was noted here.
+        launcher: builds the command lines.
+        selector: its owner calls ``key.data()`` when a registered socket is readable.
+        on_message: receives each message from the node process, after this class has processed it.
     """
 
-    def __init__(self, lines: launch.Launcher, selector: selectors.BaseSelector, take: MessageHandler) -> None:
-        self._launch = lines
+    def __init__(self, launcher: launch.Launcher, selector: selectors.BaseSelector, on_message: MessageHandler) -> None:
+        self._launch = launcher
         self._selector = selector
-        self._message_handler = take
+        self._message_handler = on_message
         self.node: Final = Child("node", self._start_node)
-        self.workers: Final = [Child(f"dns-{index}", self._start_worker) for index in range(lines.config.dns.workers)]
-        self.helpers: Final = [Child(name, self._start_helper) for name in lines.helpers()]
+        self.workers: Final = [
+            Child(f"dns-{index}", self._start_worker) for index in range(launcher.config.dns.workers)
+        ]
+        self.helpers: Final = [Child(name, self._start_helper) for name in launcher.helpers()]
         self.retiring: dict[Child, int] = {}
         self.ready = self.node_ready = False
         self.serving: list[int] = []
         self.control: Channel | None = None
 
     def all(self) -> Sequence[Child]:
-        """All, in the order of their start: the node counts the workers of its first list as being on the port."""
+        """Return all children in start order.
+
+        Workers come first, because the node assumes that those in its first list are serving.
+        """
         return (*self.workers, *self.retiring, self.node, *self.helpers)
 
     def running(self) -> bool:
-        """Whether any of them is."""
+        """Return whether any child is running."""
         return any(child.popen for child in self.all())
 
     def find(self, pid: int) -> Child | None:
-        """The child that is process ``pid``."""
+        """Return the child with this process id."""
         return next((child for child in self.all() if child.pid == pid), None)
 
     def unresponsive(self, now: float) -> Sequence[Child]:
-        """The node process and workers that gave no sign of life for too long, at the monotonic time ``now``.
+        """Return the node process and workers that have missed their liveness deadline at the monotonic time ``now``.
 
-        Such as were adopted are not judged: they give it to the version before, and are about to be replaced.
+        Adopted children are skipped: they report to the previous supervisor's table and are about to be replaced.
         """
         watched = [(None, self.node), *enumerate(self.workers)]
-        lasting = [(index, child) for index, child in watched if isinstance(child.popen, subprocess.Popen)]
-        return [child for index, child in lasting if self._launch.silent_s(index, now) > limits.CHILD_SILENT_S_MAX]
+        spawned = [(index, child) for index, child in watched if isinstance(child.popen, subprocess.Popen)]
+        return [child for index, child in spawned if self._launch.silent_s(index, now) > limits.CHILD_SILENT_S_MAX]
 
     def start_due(self, now: float) -> None:
-        """Start those whose time has come."""
+        """Start the children that are due."""
         due = [child for child in self.all() if child.due is not None and child.due <= now]
         for child in due:
             child.start(now)
         if due:
             self.notify_node()
 
-    # Over a re-execution
+    # Upgrade and reload
 
     def handover(self, directory: tuple[int, str], counts: tuple[int, int, int]) -> upgrade.Handover | None:
-        """What the next version must know of them; ``None`` while the node process is being restarted."""
+        """Return the state to pass to the next version, or ``None`` while the node process is restarting."""
         if self.control is None:
             return None
         return upgrade.Handover(
@@ -98,46 +103,47 @@ class Children:
         )
 
     def resume(self, handover: upgrade.Handover) -> upgrade.Rollout:
-        """Take over those of the former version. Returns in which order they are replaced."""
+        """Adopt the previous version's children, and return the rollout that replaces them."""
         self.ready = self.node_ready = True
         self.node.adopt(handover.node)
         fd, received = handover.control
         os.set_inheritable(fd, False)
         self._listen(Channel(socket.socket(fileno=fd), self._on_message, received))
-        formers = upgrade.adopt_old_workers(handover.workers, self._start_worker)
-        self.retiring = {former: index for index, former in formers}
-        replaced = [(index, former) for index, former in formers if index < len(self.workers)]
+        old_workers = upgrade.adopt_old_workers(handover.workers, self._start_worker)
+        self.retiring = {old: index for index, old in old_workers}
+        replaced = [(index, old) for index, old in old_workers if index < len(self.workers)]
         for index, _ in replaced:
             self.workers[index].due = None
-        for _, former in formers[len(replaced) :]:
-            former.signal(upgrade.STOP_SIGNAL)
-        former_helpers = dict(handover.helpers)
+        for _, old in old_workers[len(replaced) :]:
+            old.signal(upgrade.STOP_SIGNAL)
+        old_helpers = dict(handover.helpers)
         for helper in self.helpers:
-            helper.adopt(former_helpers.pop(helper.name, 0))
-        for pid in former_helpers.values():  # such as this version has not; nobody else reaps, so the pid is theirs
+            helper.adopt(old_helpers.pop(helper.name, 0))
+        # helpers that this version lacks; they are not reaped yet, so their pids are valid
+        for pid in old_helpers.values():
             os.kill(pid, upgrade.STOP_SIGNAL)
         return upgrade.Rollout([self.node, *self.helpers], replaced, self._start_successor)
 
     def restart_for_reload(self) -> upgrade.Rollout:
-        """Have workers, in the order returned, and helpers replaced by such as are told what holds now."""
+        """Restart the helpers with the new settings, and return the rollout that replaces the workers."""
         for helper in self.helpers:
             helper.signal(upgrade.STOP_SIGNAL)
-        formers = []
+        old_workers = []
         for index, worker in enumerate(self.workers):
             if worker.popen is not None:
-                former = Child(f"{worker.name} (former)", self._start_worker)
-                former.popen, former.due = worker.popen, None
+                old = Child(f"{worker.name} (old)", self._start_worker)
+                old.popen, old.due = worker.popen, None
                 worker.popen, worker.due, worker.starts = None, None, 0
-                formers.append((index, former))
-        self.retiring.update({former: index for index, former in formers})
-        return upgrade.Rollout([], formers, self._start_successor)
+                old_workers.append((index, old))
+        self.retiring.update({old: index for index, old in old_workers})
+        return upgrade.Rollout([], old_workers, self._start_successor)
 
     def _start_successor(self, index: int) -> Child:
         worker = self.workers[index]
         worker.due = time.monotonic()
         return worker
 
-    # Starts
+    # Starting processes
 
     def _start_node(self, child: Child) -> subprocess.Popen[bytes]:
         ours, theirs = socket.socketpair()
@@ -152,8 +158,8 @@ class Children:
 
     def _start_worker(self, child: Child) -> subprocess.Popen[bytes]:
         index = self.workers.index(child)
-        # One speaks for all, at first with SERVFAIL if it must; the others join it when all of them know what to say.
-        # Among those named as being on the port may be one that has just died.
+        # Only one worker binds the port before it is synced, and answers SERVFAIL if it must. The others bind once they
+        # are synced. ``serving`` may still list a worker that has just died, so compare it with the current pids.
         on_port = any(worker.pid in self.serving for worker in self.workers)
         first = index == 0 and not self.ready and not on_port
         return launch.spawn(*self._launch.worker(index, join="first" if first else "synced"))
@@ -164,14 +170,14 @@ class Children:
     # Control channel
 
     def notify_node(self, *, reload: Mapping[str, Any] | None = None) -> None:
-        """Tell the node who runs. ``reload``: and to read its certificate again, and what holds now."""
+        """Send the list of running workers to the node. With ``reload``, also request a reload with these settings."""
         running = [(index, worker.pid) for index, worker in enumerate(self.workers) if worker.pid is not None]
-        running += [(index, former.pid) for former, index in self.retiring.items() if former.pid is not None]
+        running += [(index, old.pid) for old, index in self.retiring.items() if old.pid is not None]
         if self.control is not None:
             self.control.send_workers(running, (self.node, *self.workers, *self.helpers), reload=reload)
 
     def on_node_exit(self) -> None:
-        """The node process has ended: hear its last word, which may name the reason, and close the channel."""
+        """Read the exited node's last messages, which may give the reason, and close the channel."""
         self.node_ready = False
         self._read()
         self.close()

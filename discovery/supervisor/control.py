@@ -1,12 +1,18 @@
-"""The supervisor's end of the channel to the node process (the node's end: :mod:`discovery.node.control`).
+"""The supervisor's end of the control channel to the node process. :mod:`discovery.node.control` is the other end.
 
-One JSON object a line, over a socket pair made anew for each node process:
+Each node process gets a new socket pair, which carries one JSON object per line. The format must stay compatible across
+versions.
 
-* to the node: ``{"workers": [[index, pid], …]}`` whenever that list changes, with ``"children": [[name, starts, seconds
-  held back], …]`` and, on SIGHUP, with ``"reload"``: what holds then of DNS and log, or nothing when that is as it was;
-* from the node: ``{"ready": true}`` once; until then ``{"waiting": "…"}``; ``{"serving": [pid, …]}``, the workers that
-  have joined their port; ``{"fatal": {"exit": 1 | 2, "text": "…"}}`` before it ends for a reason that a restart cannot
-  mend.
+To the node:
+
+* ``{"workers": [[index, pid], …], "children": [[name, starts, restart delay], …]}`` whenever these change.
+* On SIGHUP, the same with ``"reload"``: the new DNS and log settings, or an empty object if they are unchanged.
+
+From the node:
+
+* ``{"waiting": "…"}`` until it is ready, then ``{"ready": true}`` once.
+* ``{"serving": [pid, …]}``: the workers that are serving on the DNS port.
+* ``{"fatal": {"exit": 1 | 2, "text": "…"}}`` before it exits for a reason that a restart cannot fix.
 """
 
 from __future__ import annotations
@@ -27,14 +33,16 @@ LINE_BYTES_MAX: Final = 64 * 1024
 
 
 class Channel:
-    """A connected channel. ``sock`` is owned from here on; ``take`` is called with each message."""
+    """A control channel. It takes ownership of ``sock`` and calls ``on_message`` with each message."""
 
-    def __init__(self, sock: socket.socket, take: Callable[[dict[str, Any]], None], received: bytes = b"") -> None:
+    def __init__(
+        self, sock: socket.socket, on_message: Callable[[dict[str, Any]], None], received: bytes = b""
+    ) -> None:
         sock.setblocking(False)
         self.sock = sock
         self.received = received
         self.open = True
-        self._on_message = take
+        self._on_message = on_message
 
     def send_workers(
         self,
@@ -43,18 +51,21 @@ class Channel:
         *,
         reload: Mapping[str, Any] | None = None,
     ) -> None:
-        """Send the list of (index, pid), how ``children`` are started again, and what to reload.
+        """Send the workers as (index, pid), the status of ``children``, and any reload request.
 
-        A node that is dying does not read it; its death is handled on its own.
+        Errors are ignored: they mean that the node is exiting, which is handled elsewhere.
         """
         with contextlib.suppress(OSError):
             now = time.monotonic()
-            told: dict[str, Any] = {"workers": workers, "children": [child.status(now) for child in children]}
-            told |= {} if reload is None else {"reload": reload}
-            self.sock.sendall(json.dumps(told).encode() + b"\n")
+            message: dict[str, Any] = {"workers": workers, "children": [child.status(now) for child in children]}
+            message |= {} if reload is None else {"reload": reload}
+            self.sock.sendall(json.dumps(message).encode() + b"\n")
 
     def read(self) -> None:
-        """Take what the node says. A closed channel is not its death: that comes as SIGCHLD."""
+        """Process all available messages.
+
+        The end of the stream is not treated as the node's exit; SIGCHLD reports that.
+        """
         while self.open:
             try:
                 data = self.sock.recv(65536)
@@ -69,8 +80,8 @@ class Channel:
                 self.open = False
 
     def _on_line(self, line: bytes) -> None:
-        """A line that is no message must not stop the supervisor."""
+        """Handle one line. An invalid message must not crash the supervisor."""
         try:
             self._on_message(json.loads(line))
         except (ValueError, KeyError, TypeError, AttributeError):
-            logger.exception("the node process said something unintelligible, it is passed over: a defect, report it")
+            logger.exception("internal error: ignoring an invalid control message from the node process")

@@ -1,7 +1,8 @@
-"""How the supervisor starts its children: command lines, inherited sockets, addresses that became of the options.
+"""Build the command lines of the supervisor's children, with their inherited sockets and effective addresses.
 
-:class:`NodeSettings` is what the node process is told, as JSON on its command line. It holds no secret: the file with
-the cluster secret is named, not its content.
+The node process receives :class:`NodeSettings` as JSON on its command line, so the settings contain the paths of
+secrets but never their values. During an upgrade, a supervisor may start children of another version: module names,
+arguments and field names must stay compatible.
 """
 
 from __future__ import annotations
@@ -23,32 +24,31 @@ from discovery.config.schema import Config
 from discovery.config.validation import is_loopback, is_wildcard, listen_address, read_secret
 from discovery.containers.model.settings import Settings as AgentSettings
 from discovery.security import tokens
-from discovery.supervisor import sockets as listen
-from discovery.system import liveness as pulse
-from discovery.system import process
+from discovery.supervisor.sockets import Sockets, bound_address, preferred_address
+from discovery.system import liveness, process
 
 CommandLine = tuple[Sequence[str], Sequence[int]]
-"""Module and arguments of a process, and the descriptors that it inherits."""
+"""The module and arguments of a process, and the file descriptors that it inherits."""
 
 FEED_SOCKET: Final = "feed"
-NODE_SLOT: Final = 0  # of the page of pulses; the workers' follow
+NODE_SLOT: Final = 0  # in the liveness table; the workers use the following slots
 _COOKIE_SECRET_BYTES: Final = 32
 
 
 class NodeSettings(msgspec.Struct, frozen=True):
-    """What a node process needs to begin.
+    """The start-up settings of a node or edge process.
 
     Args:
-        http_url: under which others reach this node, ``http://HOST:PORT``.
-        raft_address: that peers dial, ``HOST:PORT``.
-        dns_address: of this name server, ``HOST:PORT``.
-        http_fds: listening sockets of the HTTP API.
-        raft_fd: listening socket for peers; -1: an edge has none.
-        control_fd: socket to the supervisor.
-        feed: path of the Unix socket that DNS workers connect to.
-        dns: what the workers are told, see ``dns/zone/settings.py``.
-        pulse: where it gives signs of life, see :mod:`discovery.system.liveness`.
-        xds_fds: listening sockets for Envoys; none: xDS is off.
+        http_url: the advertised URL, ``http://HOST:PORT``.
+        raft_address: the advertised Raft address, ``HOST:PORT``.
+        dns_address: the address of this name server, ``HOST:PORT``.
+        http_fds: the listening sockets of the HTTP API.
+        raft_fd: the listening socket for peers; -1 on an edge.
+        control_fd: the control channel to the supervisor.
+        feed: the path of the Unix socket that DNS workers connect to.
+        dns: the workers' settings; see :mod:`discovery.dns.zone.settings`.
+        pulse: the liveness slot; see :mod:`discovery.system.liveness`.
+        xds_fds: the listening sockets for xDS; empty if it is disabled.
     """
 
     config: Config
@@ -65,12 +65,12 @@ class NodeSettings(msgspec.Struct, frozen=True):
 
 
 def dns_settings(config: Config, addresses: Sequence[str]) -> dict[str, Any]:
-    """What a name server of ours is told besides its zone.
+    """Return the settings of the DNS server, except for its zone.
 
     Args:
-        config: of the node.
-        addresses: on which its DNS answers, ``HOST:PORT``; unless one is advertised, those that are no wildcard are
-            the addresses of the apex name server.
+        config: the node's configuration.
+        addresses: the DNS listen addresses, ``HOST:PORT``. Unless an address is advertised, those that are not
+            wildcards become the addresses of the zone's name server.
     """
     own = [parts[0] for address in addresses if not is_wildcard(address) and (parts := listen_address(address))]
     return {
@@ -98,12 +98,14 @@ def dns_settings(config: Config, addresses: Sequence[str]) -> dict[str, Any]:
 
 
 def cookie_secret(config: Config) -> bytes:
-    """The secret of DNS cookies: that of the cluster through a hash, so that all nodes know each other's cookies.
+    """Return the secret for DNS cookies.
 
-    Without one it is made up: only the workers of this node know theirs, and only until it starts again.
+    It is derived from the cluster secret, so that all nodes accept the same cookies.
+
+    Without a cluster secret it is random, and valid only for this node's workers until the next restart.
     """
     secret = None
-    with contextlib.suppress(OSError, ValueError):  # said by whoever needs the secret itself
+    with contextlib.suppress(OSError, ValueError):  # the node process reports an unreadable secret
         secret = read_secret(config)
     if secret is None:
         return secrets.token_bytes(_COOKIE_SECRET_BYTES)
@@ -111,20 +113,23 @@ def cookie_secret(config: Config) -> bytes:
 
 
 def _memfd(data: bytes) -> int:
-    """A descriptor to read ``data`` from, for children to inherit: unlike a command line nobody else can."""
+    """Return a descriptor from which children can read ``data``.
+
+    Unlike a command line, it is hidden from other users.
+    """
     fd = os.memfd_create("dns-cookies")
     os.write(fd, data)
     return fd
 
 
 def spawn(arguments: Sequence[str], fds: Sequence[int]) -> subprocess.Popen[bytes]:
-    """Start one of our modules. Its stdout is our stderr: ours carries the ready line and nothing else.
+    """Start a module of this package. Raises OSError.
 
-    A session of its own keeps a terminal's Ctrl-C from reaching it: the supervisor decides the order of the end.
-    Raises OSError.
+    Its stdout goes to stderr, because the supervisor's stdout carries only the ready line. It runs in its own session,
+    so that Ctrl-C reaches only the supervisor, which controls the shutdown order.
     """
     parent = os.getpid()
-    return subprocess.Popen(  # noqa: S603 -- our own interpreter and module
+    return subprocess.Popen(  # noqa: S603 -- this interpreter and a fixed module
         [sys.executable, "-P", "-m", *arguments],
         stdin=subprocess.DEVNULL,
         stdout=2,
@@ -135,27 +140,27 @@ def spawn(arguments: Sequence[str], fds: Sequence[int]) -> subprocess.Popen[byte
 
 
 class Launcher:
-    """The command lines of the children of one supervisor."""
+    """Builds the command lines of one supervisor's children."""
 
-    def __init__(self, config: Config, sockets: listen.Sockets, directory: Path) -> None:
+    def __init__(self, config: Config, sockets: Sockets, directory: Path) -> None:
         self.config = config
         self.sockets = sockets
         self.directory = directory
         self._feed = str(directory / FEED_SOCKET)
-        self._dns = [listen.bound_address(sock) for sock in sockets.dns]
+        self._dns = [bound_address(sock) for sock in sockets.dns]
         self._scheme = "https" if config.http.cert else "http"
-        self.http_url = config.http.advertise or f"{self._scheme}://{listen.preferred_address(sockets.http)}"
-        self.raft_address = config.raft.advertise or (listen.preferred_address(sockets.raft) if sockets.raft else "")
-        self.dns_address = listen.preferred_address(sockets.dns)
+        self.http_url = config.http.advertise or f"{self._scheme}://{preferred_address(sockets.http)}"
+        self.raft_address = config.raft.advertise or (preferred_address(sockets.raft) if sockets.raft else "")
+        self.dns_address = preferred_address(sockets.dns)
         self._cookie_fd = _memfd(cookie_secret(config))
-        self._liveness = pulse.LivenessTable()
+        self._liveness = liveness.LivenessTable()
 
     def settings(self) -> dict[str, Any]:
-        """Of DNS and log, as they hold now."""
+        """Return the current DNS and log settings."""
         return dns_settings(self.config, self._dns)
 
     def node(self, control_fd: int) -> CommandLine:
-        """Module and arguments of the node process, and the descriptors it inherits."""
+        """Return the command line of the node or edge process."""
         settings = NodeSettings(
             config=self.config,
             http_url=self.http_url,
@@ -175,11 +180,12 @@ class Launcher:
         return arguments, (*settings.http_fds, *settings.xds_fds, *raft, control_fd, self._liveness.fd)
 
     def worker(self, index: int, join: str) -> CommandLine:
-        """Module and arguments of a DNS worker, and the descriptors it inherits.
+        """Return the command line of a DNS worker.
 
         Args:
-            index: of the worker, from 0.
-            join: ``first`` for the first worker of a first start (SERVFAIL if the sync takes long), else ``synced``.
+            index: the worker's number, starting at 0.
+            join: when to bind the port. ``synced`` waits for the state. ``first`` is for the first worker at start-up,
+                which answers SERVFAIL if the sync is slow.
         """
         fds = tuple(sock.fileno() for sock in self.sockets.dns)
         settings = self.settings() | {"cookie_fd": self._cookie_fd}
@@ -196,47 +202,45 @@ class Launcher:
         return arguments, (*fds, self._cookie_fd, self._liveness.fd)
 
     def _liveness_argument(self, slot: int) -> str:
-        """A new process begins at this slot."""
+        """Clear a liveness slot for a new process, and return the argument that identifies it."""
         self._liveness.clear(slot)
         return f"{self._liveness.fd}:{slot}"
 
     def silent_s(self, worker: int | None, now: float) -> float:
-        """For how long a worker, or the node process (``None``), has given no sign of life at ``now`` (monotonic)."""
+        """Return the seconds since a worker, or the node process if ``worker`` is ``None``, last reported liveness."""
         return self._liveness.silent_s(NODE_SLOT if worker is None else NODE_SLOT + 1 + worker, now)
 
     def helpers(self) -> Mapping[str, CommandLine]:
-        """What else runs beside node and workers, by name; each started anew with the line that holds then."""
+        """Return the command lines of the helper processes by name, built from the current configuration."""
         if not self.config.containers.engines:
             return {}
         settings = msgspec.json.encode(self.agent()).decode()
         return {"agent": (("discovery.containers", "--settings", settings), ())}
 
     def agent(self) -> AgentSettings:
-        """What the agent for containers is told. It speaks to its own node alone, which is there when it is."""
-        given = self.config.containers
+        """Return the container agent's settings. It uses only the local node, which runs whenever the agent does."""
+        containers = self.config.containers
         return AgentSettings(
-            engines=given.engines,
-            servers=(f"{self._scheme}://{listen.preferred_address(self.sockets.http)}",),
+            engines=containers.engines,
+            servers=(f"{self._scheme}://{preferred_address(self.sockets.http)}",),
             token_file=str(Path(self.config.data_dir) / tokens.FILE) if self.config.http.anonymous != "operate" else "",
-            host=given.host or self.config.id,
-            host_address=given.host_address or self._external_address(),
-            network=given.network,
-            listen=given.listen,
+            host=containers.host or self.config.id,
+            host_address=containers.host_address or self._external_address(),
+            network=containers.network,
+            listen=containers.listen,
             log_format=self.config.log.format,
             log_level=self.config.log.level,
         )
 
     def _external_address(self) -> str:
-        """An address under which others reach this host, as far as the options say one."""
-        named = (self.http_url.partition("://")[2], self.raft_address, self.dns_address)
-        dialled = [parts[0] for text in named if (parts := listen_address(text)) and not is_loopback(text)]
-        return next(iter([*([self.config.dns.advertise] if self.config.dns.advertise else []), *dialled]), "")
+        """Return a configured address at which other hosts reach this one, or an empty string."""
+        candidates = (self.http_url.partition("://")[2], self.raft_address, self.dns_address)
+        external = [parts[0] for text in candidates if (parts := listen_address(text)) and not is_loopback(text)]
+        return next(iter([*([self.config.dns.advertise] if self.config.dns.advertise else []), *external]), "")
 
     def ready_line(self) -> str:
-        """What ``serve`` prints once it serves (CONTRACT section 1)."""
+        """Return the line that ``serve`` prints when it is ready. Other programs parse it."""
         line = f"ready id={self.config.id} http={self.http_url} dns={self.dns_address}"
         line += "" if self.config.edge.follow else f" raft={self.raft_address}"
         others = {"dns-tls": self.sockets.dns_tls, "dns-https": self.sockets.dns_https, "xds": self.sockets.xds}
-        return " ".join(
-            [line, *(f"{name}={listen.preferred_address(group)}" for name, group in others.items() if group)]
-        )
+        return " ".join([line, *(f"{name}={preferred_address(group)}" for name, group in others.items() if group)])

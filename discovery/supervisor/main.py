@@ -1,14 +1,14 @@
-"""The parent process of ``discovery serve``: holds the sockets, starts node and DNS workers, and restarts them.
+"""The parent process of ``discovery serve``: it holds the listening sockets and restarts the node and the DNS workers.
 
-What it decides: when to start, stop, replace and give up. Who the processes are, and word between them and the node, is
-:mod:`discovery.supervisor.children`.
+This module decides when to start, stop or replace a child, and when to give up. :mod:`discovery.supervisor.children`
+tracks the processes.
 
-It must be the part that never fails, so it does little: one thread, one ``select`` loop over a signal pipe and the
-control channel to the node; no asyncio, HTTP, Raft or registry. It works as PID 1 of a container: whatever process is
-handed to it is reaped. Children are killed by the kernel when it dies (:func:`discovery.system.process.die_with_parent`).
+The supervisor must not fail, so it is minimal: one thread with a ``select`` loop over a signal pipe and the control
+channel, and no asyncio, HTTP, Raft or registry. It reaps orphans, so it can be PID 1 of a container. If it dies, the
+kernel kills its children (:func:`discovery.system.process.die_with_parent`).
 
-SIGTERM drains and ends, SIGUSR2 changes to the version that is installed now (:mod:`discovery.supervisor.upgrade`), SIGHUP has
-certificate and configuration read again (:mod:`discovery.config.reload`).
+SIGTERM shuts down gracefully, SIGUSR2 upgrades to the installed version (:mod:`discovery.supervisor.upgrade`), and
+SIGHUP reloads the certificates and the configuration (:mod:`discovery.config.reload`).
 """
 
 from __future__ import annotations
@@ -29,29 +29,29 @@ from discovery.config import reload
 from discovery.config.schema import Config
 from discovery.errors import ConfigError, CorruptData
 from discovery.supervisor import launch, upgrade, upgrade_status, watchdog
-from discovery.supervisor import sockets as listen
 from discovery.supervisor.child import Child
 from discovery.supervisor.children import Children
+from discovery.supervisor.sockets import adopt, check_upgrade_exposure, effective_config, open_sockets
 from discovery.system import log, process, sd_notify
 
 logger: Final = logging.getLogger(__name__)
 
 SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR2, signal.SIGCHLD)
 REPORT_INTERVAL_S: Final = 3.0
-DRAIN_TIMEOUT_S: Final = 20.0  # handing over leadership and finishing requests in flight
+DRAIN_TIMEOUT_S: Final = 20.0  # for the leadership transfer and requests in flight
 STOP_TIMEOUT_S: Final = 3.0  # for workers, and after a second signal
-FORCE_STOP_AFTER_S: Final = 0.3  # a terminal and a process manager may both pass on one Ctrl-C
+FORCE_STOP_AFTER_S: Final = 0.3  # a terminal and a process manager may both forward the same Ctrl-C
 
 
 def serve(config: Config, reread: Callable[[], Config] | None = None) -> int:
-    """Run a node until it is told to stop.
+    """Run a node or an edge until it is stopped.
 
     Args:
-        config: what holds at first.
-        reread: reads it again, from the same places, or raises ConfigError.
+        config: the initial configuration.
+        reread: loads the configuration again from the same sources, or raises ConfigError.
 
     Returns:
-        The exit code: 0 after SIGTERM or SIGINT, 1 when the node cannot go on, 2 for a configuration error.
+        The exit code: 0 after SIGTERM or SIGINT, 1 after a fatal error, 2 for a configuration error.
     """
     process.open_standard_files()
     log.setup(config.log.format, config.log.level, process="supervisor")
@@ -60,9 +60,9 @@ def serve(config: Config, reread: Callable[[], Config] | None = None) -> int:
     handover = upgrade.take_handover()
     try:
         process.check_platform()
-        sockets = listen.open_sockets(config) if handover is None else listen.adopt(handover.listeners(), config)
-    except ConfigError as problem:
-        logger.error("cannot begin: %s", problem.detail)
+        sockets = open_sockets(config) if handover is None else adopt(handover.listeners(), config)
+    except ConfigError as error:
+        logger.error("cannot start: %s", error.detail)
         return 2
     process.raise_file_limit()
     with process.signal_pipe(SIGNALS) as signals:
@@ -70,39 +70,42 @@ def serve(config: Config, reread: Callable[[], Config] | None = None) -> int:
             process.PrivateDirectory() if handover is None else process.PrivateDirectory.adopt(*handover.directory)
         )
         try:
-            lines = launch.Launcher(listen.effective_config(sockets.addresses(), config), sockets, directory.path)
-            return Supervisor(lines, signals, directory.fd, handover, reread or (lambda: config)).run()
+            launcher = launch.Launcher(effective_config(sockets.addresses(), config), sockets, directory.path)
+            return Supervisor(launcher, signals, directory.fd, handover, reread or (lambda: config)).run()
         finally:
             directory.remove()
             sockets.close()
 
 
 def _run_preflight(config: Config) -> int:
-    """The exit code of a trial: not 0 where the new node process would refuse to begin, which ends the workers too."""
+    """Return the exit code of the preflight check.
+
+    It fails if the new node process would refuse to start, which would also stop DNS.
+    """
     try:
-        listen.check_upgrade_exposure(upgrade.inherited_addresses(), config)
+        check_upgrade_exposure(upgrade.inherited_addresses(), config)
         if not config.edge.follow:
-            importlib.import_module("discovery.node.main").examine(config)  # only a trial knows Raft
-    except (ConfigError, CorruptData) as problem:
-        logger.error("cannot begin: %s", problem.detail)
+            importlib.import_module("discovery.node.main").examine(config)  # only the preflight process may import Raft
+    except (ConfigError, CorruptData) as error:
+        logger.error("cannot start: %s", error.detail)
         return 2
     return 0
 
 
 class Supervisor:
-    """The loop. ``phase`` goes from running over draining (the node ends) to stopping (the workers end).
+    """The main loop. Its phase goes from running to draining (the node exits) to stopping (the workers exit).
 
     Args:
-        lines: command lines of the children.
-        signals: delivers the numbers of signals.
-        directory_fd: holds the private directory.
-        handover: what this process was before it re-executed itself; ``None`` at a first start.
+        launcher: builds the children's command lines.
+        signals: delivers signal numbers.
+        directory_fd: holds the lock on the private directory.
+        handover: the state from before a re-execution, or ``None`` at the first start.
         reread: see :func:`serve`.
     """
 
     def __init__(
         self,
-        lines: launch.Launcher,
+        launcher: launch.Launcher,
         signals: socket.socket,
         directory_fd: int,
         handover: upgrade.Handover | None,
@@ -110,16 +113,16 @@ class Supervisor:
     ) -> None:
         self._reread = reread
         self._reload_requested = self._workers_outdated = False
-        self._launcher = lines
+        self._launcher = launcher
         self._signals = signals
         self._directory_fd = directory_fd
         self._selector = selectors.DefaultSelector()
         self._selector.register(signals, selectors.EVENT_READ, self._on_signals)
-        self._children = Children(lines, self._selector, self._on_message)
-        self._manager = sd_notify.Notifier()
-        self._watchdog = watchdog.Watchdog(self._manager, self._unresponsive, time.monotonic())
+        self._children = Children(launcher, self._selector, self._on_message)
+        self._notifier = sd_notify.Notifier()
+        self._watchdog = watchdog.Watchdog(self._notifier, self._unresponsive, time.monotonic())
         self._progress = upgrade_status.ProgressWriter(
-            lines.directory, __version__, handover.counts if handover else (0, 0, 0)
+            launcher.directory, __version__, handover.counts if handover else (0, 0, 0)
         )
         self._preflight: upgrade.Preflight | None = None
         self._rollout: upgrade.Rollout | None = None
@@ -130,13 +133,13 @@ class Supervisor:
         self._waiting = "the node process to start"
         self._report_at = time.monotonic() + REPORT_INTERVAL_S
         if handover is not None:
-            logger.info("re-executed as the installed version; node and workers follow one by one")
+            logger.info("re-executed as the installed version; replacing the node process and workers")
             self._rollout = self._children.resume(handover)
         else:
-            self._manager.starting(self._waiting)
+            self._notifier.starting(self._waiting)
 
     def run(self) -> int:
-        """Supervise until everything has ended. Returns the exit code."""
+        """Supervise the children until all have exited, and return the exit code."""
         try:
             while not self._finished():
                 self._advance_rollout()
@@ -157,40 +160,40 @@ class Supervisor:
     def _finished(self) -> bool:
         return self._phase == "stopping" and not self._children.running()
 
-    # Time
+    # Timers
 
     def _timeout_s(self) -> float:
-        moments = [self._watchdog.due]
-        moments += [child.due for child in self._children.all() if child.due is not None]
-        moments += [] if self._deadline is None else [self._deadline]
-        moments += [
-            at for one in (self._preflight, self._rollout) if one is not None and (at := one.deadline()) is not None
+        deadlines = [self._watchdog.due]
+        deadlines += [child.due for child in self._children.all() if child.due is not None]
+        deadlines += [] if self._deadline is None else [self._deadline]
+        deadlines += [
+            at for step in (self._preflight, self._rollout) if step is not None and (at := step.deadline()) is not None
         ]
-        moments += [] if self._children.ready else [self._report_at]
-        return max(0.0, min(moments) - time.monotonic())
+        deadlines += [] if self._children.ready else [self._report_at]
+        return max(0.0, min(deadlines) - time.monotonic())
 
     def _enforce_deadline(self) -> None:
-        """Kill what did not end in its time."""
+        """Kill the children that did not exit by the deadline."""
         if self._deadline is None or time.monotonic() < self._deadline:
             return
         self._deadline = None
         for child in (self._children.node,) if self._phase == "draining" else self._children.all():
             if child.popen is not None:
-                logger.warning("%s did not end in time and is killed", child.name)
+                logger.warning("%s did not exit in time, killing it", child.name)
                 child.signal(signal.SIGKILL)
 
     def _unresponsive(self, now: float) -> Sequence[Child]:
-        """Who hangs; at the end everybody has a deadline of his own."""
+        """Return the hung children. During shutdown, the deadline applies instead."""
         return self._children.unresponsive(now) if self._phase == "running" else ()
 
     def _report_waiting(self) -> None:
-        """Until the node is ready: say every few seconds what it waits for."""
+        """Log what the node is waiting for every few seconds, until it is ready."""
         now = time.monotonic()
         if self._children.ready or self._phase != "running" or now < self._report_at:
             return
         self._report_at = now + REPORT_INTERVAL_S
         logger.info("not ready yet: waiting for %s", self._waiting)
-        self._manager.starting(self._waiting)
+        self._notifier.starting(self._waiting)
 
     # Signals
 
@@ -205,20 +208,23 @@ class Supervisor:
                     self._reload_requested = True
 
     def _on_stop(self, number: signal.Signals) -> None:
-        """The first signal drains, a second one, unless it is the echo of the first, hastens."""
+        """Drain on the first signal. Stop immediately on a second one, unless it is a duplicate of the first."""
         now = time.monotonic()
         if self._phase == "running":
             self._force_stop_from = now + FORCE_STOP_AFTER_S
             logger.info("%s: draining", number.name)
-            self._manager.stopping()
+            self._notifier.stopping()
             self._drain()
         elif now >= self._force_stop_from:
-            logger.info("%s again: stopping at once", number.name)
+            logger.info("%s again: stopping immediately", number.name)
             self._children.node.signal(signal.SIGKILL)
             self._stop_workers()
 
     def _drain(self) -> None:
-        """Let the node end while the workers go on answering. New connections are refused from the node's close on."""
+        """Stop the node while the workers keep serving DNS.
+
+        Once the node closes its sockets, new connections are refused.
+        """
         self._phase, self._deadline = "draining", time.monotonic() + DRAIN_TIMEOUT_S
         for child in self._children.all():
             child.due = None
@@ -237,24 +243,24 @@ class Supervisor:
                 child.signal(signal.SIGTERM)
 
     def _fail(self, code: int, text: str) -> None:
-        """Stop everything with an exit code."""
-        logger.error("the daemon ends with exit code %d: %s", code, text)
+        """Stop all children and exit with ``code``."""
+        logger.error("fatal error, exiting with code %d: %s", code, text)
         self._exit_code = code
         self._stop_workers()
 
     def _kill_all(self) -> None:
-        """After an exception in the loop: leave nothing behind."""
+        """Kill any remaining children, as after an exception in the loop."""
         for child in (*self._children.all(), *([] if self._preflight is None else [self._preflight])):
             if child.popen is not None:
                 child.signal(signal.SIGKILL)
                 child.popen.wait()
 
-    # Changing options
+    # Reload
 
     def _reload(self) -> None:
-        """After SIGHUP: once all processes are of one version, and then the workers, one by one."""
-        changing = self._preflight is not None or (self._rollout is not None and self._rollout.is_upgrade)
-        if self._reload_requested and not changing:
+        """Handle a pending SIGHUP once no upgrade is in progress, and then replace the workers one at a time."""
+        upgrading = self._preflight is not None or (self._rollout is not None and self._rollout.is_upgrade)
+        if self._reload_requested and not upgrading:
             self._reload_requested = False
             self._reload_config()
         if self._workers_outdated and self._rollout is None and self._children.node_ready:
@@ -262,57 +268,61 @@ class Supervisor:
             self._rollout = self._children.restart_for_reload()
 
     def _reload_config(self) -> None:
-        """Certificates are read again in any case; the node process tells of them."""
+        """Reload the configuration. The node process reloads its certificates even if this fails."""
         try:
             change = reload.compare(self._launcher.config, self._reread())
-        except Exception as problem:  # whatever stands in the file: DNS must not end with it
-            known = problem.detail if isinstance(problem, ConfigError) else ""
-            logger.error("SIGHUP: no option has changed: %s", known or repr(problem), exc_info=not known)
+        except Exception as error:  # no error in the file may take DNS down
+            detail = error.detail if isinstance(error, ConfigError) else ""
+            logger.error(
+                "SIGHUP: reload failed, keeping the current configuration: %s",
+                detail or repr(error),
+                exc_info=not detail,
+            )
             self._children.notify_node(reload={})
             return
         self._launcher.config = change.config
         log.setup(change.config.log.format, change.config.log.level, process="supervisor")
-        logger.info("SIGHUP: %s; certificates, if any, are read again", change)
+        logger.info("SIGHUP: %s; reloading any certificates", change)
         self._children.notify_node(reload=self._launcher.settings() if change.applied else {})
         self._workers_outdated = self._workers_outdated or bool(change.applied)
 
-    # Changing to another version
+    # Upgrade
 
     def _on_upgrade(self) -> None:
-        """SIGUSR2: have the installed version try itself, then become it."""
-        changing = self._preflight is not None or self._rollout is not None
-        if self._phase != "running" or not self._children.ready or changing:
-            self._progress.refuse("SIGUSR2: not now, the node is starting, ending or changing to another version")
+        """Handle SIGUSR2 by starting the preflight check of the installed version."""
+        busy = self._preflight is not None or self._rollout is not None
+        if self._phase != "running" or not self._children.ready or busy:
+            self._progress.refuse("the node is starting, stopping, reloading or already upgrading; try again later")
             return
-        self._progress.begin("SIGUSR2: trying the installed version")
-        trial = upgrade.Preflight(self._launcher.sockets.addresses())
+        self._progress.begin("SIGUSR2: running the preflight check of the installed version")
+        preflight = upgrade.Preflight(self._launcher.sockets.addresses())
         try:
-            trial.start(time.monotonic())
-            self._preflight = trial
-        except OSError as problem:
-            self._progress.fail(f"the installed version cannot be tried ({problem}); this one goes on")
+            preflight.start(time.monotonic())
+            self._preflight = preflight
+        except OSError as error:
+            self._progress.fail(f"cannot start the preflight check: {error}")
 
     def _on_preflight_exit(self, status: int) -> None:
         self._preflight = None
         if status:
-            self._progress.fail("the installed version does not work (its words stand above); this one goes on")
+            self._progress.fail("the installed version failed its preflight check (see the daemon's log)")
         elif self._phase == "running":
             self._reexec()
 
     def _reexec(self) -> None:
-        """Re-execute. Signals stay pending until the new version can take them."""
+        """Re-execute as the installed version. Signals stay blocked until it can handle them."""
         directory = (self._directory_fd, str(self._launcher.directory))
         handover = self._children.handover(directory, self._progress.counts)
         if handover is None:
-            self._progress.fail("the node process is just being restarted: send SIGUSR2 again")
+            self._progress.fail("the node process is restarting; try again")
             return
         signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
-        self._manager.reloading("changing to the installed version")
+        self._notifier.reloading("upgrading to the installed version")
         try:
             upgrade.reexec(handover)
-        except OSError as problem:
-            self._progress.fail(f"cannot change to the installed version: {problem}")
-            self._manager.ready(self._launcher.ready_line())
+        except OSError as error:
+            self._progress.fail(f"cannot execute the installed version: {error}")
+            self._notifier.ready(self._launcher.ready_line())
         finally:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
 
@@ -323,19 +333,15 @@ class Supervisor:
             return
         self._rollout.step(self._children.node_ready, self._children.serving)
         if self._rollout.done:
-            what = (
-                "node and workers are of the installed version"
-                if self._rollout.is_upgrade
-                else "DNS has the new options"
-            )
+            event = "upgrade complete" if self._rollout.is_upgrade else "reload complete"
             self._rollout = None
-            self._manager.ready(self._launcher.ready_line())
-            logger.info("%s", what)
+            self._notifier.ready(self._launcher.ready_line())
+            logger.info("%s", event)
 
     # Children
 
     def _reap(self) -> None:
-        """Collect every process that has ended, ours or handed to us as PID 1."""
+        """Reap all exited processes, including orphans adopted as PID 1."""
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
@@ -352,33 +358,33 @@ class Supervisor:
 
     def _on_child_exit(self, child: Child, status: int) -> None:
         now = time.monotonic()
-        family = self._children
-        if child in family.retiring:
-            del family.retiring[child]
+        children = self._children
+        if child in children.retiring:
+            del children.retiring[child]
             child.on_exit(status, now, restart=False)
-            family.notify_node()
+            children.notify_node()
             return
-        if child is family.node:
-            family.on_node_exit()
+        if child is children.node:
+            children.on_node_exit()
             if self._phase == "running" and status == 2:
-                self._fail(2, "the node process refused its configuration")
+                self._fail(2, "the node process rejected its configuration")
         delay = child.on_exit(status, now, restart=self._phase == "running")
         if delay is not None:
-            how = signal.Signals(-status).name if status < 0 else f"exit code {status}"
-            level = logging.ERROR if status else logging.INFO  # 0: it was told to
-            logger.log(level, "%s ended (%s); starting it again in %.1f s", child.name, how, delay)
-            if child is family.node:
-                self._manager.status(f"the node process ended ({how}) and is started again; DNS goes on")
-            family.notify_node()
-        if child is family.node and self._phase == "draining":
+            cause = signal.Signals(-status).name if status < 0 else f"exit code {status}"
+            level = logging.ERROR if status else logging.INFO  # 0 means that it was asked to stop
+            logger.log(level, "%s exited (%s), restarting it in %.1f s", child.name, cause, delay)
+            if child is children.node:
+                self._notifier.status(f"the node process exited ({cause}) and is restarting; DNS is still served")
+            children.notify_node()
+        if child is children.node and self._phase == "draining":
             self._stop_workers()
 
     def _on_message(self, message: dict[str, Any]) -> None:
-        """A word of the node process."""
+        """Handle a control message from the node process."""
         if "waiting" in message:
             self._waiting = message["waiting"]
         if message.get("ready"):
-            self._manager.status(self._launcher.ready_line())
+            self._notifier.status(self._launcher.ready_line())
             if not self._children.ready:
                 self._children.ready = True
                 self._announce_ready()
@@ -386,9 +392,9 @@ class Supervisor:
             self._fail(message["fatal"]["exit"], message["fatal"]["text"])
 
     def _announce_ready(self) -> None:
-        """The one line of stdout. A reader that has gone must not stop the node."""
+        """Print the ready line, the only output on stdout. A closed stdout must not stop the node."""
         line = self._launcher.ready_line()
         logger.info("%s", line)
-        self._manager.ready(line)
+        self._notifier.ready(line)
         with contextlib.suppress(OSError):
             print(line, flush=True)

@@ -1,9 +1,9 @@
-"""The sockets that the supervisor holds for life, and the errors an operator can act on when it cannot.
+"""The listening sockets that the supervisor holds for its lifetime, and errors with remedies if binding fails.
 
-HTTP, Raft and DNS-TCP listeners are bound here and inherited by the children. UDP sockets belong to the workers, who
-share their port with SO_REUSEPORT; that option hides a foreign daemon on the port, which would get half of the
-questions, so each UDP address is probed once *without* it. The TCP listener, bound without it too, is the guard for
-the rest of the supervisor's life (DESIGN section 4).
+TCP listeners are bound here and inherited by the children. UDP sockets belong to the workers, which share their port
+with SO_REUSEPORT. That option would also let an unrelated daemon share the port and take half of the queries, so each
+UDP address is probed once *without* it. After that, the TCP listener, also bound without SO_REUSEPORT, keeps a second
+DNS server from starting on the port.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from discovery.errors import ConfigError
 log: Final = logging.getLogger(__name__)
 
 BACKLOG: Final = 1024
-RETRY_S: Final = 2.0  # how long the children of a supervisor killed a moment ago may take to die
+RETRY_S: Final = 2.0  # allows the children of a just-killed supervisor to release the port
 RETRY_INTERVAL_S: Final = 0.05
 PORT_SEARCHES_MAX: Final = 16
 _T = TypeVar("_T")
-_KEYS: Final = {  # of the options that say where the groups of sockets listen
+_KEYS: Final = {  # the configuration key of each group of sockets
     "http": "http.listen", "dns": "dns.listen", "raft": "raft.listen", "xds": "xds.listen",
     "dns_tls": "dns.tls_listen", "dns_https": "dns.https_listen",
 }  # fmt: skip
@@ -37,7 +37,7 @@ _KEYS: Final = {  # of the options that say where the groups of sockets listen
 
 @dataclass
 class Sockets:
-    """The listeners of a node, bound and listening."""
+    """The listening sockets of a node, grouped by protocol."""
 
     http: list[socket.socket] = field(default_factory=list)
     dns: list[socket.socket] = field(default_factory=list)
@@ -47,28 +47,27 @@ class Sockets:
     dns_https: list[socket.socket] = field(default_factory=list)
 
     def all(self) -> Iterator[socket.socket]:
-        """All of them."""
         for group in vars(self).values():
             yield from group
 
     def descriptors(self) -> dict[str, tuple[int, ...]]:
-        """Of each group; what :func:`adopt` takes."""
+        """Return the file descriptors of each group, as :func:`adopt` expects them."""
         return {name: tuple(sock.fileno() for sock in group) for name, group in vars(self).items()}
 
     def addresses(self) -> dict[str, tuple[str, ...]]:
-        """Of each group, ``HOST:PORT``."""
+        """Return the addresses of each group, as ``HOST:PORT``."""
         return {name: tuple(map(bound_address, group)) for name, group in vars(self).items()}
 
     def close(self) -> None:
-        """Close all of them."""
         for sock in self.all():
             sock.close()
 
 
 def adopt(descriptors: Mapping[str, Sequence[int]], config: Config) -> Sockets:
-    """The listeners of this process before it re-executed itself.
+    """Take over the listeners after a re-execution.
 
-    What a node may do without is opened if the former version had none of it; when that fails, all others go on.
+    Optional groups that the previous version did not have are opened now. If that fails, the other listeners keep
+    working.
     """
     sockets = Sockets(**{name: [socket.socket(fileno=fd) for fd in fds] for name, fds in descriptors.items()})
     for sock in sockets.all():
@@ -78,13 +77,13 @@ def adopt(descriptors: Mapping[str, Sequence[int]], config: Config) -> Sockets:
         if not group:
             try:
                 group += [_listen_tcp(key, address) for address in addresses]
-            except ConfigError as problem:
-                log.error("one address is not served until the next start: %s", problem.detail)
+            except ConfigError as error:
+                log.error("cannot open a new listener, skipping it until the next restart: %s", error.detail)
     return sockets
 
 
 def _optional_groups(sockets: Sockets, config: Config) -> tuple[tuple[list[socket.socket], str, Sequence[str]], ...]:
-    """Groups that may be empty, each with its option."""
+    """Return the groups that may be empty, each with its configuration key and addresses."""
     return (
         (sockets.xds, "xds.listen", config.xds.listen),
         (sockets.dns_tls, "dns.tls_listen", config.dns.tls_listen),
@@ -92,40 +91,42 @@ def _optional_groups(sockets: Sockets, config: Config) -> tuple[tuple[list[socke
     )
 
 
-def effective_config(held: Mapping[str, Sequence[str]], config: Config) -> Config:
-    """``config`` with the addresses ``held`` where it names others: those wait for a restart.
+def effective_config(bound: Mapping[str, Sequence[str]], config: Config) -> Config:
+    """Return ``config`` with the listen addresses that are actually bound. Changed ones need a restart.
 
     Args:
-        held: as :meth:`Sockets.addresses` tells them.
-        config: as it was read.
+        bound: the result of :meth:`Sockets.addresses`.
+        config: the configuration as loaded.
     """
-    for name, addresses in held.items():
-        given = value_of(config, _KEYS[name])
-        is_one = isinstance(given, str)
-        if (addresses or not is_one) and not _addresses_match((given,) if is_one else given, addresses):
-            log.info("%s waits for a restart: what it was before stays", _KEYS[name])
-            config = with_value(config, _KEYS[name], addresses[0] if is_one else tuple(addresses))
+    for name, addresses in bound.items():
+        configured = value_of(config, _KEYS[name])
+        is_single = isinstance(configured, str)
+        if (addresses or not is_single) and not _addresses_match((configured,) if is_single else configured, addresses):
+            log.info("restart required for %s; keeping the current address", _KEYS[name])
+            config = with_value(config, _KEYS[name], addresses[0] if is_single else tuple(addresses))
     return config
 
 
-def check_upgrade_exposure(held: Mapping[str, Sequence[str]], config: Config) -> None:
-    """Whether ``config`` protects what is ``held`` as well as what it names.
+def check_upgrade_exposure(bound: Mapping[str, Sequence[str]], config: Config) -> None:
+    """Check that ``config`` also protects the ``bound`` addresses, which an upgrade keeps.
 
     Raises:
-        ConfigError: an address that others reach would stay, and what protected it would not.
+        ConfigError: a non-loopback address would stay open without its authentication.
     """
-    stays = {name: addresses for name, addresses in held.items() if addresses}  # the others may still begin
+    retained = {name: addresses for name, addresses in bound.items() if addresses}  # empty groups may still be opened
     try:
-        check_exposure(effective_config(stays, config), RawConfig())
-    except ConfigError as problem:
-        raise ConfigError(f"{problem.detail}; an upgrade keeps this address: restart instead") from problem
+        check_exposure(effective_config(retained, config), RawConfig())
+    except ConfigError as error:
+        raise ConfigError(f"{error.detail}; an upgrade keeps this address: restart instead") from error
 
 
-def _addresses_match(given: Sequence[str], held: Sequence[str]) -> bool:
-    """Whether sockets bound to the addresses ``given`` may have those ``held``: port 0 is any."""
-    pairs = [(listen_address(one), listen_address(other)) for one, other in zip(given, held, strict=False)]
-    return len(given) == len(held) and all(
-        one and other and one[0] == other[0] and one[1] in (0, other[1]) for one, other in pairs
+def _addresses_match(configured: Sequence[str], bound: Sequence[str]) -> bool:
+    """Return whether the ``bound`` addresses match the ``configured`` ones. Port 0 matches any port."""
+    pairs = [
+        (listen_address(expected), listen_address(actual)) for expected, actual in zip(configured, bound, strict=False)
+    ]
+    return len(configured) == len(bound) and all(
+        expected and actual and expected[0] == actual[0] and expected[1] in (0, actual[1]) for expected, actual in pairs
     )
 
 
@@ -133,7 +134,7 @@ def open_sockets(config: Config) -> Sockets:
     """Bind all listeners and probe the DNS ports.
 
     Raises:
-        ConfigError: a port is in use, needs a right, or the address is not ours; names the option.
+        ConfigError: a port is in use or privileged, or the address is not local. The message names the option.
     """
     sockets = Sockets()
     with contextlib.ExitStack() as undo:
@@ -148,26 +149,26 @@ def open_sockets(config: Config) -> Sockets:
 
 
 def bound_address(sock: socket.socket) -> str:
-    """The address a listener has, ``HOST:PORT`` (differs from the option's when that says port 0)."""
+    """Return a listener's actual address, ``HOST:PORT``. It differs from the configured one if that has port 0."""
     host, port = sock.getsockname()[:2]
     return join_address(host, port)
 
 
 def dialable(address: str) -> str:
-    """``address`` as someone on this host can dial it: loopback in place of a wildcard."""
+    """Return an address that a local client can connect to, with loopback in place of a wildcard."""
     host, port = listen_address(address) or ("", 0)
-    return join_address({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port)  # noqa: S104 -- recognised
+    return join_address({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port)  # noqa: S104 -- only compared, never bound
 
 
 def preferred_address(sockets: list[socket.socket]) -> str:
-    """The first address that is no wildcard, else the first, as one can dial it."""
+    """Return the first non-wildcard address, or else the first address in its dialable form."""
     addresses = [bound_address(sock) for sock in sockets]
     fixed = [address for address in addresses if (listen_address(address) or ("",))[0] not in WILDCARDS]
     return dialable((fixed or addresses)[0])
 
 
 def _listen_dns(address: str) -> socket.socket:
-    """The TCP listener of a DNS address whose UDP port is free as well."""
+    """Return the TCP listener for a DNS address, after checking that its UDP port is free too."""
     host, port = _parse_address(address)
     for _ in range(1 if port else PORT_SEARCHES_MAX):
         listener = _listen_tcp("dns.listen", address)
@@ -183,7 +184,7 @@ def _listen_dns(address: str) -> socket.socket:
 
 
 def _probe_udp(host: str, port: int, retry_s: float) -> None:
-    """Bind the UDP port without SO_REUSEPORT and let go of it: nobody else may be on it."""
+    """Check that no other process uses the UDP port, by briefly binding it without SO_REUSEPORT."""
 
     def probe() -> None:
         with socket.socket(_family(host), socket.SOCK_DGRAM) as sock:
@@ -200,7 +201,8 @@ def _listen_tcp(key: str, address: str) -> socket.socket:
     def listen() -> socket.socket:
         sock = socket.socket(_family(host), socket.SOCK_STREAM)
         try:
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # past TIME_WAIT; refuses a second listener
+            # ignores TIME_WAIT, but still excludes a second listener
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if sock.family == socket.AF_INET6:
                 sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
             sock.bind((host, port))
@@ -215,33 +217,33 @@ def _listen_tcp(key: str, address: str) -> socket.socket:
 
 
 def _bind(key: str, transport: str, address: str, attempt: Callable[[], _T], retry_s: float) -> _T:
-    """Try ``attempt`` until it succeeds; a port in use is waited for a little while."""
+    """Call ``attempt``, retrying for up to ``retry_s`` seconds while the port is in use."""
     deadline = time.monotonic() + retry_s
     waited = False
     while True:
         try:
             return attempt()
-        except OSError as problem:
-            if problem.errno != errno.EADDRINUSE or time.monotonic() >= deadline:
-                raise ConfigError(_bind_error_text(key, transport, address, problem)) from problem
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE or time.monotonic() >= deadline:
+                raise ConfigError(_bind_error_text(key, transport, address, error)) from error
         if not waited:
-            log.info("%s port %s is in use; an earlier node may be going away", transport, address)
+            log.info("%s port %s is in use; waiting in case a previous node is exiting", transport, address)
             waited = True
         time.sleep(RETRY_INTERVAL_S)
 
 
-def _bind_error_text(key: str, transport: str, address: str, problem: OSError) -> str:
-    """What was wrong with a listening address, the option that sets it, and the way out."""
+def _bind_error_text(key: str, transport: str, address: str, error: OSError) -> str:
+    """Describe a bind error with the option that sets the address and a remedy."""
     port = _parse_address(address)[1]
     reasons = {
         errno.EADDRINUSE: f"{transport} port {port} is in use by another process"
         f" (ss -lnp 'sport = :{port}' shows which)",
-        errno.EACCES: f"{transport} port {port} needs a right this process does not have: give it"
+        errno.EACCES: f"{transport} port {port} is privileged: give the process"
         " CAP_NET_BIND_SERVICE, or lower net.ipv4.ip_unprivileged_port_start"
         f" ({_unprivileged_start()}), or choose a higher port",
         errno.EADDRNOTAVAIL: "no interface of this host has that address",
     }
-    reason = reasons.get(problem.errno or 0, f"cannot listen: {problem.strerror}")
+    reason = reasons.get(error.errno or 0, f"cannot listen: {error.strerror}")
     return f"{_option(key)}: {address}: {reason}"
 
 
@@ -258,7 +260,7 @@ def _unprivileged_start() -> str:
 
 def _parse_address(address: str) -> tuple[str, int]:
     parts = listen_address(address)
-    assert parts is not None, address  # the configuration was checked
+    assert parts is not None, address  # the configuration has been validated
     return parts
 
 

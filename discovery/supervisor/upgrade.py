@@ -1,10 +1,13 @@
-"""Replacing a running daemon by the version that is installed now, without losing an answer (guarantee 6).
+"""Upgrade a running daemon to the installed version without losing a DNS query (guarantee 6 in docs/guarantees.md).
 
-On SIGUSR2 the supervisor first has the new version try itself (:func:`spawn_preflight`: the same command line, its modules,
-configuration and data directory, no socket touched). If that ends well it re-executes itself: the process id, the
-listening sockets and the children stay, what must be known about them travels in one environment variable
-(:class:`Handover`). Then the new supervisor replaces the node process and when that serves the helpers, if any, then
-the DNS workers, one by one (:class:`Rollout`): the successor of a worker joins the port before its predecessor leaves it.
+1. On SIGUSR2, the supervisor runs its own command line again as a :class:`Preflight` check. That process imports the
+new modules and validates the configuration and the data directory, but opens no socket.
+2. If the check passes, the supervisor re-executes itself. It keeps its process id, listening sockets and children, and
+passes their description in an environment variable (:class:`Handover`).
+3. The new supervisor replaces the node process, then the helpers, then the DNS workers one at a time
+(:class:`Rollout`). Each new worker binds the port before its predecessor releases it.
+
+The names of the variables and the fields of :class:`Handover` must stay compatible across versions.
 """
 
 from __future__ import annotations
@@ -29,24 +32,24 @@ logger: Final = logging.getLogger("discovery.supervisor")
 HANDOVER_VARIABLE: Final = "DISCOVERY_HANDOVER"
 PREFLIGHT_VARIABLE: Final = "DISCOVERY_UPGRADE_CHECK"
 ADDRESSES_VARIABLE: Final = "DISCOVERY_UPGRADE_ADDRESSES"
-PREFLIGHT_TIMEOUT_S: Final = 30.0  # for the installed version to try itself
-NODE_STOP_TIMEOUT_S: Final = 25.0  # for the node process to hand over leadership and end
+PREFLIGHT_TIMEOUT_S: Final = 30.0
+NODE_STOP_TIMEOUT_S: Final = 25.0  # for the node process to transfer leadership and exit
 WORKER_STOP_TIMEOUT_S: Final = 5.0
 STOP_SIGNAL: Final = signal.SIGTERM
 MODULES: Final = ("discovery.node.main", "discovery.edge.main", "discovery.dns.worker")
 
 
 class Handover(msgspec.Struct, frozen=True):
-    """What a supervisor leaves to itself over ``execve``.
+    """The state that a supervisor passes to its successor across ``execve``.
 
     Args:
-        http, dns, raft, xds, dns_tls, dns_https: descriptors of the listening sockets, in the order of the options.
-        directory: descriptor and path of the private directory with the feed socket.
-        control: descriptor of the channel to the node process, and what was read of an unfinished line.
-        node: process id, 0 when it was just being restarted.
-        workers: process ids by index, 0 likewise.
-        counts: upgrades begun, refused and failed so far, this one included.
-        helpers: process ids of what runs beside them, by name.
+        http, dns, raft, xds, dns_tls, dns_https: descriptors of the listening sockets, in configuration order.
+        directory: the descriptor and path of the private directory that contains the feed socket.
+        control: the descriptor of the control channel, and any incomplete line read from it.
+        node: the pid of the node process, or 0 if it is restarting.
+        workers: the pids of the workers by index, likewise.
+        counts: the numbers of upgrades started (including this one), rejected and failed.
+        helpers: the pids of the helpers by name.
     """
 
     http: tuple[int, ...]
@@ -63,58 +66,65 @@ class Handover(msgspec.Struct, frozen=True):
     dns_https: tuple[int, ...] = ()
 
     def listeners(self) -> dict[str, tuple[int, ...]]:
-        """Descriptors of the listening sockets, by what they are for."""
+        """Return the descriptors of the listening sockets by group."""
         return {name: getattr(self, name) for name in ("http", "dns", "raft", "xds", "dns_tls", "dns_https")}
 
     def descriptors(self) -> tuple[int, ...]:
-        """All that must stay open."""
+        """Return all descriptors that must stay open."""
         return (*(fd for group in self.listeners().values() for fd in group), self.directory[0], self.control[0])
 
 
 def take_handover(env: dict[str, str] | os._Environ[str] = os.environ) -> Handover | None:
-    """What this process left to itself, if it was re-executed; taken once, so that no child inherits it."""
+    """Return the handover if this process was re-executed.
+
+    Remove it from the environment, so that no child inherits it.
+    """
     text = env.pop(HANDOVER_VARIABLE, "")
     return msgspec.json.decode(text, type=Handover) if text else None
 
 
 def reexec(handover: Handover) -> None:
-    """Become the new version; returns only by an OSError.
+    """Replace this process with the installed version. Never returns, but may raise OSError.
 
-    The signals of the supervisor are blocked until the new one can take them: one that came in between would kill it.
+    The caller must block the supervisor's signals: one that arrived before the new handlers are installed would kill
+    it.
     """
     for fd in handover.descriptors():
         os.set_inheritable(fd, True)
     environment = os.environ | {HANDOVER_VARIABLE: msgspec.json.encode(handover).decode()}
     try:
-        os.execve(sys.executable, command(), environment)  # noqa: S606 -- our own command line
+        os.execve(sys.executable, command(), environment)  # noqa: S606 -- this process's own command line
     finally:
         for fd in handover.descriptors():
             os.set_inheritable(fd, False)
 
 
 def command() -> list[str]:
-    """The command line that started this process, with the same interpreter."""
+    """Return the command line that started this process, with the same interpreter."""
     return [sys.executable, *sys.orig_argv[1:]]
 
 
 def spawn_preflight(addresses: Mapping[str, Sequence[str]]) -> subprocess.Popen[bytes]:
-    """Start the new version's trial of itself; exit code 0: it can be changed to.
+    """Start the preflight check of the installed version. Exit code 0 means that the upgrade can proceed.
 
-    ``addresses``: where this process listens, and the new version will too, whatever its configuration says.
+    ``addresses`` are the bound addresses, which the new version inherits regardless of its configuration.
     """
     environment = os.environ | {PREFLIGHT_VARIABLE: "1", ADDRESSES_VARIABLE: json.dumps(addresses)}
-    return subprocess.Popen(  # noqa: S603 -- our own command line
+    return subprocess.Popen(  # noqa: S603 -- this process's own command line
         command(), stdin=subprocess.DEVNULL, stdout=2, env=environment, start_new_session=True
     )
 
 
 def inherited_addresses(env: Mapping[str, str] = os.environ) -> dict[str, list[str]]:
-    """In a trial: the addresses that stay, by what they are for; none from a version that does not tell them."""
+    """Return the inherited addresses by group, during a preflight check. Older supervisors pass none."""
     return msgspec.json.decode(env.get(ADDRESSES_VARIABLE, "{}"), type=dict[str, list[str]])
 
 
 def is_preflight(env: Mapping[str, str] = os.environ) -> bool:
-    """Whether this process is such a trial. Raises ImportError (and kin) when the version cannot work."""
+    """Return whether this process is a preflight check.
+
+    If so, import the children's modules, which raises if they are broken.
+    """
     if env.get(PREFLIGHT_VARIABLE) != "1":
         return False
     for module in MODULES:
@@ -123,31 +133,31 @@ def is_preflight(env: Mapping[str, str] = os.environ) -> bool:
 
 
 class Preflight(Child):
-    """The installed version trying itself, with whatever it starts; killed when it has not ended in its time."""
+    """The preflight process and its descendants. They are killed after a timeout."""
 
     def __init__(self, addresses: Mapping[str, Sequence[str]]) -> None:
-        super().__init__("the trial", lambda child: spawn_preflight(addresses))
+        super().__init__("preflight check", lambda child: spawn_preflight(addresses))
         self._overdue = False
 
     def start(self, now: float) -> None:
-        """Start it, once. Raises OSError."""
+        """Start the process, without retries. Raises OSError."""
         self.started, self.due = now, None
         self.popen = self._start(self)
 
     def deadline(self) -> float | None:
-        """Monotonic time at which it is killed; ``None`` when it does not run, or is killed already."""
+        """Return the monotonic time at which it is killed, or ``None`` if it is not running or was already killed."""
         return None if self.popen is None or self._overdue else self.started + PREFLIGHT_TIMEOUT_S
 
     def enforce_deadline(self) -> None:
-        """Kill it if its time is over."""
+        """Kill the process if its deadline has passed."""
         deadline = self.deadline()
         if deadline is not None and time.monotonic() >= deadline:
             self._overdue = True
-            logger.error("the installed version did not end its trial within %g s and is killed", PREFLIGHT_TIMEOUT_S)
+            logger.error("the preflight check timed out after %g s, killing it", PREFLIGHT_TIMEOUT_S)
             self.signal(signal.SIGKILL)
 
     def signal(self, number: signal.Signals) -> None:
-        """To its whole session. It is not reaped elsewhere, so the number is its own."""
+        """Signal the entire process group. Only the supervisor reaps its leader, so the id cannot have been reused."""
         if self.popen is not None:
             os.killpg(self.popen.pid, number)
 
@@ -155,38 +165,38 @@ class Preflight(Child):
 def adopt_old_workers(
     pids: Sequence[int], start: Callable[[Child], subprocess.Popen[bytes]]
 ) -> list[tuple[int, Child]]:
-    """The workers of the former version, each with its index.
+    """Adopt the previous version's workers, and return each with its index.
 
     Args:
-        pids: by index; 0: it was just being restarted, so that there is nobody to replace.
-        start: as of every child; a former one is never started.
+        pids: by index. 0 means that the worker was restarting, so there is nothing to replace.
+        start: required by :class:`Child`; an old worker is never started.
     """
-    found = []
+    workers = []
     for index, pid in enumerate(pids):
         if pid:
-            former = Child(f"dns-{index} (former)", start)
-            former.adopt(pid)
-            found.append((index, former))
-    return found
+            old = Child(f"dns-{index} (old)", start)
+            old.adopt(pid)
+            workers.append((index, old))
+    return workers
 
 
 class Rollout:
-    """The order in which children are replaced: the node, then each helper, then each worker, one after the other.
+    """Replaces children one at a time: the node, then each helper, then each worker.
 
-    It decides; the supervisor acts: ``successor`` puts a new worker beside an old one, and whoever of the others ends
-    is started again.
+    The node and the helpers are stopped, and the supervisor restarts them as usual. A worker is stopped only once its
+    successor is serving.
 
     Args:
-        places: the node and the helpers, running as processes of the former version or not at all; none: they stay.
-        workers: those of the former version that get a successor, each with its index.
-        successor: starts a worker of the new version for an index and returns its child.
+        in_place: the node and the helpers, whether running the previous version or not running. Empty for a reload.
+        workers: the old workers to replace, each with its index.
+        successor: schedules the new worker for an index and returns it.
     """
 
     def __init__(
-        self, places: Sequence[Child], workers: Iterable[tuple[int, Child]], successor: Callable[[int], Child]
+        self, in_place: Sequence[Child], workers: Iterable[tuple[int, Child]], successor: Callable[[int], Child]
     ) -> None:
-        self._node = places[0] if places else None
-        self._in_place = [(child, child.pid) for child in places if child.pid is not None]
+        self._node = in_place[0] if in_place else None
+        self._in_place = [(child, child.pid) for child in in_place if child.pid is not None]
         self._queue = list(workers)
         self._successor = successor
         self._pair: tuple[Child, Child] | None = None
@@ -195,27 +205,27 @@ class Rollout:
 
     @property
     def is_upgrade(self) -> bool:
-        """Whether the node process is replaced too, as for another version."""
+        """Whether the node process is replaced too, as it is in an upgrade but not in a reload."""
         return self._node is not None
 
     @property
     def done(self) -> bool:
-        """Whether everything is of the new version."""
+        """Whether all children have been replaced."""
         return not self._in_place and not self._queue and self._pair is None
 
     def deadline(self) -> float | None:
-        """Monotonic time at which a child that was told to end is killed."""
+        """Return the monotonic time at which the child that is being stopped is killed."""
         return self._kill_at
 
     def step(self, ready: bool, serving: Sequence[int]) -> None:
-        """Go on as far as possible.
+        """Advance as far as possible.
 
         Args:
-            ready: the node process that runs now serves.
-            serving: workers that are on the port, by process id.
+            ready: whether the current node process is serving.
+            serving: the pids of the workers that are serving on the DNS port.
         """
         if self._in_place and self._in_place[0][0].pid != self._in_place[0][1]:
-            self._kill_at = None  # it has ended; the one that follows has all the time that it needs
+            self._kill_at = None  # the old process has exited, and its successor has no deadline
         if self._kill_at is not None and time.monotonic() >= self._kill_at:
             self._signal_current(signal.SIGKILL, None)
         while self._in_place and self._replace_in_place(ready):
@@ -225,9 +235,12 @@ class Rollout:
             self._replace_workers(serving)
 
     def _replace_in_place(self, ready: bool) -> bool:
-        """Whether the first of those that are replaced on the spot is; told to end if it was not yet."""
-        child, former = self._in_place[0]
-        if child.pid == former:
+        """Return whether the first in-place child has been replaced.
+
+        Signal it to stop if that has not been done yet.
+        """
+        child, old_pid = self._in_place[0]
+        if child.pid == old_pid:
             if not self._stop_sent:
                 self._signal_current(STOP_SIGNAL, NODE_STOP_TIMEOUT_S if child is self._node else WORKER_STOP_TIMEOUT_S)
             return False
@@ -244,9 +257,9 @@ class Rollout:
             index, old = self._queue.pop(0)
             self._pair = (old, self._successor(index))
 
-    def _signal_current(self, number: signal.Signals, patience_s: float | None) -> None:
+    def _signal_current(self, number: signal.Signals, timeout_s: float | None) -> None:
         child = self._in_place[0][0] if self._in_place else self._pair[0] if self._pair else self._node
         if child is not None:
             child.signal(number)
         self._stop_sent = True
-        self._kill_at = None if patience_s is None else time.monotonic() + patience_s
+        self._kill_at = None if timeout_s is None else time.monotonic() + timeout_s

@@ -1,8 +1,8 @@
-"""What a supervisor is doing, in a file for ``discovery upgrade``; and how that command finds supervisor and file.
+"""The progress file that a supervisor writes for ``discovery upgrade``, and the lookup of a running daemon.
 
-The file lies in the supervisor's private directory (never in the data directory: a disk that hangs must not stop the
-supervisor), is replaced whole and only when something changed. The way there: the lock of the data directory names the
-node process, whose parent is the supervisor and whose command line names the private directory.
+The file is in the supervisor's private directory, because a hung data disk must not block the supervisor. It is
+replaced atomically, and only when its contents change. To find it, start at the lock file in the data directory, which
+names the node process. That process's parent is the supervisor, and its command line names the private directory.
 """
 
 from __future__ import annotations
@@ -25,31 +25,31 @@ FILE: Final = "progress.json"
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """What a supervisor tells.
+    """The contents of the progress file. The serialized names must stay compatible across versions.
 
     Args:
-        version: of the supervisor's code.
-        step: ``steady``, ``trying`` (the installed version tries itself) or ``replacing``.
-        asked: how often it was asked for an upgrade and began one.
-        refused: how often it was asked and could not begin.
-        failed: how many of those begun came to nothing.
-        said: why the last that was refused or failed was.
-        node: process id of the node process, 0 while there is none.
-        workers: likewise, by index.
+        version: the supervisor's version.
+        step: ``steady``, ``trying`` (the preflight check) or ``replacing``.
+        started: the number of upgrades started.
+        refused: the number of upgrade requests rejected.
+        failed: the number of started upgrades that failed.
+        error: the reason for the last rejection or failure.
+        node: the pid of the node process, or 0 if it is not running.
+        workers: the pids of the workers by index, likewise.
     """
 
     version: str
     step: str = "steady"
-    asked: int = 0
+    started: int = msgspec.field(default=0, name="asked")
     refused: int = 0
     failed: int = 0
-    said: str = ""
+    error: str = msgspec.field(default="", name="said")
     node: int = 0
     workers: tuple[int, ...] = ()
 
 
 class ProgressWriter:
-    """The supervisor's end: writes what changed, and never fails for it."""
+    """Logs upgrade events and writes the progress file. Write errors are ignored."""
 
     def __init__(self, directory: Path, version: str, counts: tuple[int, int, int]) -> None:
         self._path = directory / FILE
@@ -60,45 +60,50 @@ class ProgressWriter:
 
     @property
     def counts(self) -> tuple[int, int, int]:
-        """Upgrades begun, refused, failed."""
+        """The numbers of upgrades started, rejected and failed."""
         return self._started, self._refused, self._failed
 
     def begin(self, text: str) -> None:
-        """An upgrade begins."""
+        """Record that an upgrade has started."""
         self._started += 1
         logger.info("%s", text)
 
     def refuse(self, text: str) -> None:
-        """It was asked for at a time when it cannot be done."""
+        """Record that an upgrade was requested at a time when it is not possible."""
         self._refused, self._last_error = self._refused + 1, text
-        logger.warning("no other version now: %s", text)
+        logger.warning("upgrade request rejected: %s", text)
 
     def fail(self, text: str) -> None:
-        """What was begun came to nothing; everything goes on as it was."""
+        """Record that an upgrade failed before it changed anything."""
         self._failed, self._last_error = self._failed + 1, text
-        logger.error("the version stays: %s", text)
+        logger.error("upgrade failed, still running the current version: %s", text)
 
-    def write(self, trial: Child | None, roll: object, node: Child, workers: Sequence[Child]) -> None:
-        """Say what is so now. ``trial``, ``roll``: what is under way of an upgrade."""
-        step = "trying" if trial is not None and trial.popen else "steady" if roll is None else "replacing"
+    def write(self, preflight: Child | None, rollout: object, node: Child, workers: Sequence[Child]) -> None:
+        """Write the progress file if it has changed.
+
+        ``preflight`` and ``rollout`` are ``None`` unless they are in progress.
+        """
+        step = "trying" if preflight is not None and preflight.popen else "steady" if rollout is None else "replacing"
         pids = tuple(worker.pid or 0 for worker in workers)
         progress = Progress(self._version, step, *self.counts, self._last_error, node=node.pid or 0, workers=pids)
         if progress == self._last_written:
             return
         self._last_written = progress
-        new = self._path.with_suffix(".new")
+        temporary = self._path.with_suffix(".new")
         with contextlib.suppress(OSError):
-            new.write_bytes(msgspec.json.encode(progress))
-            new.replace(self._path)
+            temporary.write_bytes(msgspec.json.encode(progress))
+            temporary.replace(self._path)
 
 
 class Daemon(msgspec.Struct, frozen=True):
     """A running supervisor and its node process.
 
     Args:
-        directory: private to the supervisor.
-        http: URL at which this host reaches the node's API.
-        asks: that API wants certificates of its clients.
+        supervisor, node: their process ids.
+        directory: the supervisor's private directory.
+        http: the URL at which this host reaches the node's API.
+        requires_client_cert: whether that API requires client certificates.
+        advertised_http: the URL at which other hosts reach it.
     """
 
     supervisor: int
@@ -106,14 +111,15 @@ class Daemon(msgspec.Struct, frozen=True):
     node: int
     http: str = ""
     requires_client_cert: bool = False
+    advertised_http: str = ""
 
 
 def find(data_dir: Path) -> Daemon:
-    """The supervisor whose node process works on ``data_dir``.
+    """Find the daemon whose node process uses ``data_dir``.
 
     Raises:
-        NotFound: there is none (or it is just starting its node process).
-        RegistryError: this user may not look.
+        NotFound: there is none, or its node process is still starting.
+        RegistryError: this user lacks permission to inspect it.
     """
     try:
         words = (data_dir / "lock").read_text("ascii").split()
@@ -122,16 +128,19 @@ def find(data_dir: Path) -> Daemon:
         settings = json.loads(command[command.index(b"--settings") + 1])
         if not (data_dir / "lock").samefile(Path(settings["config"]["data_dir"]) / "lock"):
             raise ValueError(settings)
-        asks = bool(settings["config"]["http"].get("client_ca"))
-        return Daemon(_parent_pid(node), Path(settings["feed"]).parent, node, _local_http_url(settings), asks)
+        requires_client_cert = bool(settings["config"]["http"].get("client_ca"))
+        directory = Path(settings["feed"]).parent
+        return Daemon(
+            _parent_pid(node), directory, node, _local_http_url(settings), requires_client_cert, settings["http_url"]
+        )
     except PermissionError as error:
-        raise RegistryError(f"{error.filename}: not readable by this user; run it as the user of the daemon") from error
+        raise RegistryError(f"{error.filename}: not readable by this user; run this as the daemon's user") from error
     except (OSError, ValueError, KeyError, IndexError, TypeError) as error:
-        raise NotFound(f"no node runs on the data directory {data_dir.absolute()}") from error
+        raise NotFound(f"no node is running on the data directory {data_dir.absolute()}") from error
 
 
 def _local_http_url(settings: dict[str, Any]) -> str:
-    """The URL of its first HTTP address, as seen from the same host: what is advertised may be for others only."""
+    """Return the local URL of the first HTTP listener. The advertised URL may work only from other hosts."""
     host, _, port = settings["config"]["http"]["listen"][0].rpartition(":")
     if port == "0":
         return str(settings["http_url"])
@@ -143,15 +152,17 @@ def _parent_pid(pid: int) -> int:
     return int((Path("/proc") / str(pid) / "stat").read_text().rpartition(")")[2].split()[1])
 
 
-def read(found: Daemon) -> Progress:
-    """What the supervisor tells now.
+def read(daemon: Daemon) -> Progress:
+    """Read the supervisor's progress file.
 
     Raises:
-        Unavailable: it tells nothing; it has ended, or is of a version that does not.
+        Unavailable: there is no file, because the supervisor has exited or is too old to write one.
     """
     try:
-        return msgspec.json.decode((found.directory / FILE).read_bytes(), type=Progress)
+        return msgspec.json.decode((daemon.directory / FILE).read_bytes(), type=Progress)
     except PermissionError as error:
-        raise RegistryError(f"{error.filename}: not readable by this user; run it as the user of the daemon") from error
+        raise RegistryError(f"{error.filename}: not readable by this user; run this as the daemon's user") from error
     except (OSError, msgspec.MsgspecError) as error:
-        raise Unavailable(f"the supervisor (process {found.supervisor}) does not say what it does: {error}") from error
+        raise Unavailable(
+            f"cannot read the progress of the supervisor (process {daemon.supervisor}): {error}"
+        ) from error

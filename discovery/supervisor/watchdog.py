@@ -1,9 +1,8 @@
-"""Who hangs: the supervisor's look at its children's signs of life, and the service manager's at the supervisor.
+"""Kill hung children, and keep the service manager's watchdog from firing while all children are responsive.
 
-A node process or DNS worker whose loop has not gone round for :data:`~discovery.limits.CHILD_SILENT_S_MAX` seconds is
-killed, and so started again, with whatever service manager or with none. The manager's watchdog is fed only while this
-look is taken and finds nobody silent. A lost quorum, a full disk or a node that is still reading its log silence
-nobody: their loops go round, or have not begun to.
+A node process or DNS worker whose loop has not run for :data:`~discovery.limits.CHILD_SILENT_S_MAX` seconds is killed
+and then restarted, with or without a service manager. A lost quorum, a full disk or a long log replay does not count as
+a hang: the loops are still running, or have not started yet.
 """
 
 from __future__ import annotations
@@ -26,35 +25,33 @@ FindUnresponsive = Callable[[float], Sequence[Child]]
 
 
 class Watchdog:
-    """Looks every few seconds.
+    """Polls the children's liveness every few seconds.
 
     Args:
-        manager: is told when all is well.
-        silent: the children that have been silent for too long, at a monotonic time.
-        now: monotonic time of the start.
+        notifier: receives the watchdog pings.
+        find_unresponsive: returns the children that have missed their liveness deadline at a monotonic time.
+        now: the current monotonic time.
     """
 
-    def __init__(self, manager: Notifier, silent: FindUnresponsive, now: float) -> None:
-        self._manager = manager
-        self._find_unresponsive = silent
-        self._interval_s = min(POLL_INTERVAL_S, (manager.watchdog_s or POLL_INTERVAL_S * 4) / 4)
+    def __init__(self, notifier: Notifier, find_unresponsive: FindUnresponsive, now: float) -> None:
+        self._notifier = notifier
+        self._find_unresponsive = find_unresponsive
+        self._interval_s = min(POLL_INTERVAL_S, (notifier.watchdog_s or POLL_INTERVAL_S * 4) / 4)
         self._suspects: frozenset[Child] = frozenset()
         self.due = now
 
     def poll(self, now: float) -> None:
-        """If it is time: kill who hangs, or say that nobody does.
+        """If a poll is due, kill hung children, or ping the service manager if there are none.
 
-        Nobody is killed for one look: after a stop of the whole host, of this process too, all were silent.
+        A child must fail two consecutive polls, because every child looks hung after the entire host was suspended.
         """
         if now < self.due:
             return
         late, self.due = now - self.due > LATE_S, now + self._interval_s
-        silent = frozenset() if late else frozenset(self._find_unresponsive(now))
-        for child in silent & self._suspects:
-            logger.error(
-                "%s hangs: it gave no sign of life for %g s and is killed", child.name, limits.CHILD_SILENT_S_MAX
-            )
+        unresponsive = frozenset() if late else frozenset(self._find_unresponsive(now))
+        for child in unresponsive & self._suspects:
+            logger.error("%s has been unresponsive for %g s, killing it", child.name, limits.CHILD_SILENT_S_MAX)
             child.signal(signal.SIGKILL)
-        self._suspects = silent
-        if not silent and self._manager.watchdog_s:
-            self._manager.ping_watchdog()
+        self._suspects = unresponsive
+        if not unresponsive and self._notifier.watchdog_s:
+            self._notifier.ping_watchdog()

@@ -1,8 +1,8 @@
-"""Signs of life: a page of memory in which each child of the supervisor keeps noting the time.
+"""Liveness timestamps in a shared memory page, which let the supervisor detect a hung child.
 
-A process that hangs dies of nothing and closes nothing, so its parent does not hear of it. Here its main loop writes
-the monotonic time into a slot of its own about once a second, and the parent looks. No message, no descriptor to wait
-for, nothing that could block: the page is a memfd that the children inherit.
+A hung process neither exits nor closes anything, so its parent gets no signal. Instead, each child's main loop writes
+the monotonic time to its own slot about once a second, and the parent polls the slots. The page is an inherited memfd,
+so nothing can block.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ import struct
 import time
 from typing import Final
 
-INTERVAL_S: Final = 1.0  # how often a child notes the time
+INTERVAL_S: Final = 1.0  # how often a child updates its slot
 _SLOT: Final = struct.Struct("=d")
 SLOTS: Final = mmap.PAGESIZE // _SLOT.size
 
 
 class LivenessTable:
-    """The parent's view of the page. ``fd`` is for children to inherit."""
+    """The parent's view of the page. Children inherit ``fd``."""
 
     def __init__(self) -> None:
         self.fd = os.memfd_create("pulses")
@@ -27,27 +27,27 @@ class LivenessTable:
         self._page = mmap.mmap(self.fd, mmap.PAGESIZE)
 
     def clear(self, slot: int) -> None:
-        """Forget what was noted: the next process begins."""
+        """Reset a slot for a new process."""
         _SLOT.pack_into(self._page, slot * _SLOT.size, 0.0)
 
     def silent_s(self, slot: int, now: float) -> float:
-        """Seconds since its process last noted the time; 0 for one that has not begun to."""
-        noted: float = _SLOT.unpack_from(self._page, slot * _SLOT.size)[0]
-        return max(0.0, now - noted) if noted else 0.0
+        """Return the seconds since a slot was updated, or 0 if it never was."""
+        updated_at: float = _SLOT.unpack_from(self._page, slot * _SLOT.size)[0]
+        return max(0.0, now - updated_at) if updated_at else 0.0
 
 
 class LivenessSlot:
-    """A child's slot, as the parent named it on the command line: ``FD:SLOT``; without one, nobody looks."""
+    """A child's slot, given on its command line as ``FD:SLOT``. An empty argument disables it."""
 
-    def __init__(self, named: str) -> None:
+    def __init__(self, argument: str) -> None:
         self._page: mmap.mmap | None = None
         self._offset = 0
-        if named:
-            fd, slot = map(int, named.split(":"))
+        if argument:
+            fd, slot = map(int, argument.split(":"))
             self._page, self._offset = mmap.mmap(fd, mmap.PAGESIZE), slot * _SLOT.size
             os.close(fd)
 
     def touch(self) -> None:
-        """Note that the caller's loop goes round."""
+        """Record that the caller's loop is running."""
         if self._page is not None:
             _SLOT.pack_into(self._page, self._offset, time.monotonic())

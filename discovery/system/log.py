@@ -1,7 +1,7 @@
-"""Logging for every process of a node: lines for people or JSON objects for machines, to stderr.
+"""Logging to stderr for all processes of a node, as text or JSON.
 
-Only the standard library: the supervisor and the DNS workers use it too. Fields go in ``extra``:
-``logger.info("peer connected", extra={"peer": "n2"})``. Values are never secrets; nothing here could tell.
+This module uses only the standard library, because the supervisor and the DNS workers import it. Pass structured fields
+in ``extra``: ``logger.info("peer connected", extra={"peer": "n2"})``. Nothing is redacted, so never log a secret.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ _PLAIN_CHARS: Final = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTU
 
 
 def setup(format: str = "text", level: str = "info", *, process: str, stream: TextIO | None = None) -> None:
-    """Send all logging of this process to ``stream`` (stderr), replacing what was set up before.
+    """Configure logging for this process, replacing any previous configuration.
 
     Args:
         format: ``text`` or ``json``.
         level: ``debug``, ``info``, ``warning`` or ``error``.
-        process: who speaks: ``supervisor``, ``node``, ``dns-1``.
-        stream: where lines go, stderr when ``None``.
+        process: the process name for each line, such as ``supervisor``, ``node`` or ``dns-1``.
+        stream: the destination; stderr by default.
     """
     handler = logging.StreamHandler(stream or sys.stderr)
     handler.setFormatter(JsonFormatter(process) if format == "json" else TextFormatter(process))
@@ -47,14 +47,13 @@ def _logger_name(record: logging.LogRecord) -> str:
 
 
 class JsonFormatter(logging.Formatter):
-    """One JSON object a line: time, level, process, logger, message, the fields, error."""
+    """A formatter for one JSON object per line: time, level, process, logger, message, extra fields and error."""
 
     def __init__(self, process: str) -> None:
         super().__init__()
         self.process = process
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line for ``record``."""
         line = {
             "time": _format_time(record),
             "level": record.levelname.lower(),
@@ -69,17 +68,17 @@ class JsonFormatter(logging.Formatter):
 
 
 class TextFormatter(logging.Formatter):
-    """``2026-11-24T12:00:00.123Z INFO node raft: message key=value``; control characters are escaped."""
+    """A formatter for lines such as ``2026-11-24T12:00:00.123Z INFO node raft: message key=value``."""
 
     def __init__(self, process: str) -> None:
         super().__init__()
         self.process = process
 
     def format(self, record: logging.LogRecord) -> str:
-        """The line for ``record``, with a traceback below it when there is one."""
+        """Format a record, with control characters escaped and any traceback on the following lines."""
         source = _logger_name(record)
-        speaker = self.process if source == self.process else f"{self.process} {source}"
-        parts = [_format_time(record), record.levelname, f"{speaker}:", _escape(record.getMessage())]
+        origin = self.process if source == self.process else f"{self.process} {source}"
+        parts = [_format_time(record), record.levelname, f"{origin}:", _escape(record.getMessage())]
         parts += [f"{name}={_format_value(value)}" for name, value in _fields(record).items()]
         trace = "\n" + self.formatException(record.exc_info) if record.exc_info else ""
         return " ".join(parts) + trace
@@ -91,5 +90,5 @@ def _format_value(value: Any) -> str:
 
 
 def _escape(text: str) -> str:
-    """``text`` on one line: whoever can choose a name must not be able to forge a log line with it."""
+    """Escape control characters, so that a client-chosen name cannot forge a log line."""
     return text if text.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)

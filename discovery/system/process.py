@@ -1,7 +1,4 @@
-"""What a process of ours asks of the operating system: Linux only, standard library only.
-
-Parent-death signals, limits on open files, the private directory of the feed socket.
-"""
+"""Linux process facilities, using only the standard library: parent-death signals, file limits, a private directory."""
 
 from __future__ import annotations
 
@@ -33,14 +30,14 @@ _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def check_platform(system: str = sys.platform, release: str = "") -> None:
-    """Refuse to start where the daemon cannot work: it needs Linux >= 5.4 (and Python, see :mod:`discovery.cli`).
+    """Require Linux 5.4 or newer. :mod:`discovery.cli` checks the Python version.
 
     Args:
-        system: as :data:`sys.platform`.
-        release: of the kernel, as ``uname -r``; the running one when empty.
+        system: a value of :data:`sys.platform`.
+        release: the kernel release as printed by ``uname -r``; empty for the running kernel.
 
     Raises:
-        ConfigError: naming what was found.
+        ConfigError: the platform is not supported.
     """
     if system != "linux":
         raise ConfigError(f"discovery serve runs on Linux {_dotted(KERNEL_MIN)} or newer, not on {system}")
@@ -55,9 +52,9 @@ def _dotted(version: tuple[int, ...]) -> str:
 
 
 def die_with_parent(parent: int) -> None:
-    """In a new child, before exec: be killed by the kernel when ``parent`` dies, however it dies (prctl(2)).
+    """Have the kernel kill this process when ``parent`` dies (prctl(2)). Call it in a new child, before exec.
 
-    A parent that died before the call no longer is ours; then there is nothing to live for.
+    Exit immediately if the parent has already died.
     """
     _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != parent:
@@ -65,25 +62,25 @@ def die_with_parent(parent: int) -> None:
 
 
 def open_standard_files() -> None:
-    """Put ``/dev/null`` where stdin, stdout or stderr was closed.
+    """Open ``/dev/null`` for any of stdin, stdout and stderr that is closed.
 
-    Otherwise the next socket gets that number, and loses it again to the redirections of a child's start.
+    Otherwise a socket would get that descriptor number, and a child's redirections would overwrite it.
     """
     for number in (0, 1, 2):
         try:
             os.fstat(number)
         except OSError:
-            opened = os.open(os.devnull, os.O_RDWR)
-            if opened != number:
-                os.dup2(opened, number)
-                os.close(opened)
+            fd = os.open(os.devnull, os.O_RDWR)
+            if fd != number:
+                os.dup2(fd, number)
+                os.close(fd)
 
 
 @contextlib.contextmanager
 def signal_pipe(numbers: Collection[signal.Signals]) -> Iterator[socket.socket]:
-    """A socket that receives the number of each signal that arrives, as a byte (signalfd in portable clothes).
+    """Yield a socket that receives the number of each signal as one byte, like a portable signalfd.
 
-    Such as were blocked, over a re-execution, are let through once it can take them.
+    Signals that were blocked across a re-execution are unblocked once the handlers are installed.
     """
     reader, writer = socket.socketpair()
     reader.setblocking(False)
@@ -102,25 +99,24 @@ def signal_pipe(numbers: Collection[signal.Signals]) -> Iterator[socket.socket]:
 
 
 def raise_file_limit() -> int:
-    """Lift the soft limit on open files to what 8,192 HTTP connections need, as far as the hard one allows.
+    """Raise the soft limit on open files for 8,192 HTTP connections, as far as the hard limit allows.
 
     Returns:
-        The soft limit that now holds.
+        The new soft limit.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = OPEN_FILES_WANTED if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_WANTED)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-        return wanted
+    target = OPEN_FILES_WANTED if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_WANTED)
+    if soft != resource.RLIM_INFINITY and soft < target:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
+        return target
     return soft
 
 
 class PrivateDirectory:
-    """A directory of mode 0700 for a Unix socket, removed at the end, or by the next start after a kill -9.
+    """A directory of mode 0700 for a Unix socket. It is removed on exit, or by the next start after a SIGKILL.
 
-    The owner holds a lock on it for life; a directory of the same user that nobody locks is a leftover.
-    Its path must stay short: a Unix socket's has room for 107 bytes (unix(7)), which a data directory, or the folder of
-    temporary files, may exceed.
+    The owner holds a lock on it, so an unlocked directory of the same user is a leftover. A socket's path is limited to
+    107 bytes (unix(7)), which a path in the data directory or in ``$TMPDIR`` could exceed.
     """
 
     def __init__(self, base: str | None = None) -> None:
@@ -133,7 +129,7 @@ class PrivateDirectory:
 
     @classmethod
     def adopt(cls, fd: int, path: str) -> PrivateDirectory:
-        """That of this process before it re-executed itself, lock and all."""
+        """Take over the directory and its lock after a re-execution."""
         directory = cls.__new__(cls)
         directory.path, directory._fd = Path(path), fd
         os.set_inheritable(fd, False)
@@ -141,11 +137,11 @@ class PrivateDirectory:
 
     @property
     def fd(self) -> int:
-        """Descriptor that carries the lock."""
+        """The descriptor that holds the lock."""
         return self._fd
 
     def remove(self) -> None:
-        """Delete it with what is in it."""
+        """Delete the directory and its contents."""
         shutil.rmtree(self.path, ignore_errors=True)
         os.close(self._fd)
 
@@ -157,9 +153,9 @@ def _remove_leftovers(base: Path) -> None:
 
 
 def _remove_if_unlocked(path: Path) -> None:
-    """Remove a leftover. A directory made but not locked yet by another start is younger than a minute."""
-    found = path.lstat()
-    if found.st_uid != os.getuid() or time.time() - found.st_mtime < 60:
+    """Remove a leftover directory. Skip those younger than a minute, which another process may be about to lock."""
+    stat = path.lstat()
+    if stat.st_uid != os.getuid() or time.time() - stat.st_mtime < 60:
         return
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:

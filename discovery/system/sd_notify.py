@@ -1,7 +1,7 @@
-"""Word to the service manager that started us, systemd for instance: sd_notify(3), sd_watchdog_enabled(3).
+"""Notify a service manager such as systemd: sd_notify(3) and sd_watchdog_enabled(3).
 
-A few datagrams of text to a Unix socket that the environment names; without one nobody is told. It never fails, and
-never waits long: a manager that does not read must not stop the daemon.
+Notifications are datagrams to the Unix socket in ``NOTIFY_SOCKET``; without it, nothing is sent. Sending never fails
+and blocks only briefly, because a stuck service manager must not stop the daemon.
 """
 
 from __future__ import annotations
@@ -14,26 +14,26 @@ from collections.abc import Mapping
 from typing import Final
 
 SEND_TIMEOUT_S: Final = 0.2
-EXTEND_TIMEOUT_S: Final = 60  # asked for again long before it is over
+EXTEND_TIMEOUT_S: Final = 60  # renewed long before it runs out
 
 
 class Notifier:
-    """The manager, if there is one.
+    """Sends notifications to the service manager, if there is one.
 
     Attributes:
-        watchdog_s: within which it wants to be told that all is well, again and again; ``None``: it does not watch.
+        watchdog_s: the time within which the manager expects each ping, or ``None`` if its watchdog is off.
 
     Args:
-        env: holds ``NOTIFY_SOCKET``, ``WATCHDOG_USEC`` and ``WATCHDOG_PID``.
-        pid: this process; a watchdog for another one is not ours.
+        env: contains ``NOTIFY_SOCKET``, ``WATCHDOG_USEC`` and ``WATCHDOG_PID``.
+        pid: this process's id. A watchdog for another process is ignored.
     """
 
     def __init__(self, env: Mapping[str, str] = os.environ, pid: int | None = None) -> None:
-        named = env.get("NOTIFY_SOCKET", "")
-        self._address = "\0" + named[1:] if named.startswith("@") else named if named.startswith("/") else ""
-        usec, whose = env.get("WATCHDOG_USEC", ""), env.get("WATCHDOG_PID", "")
-        ours = whose in ("", str(os.getpid() if pid is None else pid))
-        self.watchdog_s = int(usec) / 1e6 if self._address and ours and usec.isdecimal() and int(usec) else None
+        path = env.get("NOTIFY_SOCKET", "")
+        self._address = "\0" + path[1:] if path.startswith("@") else path if path.startswith("/") else ""
+        usec, watchdog_pid = env.get("WATCHDOG_USEC", ""), env.get("WATCHDOG_PID", "")
+        is_ours = watchdog_pid in ("", str(os.getpid() if pid is None else pid))
+        self.watchdog_s = int(usec) / 1e6 if self._address and is_ours and usec.isdecimal() and int(usec) else None
 
     def _send(self, *lines: str) -> None:
         if not self._address:
@@ -43,29 +43,28 @@ class Notifier:
             sock.sendto("\n".join(lines).encode(), self._address)
 
     def starting(self, waits_for: str) -> None:
-        """Not ready yet, and at work: a start has all the time it needs as long as this is said."""
+        """Report that start-up is in progress, and extend its timeout."""
         self._send(f"STATUS=waiting for {waits_for}", f"EXTEND_TIMEOUT_USEC={EXTEND_TIMEOUT_S * 1_000_000}")
 
     def ready(self, status: str) -> None:
-        """It serves; also after a change of version, during which the process stays the same.
+        """Report readiness, at start-up and after an upgrade, which keeps the same process.
 
-        The first process of a container has a number that means another one to a manager outside.
+        PID 1 of a container omits MAINPID, because outside the container that number is another process.
         """
         pid = os.getpid()
         self._send("READY=1", *([f"MAINPID={pid}"] if pid != 1 else []), f"STATUS={status}")
 
     def reloading(self, status: str) -> None:
-        """It changes to another version; :meth:`ready` ends that."""
+        """Report that an upgrade has started. :meth:`ready` reports its end."""
         self._send("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}", f"STATUS={status}")
 
     def stopping(self) -> None:
-        """It drains."""
+        """Report that shutdown has started."""
         self._send("STOPPING=1", "STATUS=draining")
 
     def status(self, text: str) -> None:
-        """A line for people."""
+        """Set the status line shown by ``systemctl status``."""
         self._send(f"STATUS={text}")
 
     def ping_watchdog(self) -> None:
-        """Feed the watchdog."""
         self._send("WATCHDOG=1")

@@ -1,4 +1,4 @@
-"""``members`` and ``leader``: the cluster as one of its nodes sees it, and how it is changed."""
+"""``discovery members`` and ``discovery leader``: inspect and change the cluster's membership and leader."""
 
 from __future__ import annotations
 
@@ -11,13 +11,15 @@ import click
 from click.core import ParameterSource
 
 from discovery.cli.common import options, output
-from discovery.client import http as client
+from discovery.cli.common.command import Command, Group
+from discovery.client.http import API, path
 
-PATH: Final = client.API + "cluster"
+PATH: Final = API + "cluster"
 POLL_INTERVAL_S: Final = 0.2
 
 
 @click.group(
+    cls=Group,
     invoke_without_command=True,
     epilog="""\b
 Examples:
@@ -25,13 +27,14 @@ Examples:
   discovery members add n4 --raft 10.0.0.4:8300 --http http://10.0.0.4:8500
   discovery members update n3 --raft 10.0.1.3:8300
   discovery members remove n2
-To replace a node whose disk was lost: remove it, start it on an empty data directory
-with the same id and --peer for the others, add it.""",
+
+To replace a node that lost its disk, remove it, start it with the same id, an empty data directory and --peer for the
+other members, and add it again.""",
 )
 @options.client
 @click.pass_context
 def members(context: click.Context, /, as_json: bool, **connection: Any) -> None:
-    """List the members of the cluster; add, update or remove one."""
+    """List, add, update or remove cluster members."""
     if context.invoked_subcommand is None:
         _list_members(as_json, connection)
     else:
@@ -39,7 +42,7 @@ def members(context: click.Context, /, as_json: bool, **connection: Any) -> None
 
 
 def _reject_group_options(context: click.Context) -> None:
-    """An option before ``add`` or ``remove`` is not theirs: without it they would change another cluster."""
+    """Reject options placed before the subcommand. It would not receive them and might change the wrong cluster."""
     for option in context.command.params:
         if option.name and context.get_parameter_source(option.name) is ParameterSource.COMMANDLINE:
             raise click.UsageError(f"write {option.opts[0]} after `{context.invoked_subcommand}`")
@@ -47,17 +50,18 @@ def _reject_group_options(context: click.Context) -> None:
 
 @members.command()
 @click.argument("id")
-@click.option("--raft", required=True, metavar="HOST:PORT", help="Where its Raft port is, for the others")
-@click.option("--http", default="", metavar="URL", help="Where its API is")
+@click.option("--raft", required=True, metavar="HOST:PORT", help="Raft address that the other members connect to")
+@click.option("--http", default="", metavar="URL", help="URL of the node's API")
 @click.option(
-    "--wait", "wait_s", type=options.Duration(), default=60.0, show_default=True, metavar="S",
-    help="How long to wait until it votes; 0: not at all",
+    "--wait", "wait_s", type=options.Duration(), default=60.0, show_default=True, metavar="TIME",
+    help="Time to wait for the node to become a voter; 0 does not wait",
 )  # fmt: skip
 @options.client
 def add(id: str, raft: str, http: str, wait_s: float, as_json: bool, **connection: Any) -> None:
-    """Add a node. It learns all there is first, and then votes; adding it costs no quorum.
+    """Add a node to the cluster.
 
-    Start the node on an empty data directory with --peer for the members there are: it waits until it is added.
+    First start the node with an empty data directory and --peer for the existing members; it waits to be added. It
+    joins as a learner and becomes a voter once it has caught up, so adding it does not endanger the quorum.
     """
     body = options.request("POST", f"{PATH}/members", {"id": id, "raft": raft, "http": http}, **connection).json()
     deadline = time.monotonic() + wait_s
@@ -67,9 +71,9 @@ def add(id: str, raft: str, http: str, wait_s: float, as_json: bool, **connectio
     if as_json:
         output.print_json({"members": body["members"]})
     elif _role(body, id) in (None, "learner"):
-        click.echo(f"{id} is added; it votes once it is started, connected and has caught up")
+        click.echo(f"added {id} as a learner; it becomes a voter once it is running and has caught up")
     else:
-        click.echo(f"{id} is a member and votes")
+        click.echo(f"{id} is now a voting member")
     if wait_s and _role(body, id) in (None, "learner"):
         sys.exit(1)
 
@@ -82,30 +86,29 @@ def _role(body: Mapping[str, Any], id: str) -> str | None:
 @click.argument("id")
 @options.client
 def remove(id: str, as_json: bool, **connection: Any) -> None:
-    """Remove a node; one that leads hands its leadership over first.
+    """Remove a node from the cluster.
 
-    Its data directory may not be used again before it was emptied.
+    If the node is the leader, it transfers leadership first. Empty its data directory before you use it again.
     """
-    options.request("DELETE", client.path("cluster", "members", id), **connection)
+    options.request("DELETE", path("cluster", "members", id), **connection)
     if as_json:
         output.print_json({"removed": id})
     else:
-        click.echo(f"{id} is no member any more")
+        click.echo(f"removed {id} from the cluster")
 
 
 @members.command()
 @click.argument("id")
-@click.option("--raft", required=True, metavar="HOST:PORT", help="The Raft address that the other members dial")
-@click.option("--http", default="", metavar="URL", help="The URL of its API, used until it connects and reports one")
+@click.option("--raft", required=True, metavar="HOST:PORT", help="Raft address that the other members connect to")
+@click.option("--http", default="", metavar="URL", help="URL of the node's API, used until it reports its own")
 @options.client
 def update(id: str, raft: str, http: str, as_json: bool, **connection: Any) -> None:
-    """Change the stored address of a member. It keeps its data and its vote.
+    """Change the stored address of a member.
 
-    This needs a quorum. If most nodes have moved, first restart all of them with the new --peer list.
+    The member keeps its data and its vote. This needs a quorum. If most nodes have moved, first restart all of them
+    with the new --peer list.
     """
-    body = options.request(
-        "PUT", client.path("cluster", "members", id), {"raft": raft, "http": http}, **connection
-    ).json()
+    body = options.request("PUT", path("cluster", "members", id), {"raft": raft, "http": http}, **connection).json()
     if as_json:
         output.print_json({"members": body["members"]})
     else:
@@ -137,15 +140,18 @@ def _list_members(as_json: bool, connection: Mapping[str, Any]) -> None:
 
 
 def _last_contact(member: Mapping[str, Any]) -> str | None:
-    ago = member.get("last_contact_ms")
-    return None if ago is None else f"{ago:g} ms ago"
+    age_ms = member.get("last_contact_ms")
+    return None if age_ms is None else f"{age_ms:g} ms ago"
 
 
-@click.command()
-@click.option("--to", metavar="ID", help="Hand leadership to this member first")
+@click.command(cls=Command)
+@click.option("--to", metavar="ID", help="Transfer leadership to this member")
 @options.client
 def leader(to: str | None, as_json: bool, **connection: Any) -> None:
-    """Name the leader, or hand leadership over; exit code 1 when there is none."""
+    """Show the leader, or transfer leadership.
+
+    Exits with 1 if there is no leader.
+    """
     if to is None:
         body = options.get_cluster(**connection).json()
     else:
@@ -155,4 +161,4 @@ def leader(to: str | None, as_json: bool, **connection: Any) -> None:
     elif body["leader"]:
         click.echo(body["leader"])
     if not body["leader"]:
-        output.fail(f"{body['node']} knows no leader (term {body['term']})")
+        output.fail(f"{body['node']} does not know of a leader (term {body['term']})")

@@ -1,4 +1,4 @@
-"""``discovery drill``: rehearse failures on a running cluster. What it does stands in :mod:`discovery.drill`."""
+"""``discovery drill``: the command line for the failover drills in :mod:`discovery.drill`."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from discovery.cli.common import options, output
+from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.client.http import DEFAULT_SERVER
 
 if TYPE_CHECKING:
@@ -31,82 +32,123 @@ ABORT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIG
 
 
 @click.command(
+    cls=Command,
     epilog="""\b
-On the three nodes of `make run`, nodes are found and killed by themselves:
+The three nodes of `make run` are found and controlled automatically:
   discovery drill all --html drill.html
 
 \b
-On any other cluster, a file says how (docs/drill.md), with {id} for the node:
+For any other cluster, list the commands in a plan file; {id} stands for the node id:
   [commands]
   kill  = "ssh {id} sudo systemctl kill -s KILL discovery"
   start = "ssh {id} sudo systemctl start discovery"
   discovery drill leader-kill node-kill --config drill.toml --server http://10.0.0.1:8500
 
-\b
-It writes only keys below drill/, instances in the namespace drill and, for read-storm, one
-service default/drill-storm-*, and removes them. A fault that is not observed fails the drill.
-Ctrl-C, SIGTERM and a terminal that goes away end it in order: nodes are brought back, the
-report holds what was measured.
-Exit codes: 0 all passed; 1 one failed, the cluster was not fit, or called off; 2 usage.""",
+The drill writes only keys under drill/, instances in the namespace drill and, for read-storm, one service
+default/drill-storm-*, and removes them afterwards. It fails if an injected fault has no visible effect. On Ctrl-C,
+SIGTERM or SIGHUP it restores the nodes and reports what it has measured so far.
+
+Exit codes: 0 all scenarios passed; 1 a scenario failed, the cluster was not healthy, or the drill was interrupted;
+2 usage error.""",
+    option_sections={
+        "Load": ("--short", "--rounds", "--mass", "--readers"),
+        "Pass criteria": ("--strict", "--write-gap", "--dns-gap", "--lateness"),
+        "Reports": ("--json", "--html"),
+        **CONNECTION_SECTION,
+    },
 )
 @click.argument("scenarios", nargs=-1, required=True, type=click.Choice(SCENARIO_NAMES), metavar="SCENARIO…")
-@click.option("--config", "plan", type=click.Path(path_type=Path), metavar="FILE", help="How to kill and start nodes")
-@click.option("--yes", is_flag=True, help="Do not ask before anything is killed")
+@click.option(
+    "--config",
+    "plan",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="Plan file with the commands that kill and start nodes",
+)
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation")
 @click.option("--json", "json_file", type=click.Path(path_type=Path), metavar="FILE", help="Write the report as JSON")
-@click.option("--html", "html_file", type=click.Path(path_type=Path), metavar="FILE", help="Write the report as a page")
-@click.option("--short", is_flag=True, help="Short waits, little load: all in about a minute")
-@click.option("--rounds", type=click.IntRange(1, 100), default=1, metavar="N", help="Kill or freeze so often  [1]")
-@click.option("--mass", type=click.IntRange(1, MASS_MAX), metavar="N", help="Instances that die at once  [1000]")
-@click.option("--readers", type=click.IntRange(2, READERS_MAX), metavar="N", help="Clients in the read storm  [400]")
-@click.option("--write-gap", "write_gap_s", type=options.Duration(), metavar="S", help="Longest pause in writes")
-@click.option("--dns-gap", "dns_gap_s", type=options.Duration(), metavar="S", help="Longest pause in DNS")
-@click.option("--lateness", "lateness_s", type=options.Duration(), metavar="S", help="Latest eviction after the TTL")
-@click.option("--strict", is_flag=True, help="Judge by the goals themselves, not by ten times the goals")
+@click.option("--html", "html_file", type=click.Path(path_type=Path), metavar="FILE", help="Write the report as HTML")
+@click.option("--short", is_flag=True, help="Use short waits and light load; `all` takes about a minute")
+@click.option(
+    "--rounds",
+    type=click.IntRange(1, 100),
+    default=1,
+    metavar="N",
+    help="Number of times to kill or freeze a node  [default: 1]",
+)
+@click.option(
+    "--mass",
+    type=click.IntRange(1, MASS_MAX),
+    metavar="N",
+    help="Instances that expire at once in mass-expiry  [default: 1000]",
+)
+@click.option(
+    "--readers", type=click.IntRange(2, READERS_MAX), metavar="N", help="Clients in read-storm  [default: 400]"
+)
+@click.option(
+    "--write-gap", "write_gap_s", type=options.Duration(), metavar="TIME", help="Longest acceptable pause in writes"
+)
+@click.option(
+    "--dns-gap", "dns_gap_s", type=options.Duration(), metavar="TIME", help="Longest acceptable pause in DNS responses"
+)
+@click.option(
+    "--lateness",
+    "lateness_s",
+    type=options.Duration(),
+    metavar="TIME",
+    help="Longest acceptable eviction delay after the TTL",
+)
+@click.option("--strict", is_flag=True, help="Use the built-in goals as limits instead of ten times the goals")
 @options.servers
-def drill(scenarios: Sequence[str], **given: Any) -> None:
-    """Rehearse failures on a running cluster, and report what its users would have noticed.
+def drill(scenarios: Sequence[str], **flags: Any) -> None:
+    """Inject failures and report their effect on clients.
 
     \b
-    leader-kill      kill the leader          heartbeat-stop   some services die
-    leader-pause     freeze the leader        mass-expiry      many die at once
-    node-kill        kill a follower          rolling-restart  restart all, in turn
-    partition        cut the leader off       read-storm       flood both HTTP APIs
-    all              all that is possible
-    """  # noqa: D301 -- \b is click's
+    Scenarios:
+      leader-kill      Kill the leader
+      leader-pause     Freeze the leader
+      partition        Cut the leader off from its peers
+      node-kill        Kill a follower
+      heartbeat-stop   Stop the heartbeats of a few instances
+      mass-expiry      Stop the heartbeats of many instances at once
+      read-storm       Flood the native and Consul APIs with reads
+      rolling-restart  Restart all nodes, one at a time
+      all              Run every scenario that is possible on this cluster
+    """  # noqa: D301 -- \b is click's marker for preformatted text
     from discovery.drill.cluster import ClusterError
-    from discovery.drill.plan import InvalidPlan  # not at the head: the client commands start without all this
+    from discovery.drill.plan import InvalidPlan  # imported late to keep the client commands quick to start
     from discovery.drill.report.text import summary
 
-    files = [file for file in (given["json_file"], given["html_file"]) if file]
+    files = [file for file in (flags["json_file"], flags["html_file"]) if file]
     for file in files:
         if not file.absolute().parent.is_dir():
-            raise click.UsageError(f"{file}: there is no such folder")
+            raise click.UsageError(f"{file}: the directory does not exist")
     try:
-        report = _run(_build_options(scenarios, given), given["yes"])
-    except InvalidPlan as problem:
-        raise click.UsageError(str(problem)) from problem
-    except ClusterError as problem:
-        output.fail(f"no drill on this cluster: {problem}")
-    _write_reports(report, given["json_file"], given["html_file"])
+        report = _run(_build_options(scenarios, flags), flags["yes"])
+    except InvalidPlan as error:
+        raise click.UsageError(str(error)) from error
+    except ClusterError as error:
+        output.fail(f"cannot run the drill: {error}")
+    _write_reports(report, flags["json_file"], flags["html_file"])
     click.echo(summary(report))
     sys.exit(0 if report.ok else 1)
 
 
-def _build_options(scenarios: Sequence[str], given: dict[str, Any]) -> DrillOptions:
+def _build_options(scenarios: Sequence[str], flags: dict[str, Any]) -> DrillOptions:
     from discovery.drill.context import SHORT, Scale
     from discovery.drill.report.evaluation import TOLERANCE, Limits
     from discovery.drill.runner import DrillOptions
 
-    scale = dataclasses.replace(SHORT if given["short"] else Scale(), rounds=given["rounds"])
-    if given["mass"]:
-        scale = dataclasses.replace(scale, mass=given["mass"])
-    if given["readers"]:
-        scale = dataclasses.replace(scale, readers=given["readers"])
+    scale = dataclasses.replace(SHORT if flags["short"] else Scale(), rounds=flags["rounds"])
+    if flags["mass"]:
+        scale = dataclasses.replace(scale, mass=flags["mass"])
+    if flags["readers"]:
+        scale = dataclasses.replace(scale, readers=flags["readers"])
     limits = Limits(
-        given["write_gap_s"], given["dns_gap_s"], given["lateness_s"], 1.0 if given["strict"] else TOLERANCE
+        flags["write_gap_s"], flags["dns_gap_s"], flags["lateness_s"], 1.0 if flags["strict"] else TOLERANCE
     )
-    plan = None if given["plan"] is None else _load_plan(given["plan"])
-    return DrillOptions(scenarios, given["servers"] or [DEFAULT_SERVER], given["token"], plan, limits, scale)
+    plan = None if flags["plan"] is None else _load_plan(flags["plan"])
+    return DrillOptions(scenarios, flags["servers"] or [DEFAULT_SERVER], flags["token"], plan, limits, scale)
 
 
 def _load_plan(file: Path) -> Plan:
@@ -114,61 +156,61 @@ def _load_plan(file: Path) -> Plan:
 
     try:
         return parse(file.read_text("utf-8"))
-    except (OSError, InvalidPlan, UnicodeDecodeError) as problem:
-        raise click.UsageError(f"{file}: {problem}") from problem
+    except (OSError, InvalidPlan, UnicodeDecodeError) as error:
+        raise click.UsageError(f"{file}: {error}") from error
 
 
-def _run(order: DrillOptions, yes: bool) -> Report:
-    """Play it; from when it may break something, signals that would end it call it off in order."""
+def _run(drill_options: DrillOptions, yes: bool) -> Report:
+    """Run the drill. Once it is confirmed, termination signals interrupt it gracefully, so that nodes are restored."""
     from discovery.drill.runner import run_drill
 
     async def main() -> Report:
         stop, loop = asyncio.Event(), asyncio.get_running_loop()
 
-        def call_off() -> None:
-            again = stop.is_set()
+        def interrupt() -> None:
+            repeated = stop.is_set()
             stop.set()
-            _print_progress("still bringing the nodes back" if again else "called off: bringing the nodes back")
+            _print_progress("still restoring the nodes" if repeated else "interrupted: restoring the nodes")
 
-        def leave(chosen: Selection) -> None:
-            _confirm(chosen, yes)
+        def confirm(selection: Selection) -> None:
+            _confirm(selection, yes)
             for number in ABORT_SIGNALS:
-                if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # nohup: it is to go on
-                    loop.add_signal_handler(number, call_off)
+                if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # keep running under nohup
+                    loop.add_signal_handler(number, interrupt)
 
-        return await run_drill(order, leave, _print_progress, stop)
+        return await run_drill(drill_options, confirm, _print_progress, stop)
 
     try:
         return asyncio.run(main())
     except KeyboardInterrupt:
-        output.fail("called off before anything was done")
+        output.fail("interrupted before the drill started")
 
 
 def _print_progress(line: str) -> None:
-    """A line of progress. That its reader or the terminal has gone must stop nothing: nodes may be down."""
+    """Print a progress line. A closed stderr must not stop the drill, because nodes may still be down."""
     with contextlib.suppress(OSError):
         click.echo(line, err=True)
 
 
-def _confirm(chosen: Selection, yes: bool) -> None:
-    """Say what will be done, and ask when something will be broken."""
-    nodes = ", ".join(f"{place.node} ({place.url})" for place in chosen.target.nodes.values())
+def _confirm(selection: Selection, yes: bool) -> None:
+    """Describe the drill, and ask for confirmation if it will disturb the cluster."""
+    nodes = ", ".join(f"{node.node} ({node.url})" for node in selection.target.nodes.values())
     click.echo(f"The cluster of {nodes} is healthy.", err=True)
-    for result in chosen.skipped:
-        click.echo(f"Not rehearsed: {result.name}: {result.skipped}", err=True)
-    if yes or not (chosen.injects_faults or chosen.floods):
+    for result in selection.skipped:
+        click.echo(f"Skipping {result.name}: {result.skipped}", err=True)
+    if yes or not (selection.injects_faults or selection.floods):
         return
-    if chosen.injects_faults:
-        assert chosen.injector is not None
-        names = ", ".join(scenario.name for scenario in chosen.scenarios if scenario.actions)
+    if selection.injects_faults:
+        assert selection.injector is not None
+        names = ", ".join(scenario.name for scenario in selection.scenarios if scenario.actions)
         click.echo(
-            f"Its nodes will be killed, frozen or restarted ({names}) by {chosen.injector.description}.", err=True
+            f"Its nodes will be killed, frozen or restarted ({names}) using {selection.injector.description}.", err=True
         )
-    if chosen.floods:
+    if selection.floods:
         click.echo("Its nodes will be flooded with reads, which delays the reads of other clients.", err=True)
     if not sys.stdin.isatty():
-        raise click.UsageError("nobody can be asked whether to go on: say --yes")
-    click.confirm("Go on?", abort=True, err=True)
+        raise click.UsageError("cannot ask for confirmation because stdin is not a terminal; pass --yes")
+    click.confirm("Continue?", abort=True, err=True)
 
 
 def _write_reports(report: Report, json_file: Path | None, html_file: Path | None) -> None:
@@ -179,6 +221,6 @@ def _write_reports(report: Report, json_file: Path | None, html_file: Path | Non
         if file is not None:
             try:
                 file.write_text(render(report), "utf-8")
-            except OSError as problem:
-                output.fail(f"{file}: {problem.strerror}")
-            _print_progress(f"written: {file}")
+            except OSError as error:
+                output.fail(f"{file}: {error.strerror}")
+            _print_progress(f"wrote {file}")

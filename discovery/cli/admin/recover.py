@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from discovery.cli.common import output
+from discovery.cli.common.command import Command
 from discovery.config.loader import load
 from discovery.errors import ConfigError, CorruptData, DiskFull
 
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 EPILOG: Final = """\b
 Stop the survivor with the highest revision, then run on its host:
   discovery recover --data-dir /var/lib/discovery
-Start it with its usual options and add the other nodes again (docs/recovery.md).
+Start it with its usual options and add the other nodes again with `discovery members add`.
 
 \b
 Exit codes: 0 recovered, 1 refused or failed, 2 usage or configuration."""
@@ -36,19 +37,22 @@ Start it with its usual options. Then start each other node on an empty data dir
   discovery members add ID --raft HOST:PORT"""
 
 
-@click.command(epilog=EPILOG)
-@click.option("--config", type=click.Path(path_type=Path), metavar="FILE", help="The node's TOML configuration file")
-@click.option("--data-dir", metavar="DIR", help="Its data directory  [$STATE_DIRECTORY or ./discovery-data]")
+@click.command(cls=Command, epilog=EPILOG)
+@click.option("--config", type=click.Path(path_type=Path), metavar="FILE", help="TOML configuration file of the node")
+@click.option(
+    "--data-dir", metavar="DIR", help="Data directory of the node  [default: $STATE_DIRECTORY or ./discovery-data]"
+)
 @click.option(
     "--copy-to", type=click.Path(path_type=Path), metavar="PATH",
-    help="New directory for the copy of the data directory  [DIR/before-recovery-TIME]",
+    help="New directory for the copy of the data directory  [default: DIR/before-recovery-TIME]",
 )  # fmt: skip
 @click.option("--unfence", is_flag=True, help="Return a node that was fenced off by mistake to its old cluster")
 @click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation")
 def recover(config: Path | None, data_dir: str | None, copy_to: Path | None, unfence: bool, yes: bool) -> None:
-    """Turn a stopped node into a cluster of one after a majority is lost.
+    """Rebuild a cluster from one node after losing the quorum.
 
-    Every log entry on the node is kept, and the data directory is copied first. If interrupted, run it again.
+    Turns a stopped node into a cluster of one. Every log entry on the node is kept, and the data directory is copied
+    first. If the command is interrupted, run it again.
     """
     from discovery.raft.recovery import open_survivor
     from discovery.raft.storage.data_dir import (

@@ -1,4 +1,4 @@
-"""``tokens``: who may do what by HTTP. The secret of a token goes to stdout once; whoever reads it has its rights."""
+"""``discovery tokens``: manage API tokens. A token's secret is printed once, when it is created."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import os
 import stat
 import sys
 from collections.abc import Sequence
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, TextIO
 
@@ -14,77 +15,121 @@ import click
 from click.core import ParameterSource
 
 from discovery.cli.common import options, output
+from discovery.cli.common.command import Group
 from discovery.client import http
-from discovery.client.http import Client, Unreachable
+from discovery.client.http import Client, Response, Unreachable
+from discovery.errors import RegistryError
+from discovery.supervisor import upgrade_status
 
 PATH: Final = http.API + "tokens"
 FILE: Final = "operator-token"
 _DEFAULT_DATA_DIRS: Final = ("discovery-data", "/var/lib/discovery")
+NOT_APPLIED: Final = frozenset({HTTPStatus.SERVICE_UNAVAILABLE})
+NO_TOKEN_FILE_HINT: Final = (
+    "run this on a node's host and pass its --data-dir. A node writes the file only if it requires tokens "  # noqa: S105
+    "(--http-anonymous none, read or register). On any other node, run `discovery tokens create NAME --allow operate`"
+)
+WRONG_NODE_HINT: Final = f"{FILE} is valid only on the node that wrote it; pass that node's URL with --server"
 
 allow_option = click.option(
     "--allow", multiple=True, metavar="RULE",
-    help="read, register or operate; of a namespace or service register:NS/SERVICE, of keys read:key:KEY; * at an end",
+    help="Permission to grant (repeatable): read, register or operate. Limit it to services with "
+         "register:NAMESPACE/SERVICE or to keys with read:key:KEY; a trailing * is a wildcard",
 )  # fmt: skip
-ttl_option = click.option("--ttl", type=options.Duration(), metavar="S", help="How long it is good  [for ever]")
+ttl_option = click.option(
+    "--ttl", type=options.Duration(), metavar="TIME", help="Lifetime of the token  [default: no expiry]"
+)
 
 
 @click.group(
+    cls=Group,
     epilog="""\b
 Examples:
-  umask 077                                             what is written from now on is for this user alone
-  discovery tokens bootstrap > operator.token           on the host of a node; again whenever all others are lost
-  discovery tokens create web --allow register:default/web --token-file operator.token > web.token
-  discovery tokens create prometheus --allow read --ttl 8760h --token-file operator.token > prometheus.token
-  discovery tokens revoke web --token-file operator.token"""
+  umask 077                                     # keep the token files private
+  discovery tokens bootstrap > operator.token   # on a node's host
+  export DISCOVERY_TOKEN_FILE=$PWD/operator.token
+  discovery tokens create web --allow register:default/web > web.token
+  discovery tokens create prometheus --allow read --ttl 8760h > prometheus.token
+  discovery tokens revoke web""",
 )
 def tokens() -> None:
-    """Make, list and revoke the tokens by which clients may do something."""
+    """Create, list and revoke API tokens."""
 
 
 @tokens.command()
-@click.option("--name", default="operator", show_default=True, help="What the token is called")
-@click.option("--data-dir", type=click.Path(path_type=Path), metavar="DIR", help="Of the node on this host")
+@click.option("--name", default="operator", show_default=True, help="Name of the new token")
+@click.option(
+    "--data-dir",
+    type=click.Path(path_type=Path),
+    metavar="DIR",
+    help="Data directory of the node  [default: $STATE_DIRECTORY, ./discovery-data or /var/lib/discovery]",
+)
 @options.client
 @click.pass_context
 def bootstrap(
     context: click.Context, /, name: str, data_dir: Path | None, as_json: bool, servers: Sequence[str], token: str,
-    **rest: Any,
+    timeout_s: float,
 ) -> None:  # fmt: skip
-    """Make a token that may do everything, by the right of who may read a node's data directory.
+    """Create an admin token on a node's host.
 
-    It works again at any time: so nobody locks himself out.
+    Needs read access to the node's data directory, because it authenticates with the file operator-token there. Only
+    that node accepts this token, so the request goes to it unless --server is given. The command works at any time,
+    even if all other tokens are lost.
     """
-    if context.get_parameter_source("token") is not ParameterSource.COMMANDLINE:
-        token = ""  # that of the environment may be the one that was lost or revoked
-    _create(
-        {"name": name, "allow": ["operate"]},
-        as_json,
-        servers=servers,
-        token=token or _read_local_token(data_dir),
-        **rest,
-    )
+    failover_on = NOT_APPLIED
+    # Ignore a token from the environment: it may be the one that was revoked.
+    is_local = not token or context.get_parameter_source("token") is not ParameterSource.COMMANDLINE
+    if is_local:
+        directory, token = _read_local_token(data_dir)
+        failover_on = frozenset({HTTPStatus.UNAUTHORIZED})  # from any node other than the token's own
+        if context.get_parameter_source("servers") is not ParameterSource.COMMANDLINE:
+            servers = _local_urls(directory) or servers
+    with Client(servers, token, timeout_s) as node:
+        response = _post(node, {"name": name, "allow": ["operate"]}, failover_on)
+        if response.status == HTTPStatus.UNAUTHORIZED and is_local:
+            output.require_success(response, WRONG_NODE_HINT)
+        if response.status >= HTTPStatus.CONFLICT and (reason := _no_leader_reason(node)):
+            output.fail(f"cannot create a token: {reason}", hint="start the other nodes and check their --peer lists")
+    _print_token(response, as_json)
 
 
-def _read_local_token(data_dir: Path | None) -> str:
-    """The token that the node on this host has written for us."""
-    places = (
-        [data_dir]
-        if data_dir
-        else [Path(one) for one in (os.environ.get("STATE_DIRECTORY"), *_DEFAULT_DATA_DIRS) if one]
-    )
-    for place in places:
+def _read_local_token(data_dir: Path | None) -> tuple[Path, str]:
+    """Return the data directory of the node on this host, and the local token in it."""
+    defaults = [Path(path) for path in (os.environ.get("STATE_DIRECTORY"), *_DEFAULT_DATA_DIRS) if path]
+    directories = [data_dir] if data_dir else defaults
+    for directory in directories:
         try:
-            return (place / FILE).read_text("ascii").strip()
+            return directory, (directory / FILE).read_text("ascii").strip()
         except FileNotFoundError:
             continue
-        except OSError as problem:
-            output.fail(
-                f"{place / FILE} cannot be read: {problem.strerror}; be the user that the node runs as, or root"
-            )
-    where = " or ".join(map(str, places))
-    output.fail(
-        f"no {FILE} in {where}: run this on the host of a node that was started with --http-anonymous, with --data-dir"
-    )
+        except OSError as error:
+            output.fail(f"cannot read {directory / FILE}: {error.strerror}; run this as the node's user or as root")
+    output.fail(f"no {FILE} file in {' or '.join(map(str, directories))}", hint=NO_TOKEN_FILE_HINT)
+
+
+def _local_urls(data_dir: Path) -> list[str]:
+    """Return the URLs of the node that runs on ``data_dir``, or none if its process is not visible from here.
+
+    The advertised URL is the fallback for an HTTPS certificate that does not cover the listen address.
+    """
+    try:
+        daemon = upgrade_status.find(data_dir)
+    except RegistryError:
+        return []
+    return [url for url in dict.fromkeys((daemon.http, daemon.advertised_http)) if url]
+
+
+def _no_leader_reason(node: Client) -> str:
+    """Explain why the cluster has no leader. Return an empty string if it has one or its state is unknown."""
+    try:
+        cluster = node.get(f"{http.API}cluster").json()
+        if cluster["leader"]:
+            return ""
+        state = "the cluster has no leader" if cluster["history"] else "the cluster has not formed yet"
+        unreachable = ", ".join(member["id"] for member in cluster["members"] if not member["alive"])
+        return f"{state}; {cluster['node']} cannot reach {unreachable}" if unreachable else state
+    except (Unreachable, ValueError, KeyError, TypeError):
+        return ""
 
 
 @tokens.command()
@@ -93,31 +138,36 @@ def _read_local_token(data_dir: Path | None) -> str:
 @ttl_option
 @options.client
 def create(name: str, allow: Sequence[str], ttl: float | None, as_json: bool, **connection: Any) -> None:
-    """Make a token and print it, this once."""
+    """Create a token and print it.
+
+    The token cannot be displayed again.
+    """
     if not allow:
-        raise click.UsageError("say what it may do: --allow read, --allow register:default/web, …")
-    _create({"name": name, "allow": list(allow), "ttl": ttl}, as_json, **connection)
+        raise click.UsageError("at least one --allow is required, such as --allow read or --allow register:default/web")
+    with Client(**connection) as node:
+        response = _post(node, {"name": name, "allow": list(allow), "ttl": ttl}, NOT_APPLIED)
+    _print_token(response, as_json)
 
 
-def _create(body: object, as_json: bool, *, servers: Sequence[str], token: str, timeout_s: float) -> None:
-    """Asked of one server after the other only while none took it: the answer to a repeated request has no secret."""
-    with Client(servers, token, timeout_s) as node:
-        try:
-            answer = output.require_success(
-                node.send("POST", PATH, json.dumps(body).encode(), failover_on=frozenset({503}))
-            )
-        except Unreachable as problem:
-            output.fail(str(problem))
-    made = answer.json()
-    output.print_json(made) if as_json else click.echo(made["token"])
+def _post(node: Client, body: object, failover_on: frozenset[int]) -> Response:
+    """Request a new token. ``failover_on`` must mean "not created": a repeated request would not return the secret."""
+    try:
+        return node.send("POST", PATH, json.dumps(body).encode(), failover_on=failover_on)
+    except Unreachable as error:
+        output.fail(str(error))
+
+
+def _print_token(response: Response, as_json: bool) -> None:
+    body = output.require_success(response).json()
+    output.print_json(body) if as_json else click.echo(body["token"])
     if _is_world_readable(sys.stdout):
-        click.echo("warning: every user of this host can read the file with this token: chmod 600 it", err=True)
+        click.echo("warning: the token file is readable by all users of this host; run chmod 600 on it", err=True)
 
 
 def _is_world_readable(out: TextIO) -> bool:
     try:
         mode = os.fstat(out.fileno()).st_mode
-    except (OSError, ValueError):  # it has no descriptor, or none that is open
+    except (OSError, ValueError):  # no file descriptor, or a closed one
         return False
     return stat.S_ISREG(mode) and bool(mode & stat.S_IROTH)
 
@@ -125,12 +175,15 @@ def _is_world_readable(out: TextIO) -> bool:
 @tokens.command("list")
 @options.client
 def show(as_json: bool, **connection: Any) -> None:
-    """List the tokens there are, without their secrets."""
+    """List the tokens, without their secrets."""
     body = options.request("GET", f"{PATH}?limit=10000", **connection).json()
     if as_json:
         output.print_json(body)
         return
-    rows = [(one["name"], ", ".join(one["allow"]), one["created"], one["expires"] or "never") for one in body["tokens"]]
+    rows = [
+        (token["name"], ", ".join(token["allow"]), token["created"], token["expires"] or "never")
+        for token in body["tokens"]
+    ]
     click.echo(output.table(("NAME", "ALLOW", "CREATED", "EXPIRES"), rows))
 
 
@@ -138,7 +191,7 @@ def show(as_json: bool, **connection: Any) -> None:
 @click.argument("name")
 @options.client
 def revoke(name: str, as_json: bool, **connection: Any) -> None:
-    """Make a token worthless."""
+    """Revoke a token."""
     options.request("DELETE", http.path("tokens", name), **connection)
     if as_json:
         output.print_json({"revoked": name})

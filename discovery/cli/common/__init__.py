@@ -1,1 +1,1 @@
-"""Options and output formatting shared by all commands."""
+"""Options, help formatting and output shared by all commands."""

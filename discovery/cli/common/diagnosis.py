@@ -1,54 +1,62 @@
-"""What is wrong with a cluster and what to do about it, from what its nodes said. Pure.
+"""Diagnose a cluster from the reports of its nodes. No I/O.
 
-Each rule looks at everything that was seen and tells what it finds; :data:`RULES` is the order in which people read it.
-A *problem* needs somebody's hand now, *advice* can wait.
+Each rule inspects all reports and yields findings; :data:`RULES` gives the order in which they are printed. A *problem*
+needs action now, and *advice* can wait. A remedy must be usable without the manual, which may not be installed.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from statistics import median_low
 from typing import Any, Final, Literal
 
 import msgspec
 
-LAG_ENTRIES_MAX: Final = 1_000  # entries of the log; those of a moment are in flight
-CLOCK_SKEW_S_MAX: Final = 5.0  # HTTP tells whole seconds, and an answer takes its time
+LAG_ENTRIES_MAX: Final = 1_000  # a smaller lag is normal under load
+CLOCK_SKEW_S_MAX: Final = 5.0  # the Date header has a resolution of one second, and responses take time
 BACKUP_OVERDUE_S_MAX: Final = 600.0
-STARTS_MAX: Final = 3  # an upgrade makes two
+STARTS_MAX: Final = 3  # an upgrade accounts for two
 SYNC_S_MAX: Final = 0.1
-SYNCS_MIN: Final = 50  # one slow sync among the first few says nothing of a disk
+SYNCS_MIN: Final = 50  # one slow fsync among the first few does not indicate a slow disk
 CERTIFICATE_S_SOON: Final = 30 * 24 * 3600.0
 CERTIFICATE_S_URGENT: Final = 7 * 24 * 3600.0
 CERTIFICATE_EXPIRED: Final = "certificate has expired"  # OpenSSL's message
 CERTIFICATE_USES: Final = {"peers": "Raft", "clients": "HTTPS"}
 RENEW_REMEDY: Final = (
-    "run `discovery certs renew` and replace the files; no restart is needed. "
-    "If it is the CA that expires: docs/recovery.md, Certificates have expired"
+    "run `discovery certs renew NODE` and replace the files; no restart is needed. If the CA is expiring, create a new "
+    "one with `discovery certs init --dir NEW`, issue new certificates and distribute the new ca.pem"
 )
 QUOTA_PERCENT_ADVICE: Final = 80
 QUOTA_PERCENT_PROBLEM: Final = 95
 VOTERS_RECOMMENDED_MAX: Final = 5
-SUMMARY_NO_LEADER: Final = "BROKEN: no writes and no expiry; DNS answers what it knew last"
-SUMMARY_PARTITIONED: Final = "BROKEN as seen from here, where most nodes do not answer"
+SUMMARY_NO_LEADER: Final = "BROKEN: writes fail, leases do not expire, and DNS serves the last known state"
+SUMMARY_PARTITIONED: Final = "BROKEN as seen from this host, which cannot reach most nodes"
+RECOVER_REMEDY: Final = (
+    "If a majority is lost permanently, stop all survivors, run `discovery recover --data-dir DIR` on the one with the "
+    "highest revision only, start it, and add the others again with empty data directories "
+    "(docs/recovery.md, A majority is lost)"
+)
+REPLACE_REMEDY: Final = (
+    "start it with an empty data directory, then run `discovery members remove {id}` and "
+    "`discovery members add {id} --raft HOST:PORT`"
+)
 
 Samples = Mapping[str, Sequence[tuple[Mapping[str, str], float]]]
 
 
 class NodeReport(msgspec.Struct, frozen=True):
-    """What one member said about itself.
+    """What one node reported about itself.
 
     Args:
-        id: of the member.
-        url: where it was asked; empty: nobody knows.
-        error: why it gave no answer; empty: it did.
-        missing: what it lacks to be ready: name and sentence.
-        cluster: the cluster as it sees it (``/api/v1/cluster``).
-        metrics: samples by name, with labels.
-        refused: HTTP status with which it refused one of these; 0: it told both.
-        clock_s: its clock minus ours, seconds.
-        now: our clock, seconds since 1970.
+        id: the node id.
+        url: the URL that was queried; empty if unknown.
+        error: why the node did not respond; empty if it did.
+        readiness_failures: the name and description of each failed readiness check.
+        cluster: the node's view of the cluster (``/api/v1/cluster``).
+        metrics: samples with their labels, by metric name.
+        error_status: the HTTP status if the request for ``cluster`` or ``metrics`` failed, otherwise 0.
+        clock_offset_s: the node's clock minus the local clock.
+        now: the local Unix time.
         quotas: usage of each resource (``/api/v1/quotas``).
     """
 
@@ -64,7 +72,7 @@ class NodeReport(msgspec.Struct, frozen=True):
     quotas: Sequence[Mapping[str, Any]] = ()
 
     def values(self, name: str) -> list[float]:
-        """Values of a metric; none when the node does not have it."""
+        """Return the values of a metric, or an empty list if the node does not export it."""
         return [value for _, value in self.metrics.get(f"discovery_{name}", ())]
 
     @property
@@ -74,7 +82,10 @@ class NodeReport(msgspec.Struct, frozen=True):
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """One thing that was found: how bad, at which node (empty: the cluster), what, and the way out."""
+    """A diagnosed condition and its remedy.
+
+    An empty ``node`` means the cluster. The field names appear in ``--json``.
+    """
 
     kind: Literal["problem", "advice"]
     node: str
@@ -83,19 +94,19 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 class ClusterView(msgspec.Struct, frozen=True):
-    """The cluster as the node sees it that was asked first, and what each member said of itself."""
+    """The cluster status from one node, together with every node's report on itself."""
 
     cluster: Mapping[str, Any]
     nodes: Sequence[NodeReport]
 
     @property
     def members(self) -> Sequence[Mapping[str, Any]]:
-        """As that node lists them."""
+        """The members listed in the cluster status."""
         return self.cluster["members"]  # type: ignore[no-any-return]
 
     @property
     def reachable(self) -> Sequence[NodeReport]:
-        """Those that gave an answer."""
+        """The nodes that responded."""
         return [node for node in self.nodes if not node.error]
 
     @property
@@ -110,64 +121,67 @@ class ClusterView(msgspec.Struct, frozen=True):
 
     @property
     def half_reachable(self) -> bool:
-        """Whether those that are silent could not go on without the others."""
+        """Whether at least half of the nodes responded, so that the others cannot form a quorum."""
         return len(self.reachable) * 2 >= len(self.nodes)
 
 
 def diagnose(view: ClusterView) -> list[Finding]:
-    """All that is found, problems first."""
-    found = [one for rule in RULES for one in rule(view)] if view.bootstrapped else [_not_bootstrapped(view)]
-    return sorted(found, key=lambda one: one.kind != "problem")
+    """Return all findings, problems first."""
+    findings = [finding for rule in RULES for finding in rule(view)] if view.bootstrapped else [_not_bootstrapped(view)]
+    return sorted(findings, key=lambda finding: finding.kind != "problem")
 
 
-def summarize(view: ClusterView, found: Sequence[Finding]) -> str:
-    """One sentence: what works, and what is to be done."""
-    problems = [one for one in found if one.kind == "problem"]
+def summarize(view: ClusterView, findings: Sequence[Finding]) -> str:
+    """Summarize the cluster's health in one line."""
+    problems = [finding for finding in findings if finding.kind == "problem"]
     if not problems:
-        return "healthy" + (f", with {_plural(len(found), 'piece')} of advice" if found else "")
+        return "healthy" + (f", with {_plural(len(findings), 'piece')} of advice" if findings else "")
     if not view.bootstrapped:
-        return "not in use yet"
-    works = (
-        "works, but needs a hand"
+        return "not bootstrapped yet"
+    state = (
+        "running, but needs attention"
         if view.has_leader
         else SUMMARY_NO_LEADER
         if view.half_reachable
         else SUMMARY_PARTITIONED
     )
-    return f"{works}: {_plural(len(problems), 'problem')}"
+    return f"{state}: {_plural(len(problems), 'problem')}"
 
 
-def _plural(number: int, what: str) -> str:
-    return f"{number} {what}{'' if number == 1 else 's'}"
+def _plural(number: int, noun: str) -> str:
+    return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
 def _not_bootstrapped(view: ClusterView) -> Finding:
-    """Before it began nothing else is wrong with a cluster; to a node that was emptied it looks like that too."""
+    """Explain why the cluster has not formed. A node whose data directory was emptied looks the same."""
     if reason := next(
         (text for node in view.reachable for name, text in node.readiness_failures if name == "bootstrap"), ""
     ):
-        return Finding("problem", "", f"is not founded yet: {reason}", "see docs/recovery.md, All are lost")
-    away = ", ".join(str(member["id"]) for member in view.members if not member["alive"])
-    way = "start them, with the same peers everywhere (docs/recovery.md, The peer list is wrong)"
-    wiped = "if there is a cluster already, add this node to it: discovery members add"
-    return Finding(
-        "problem", "", f"is not founded yet: it waits for {away or 'its members to agree'}", f"{way}; {wiped}"
+        remedy = "start all nodes; those that have --restore must name the same, intact backup file"
+        return Finding("problem", "", f"has not formed yet: {reason}", remedy)
+    missing = ", ".join(str(member["id"]) for member in view.members if not member["alive"])
+    remedy = (
+        "start all nodes with the same --peer list. "
+        "If the cluster already exists, add this node to it with `discovery members add`"
     )
+    return Finding("problem", "", f"has not formed yet: waiting for {missing or 'its members to agree'}", remedy)
 
 
 def _check_leader(view: ClusterView) -> Iterator[Finding]:
     if not view.has_leader:
-        away = ", ".join(node.id for node in view.nodes if node.error)
-        way = f"start {away}" if away else "look at what the nodes lack, below, and at the network between them"
+        down = ", ".join(node.id for node in view.nodes if node.error)
+        action = f"start {down}" if down else "check the problems below and the network between the nodes"
         if any(node.removed for node in view.reachable):  # a recovery on this side could bring back an old state
             remedy = "see the removed or fenced nodes below; the cluster may be running on other nodes"
-            yield Finding("problem", "", "has no leader that is known here", remedy)
+            yield Finding("problem", "", "has no leader as seen from this host", remedy)
         elif view.half_reachable:
-            yield Finding("problem", "", "has no leader", f"{way}; docs/recovery.md, A majority is lost")
+            yield Finding("problem", "", "has no leader", f"{action}. {RECOVER_REMEDY}")
         else:
-            seen = "has no leader that is known here"
-            ask = f"ask {away} on their own hosts first: maybe only this side is cut off, and they go on"
-            yield Finding("problem", "", seen, f"{ask}. If they are away: {way}; docs/recovery.md, A majority is lost")
+            remedy = (
+                f"first run `discovery status` on the hosts of {down}: they may still have a quorum. "
+                f"If they are down, {action}. {RECOVER_REMEDY}"
+            )
+            yield Finding("problem", "", "has no leader as seen from this host", remedy)
 
 
 def _check_reachability(view: ClusterView) -> Iterator[Finding]:
@@ -178,14 +192,14 @@ def _check_reachability(view: ClusterView) -> Iterator[Finding]:
         if CERTIFICATE_EXPIRED in node.error:
             yield Finding("problem", node.id, "has a certificate that has expired (HTTPS)", RENEW_REMEDY)
         elif alive.get(node.id):
-            what = f"is in touch with the others, but not with us: {node.error}"
-            way = "ask on its own host too, or let its API be reached (--http, --http-advertise)"
+            what = f"is connected to the cluster, but its HTTP API is not reachable from this host: {node.error}"
+            remedy = "run `discovery status` on its host, or make its API reachable with --http and --http-advertise"
             if "address mismatch" in node.error.lower():
-                way = f"its certificate is for another address: discovery certs renew {node.id} --address IP"
-            yield Finding("advice", node.id, what, way)
+                remedy = f"its certificate is for another address; run `discovery certs renew {node.id} --address IP`"
+            yield Finding("advice", node.id, what, remedy)
         else:
-            way = "start it, with its data directory; if its disk is lost: docs/recovery.md, A minority is lost"
-            yield Finding("problem", node.id, f"is away: {node.error}", way)
+            remedy = f"start it with its data directory. If its disk is lost, {REPLACE_REMEDY.format(id=node.id)}"
+            yield Finding("problem", node.id, f"is down: {node.error}", remedy)
 
 
 def _check_readiness(view: ClusterView) -> Iterator[Finding]:
@@ -193,34 +207,38 @@ def _check_readiness(view: ClusterView) -> Iterator[Finding]:
         for name, detail in node.readiness_failures:
             if name == "member":
                 yield Finding("problem", node.id, "was removed from the cluster, or fenced off", REMEDIES[name])
-            elif name != "leader" or view.has_leader:  # else it is said of the cluster
+            elif name != "leader" or view.has_leader:  # without a leader, one finding covers the entire cluster
                 what = f"cannot write: {detail}" if name == "disk" else f"is not ready ({name}): {detail}"
                 yield Finding("problem", node.id, what, REMEDIES.get(name, REMEDIES[""]))
 
 
 REMEDIES: Final = {
-    "": "its log says more",
-    "leader": "start the members that are away; if none is, look at network and certificates (docs/security.md)",
-    "history": "the cluster is founded once all its members are there and list the same peers",
-    "disk": "make room, not in the data directory, or look at the disk (dmesg); docs/recovery.md, The disk is full",
-    "applied": "it catches up by itself; if it does not, its host lacks CPU",
-    "dns_workers": "a worker that does not follow is replaced by itself; often: its host lacks CPU or memory",
+    "": "check its log for details",
+    "leader": "start any members that are down; if none is, check the network and the peer certificates",
+    "history": "start all members with the same --peer list; the cluster forms once they are connected",
+    "disk": "free space without deleting the node's own files, or check the disk (dmesg). Start the node if it exited",
+    "applied": "it should catch up automatically; if it does not, check the CPU load on its host",
+    "dns_workers": "a stalled worker is replaced automatically; if this recurs, check the host's CPU and memory",
     "member": (
-        "stop it; to use it again, move its data directory aside, start it and run `discovery members add`. "
-        "If a mistaken recovery fenced it off: docs/recovery.md, Undo a recovery"
+        "stop it. To use it again, move its data directory aside, start it and run `discovery members add`. "
+        "If a mistaken recovery fenced it off, stop the recovered cluster and run `discovery recover --unfence` "
+        "instead (docs/recovery.md, Undo a recovery)"
     ),
 }
 
 
 def _check_identities(view: ClusterView) -> Iterator[Finding]:
     for node in view.reachable:
-        said = node.cluster.get("node", node.id)
-        if said != node.id:
-            way = f"correct --http-advertise of {node.id}"
-            yield Finding("problem", node.id, f"has an address, {node.url}, at which {said} answers", way)
+        responder = node.cluster.get("node", node.id)
+        if responder != node.id:
+            remedy = f"correct --http-advertise on {node.id}"
+            yield Finding("problem", node.id, f"advertises {node.url}, but {responder} responds there", remedy)
         elif node.cluster.get("history", "") not in ("", view.cluster.get("history", "")):
-            way = "it is a node of another cluster, or of one before a restore: docs/recovery.md"
-            yield Finding("problem", node.id, "has another history than the others", way)
+            remedy = (
+                "it belongs to another cluster or has not applied a restore yet. If this persists, check its --peer "
+                f"list, or move its data directory aside, {REPLACE_REMEDY.format(id=node.id)}"
+            )
+            yield Finding("problem", node.id, "has a different history from the other nodes", remedy)
 
 
 def _check_addresses(view: ClusterView) -> Iterator[Finding]:
@@ -229,49 +247,54 @@ def _check_addresses(view: ClusterView) -> Iterator[Finding]:
         if advertised := member.get("raft_mismatch"):
             what = f"advertises the Raft address {advertised}, but the cluster has stored {member['raft']}"
             remedy = (
-                f"if it has moved: discovery members update {member['id']} --raft {advertised} (without a leader: "
-                f"docs/recovery.md, Addresses have changed); otherwise start it with --raft-advertise {member['raft']}"
+                f"if it has moved, run `discovery members update {member['id']} --raft {advertised}` (without a "
+                "leader, restart all nodes with the new --peer list); "
+                f"otherwise start it with --raft-advertise {member['raft']}"
             )
             yield Finding("advice", str(member["id"]), what, remedy)
 
 
 def _check_disks(view: ClusterView) -> Iterator[Finding]:
-    told = {detail for node in view.reachable for _, detail in node.readiness_failures}
+    reported = {detail for node in view.reachable for _, detail in node.readiness_failures}
     for member in view.members:
-        if (trouble := member.get("problem")) and trouble not in told:
-            yield Finding("problem", str(member["id"]), f"cannot write: {trouble}", REMEDIES["disk"])
+        if (disk_error := member.get("problem")) and disk_error not in reported:
+            yield Finding("problem", str(member["id"]), f"cannot write: {disk_error}", REMEDIES["disk"])
     for node in view.reachable:
         syncs, seconds = sum(node.values("disk_syncs_total")), sum(node.values("disk_sync_seconds_total"))
         if syncs and seconds / max(syncs, SYNCS_MIN) > SYNC_S_MAX:
-            what = f"needs {seconds / syncs:.2f} s for a write to its disk"
-            yield Finding("advice", node.id, what, "every write waits for a majority of disks: give it another")
+            what = f"has a slow disk: fsync takes {seconds / syncs:.2f} s on average"
+            yield Finding("advice", node.id, what, "use a faster disk; every write waits for a majority of the disks")
 
 
 def _check_replication_lag(view: ClusterView) -> Iterator[Finding]:
     newest = max((member.get("applied") or 0 for member in view.members), default=0)
     for member in view.members:
-        behind = newest - (member.get("applied") or newest)
-        if member["alive"] and behind > LAG_ENTRIES_MAX:
-            way = "it catches up by itself; if it does not, look at its CPU, disk and network"
-            yield Finding("advice", str(member["id"]), f"is {behind:,} entries behind", way)
+        lag = newest - (member.get("applied") or newest)
+        if member["alive"] and lag > LAG_ENTRIES_MAX:
+            remedy = "it should catch up automatically; if it does not, check its CPU, disk and network"
+            yield Finding("advice", str(member["id"]), f"is {lag:,} entries behind", remedy)
 
 
 def _check_stale_dns(view: ClusterView) -> Iterator[Finding]:
     for node in view.reachable:
         if any(node.values("dns_stale")) and not any(name == "leader" for name, _ in node.readiness_failures):
-            yield Finding("problem", node.id, "marks its DNS answers as stale", "its log says whom it hears")
+            yield Finding(
+                "problem", node.id, "marks its DNS answers as stale", "check its log and its connection to the leader"
+            )
 
 
 def _check_certificates(view: ClusterView) -> Iterator[Finding]:
     for node in view.reachable:
         if any(node.values("tls_certificate_unfit")):
-            way = "its log says what is wrong with the files; the old ones are in use until they end"
-            yield Finding("problem", node.id, "has new certificate files that do not fit", way)
+            remedy = "correct the files (its log has the error); the previous ones stay in use until they expire"
+            yield Finding("problem", node.id, "cannot load its new certificate files", remedy)
         for expires, uses in _expiries(node):
-            left_s = expires - node.now
-            if left_s < CERTIFICATE_S_SOON:
-                what = f"has a certificate that {_expiry_text(left_s)} ({' and '.join(sorted(uses))})"
-                yield Finding("problem" if left_s <= CERTIFICATE_S_URGENT else "advice", node.id, what, RENEW_REMEDY)
+            remaining_s = expires - node.now
+            if remaining_s < CERTIFICATE_S_SOON:
+                what = f"has a certificate that {_expiry_text(remaining_s)} ({' and '.join(sorted(uses))})"
+                yield Finding(
+                    "problem" if remaining_s <= CERTIFICATE_S_URGENT else "advice", node.id, what, RENEW_REMEDY
+                )
 
 
 def _expiries(node: NodeReport) -> list[tuple[float, list[str]]]:
@@ -283,38 +306,34 @@ def _expiries(node: NodeReport) -> list[tuple[float, list[str]]]:
     return sorted(uses.items())
 
 
-def _expiry_text(left_s: float) -> str:
-    if left_s <= 0:
+def _expiry_text(remaining_s: float) -> str:
+    if remaining_s <= 0:
         return "has expired"
-    days = int(left_s / 86_400)
+    days = int(remaining_s / 86_400)
     return f"expires in {_plural(days, 'day') if days else 'less than a day'}"
 
 
 def _check_access(view: ClusterView) -> Iterator[Finding]:
     for node in view.reachable:
         if node.error_status:
-            what = f"refuses to tell all ({node.error_status}): its certificate, disk and DNS were not looked at"
-            yield Finding(
-                "advice",
-                node.id,
-                what,
-                "--token-file with one of the cluster that may read; a node's own counts there only",
-            )
+            what = f"denied access (HTTP {node.error_status}), so its certificates, disk and DNS were not checked"
+            remedy = "pass --token-file with a cluster token that may read; operator-token works only on its own node"
+            yield Finding("advice", node.id, what, remedy)
 
 
 def _check_processes(view: ClusterView) -> Iterator[Finding]:
     for node in view.reachable:
         for child in node.cluster.get("processes", ()):
             if child["held"]:
-                what = f"has a {child['name']} that ends again and again: next start in {child['held']:g} s"
-                yield Finding("problem", node.id, what, "the log of the node says what ends it")
+                what = f"has a {child['name']} process that keeps exiting; next restart in {child['held']:g} s"
+                yield Finding("problem", node.id, what, "check the node's log for the cause")
             elif child["starts"] > STARTS_MAX:
                 what = f"has started {child['name']} {child['starts']} times"
-                yield Finding("advice", node.id, what, "its log says what ended it; SIGKILL: often a want of memory")
+                yield Finding("advice", node.id, what, "check its log for the cause; SIGKILL often means out of memory")
 
 
 def _check_backups(view: ClusterView) -> Iterator[Finding]:
-    remedy = "check its log and its backup directory; docs/recovery.md, Have a backup"
+    remedy = "check its log, and that --backup-dir is writable and has free space; backups also need a quorum"
     for node in view.reachable:
         overdue_s = max(node.values("backup_overdue_seconds"), default=0.0)
         if any(node.values("backup_failing")):
@@ -325,26 +344,29 @@ def _check_backups(view: ClusterView) -> Iterator[Finding]:
 
 def _check_clocks(view: ClusterView) -> Iterator[Finding]:
     clocks = {node.id: node.clock_offset_s for node in view.reachable if node.clock_offset_s is not None}
-    middle = median_low(clocks.values()) if len(clocks) > 1 else 0.0
+    median = median_low(clocks.values()) if len(clocks) > 1 else 0.0
     for id, clock in clocks.items():
-        apart = clock - middle
-        if len(clocks) > 1 and abs(apart) > CLOCK_SKEW_S_MAX:
-            what = f"has a clock that is {abs(apart):.0f} s {'ahead of' if apart > 0 else 'behind'} the others'"
-            yield Finding("advice", id, what, "leases do not mind, certificates and times in events do: set up NTP")
+        skew_s = clock - median
+        if len(clocks) > 1 and abs(skew_s) > CLOCK_SKEW_S_MAX:
+            what = f"has a clock that is {abs(skew_s):.0f} s {'ahead of' if skew_s > 0 else 'behind'} the other nodes"
+            yield Finding(
+                "advice", id, what, "set up NTP; clock skew affects certificates and event times, but not leases"
+            )
 
 
 def _check_versions(view: ClusterView) -> Iterator[Finding]:
     versions = {str(member["id"]): str(member.get("version") or "") for member in view.members}
-    if len(known := Counter(filter(None, versions.values()))) > 1:
+    if len(set(filter(None, versions.values()))) > 1:
         what = "runs several versions: " + ", ".join(f"{id} {version}" for id, version in versions.items() if version)
-        yield Finding("advice", "", what, f"go on with the upgrade ({_plural(len(known), 'version')}): docs/upgrade.md")
+        remedy = "install the same version everywhere and run `discovery upgrade` on one node at a time"
+        yield Finding("advice", "", what, remedy)
     levels = {str(member["id"]): int(member.get("level") or 0) for member in view.members}
     highest = max(levels.values(), default=0)
     if view.cluster.get("level") is not None and view.cluster["level"] < highest:
-        held = ", ".join(id for id, level in levels.items() if level < highest)
-        if held:
-            what = f"stays at feature level {view.cluster['level']} of {highest}, for {held}"
-            yield Finding("advice", "", what, "upgrade them, start them, or remove them")
+        lagging = ", ".join(id for id, level in levels.items() if level < highest)
+        if lagging:
+            what = f"is held at feature level {view.cluster['level']} of {highest} by {lagging}"
+            yield Finding("advice", "", what, "upgrade, start or remove these members")
 
 
 def _check_cluster_size(view: ClusterView) -> Iterator[Finding]:
@@ -352,22 +374,24 @@ def _check_cluster_size(view: ClusterView) -> Iterator[Finding]:
     alive, majority = sum(bool(member["alive"]) for member in voters), len(voters) // 2 + 1
     if len(voters) > 2 and alive == majority:
         yield Finding(
-            "problem", "", "would take no writes after one more loss", "start or replace the members that are away"
+            "problem", "", "will lose its quorum if one more node fails", "start or replace the members that are down"
         )
     if len(voters) == 1:
         yield Finding(
-            "advice", "", "is one node: its end is the end of everything", "three nodes outlive the loss of one"
+            "advice", "", "has a single node and no fault tolerance", "run three nodes to tolerate one failure"
         )
     elif len(voters) % 2 == 0:
-        what = f"has {len(voters)} voters, which outlive no more losses than {len(voters) - 1}"
-        yield Finding("advice", "", what, "discovery members add one more, or remove one")
+        what = f"has {len(voters)} voters, which tolerate no more failures than {len(voters) - 1}"
+        yield Finding("advice", "", what, "add or remove a member to get an odd number")
     elif len(voters) > VOTERS_RECOMMENDED_MAX:
-        what = f"has {len(voters)} voters: each write goes to all of them"
-        yield Finding("advice", "", what, f"{VOTERS_RECOMMENDED_MAX} outlive the loss of two, which is enough for most")
+        what = f"has {len(voters)} voters, and every write is sent to all of them"
+        yield Finding(
+            "advice", "", what, f"consider reducing them to {VOTERS_RECOMMENDED_MAX}, which tolerate two failures"
+        )
     for member in view.members:
         if member["role"] == "learner":
-            what = "is a learner: it does not vote yet"
-            yield Finding("advice", str(member["id"]), what, "it does once it runs and has caught up")
+            what = "is a learner and does not vote yet"
+            yield Finding("advice", str(member["id"]), what, "start it; it becomes a voter once it has caught up")
 
 
 def _check_quotas(view: ClusterView) -> Iterator[Finding]:
@@ -386,27 +410,47 @@ def _check_quotas(view: ClusterView) -> Iterator[Finding]:
             yield Finding("problem" if percent >= QUOTA_PERCENT_PROBLEM else "advice", "", what, remedy)
         used, limit = quota["token_used"], quota["token_limit"]
         if 100 * used >= QUOTA_PERCENT_ADVICE * max(1, limit):
-            token = quota["token"] or "name shown to operators"
+            token = quota["token"] or "name visible to operators only"
             what = f"has a token ({token}) that uses {used:,} of its share of {limit:,} {resource}"
             yield Finding("advice", "", what, remedy)
 
 
 def _check_brakes(view: ClusterView) -> Iterator[Finding]:
     if braked := view.cluster.get("braked"):
-        what = f"holds back {_plural(braked, 'expired lease')}, by the brake of their services"
-        yield Finding("advice", "", what, "discovery services shows whose; see whether they are dead")
+        what = f"is holding back {_plural(braked, 'expired lease')} because of eviction brakes"
+        yield Finding(
+            "advice",
+            "",
+            what,
+            "run `discovery services` to find the services, and check whether their instances are down",
+        )
 
 
 def _check_upstreams(view: ClusterView) -> Iterator[Finding]:
     for node in view.reachable:
         samples = node.metrics.get("discovery_dns_upstream_up", ())
-        for silent in sorted({labels.get("upstream", "") for labels, up in samples if not up}):
-            what = f"gets no answer from {silent} for names outside the zone"
-            yield Finding("advice", node.id, what, "look at that server, or take it out of dns.forward")
+        for upstream in sorted({labels.get("upstream", "") for labels, up in samples if not up}):
+            what = f"gets no response from the DNS upstream {upstream}"
+            yield Finding("advice", node.id, what, "check that server, or remove it from dns.forward")
 
 
 RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
     _check_addresses,
-    _check_leader, _check_reachability, _check_identities, _check_readiness, _check_disks, _check_stale_dns, _check_access, _check_certificates, _check_processes, _check_cluster_size,
-    _check_replication_lag, _check_backups, _check_clocks, _check_quotas, _check_brakes, _check_upstreams, _check_versions,
-)  # fmt: skip
+    _check_leader,
+    _check_reachability,
+    _check_identities,
+    _check_readiness,
+    _check_disks,
+    _check_stale_dns,
+    _check_access,
+    _check_certificates,
+    _check_processes,
+    _check_cluster_size,
+    _check_replication_lag,
+    _check_backups,
+    _check_clocks,
+    _check_quotas,
+    _check_brakes,
+    _check_upstreams,
+    _check_versions,
+)

@@ -1,21 +1,30 @@
-"""What the commands print: tables for people, the server's JSON for programs, problems on stderr."""
+"""Command output: tables or JSON on stdout, errors and warnings on stderr."""
 
 from __future__ import annotations
 
+import contextlib
 import json
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, NoReturn
+from http import HTTPStatus
+from typing import Any, Final, NoReturn
 
 import click
 
 from discovery.client.http import Response
 from discovery.client.problem import format_problem, printable
 
+EMPTY_TOKEN_FILE: Final = "discovery.empty_token_file"  # noqa: S105 -- a key, not a secret
+"""Key in ``click.Context.meta`` for the path of ``--token-file`` if that file is empty."""
+TOKEN_HINT: Final = (
+    "pass a valid token with --token-file or DISCOVERY_TOKEN_FILE. "  # noqa: S105 -- not a secret
+    "On a node's host, DATA_DIR/operator-token is valid for that node"
+)
+
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """Columns under headings, as wide as they must be; ``None`` is shown as ``-``."""
+    """Format rows as aligned columns under headings. ``None`` is printed as ``-``."""
     cells = [list(headings), *([printable(value) for value in row] for row in rows)]
     widths = [max(len(row[column]) for row in cells) for column in range(len(headings))]
     lines = ("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)) for row in cells)
@@ -23,26 +32,26 @@ def table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
 
 
 def row(values: Iterable[object]) -> str:
-    """One line of a table that never ends; ``None`` is shown as ``-``."""
+    """Format one row of streamed output, without alignment. ``None`` is printed as ``-``."""
     return "  ".join(map(printable, values)).rstrip()
 
 
 def fields(pairs: Iterable[tuple[str, object]]) -> str:
-    """One thing, a field a line."""
-    shown = [(name, printable(value)) for name, value in pairs]
-    width = max(len(name) for name, _ in shown)
-    return "\n".join(f"{name.ljust(width)}  {value}" for name, value in shown)
+    """Format one record with one field per line."""
+    cells = [(name, printable(value)) for name, value in pairs]
+    width = max(len(name) for name, _ in cells)
+    return "\n".join(f"{name.ljust(width)}  {value}" for name, value in cells)
 
 
 def addresses(instance: Mapping[str, Any]) -> str:
-    """Addresses of an instance as ``10.0.0.7`` and, where one is on a network, ``10.1.0.7@blue``."""
-    found = instance["addresses"]
-    networks = instance.get("networks") or [None] * len(found)
-    return ",".join(one if on is None else f"{one}@{on}" for one, on in zip(found, networks, strict=False))
+    """Format an instance's addresses as ``10.0.0.7``, or ``10.1.0.7@blue`` for an address on a network."""
+    ips = instance["addresses"]
+    networks = instance.get("networks") or [None] * len(ips)
+    return ",".join(ip if network is None else f"{ip}@{network}" for ip, network in zip(ips, networks, strict=False))
 
 
 def ports(ports: Sequence[dict[str, Any]]) -> str:
-    """Ports as ``http=8080`` and ``dns=53/udp``."""
+    """Format ports as ``http=8080`` or ``dns=53/udp``."""
     return ",".join(
         (f"{port['name']}=" if port.get("name") else "")
         + str(port["port"])
@@ -52,29 +61,56 @@ def ports(ports: Sequence[dict[str, Any]]) -> str:
 
 
 def timestamp(value: object) -> str | None:
-    """A time of the API (RFC 3339, or Unix seconds) for a table."""
+    """Format an API time, given as RFC 3339 text or Unix seconds."""
     if isinstance(value, int | float):
         return f"{datetime.fromtimestamp(value, UTC):%Y-%m-%dT%H:%M:%S}Z"
     return None if value is None else str(value)
 
 
 def print_json(value: object) -> None:
-    """One JSON document on a line."""
+    """Print a JSON document on one line."""
     click.echo(json.dumps(value, ensure_ascii=False))
 
 
-def require_success(answer: Response) -> Response:
-    """``answer`` when the request succeeded; else its problem goes to stderr and the program ends with 1."""
-    if not answer.ok:
-        fail(format_problem(answer))
-    if answer.headers.get("x-registry-visible") == "false":
-        click.echo("warning: written, but a DNS worker does not show it yet", err=True)
-    if missing := answer.headers.get("x-registry-missing"):
-        click.echo(f"warning: written, but not shown yet by {missing}", err=True)
-    return answer
+def require_success(response: Response, hint: str = "") -> Response:
+    """Return a successful response. Otherwise print its error, followed by ``hint``, and exit with 1."""
+    if not response.ok:
+        if response.status == HTTPStatus.UNAUTHORIZED:
+            hint = hint or _token_hint()
+        problem = None
+        with contextlib.suppress(ValueError):
+            problem = response.json()
+        fail(format_problem(response), hint=hint, problem=problem)
+    if response.headers.get("x-registry-visible") == "false":
+        click.echo("warning: the write succeeded, but a DNS worker has not applied it yet", err=True)
+    if nodes := response.headers.get("x-registry-missing"):
+        click.echo(f"warning: the write succeeded, but is not yet visible on {nodes}", err=True)
+    return response
 
 
-def fail(text: str) -> NoReturn:
-    """End with 1 and say why."""
-    click.echo(f"error: {text}", err=True)
-    sys.exit(1)
+def _token_hint() -> str:
+    context = click.get_current_context(silent=True)
+    if context is not None and (file := context.meta.get(EMPTY_TOKEN_FILE)):
+        return f"the token file {file} is empty, so no token was sent"
+    return TOKEN_HINT
+
+
+def fail(message: str, *, code: int = 1, hint: str = "", problem: object = None) -> NoReturn:
+    """Print an error on stderr and exit. If the command was given ``--json``, print it as a JSON object.
+
+    Args:
+        hint: the remedy, printed on a line of its own.
+        problem: the server's error document (RFC 9457), included in JSON output only.
+    """
+    context = click.get_current_context(silent=True)
+    if context is not None and context.params.get("as_json"):
+        details = {"hint": hint, "problem": problem}
+        fail_as_json({"error": message} | {name: value for name, value in details.items() if value}, code)
+    click.echo(f"error: {message}" + (f"\nhint: {printable(hint)}" if hint else ""), err=True)
+    sys.exit(code)
+
+
+def fail_as_json(document: Mapping[str, object], code: int) -> NoReturn:
+    """Print an error document on stderr and exit with ``code``."""
+    click.echo(json.dumps(document), err=True)
+    sys.exit(code)

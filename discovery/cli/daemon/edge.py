@@ -1,4 +1,4 @@
-"""``discovery edge``: the options of ``discovery serve`` that an edge has, and whom it follows."""
+"""``discovery edge``: run a read-only replica. It takes the ``serve`` options that apply to an edge."""
 
 from __future__ import annotations
 
@@ -10,51 +10,46 @@ from typing import Any, Final
 import click
 
 from discovery.cli.common import options
-from discovery.cli.daemon.serve import CONFIG_OPTION, to_click_option
-from discovery.config.schema import OPTIONS
+from discovery.cli.common.command import Command
+from discovery.cli.daemon.serve import CONFIG_OPTION, OPTION_SECTIONS, to_click_option
+from discovery.config.schema import EDGE, OPTIONS
 from discovery.errors import ConfigError
 
-EPILOG = """\b
-DNS and reads on a host that is no member, from three nodes:
-  discovery edge --follow http://10.0.0.1:8500 --follow http://10.0.0.2:8500 \\
-      --follow http://10.0.0.3:8500 --dns 127.0.0.1:53
+EPILOG: Final = """\b
+Serve DNS and API reads on a host that is not a cluster member:
+  discovery edge --dns 127.0.0.1:53 --follow http://10.0.0.1:8500 \\
+      --follow http://10.0.0.2:8500 --follow http://10.0.0.3:8500
 
-\b
-It follows one node and goes to another when that fails. While none can be reached it
-answers on from what it knows, marked stale; started then, from what it saved. Writes are
-sent on to a node (307). Configuration as of `discovery serve`; [edge] follow = [...] in
-the file. Prints `ready id=… http=… dns=…` once DNS answers. SIGTERM ends it."""
+The edge follows one node at a time and switches to another if that node fails. While no node is reachable, it serves
+its last known state, marked as stale, even after a restart. It redirects writes to a node (HTTP 307).
+
+It is configured like `discovery serve`; in the file, set `follow` in the section [edge]. It prints
+`ready id=… http=… dns=…` when DNS is available. SIGTERM shuts it down gracefully."""
 
 NODE_ONLY_KEYS: Final = (
-    "peers",
-    "restore",
-    "backup.",
-    "containers.",
-    "checks.",
-    "xds.",
-    "raft.",
-    "tls.",
-    "dns.update_keys",
-)
+    "peers", "restore", "backup.", "containers.", "checks.", "xds.", "raft.", "tls.", "dns.update_keys",
+)  # fmt: skip
 
 
 def _edge(config: Path | None, **flags: Any) -> None:
-    """Run an edge: DNS server and reads of the HTTP API, fed by the nodes of a cluster."""
+    """Run a read-only replica that serves DNS and API reads."""
     from discovery.config.loader import load
-    from discovery.supervisor import main  # not at the head: the client commands start without it
+    from discovery.supervisor import main  # imported late to keep the client commands quick to start
 
     try:
-        loaded = load(config, os.environ, flags)
-        if not loaded.edge.follow:
-            raise ConfigError("--follow (key edge.follow): is required: a node, such as http://10.0.0.1:8500")
-    except ConfigError as problem:
-        click.echo(f"discovery edge: {problem.detail}", err=True)
+        edge_config = load(config, os.environ, flags)
+        if not edge_config.edge.follow:
+            raise ConfigError(
+                "--follow (key edge.follow): is required: give a node's URL, such as http://10.0.0.1:8500"
+            )
+    except ConfigError as error:
+        click.echo(f"discovery edge: {error.detail}", err=True)
         sys.exit(2)
-    sys.exit(main.serve(loaded, lambda: load(config, os.environ, flags)))
+    sys.exit(main.serve(edge_config, lambda: load(config, os.environ, flags)))
 
 
 edge = options.ca_file(
-    click.Command(
+    Command(
         "edge",
         callback=_edge,
         help=_edge.__doc__,
@@ -63,5 +58,6 @@ edge = options.ca_file(
             CONFIG_OPTION,
             *(to_click_option(option) for option in OPTIONS if not option.key.startswith(NODE_ONLY_KEYS)),
         ],
+        option_sections={**OPTION_SECTIONS, EDGE: [*OPTION_SECTIONS[EDGE], "--ca-file"]},
     )
 )

@@ -1,4 +1,4 @@
-"""``discovery health``: whether the node on this host lives, for the health checks of containers."""
+"""``discovery health``: a liveness check of the node on this host, for container health checks."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 import click
 
+from discovery.cli.common.command import Command
 from discovery.client.http import Client, Unreachable
 from discovery.config.loader import load
 from discovery.errors import ConfigError, RegistryError
@@ -21,45 +22,50 @@ EPILOG: Final = """\b
 In a Dockerfile, without curl:
   HEALTHCHECK CMD ["discovery", "health"]
 
-\b
-It says nothing about a quorum: a node that waits for the others lives, and must not be
-restarted for it. Whether it can be used is told by /readyz and `discovery status`.
-Exit codes: 0 it lives, 1 it does not, 2 usage or configuration."""
+The check does not require a quorum: a node that is waiting for its peers is alive and should not be restarted. Use
+/readyz or `discovery status` to find out whether it can serve requests.
+
+Exit codes: 0 alive, 1 not alive, 2 usage or configuration error."""
 TIMEOUT_S: Final = 4.0
 
 
-@click.command(epilog=EPILOG)
-@click.option("--config", type=click.Path(path_type=Path), metavar="FILE", help="The daemon's TOML file of options")
-@click.option("--data-dir", metavar="DIR", help="Its data directory  [$STATE_DIRECTORY or ./discovery-data]")
+@click.command(cls=Command, epilog=EPILOG)
+@click.option("--config", type=click.Path(path_type=Path), metavar="FILE", help="TOML configuration file of the node")
+@click.option(
+    "--data-dir", metavar="DIR", help="Data directory of the node  [default: $STATE_DIRECTORY or ./discovery-data]"
+)
 def health(config: Path | None, data_dir: str | None) -> None:
-    """Ask the node on this host whether it lives (/healthz).
+    """Check that the node on this host is alive.
 
-    It is found by its data directory, wherever it listens; run this as the same user, in the same container.
+    Finds the node through its data directory and requests /healthz. Run it as the same user as the node, and in the
+    same container.
     """
     try:
-        place = Path(data_dir or load(config, os.environ, {}).data_dir)
-        found = upgrade_status.find(place)
-        if found.requires_client_cert:
-            _tls_handshake(found.http)
-            click.echo(f"{found.http}: it wants a certificate")
+        directory = Path(data_dir or load(config, os.environ, {}).data_dir)
+        daemon = upgrade_status.find(directory)
+        if daemon.requires_client_cert:
+            _tls_handshake(daemon.http)
+            click.echo(f"{daemon.http}: alive (TLS handshake only, because a client certificate is required)")
             return
-        with Client([found.http], timeout_s=TIMEOUT_S, tls_context=client_tls.unverified_context) as client:
-            answer = client.get("/healthz")
-    except ConfigError as problem:
-        click.echo(f"discovery health: {problem.detail}", err=True)
+        with Client([daemon.http], timeout_s=TIMEOUT_S, tls_context=client_tls.unverified_context) as client:
+            response = client.get("/healthz")
+    except ConfigError as error:
+        click.echo(f"discovery health: {error.detail}", err=True)
         sys.exit(2)
-    except (RegistryError, Unreachable, OSError) as problem:
-        click.echo(f"discovery health: {getattr(problem, 'detail', problem)}", err=True)
+    except (RegistryError, Unreachable, OSError) as error:
+        click.echo(f"discovery health: {getattr(error, 'detail', error)}", err=True)
         sys.exit(1)
-    click.echo(f"{found.http}: {answer.status} {answer.body.decode(errors='replace').strip()}")
-    sys.exit(0 if answer.ok else 1)
+    click.echo(f"{daemon.http}: {response.status} {response.body.decode(errors='replace').strip()}")
+    sys.exit(0 if response.ok else 1)
 
 
 def _tls_handshake(url: str) -> None:
-    """Begin to speak TLS with a node that answers only who shows a certificate: that its loop turns is seen by then.
+    """Start a TLS handshake with a node that requires client certificates.
+
+    A reply shows that its event loop is running.
 
     Raises:
-        OSError: it does not speak.
+        OSError: the node does not respond.
     """
     parts = urlsplit(url)
     with (

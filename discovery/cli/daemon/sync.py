@@ -1,4 +1,4 @@
-"""``discovery sync kubernetes``: the Services of a Kubernetes cluster in the registry."""
+"""``discovery sync kubernetes``: mirror the Services of a Kubernetes cluster into the registry."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ import click
 
 from discovery import model
 from discovery.cli.common import options
+from discovery.cli.common.command import CONNECTION_SECTION, Group
 from discovery.client.http import Client, Unreachable
 from discovery.core import validation
-from discovery.kubernetes import kubeconfig as access
+from discovery.kubernetes import kubeconfig as kubeconfigs
 from discovery.kubernetes.cache import ObjectCache
 from discovery.kubernetes.convert import ANSWER_MODES, AnswerMode
 from discovery.kubernetes.objects import Resource
@@ -26,9 +27,9 @@ TTL_S: Final = 60.0
 RESOURCES: Final[tuple[Resource, ...]] = ("services", "endpointslices")
 
 
-@click.group()
+@click.group(cls=Group)
 def sync() -> None:
-    """Carry other registries over into this one."""
+    """Mirror services from another system, such as Kubernetes."""
 
 
 def _validate_label(ctx: click.Context, param: click.Parameter, value: str) -> str:
@@ -38,54 +39,78 @@ def _validate_label(ctx: click.Context, param: click.Parameter, value: str) -> s
 
 
 def _validate_ttl(ctx: click.Context, param: click.Parameter, value: float) -> float:
-    if faults := validation.ttl(round(value * 1000)):
-        raise click.BadParameter(validation.summary(faults))
+    if errors := validation.ttl(round(value * 1000)):
+        raise click.BadParameter(validation.summary(errors))
     return value
 
 
 @sync.command(
     epilog="""\b
 Examples:
-  discovery sync kubernetes                                  in a pod with a service account
-  discovery sync kubernetes --api http://127.0.0.1:8001      beside `kubectl proxy`
-  discovery sync kubernetes --kubeconfig FILE --cluster blue --namespace shop
+  discovery sync kubernetes                               # in a pod with a service account
+  discovery sync kubernetes --api http://127.0.0.1:8001   # through `kubectl proxy`
   kubectl config view --raw --minify --flatten -o json > FILE
+  discovery sync kubernetes --kubeconfig FILE --cluster blue --namespace shop
 
-\b
-Runs until it is ended. Needs get, list and watch on services and endpointslices. What it
-registered hangs on its lease: it goes --ttl after this process has died, and at once when
-it is gone from Kubernetes. Run two for availability; they share leases and write the same."""
+Runs until it is stopped. It needs the verbs get, list and watch on services and endpointslices. An instance is removed
+as soon as it disappears from Kubernetes, or --ttl after this process dies. For high availability, run two copies; they
+share their leases and write the same data.""",
+    option_sections={
+        "Kubernetes connection": ("--kubeconfig", "--api", "--api-token-file", "--api-ca"),
+        "Selecting Services": ("--namespace", "--exclude", "--selector"),
+        **CONNECTION_SECTION,
+    },
 )
-@click.option("--api", metavar="URL", help="API server, without a kubeconfig")
+@click.option("--api", metavar="URL", help="URL of the Kubernetes API server, instead of a kubeconfig")
 @click.option(
-    "--kubeconfig", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help="A kubeconfig, as JSON"
+    "--kubeconfig",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Kubeconfig file in JSON format",
 )
 @click.option(
     "--api-token-file",
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Bearer token for the API server",
+    help="File with a bearer token for the API server",
 )
-@click.option("--api-ca", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE", help="Its CA's certificates")
+@click.option(
+    "--api-ca",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="CA certificate file used to verify the API server",
+)
 @click.option(
     "--cluster",
     default="kubernetes",
     show_default=True,
     callback=_validate_label,
     metavar="NAME",
-    help="Name of the cluster: begins every instance id, so that two clusters keep apart",
+    help="Name of the Kubernetes cluster. It prefixes instance ids, so that clusters do not collide",
 )
-@click.option("--namespace", "-n", "namespaces", multiple=True, metavar="NS", help="Only this one (repeat)  [all]")
 @click.option(
-    "--exclude", multiple=True, default=("kube-system",), show_default=True, metavar="NS", help="Not this one (repeat)"
+    "--namespace",
+    "-n",
+    "namespaces",
+    multiple=True,
+    metavar="NS",
+    help="Namespace to mirror (repeatable)  [default: all]",
 )
-@click.option("--selector", default="", metavar="LABELS", help="Only Services with these labels, as kubectl takes them")
+@click.option(
+    "--exclude",
+    multiple=True,
+    default=("kube-system",),
+    show_default=True,
+    metavar="NS",
+    help="Namespace to skip (repeatable)",
+)
+@click.option("--selector", default="", metavar="LABELS", help="Label selector for Services, as in kubectl")
 @click.option(
     "--answer",
     type=click.Choice(ANSWER_MODES),
     default="endpoints",
     show_default=True,
-    help="Where a Service's name leads: to its pods, its cluster IP, or its load balancer",
+    help="What a Service's name resolves to: its pods, its cluster IP, or its load balancer",
 )
 @click.option(
     "--ttl",
@@ -94,8 +119,8 @@ it is gone from Kubernetes. Run two for availability; they share leases and writ
     default=TTL_S,
     show_default=True,
     callback=_validate_ttl,
-    metavar="S",
-    help="Lease of all that is registered",
+    metavar="TIME",
+    help="Lease TTL of the mirrored instances",
 )
 @options.servers_with_token_file
 def kubernetes(
@@ -103,23 +128,23 @@ def kubernetes(
     namespaces: Sequence[str], exclude: Sequence[str], selector: str, answer: AnswerMode, ttl_s: float,
     servers: Sequence[str], token_file: Path | None,
 ) -> None:  # fmt: skip
-    """Keep the registry in step with the Services and EndpointSlices of a Kubernetes cluster."""
+    """Mirror Kubernetes Services and EndpointSlices."""
     try:
-        way = access.find(api, kubeconfig, api_token_file, api_ca)
-    except access.KubeconfigError as problem:
-        raise click.UsageError(str(problem)) from problem
+        api_access = kubeconfigs.find(api, kubeconfig, api_token_file, api_ca)
+    except kubeconfigs.KubeconfigError as error:
+        raise click.UsageError(str(error)) from error
     scopes = tuple(dict.fromkeys(namespaces)) or ("",)
-    store = ObjectCache(scopes, set(exclude) - set(namespaces))
+    cache = ObjectCache(scopes, set(exclude) - set(namespaces))
     for scope in scopes:
         for resource in RESOURCES:
-            chosen = selector if resource == "services" else ""
-            Reflector(way, resource, store, _log, namespace=scope, selector=chosen).start()
+            label_selector = selector if resource == "services" else ""
+            Reflector(api_access, resource, cache, _log, namespace=scope, selector=label_selector).start()
     stopped = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stopped.set())
-    _log(f"following {way.url} as cluster {cluster}")
+    _log(f"following {api_access.url} as cluster {cluster}")
     with Client(servers, token_file=token_file) as client:
-        Sync(client, store, cluster, answer, ttl_s, _log, unreachable=Unreachable).run(stopped.is_set)
+        Sync(client, cache, cluster, answer, ttl_s, _log, unreachable=Unreachable).run(stopped.is_set)
     sys.exit(0)
 
 

@@ -1,10 +1,9 @@
-"""``discovery upgrade``: have the daemon on this host become the version that is installed now, and watch it."""
+"""``discovery upgrade``: switch the daemon on this host to the installed version, and report its progress."""
 
 from __future__ import annotations
 
 import os
 import signal
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -13,123 +12,125 @@ from typing import Any, Final
 import click
 
 from discovery.cli.common import options, output
+from discovery.cli.common.command import Command
 from discovery.config.loader import load
 from discovery.errors import ConfigError, NotFound, RegistryError, Unavailable
 from discovery.supervisor import upgrade_status
 from discovery.supervisor.upgrade_status import Daemon, Progress
 
 POLL_INTERVAL_S: Final = 0.05
-FIND_TIMEOUT_S: Final = 3.0  # a node process that just ended is started again in this time
+FIND_TIMEOUT_S: Final = 3.0  # long enough for the supervisor to restart a node process that has just exited
 EPILOG: Final = """\b
-After installing another version (pip install …), on each node, one after the other:
+After installing another version (pip install …), run on one node at a time:
   discovery upgrade --data-dir /var/lib/discovery && discovery status
 
-\b
-What happens: the installed version tries itself (modules, configuration); the supervisor
-re-executes itself, under the same process id; the node process hands leadership over and
-is replaced; the DNS workers follow one by one, each joining the port before its
-predecessor leaves. No question stays unanswered. The same as SIGUSR2 to the supervisor.
-If the trial fails, nothing has changed, and the daemon's log says why.
+The command sends SIGUSR2 to the supervisor, which first runs a preflight check of the installed version's modules and
+the configuration. If the check fails, nothing changes and the daemon's log gives the reason. Otherwise the supervisor
+re-executes itself with the same process id. The node process transfers leadership and is replaced. The DNS workers are
+then replaced one at a time, each new worker starting before the old one stops, so that no query is lost.
 
-\b
-Exit codes: 0 all processes are new, 1 refused, failed or not done in time (it may still
-go on then: look at the log), 2 usage or configuration."""
+Exit codes: 0 all processes were replaced; 1 the upgrade was rejected, failed or timed out (after a timeout it may still
+complete; check the log); 2 usage or configuration error."""
 
 
-@click.command(epilog=EPILOG)
-@click.option("--config", type=click.Path(path_type=Path), metavar="FILE", help="The daemon's TOML file of options")
-@click.option("--data-dir", metavar="DIR", help="Its data directory  [$STATE_DIRECTORY or ./discovery-data]")
+@click.command(cls=Command, epilog=EPILOG)
+@click.option("--config", type=click.Path(path_type=Path), metavar="FILE", help="TOML configuration file of the node")
 @click.option(
-    "--wait", "wait_s", type=options.Duration(), default=120.0, show_default=True, metavar="S",
-    help="Longest time until all is done",
+    "--data-dir", metavar="DIR", help="Data directory of the node  [default: $STATE_DIRECTORY or ./discovery-data]"
+)
+@click.option(
+    "--wait", "wait_s", type=options.Duration(), default=120.0, show_default=True, metavar="TIME",
+    help="Time to wait for the upgrade to complete",
 )  # fmt: skip
-@click.option("--json", "as_json", is_flag=True, help="Print what was done as JSON")
+@click.option("--json", "as_json", is_flag=True, help="Print the result and errors as JSON")
 def upgrade(config: Path | None, data_dir: str | None, wait_s: float, as_json: bool) -> None:
-    """Change the daemon on this host to the version that is installed now, without losing an answer.
+    """Switch the running daemon to the installed version.
 
-    It is found by its data directory, and must run as the same user (or be asked by root).
+    DNS stays available throughout. The daemon is found through its data directory. Run this as the daemon's user or as
+    root.
     """
     try:
-        place = Path(data_dir or load(config, os.environ, {}).data_dir)
-    except ConfigError as problem:
-        click.echo(f"discovery upgrade: {problem.detail}", err=True)
-        sys.exit(2)
-    say: Callable[[str], None] = (lambda text: None) if as_json else click.echo
-    begun = time.monotonic()
+        directory = Path(data_dir or load(config, os.environ, {}).data_dir)
+    except ConfigError as error:
+        output.fail(error.detail, code=2)
+    report: Callable[[str], None] = (lambda text: None) if as_json else click.echo
+    started = time.monotonic()
     try:
-        before, after = _upgrade(place, begun + wait_s, say)
-    except RegistryError as problem:
-        output.fail(problem.detail)
-    took_s = time.monotonic() - begun
+        before, after = _upgrade(directory, started + wait_s, report)
+    except RegistryError as error:
+        output.fail(error.detail)
+    elapsed_s = time.monotonic() - started
     if as_json:
-        output.print_json(_to_json(before, after, took_s))
+        output.print_json(_to_json(before, after, elapsed_s))
     else:
-        click.echo(f"done in {took_s:.1f} s: version {before.version}, now {after.version}")
+        click.echo(f"done in {elapsed_s:.1f} s: version {before.version}, now {after.version}")
 
 
-def _upgrade(place: Path, deadline: float, say: Callable[[str], None]) -> tuple[Progress, Progress]:
-    """What was and what is; raises RegistryError when it was refused or failed."""
-    found = _find_daemon(place)
-    before = upgrade_status.read(found)
+def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) -> tuple[Progress, Progress]:
+    """Run the upgrade and return the progress before and after it. Raises RegistryError if it is rejected or fails."""
+    daemon = _find_daemon(directory)
+    before = upgrade_status.read(daemon)
     try:
-        os.kill(found.supervisor, signal.SIGUSR2)
+        os.kill(daemon.supervisor, signal.SIGUSR2)
     except PermissionError as error:
-        why = f"the supervisor (process {found.supervisor}) belongs to another user: run this as that one, or as root"
-        raise RegistryError(why) from error
+        message = (
+            f"the supervisor (process {daemon.supervisor}) belongs to another user: run this as that user or as root"
+        )
+        raise RegistryError(message) from error
     except ProcessLookupError as error:
-        raise NotFound(f"the supervisor (process {found.supervisor}) has just ended") from error
+        raise NotFound(f"the supervisor (process {daemon.supervisor}) has exited") from error
     last = before
     while time.monotonic() < deadline:
-        now = _poll(found, last)
-        _report_changes(last, now, say)
-        last = now
-        if now.refused > before.refused or now.failed > before.failed:
-            raise Unavailable(f"{now.said}; nothing has changed")
-        if now.asked > before.asked and now.step == "steady":
-            if now.node == before.node:
-                raise Unavailable("the daemon was told to end meanwhile; nothing has changed")
-            return before, now
+        current = _poll(daemon, last)
+        _report_changes(last, current, report)
+        last = current
+        if current.refused > before.refused or current.failed > before.failed:
+            raise Unavailable(f"{current.error}; nothing has changed")
+        if current.started > before.started and current.step == "steady":
+            if current.node == before.node:
+                raise Unavailable("the daemon was stopped during the upgrade; nothing has changed")
+            return before, current
         time.sleep(POLL_INTERVAL_S)
-    raise Unavailable(f"not done in time, it is at: {last.step}; its log says more")
+    raise Unavailable(f"timed out waiting for the upgrade (current step: {last.step}); check the daemon's log")
 
 
-def _find_daemon(place: Path) -> Daemon:
+def _find_daemon(directory: Path) -> Daemon:
     deadline = time.monotonic() + FIND_TIMEOUT_S
     while True:
         try:
-            return upgrade_status.find(place)
+            return upgrade_status.find(directory)
         except NotFound:
             if time.monotonic() >= deadline:
                 raise
         time.sleep(POLL_INTERVAL_S)
 
 
-def _poll(found: Daemon, last: Progress) -> Progress:
+def _poll(daemon: Daemon, last: Progress) -> Progress:
     try:
-        os.kill(found.supervisor, 0)
-        return upgrade_status.read(found)
+        os.kill(daemon.supervisor, 0)
+        return upgrade_status.read(daemon)
     except ProcessLookupError as error:
-        raise Unavailable(f"the supervisor (process {found.supervisor}) has ended; its log says why") from error
+        raise Unavailable(f"the supervisor (process {daemon.supervisor}) has exited; check its log") from error
 
 
-def _report_changes(last: Progress, now: Progress, say: Callable[[str], None]) -> None:
-    """A line for each thing that is another one than at the last look."""
-    if now.step == "trying" != last.step:
-        say("the installed version tries itself")
-    if now.step == "replacing" != last.step:
-        say(f"the supervisor is of version {now.version}; node process and DNS workers follow")
-    if now.node and now.node != last.node:
-        say(f"node process {now.node} is started")
-    for index, (old, new) in enumerate(zip(last.workers, now.workers, strict=False)):
+def _report_changes(last: Progress, current: Progress, report: Callable[[str], None]) -> None:
+    """Report each change since the previous poll."""
+    if current.step == "trying" != last.step:
+        report("running the preflight check of the installed version")
+    if current.step == "replacing" != last.step:
+        report(f"the supervisor now runs version {current.version}; replacing the node process and DNS workers")
+    if current.node and current.node != last.node:
+        report(f"started node process {current.node}")
+    for index, (old, new) in enumerate(zip(last.workers, current.workers, strict=False)):
         if new and new != old:
-            say(f"DNS worker {index}, process {new}, is started")
+            report(f"started DNS worker {index} (process {new})")
 
 
-def _to_json(before: Progress, after: Progress, took_s: float) -> dict[str, Any]:
+def _to_json(before: Progress, after: Progress, elapsed_s: float) -> dict[str, Any]:
     return {
         "from": before.version,
         "to": after.version,
         "node": [before.node, after.node],
         "workers": [list(before.workers), list(after.workers)],
-        "seconds": round(took_s, 3),
+        "seconds": round(elapsed_s, 3),
     }

@@ -1,4 +1,4 @@
-"""``discovery run``: a command that is registered while it runs."""
+"""``discovery run``: run a command and keep it registered while it runs."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Any, Final
 import click
 
 from discovery.cli.common import options
+from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.cli.services import instance, run_check
 from discovery.cli.services.run_process import TERMINATION_SIGNALS, Child, StartError
 from discovery.client.http import Client
@@ -19,29 +20,29 @@ from discovery.client.registration import LEAVE_TIMEOUT_S, KeepAlive, Registrati
 from discovery.core import validation
 from discovery.model import Instance, Port
 
-DEREGISTER_TIMEOUT_S: Final = 3 * LEAVE_TIMEOUT_S  # no server answers: the signal must not wait for ever
-POLL_S: Final = 0.02  # while leaving only
+DEREGISTER_TIMEOUT_S: Final = 3 * LEAVE_TIMEOUT_S  # limits the delay of a signal if no server responds
+POLL_S: Final = 0.02  # used only while a signal is deferred
 WAIT_S_MAX: Final = 3600.0
 NEVER: Final = float("inf")
 
 
 def check_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """The options ``--check-…``."""
+    """Add the ``--check-*`` options."""
     for option in reversed(
         (
             click.option("--check-http", "http_checks", multiple=True, metavar="URL",
-                         help="Ready only while a GET of it gives 2xx: http://HOST:PORT/PATH, or PORT/PATH and /PATH "
-                              "at the first --address; PORT may be a name (repeat: all must pass)"),
+                         help="Require a 2xx response to a GET request (repeatable). Give a URL, or PORT/PATH or /PATH "
+                              "on the first --address; PORT may be a port name"),
             click.option("--check-tcp", "tcp_checks", multiple=True, metavar="PORT",
-                         help="Ready only while PORT, a name of one or HOST:PORT takes a connection (repeat)"),
+                         help="Require a TCP connection to a port number, port name or HOST:PORT (repeatable)"),
             click.option("--check-interval", "interval_s", type=options.Duration(), default=5, show_default=True,
-                         metavar="S", help="Between checks; until the first success 0.25 s at most"),
+                         metavar="TIME", help="Time between checks; at most 0.25 s until the instance is first ready"),
             click.option("--check-timeout", "timeout_s", type=options.Duration(), default=2, show_default=True,
-                         metavar="S", help="For the answer to a check"),
+                         metavar="TIME", help="Timeout of each check"),
             click.option("--check-rise", "rise", type=click.IntRange(1, 100), default=1, show_default=True,
-                         metavar="N", help="Successes in a row that make it ready"),
+                         metavar="N", help="Consecutive successes that make the instance ready"),
             click.option("--check-fall", "fall", type=click.IntRange(1, 100), default=3, show_default=True,
-                         metavar="N", help="Failures in a row that end that"),
+                         metavar="N", help="Consecutive failures that make the instance not ready"),
         )
     ):  # fmt: skip
         command = option(command)
@@ -49,6 +50,7 @@ def check_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @click.command(
+    cls=Command,
     epilog="""\b
 Examples:
   discovery run web --address 10.0.0.7 --port http=8080 -- python3 -m http.server 8080
@@ -56,35 +58,47 @@ Examples:
       --server http://10.0.0.1:8500 --server http://10.0.0.2:8500 -- /usr/bin/web-server
   discovery run web -a 10.0.0.7 -p http=8080 --check-http http/healthz -- /usr/bin/web-server
 
-\b
-Start      CMD starts at once, also when no server answers yet.
-Ready      With a check it is registered as not_ready, which DNS does not answer, until
-           the check passes, and again while it fails. A failing check never ends CMD.
-Kept       A heartbeat every third of the TTL, to the servers in turn; whatever happened
-           to them or to the registration, it comes back by itself.
-End        SIGTERM, SIGINT, SIGQUIT: out of DNS, --drain, deregistered, then the signal
-           to CMD, --grace, then SIGKILL to CMD and all that it started. A second signal
-           hastens. All other signals are passed on as they are, job control is the shell's.
-Exit code  That of CMD; 128+n when signal n ended it; 126, 127: it cannot be started.
-PID 1      As the first process of a container it collects orphans; elsewhere too."""
+CMD starts immediately, even if no server is reachable. A heartbeat is sent every third of the TTL, and a lost
+registration is restored automatically.
+
+With checks, the instance is not_ready, and so absent from DNS, unless all checks pass. A failing check never stops CMD.
+
+On SIGTERM, SIGINT or SIGQUIT, the instance is removed from DNS and, after --drain, deregistered. CMD then receives the
+signal. After --grace, CMD and its descendants are killed. A second signal skips the drain. Other signals are forwarded
+unchanged, except those for job control. Orphaned processes are reaped, so this command can be PID 1 of a container.
+
+The exit code is that of CMD, 128+N if signal N terminated it, or 126 or 127 if it could not be started.""",
+    option_sections={
+        **instance.INSTANCE_SECTION,
+        "Readiness checks": (
+            "--check-http",
+            "--check-tcp",
+            "--check-interval",
+            "--check-timeout",
+            "--check-rise",
+            "--check-fall",
+        ),
+        "Lease and shutdown": ("--ttl", "--drain", "--grace"),
+        **CONNECTION_SECTION,
+    },
 )
 @click.argument("service")
 @instance.registration_options
-@click.option("--ttl", type=options.Duration(), metavar="S", help="Lease; a heartbeat is sent every third of it  [15]")
+@click.option("--ttl", type=options.Duration(), metavar="TIME", help="Lease TTL  [default: 15]")
 @click.option(
     "--drain",
     "drain_s",
     type=options.Duration(),
     default=0,
-    metavar="S",
-    help="Pause between leaving DNS and passing SIGTERM on, for clients with old answers  [0]",
+    metavar="TIME",
+    help="Delay between leaving DNS and signaling CMD, for clients with cached answers  [default: 0]",
 )
 @click.option(
     "--grace",
     "grace_s",
     type=options.Duration(),
-    metavar="S",
-    help="Time for CMD to end after that, then SIGKILL  [as long as it takes]",
+    metavar="TIME",
+    help="Time for CMD to exit after the signal before it is killed  [default: no limit]",
 )
 @check_options
 @options.servers_with_token_file
@@ -92,74 +106,77 @@ PID 1      As the first process of a container it collects orphans; elsewhere to
 def run(
     service: str, command: Sequence[str], namespace: str, instance_id: str | None, ttl: float | None, drain_s: float,
     grace_s: float | None, http_checks: Sequence[str], tcp_checks: Sequence[str], interval_s: float, timeout_s: float,
-    rise: int, fall: int, servers: Sequence[str], token_file: Path | None, **given: Any,
+    rise: int, fall: int, servers: Sequence[str], token_file: Path | None, **fields: Any,
 ) -> None:  # fmt: skip
-    """Run CMD, registered as an instance of SERVICE while it runs."""
-    name = instance_id or instance.default_id(given["ports"])
-    _validate_instance(service, namespace, name, ttl, given)
-    asked = _parse_checks(http_checks, tcp_checks, given)
+    """Run a command and keep it registered while it runs.
+
+    CMD is registered as an instance of SERVICE.
+    """
+    name = instance_id or instance.default_id(fields["ports"])
+    _validate_instance(service, namespace, name, ttl, fields)
+    checks = _parse_checks(http_checks, tcp_checks, fields)
     try:
         child = Child(command)
-    except StartError as problem:
-        _log(str(problem))
-        sys.exit(problem.code)
+    except StartError as error:
+        _log(str(error))
+        sys.exit(error.code)
     if child.subreaper_error:
         _log(child.subreaper_error)
     path = instance.instance_path(namespace, service, name)
     registration = Registration(
-        Client(servers, token_file=token_file), path, instance.registration_body(**given), ttl, _log
+        Client(servers, token_file=token_file), path, instance.registration_body(**fields), ttl, _log
     )
-    keeper = KeepAlive(registration, drain_s)
-    if asked:
-        keeper.set_ready(False)
+    keep_alive = KeepAlive(registration, drain_s)
+    if checks:
+        keep_alive.set_ready(False)
         run_check.Checker(
-            asked, max(interval_s, 0.05), timeout_s, run_check.Readiness(rise, fall), keeper.set_ready, _log
+            checks, max(interval_s, 0.05), timeout_s, run_check.Readiness(rise, fall), keep_alive.set_ready, _log
         ).start()
-    keeper.start()
-    ending = Shutdown(DEREGISTER_TIMEOUT_S + drain_s, NEVER if grace_s is None else grace_s)
-    sys.exit(_supervise(child, keeper, ending))
+    keep_alive.start()
+    shutdown = Shutdown(DEREGISTER_TIMEOUT_S + drain_s, NEVER if grace_s is None else grace_s)
+    sys.exit(_supervise(child, keep_alive, shutdown))
 
 
-def _parse_checks(http: Sequence[str], tcp: Sequence[str], given: dict[str, Any]) -> list[run_check.Check]:
-    """The checks that the options ask for. Raises :class:`click.UsageError`."""
-    address, ports = validation.canonical_address(given["addresses"][0]), given["ports"]
+def _parse_checks(http: Sequence[str], tcp: Sequence[str], fields: dict[str, Any]) -> list[run_check.Check]:
+    """Parse the ``--check-*`` options. Raises :class:`click.UsageError`."""
+    address, ports = validation.canonical_address(fields["addresses"][0]), fields["ports"]
     try:
-        found: list[run_check.Check] = [run_check.parse_http(text, address, ports) for text in http]
-        found += [run_check.parse_tcp(text, address, ports) for text in tcp]
-    except run_check.InvalidCheck as problem:
-        raise click.UsageError(str(problem)) from problem
-    if found and given["status"] is not None:
-        raise click.UsageError("--status and a check exclude each other: the check decides whether it is ready")
-    return found
+        checks: list[run_check.Check] = [run_check.parse_http(text, address, ports) for text in http]
+        checks += [run_check.parse_tcp(text, address, ports) for text in tcp]
+    except run_check.InvalidCheck as error:
+        raise click.UsageError(str(error)) from error
+    if checks and fields["status"] is not None:
+        raise click.UsageError("--status cannot be combined with a check, because the check sets the status")
+    return checks
 
 
-def _validate_instance(service: str, namespace: str, name: str, ttl: float | None, given: dict[str, Any]) -> None:
-    """Refuse before CMD starts what every server would refuse. Raises :class:`click.UsageError`."""
-    places = [(one["address"], one["network"].lower()) if isinstance(one, dict) else (one, None)
-              for one in given["addresses"]]  # fmt: skip
-    networks = tuple(network for _, network in places)
+def _validate_instance(service: str, namespace: str, name: str, ttl: float | None, fields: dict[str, Any]) -> None:
+    """Reject an instance that every server would reject, before CMD starts. Raises :class:`click.UsageError`."""
+    addresses = [(entry["address"], entry["network"].lower()) if isinstance(entry, dict) else (entry, None)
+              for entry in fields["addresses"]]  # fmt: skip
+    networks = tuple(network for _, network in addresses)
     spec = Instance(
         namespace.lower(),
         service.lower(),
         name,
-        tuple(validation.canonical_address(address) for address, _ in places),
-        tuple(Port(port.get("name", "").lower() or None, port["port"], port["protocol"]) for port in given["ports"]),
+        tuple(validation.canonical_address(address) for address, _ in addresses),
+        tuple(Port(port.get("name", "").lower() or None, port["port"], port["protocol"]) for port in fields["ports"]),
         networks=networks if any(networks) else (),
     )
-    faults = validation.instance(spec) + ([] if ttl is None else validation.ttl(round(ttl * 1000)))
-    if faults:
-        raise click.UsageError(validation.summary(faults))
+    errors = validation.instance(spec) + ([] if ttl is None else validation.ttl(round(ttl * 1000)))
+    if errors:
+        raise click.UsageError(validation.summary(errors))
 
 
 class Shutdown:
-    """How a command ends that is asked to: which signal it gets, and when. Pure; times are of one monotonic clock.
+    """The shutdown sequence: which signal CMD receives, and when. No I/O; all times come from one monotonic clock.
 
-    A signal that ends CMD is held back until the instance has left, or could not in time; a second one is not. From the
-    first that CMD has got on, its grace runs.
+    The first termination signal is deferred until the instance is deregistered or that times out. A second signal is
+    forwarded immediately. The grace period starts when CMD first receives a signal.
 
     Args:
-        leaving_s_max: longest time for leaving.
-        grace_s: until CMD is killed, or infinity.
+        deregister_timeout_s: the longest time to defer a signal.
+        grace_s: the time until CMD is killed, or infinity.
     """
 
     def __init__(self, deregister_timeout_s: float, grace_s: float) -> None:
@@ -171,7 +188,10 @@ class Shutdown:
         self.kill_at = NEVER
 
     def on_signal(self, number: int, delivered: bool, now: float) -> tuple[bool, bool]:
-        """A signal that ends CMD has come. Returns whether to pass it on at once, and whether to leave in a hurry."""
+        """Handle a termination signal. Return whether to forward it now, and whether to skip the drain.
+
+        ``delivered`` means that CMD has already received the signal from the terminal.
+        """
         first, self._requested = not self._requested, True
         if first and not delivered:
             self._deferred_signal, self._forward_at = number, now + self._deregister_timeout_s
@@ -180,7 +200,7 @@ class Shutdown:
         return not delivered, True
 
     def release(self, deregistered: bool, now: float) -> int | None:
-        """The signal that was held back, once it is time for it."""
+        """Return the deferred signal once it is due."""
         if self._deferred_signal is None or not (deregistered or now >= self._forward_at):
             return None
         number, self._deferred_signal = self._deferred_signal, None
@@ -188,39 +208,39 @@ class Shutdown:
         return number
 
     def timeout_s(self, now: float) -> float:
-        """Seconds until there is something to look at, if no signal comes before."""
+        """Return the seconds until the next deadline."""
         if self._deferred_signal is not None:
             return POLL_S
         return max(0.0, min(WAIT_S_MAX, self.kill_at - now))
 
 
-def _supervise(child: Child, keeper: KeepAlive, ending: Shutdown) -> int:
-    """Wait for CMD and for signals. Returns the exit code."""
+def _supervise(child: Child, keep_alive: KeepAlive, shutdown: Shutdown) -> int:
+    """Handle signals until CMD exits, then deregister. Return the exit code."""
     while child.exit_code is None:
-        event = child.wait(ending.timeout_s(time.monotonic()))
+        event = child.wait(shutdown.timeout_s(time.monotonic()))
         now = time.monotonic()
         if event is not None:
-            _handle_signal(child, keeper, ending, *event)
-        if (number := ending.release(keeper.finished.is_set(), now)) is not None:
+            _handle_signal(child, keep_alive, shutdown, *event)
+        if (number := shutdown.release(keep_alive.finished.is_set(), now)) is not None:
             child.send(number)
-        if now >= ending.kill_at and child.exit_code is None:
-            _log("the command did not end within --grace: killed")
+        if now >= shutdown.kill_at and child.exit_code is None:
+            _log("the command did not exit within --grace and was killed")
             child.kill_all()
-    keeper.leave(skip_drain=True)
-    keeper.finished.wait(DEREGISTER_TIMEOUT_S)
+    keep_alive.leave(skip_drain=True)
+    keep_alive.finished.wait(DEREGISTER_TIMEOUT_S)
     return child.exit_code
 
 
-def _handle_signal(child: Child, keeper: KeepAlive, ending: Shutdown, number: int, had_it: bool) -> None:
-    """Pass a signal on, now or later, or not when CMD has had it already."""
-    pass_on = not had_it
+def _handle_signal(child: Child, keep_alive: KeepAlive, shutdown: Shutdown, number: int, delivered: bool) -> None:
+    """Forward a signal now, defer it, or drop it if CMD has already received it."""
+    forward = not delivered
     if number in TERMINATION_SIGNALS:
-        pass_on, hurry = ending.on_signal(number, had_it, time.monotonic())
-        keeper.leave(skip_drain=hurry)
-    if pass_on:
+        forward, skip_drain = shutdown.on_signal(number, delivered, time.monotonic())
+        keep_alive.leave(skip_drain=skip_drain)
+    if forward:
         child.send(number)
 
 
 def _log(text: str) -> None:
-    with suppress(OSError):  # the terminal may be gone, and the command go on
+    with suppress(OSError):  # the command may outlive the terminal
         click.echo(f"discovery run: {text}", err=True)

@@ -1,7 +1,7 @@
-"""Checks of a command that ``discovery run`` watches: is it reached, does it say that it is well.
+"""Readiness checks for ``discovery run``.
 
-:class:`Readiness` decides (pure), :class:`HttpCheck` and :class:`TcpCheck` ask once, :class:`Checker` is the thread that goes on
-asking. A check asks the address that is registered, as clients do, unless it names another host.
+:class:`HttpCheck` and :class:`TcpCheck` probe once, :class:`Readiness` turns results into a state without I/O, and
+:class:`Checker` is the thread that runs them. By default a check connects to the registered address, as clients do.
 """
 
 from __future__ import annotations
@@ -18,26 +18,26 @@ from urllib.parse import urlsplit
 
 from discovery import __version__
 
-STARTUP_INTERVAL_S: Final = 0.25  # between checks until the first success, unless the interval is shorter
+STARTUP_INTERVAL_S: Final = 0.25  # the longest check interval until the instance is first ready
 STATUS_LINE_BYTES_MAX: Final = 4096
 _PORT_AND_PATH: Final = re.compile(r"([A-Za-z0-9-]*)((?:/.*)?)")
 _STATUS_LINE: Final = re.compile(rb"HTTP/\d(?:\.\d)? (\d{3})(?: .*)?")
 
 
 class InvalidCheck(ValueError):
-    """A check that cannot be made; the text says why."""
+    """An invalid check specification."""
 
 
 class Check(Protocol):
-    """One thing to ask."""
+    """A readiness check."""
 
     def probe(self, timeout_s: float) -> str | None:
-        """``None`` when all is well, else why not; after ``timeout_s`` at the latest."""
+        """Return ``None`` on success or the reason for the failure, within ``timeout_s``."""
 
 
 @dataclass(frozen=True)
 class TcpCheck:
-    """Whether a connection is accepted."""
+    """A check that passes if a TCP connection is accepted."""
 
     host: str
     port: int
@@ -46,17 +46,20 @@ class TcpCheck:
         return f"tcp {_authority(self.host, self.port)}"
 
     def probe(self, timeout_s: float) -> str | None:
-        """Connect and hang up."""
+        """Connect and disconnect."""
         try:
             connect(self.host, self.port, timeout_s).close()
-        except OSError as problem:
-            return _reason(problem)
+        except OSError as error:
+            return _reason(error)
         return None
 
 
 @dataclass(frozen=True)
 class HttpCheck:
-    """Whether a GET is answered with 2xx. A redirect is no success: whoever is meant must answer himself."""
+    """A check that passes on a 2xx response to a GET request.
+
+    A redirect fails, because the instance itself must respond.
+    """
 
     scheme: str
     host: str
@@ -67,18 +70,18 @@ class HttpCheck:
         return f"{self.scheme}://{_authority(self.host, self.port)}{self.path}"
 
     def probe(self, timeout_s: float) -> str | None:
-        """One request; a certificate is not judged, for it is asked how the command does, not who it is."""
+        """Send one request. The certificate is not verified, because the check tests health rather than identity."""
         deadline = time.monotonic() + timeout_s
         try:
             with connect(self.host, self.port, timeout_s) as plain, self._wrap_tls(plain, deadline) as sock:
                 sock.settimeout(_remaining_s(deadline))
                 sock.sendall(self._request())
                 line = _read_status_line(sock, deadline)
-        except (OSError, ValueError) as problem:
-            return _reason(problem)
+        except (OSError, ValueError) as error:
+            return _reason(error)
         match = _STATUS_LINE.fullmatch(line)
         if match is None:
-            return "no HTTP answer"
+            return "not an HTTP response"
         status = int(match[1])
         return None if 200 <= status < 300 else f"{status}{_redirect_note(status)}"
 
@@ -103,11 +106,11 @@ class HttpCheck:
 
 
 def _redirect_note(status: int) -> str:
-    return ": a redirect, which is not followed" if 300 <= status < 400 else ""
+    return ": redirects are not followed" if 300 <= status < 400 else ""
 
 
 def connect(host: str, port: int, timeout_s: float) -> socket.socket:
-    """A connection to somebody else: where nobody listens, the kernel may connect a local port to itself."""
+    """Open a TCP connection. Reject a self-connection, which the kernel can create to a local port with no listener."""
     sock = socket.create_connection((host, port), timeout_s)
     if sock.getsockname() == sock.getpeername():
         sock.close()
@@ -116,56 +119,56 @@ def connect(host: str, port: int, timeout_s: float) -> socket.socket:
 
 
 def _read_status_line(sock: socket.socket, deadline: float) -> bytes:
-    """Read no further than the status line; whoever sends it a byte at a time gets no more time for that."""
+    """Read the status line. The deadline applies to the entire line, even if it arrives one byte at a time."""
     data = b""
     while b"\n" not in data and len(data) < STATUS_LINE_BYTES_MAX:
         sock.settimeout(_remaining_s(deadline))
-        more = sock.recv(STATUS_LINE_BYTES_MAX - len(data))
-        if not more:
+        chunk = sock.recv(STATUS_LINE_BYTES_MAX - len(data))
+        if not chunk:
             break
-        data += more
+        data += chunk
     return data.partition(b"\n")[0].rstrip(b"\r")
 
 
 def _remaining_s(deadline: float) -> float:
-    """Seconds until ``deadline``. Raises :class:`TimeoutError` when there are none."""
-    left = deadline - time.monotonic()
-    if left <= 0:
+    """Return the seconds until ``deadline``. Raises :class:`TimeoutError` if it has passed."""
+    remaining_s = deadline - time.monotonic()
+    if remaining_s <= 0:
         raise TimeoutError
-    return left
+    return remaining_s
 
 
-def _reason(problem: Exception) -> str:
-    if isinstance(problem, TimeoutError):
-        return "no answer in time"
-    text = problem.strerror if isinstance(problem, OSError) else None
-    return (text or str(problem) or type(problem).__name__).lower()
+def _reason(error: Exception) -> str:
+    if isinstance(error, TimeoutError):
+        return "timed out"
+    text = error.strerror if isinstance(error, OSError) else None
+    return (text or str(error) or type(error).__name__).lower()
 
 
 def _authority(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-# What stands on the command line
+# Parsing the options
 
 
 def parse_http(text: str, address: str, ports: Sequence[Mapping[str, Any]]) -> HttpCheck:
-    """``http://HOST:PORT/PATH``, or ``PORT/PATH`` and ``/PATH`` at the instance's own address.
+    """Parse ``http://HOST:PORT/PATH``, or ``PORT/PATH`` or ``/PATH`` on the instance's address.
 
     Args:
-        address: of the instance.
-        ports: of the instance; PORT may be a name of them, and is the first of them when it is not given.
+        address: the instance's address.
+        ports: the instance's ports. PORT may be the name of one, and defaults to the first TCP port.
 
     Raises:
-        BadCheck: it is none of these, or there is no such port.
+        InvalidCheck: the syntax is invalid or the port is unknown.
     """
     if not text.isascii() or not text.isprintable() or " " in text:
-        raise InvalidCheck(f"{text!r} holds a character that must be percent-encoded")
+        raise InvalidCheck(f"{text!r} contains a character that must be percent-encoded")
     if "://" in text:
         return _parse_url(text)
     match = _PORT_AND_PATH.fullmatch(text)
     if match is None or not text:
-        raise InvalidCheck(f"{text!r} is no check: write http://HOST:PORT/PATH, PORT/PATH or /PATH")
+        raise InvalidCheck(f"{text!r} is not a valid check: use http://HOST:PORT/PATH, PORT/PATH or /PATH")
     return HttpCheck("http", address, _resolve_port(match[1], ports), match[2] or "/")
 
 
@@ -173,19 +176,19 @@ def _parse_url(text: str) -> HttpCheck:
     try:
         parts = urlsplit(text)
         port = parts.port or {"http": 80, "https": 443}[parts.scheme]
-    except (ValueError, KeyError) as problem:
-        raise InvalidCheck(f"{text!r} is no http:// or https:// URL") from problem
+    except (ValueError, KeyError) as error:
+        raise InvalidCheck(f"{text!r} is not an http:// or https:// URL") from error
     if not parts.hostname or parts.username is not None or parts.fragment:
-        raise InvalidCheck(f"{text!r} must be http://HOST:PORT/PATH, without user and fragment")
+        raise InvalidCheck(f"{text!r} must be http://HOST:PORT/PATH, without a user name or fragment")
     path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
     return HttpCheck(parts.scheme, parts.hostname, port, path)
 
 
 def parse_tcp(text: str, address: str, ports: Sequence[Mapping[str, Any]]) -> TcpCheck:
-    """``PORT`` (a number or a name of ``ports``) at the instance's own address, or ``HOST:PORT``.
+    """Parse ``HOST:PORT``, or a port number or name on the instance's address.
 
     Raises:
-        BadCheck: it is neither, or there is no such port.
+        InvalidCheck: the syntax is invalid or the port is unknown.
     """
     host, colon, port = text.rpartition(":")
     return TcpCheck(host.strip("[]") if colon else address, _resolve_port(port, ports))
@@ -194,23 +197,25 @@ def parse_tcp(text: str, address: str, ports: Sequence[Mapping[str, Any]]) -> Tc
 def _resolve_port(text: str, ports: Sequence[Mapping[str, Any]]) -> int:
     if text.isascii() and text.isdigit():
         if not 0 < int(text[:6]) < 65_536:
-            raise InvalidCheck(f"{text} is no port: 1..65535")
+            raise InvalidCheck(f"invalid port {text}: must be 1..65535")
         return int(text)
     for port in ports:
         if port["protocol"] == "tcp" and text in ("", port.get("name")):
             return int(port["port"])
-    raise InvalidCheck(f"no --port {text}=N is given" if text else "no --port is given that could be checked")
+    raise InvalidCheck(
+        f"unknown port name: add --port {text}=N" if text else "there is no TCP port to check: add --port"
+    )
 
 
-# Deciding, and going on asking
+# Running the checks
 
 
 class Readiness:
-    """Whether an instance is ready, by the outcomes of its checks: not before the first success.
+    """The readiness of an instance, derived from consecutive check results. It starts as not ready.
 
     Args:
-        rise: successes in a row that make it ready.
-        fall: failures in a row that end that.
+        rise: consecutive successes that make it ready.
+        fall: consecutive failures that make it not ready.
     """
 
     def __init__(self, rise: int = 1, fall: int = 3) -> None:
@@ -219,7 +224,7 @@ class Readiness:
         self.ready = False
 
     def record(self, passed: bool) -> bool:
-        """One more outcome. Returns whether :attr:`ready` has changed by it."""
+        """Record a result and return whether :attr:`ready` changed."""
         self._streak = 0 if passed == self.ready else self._streak + 1
         if self._streak < self._thresholds[passed]:
             return False
@@ -230,13 +235,13 @@ class Readiness:
 
 
 class Checker(threading.Thread):
-    """Asks all checks in turn, again and again; they pass together or not at all.
+    """A thread that runs all checks periodically. A round passes only if every check passes.
 
     Args:
-        interval_s: from the beginning of one round to that of the next.
-        timeout_s: for each check.
-        changed: told whenever the gate opens (true) or closes.
-        say: takes sentences for people.
+        interval_s: the time from the start of one round to the start of the next.
+        timeout_s: the timeout of each check.
+        on_change: called with the new readiness whenever it changes.
+        log: receives messages for the user.
     """
 
     def __init__(
@@ -255,34 +260,33 @@ class Checker(threading.Thread):
         self._was_ready = False
 
     def stop(self) -> None:
-        """Ask no more. Returns at once."""
+        """Stop checking, without waiting for the thread."""
         self._stopped.set()
 
     def run(self) -> None:
-        """The thread."""
         while not self._stopped.is_set():
-            began = time.monotonic()
+            started = time.monotonic()
             self.run_once()
             pause = self._interval_s if self._was_ready else min(self._interval_s, STARTUP_INTERVAL_S)
-            self._stopped.wait(max(0.0, began + pause - time.monotonic()))
+            self._stopped.wait(max(0.0, started + pause - time.monotonic()))
 
     def run_once(self) -> None:
-        """Ask every check once, up to the first that fails."""
-        outcomes = ((check, check.probe(self._timeout_s)) for check in self._checks)
-        trouble = next((f"{check}: {why}" for check, why in outcomes if why is not None), None)
-        flipped = self._readiness.record(trouble is None)
+        """Run the checks in order, stopping at the first failure."""
+        results = ((check, check.probe(self._timeout_s)) for check in self._checks)
+        failure = next((f"{check}: {reason}" for check, reason in results if reason is not None), None)
+        changed = self._readiness.record(failure is None)
         self._was_ready |= self._readiness.ready
-        if flipped and not self._stopped.is_set():
+        if changed and not self._stopped.is_set():
             self._on_change(self._readiness.ready)
-        self._report(flipped, trouble)
+        self._report(changed, failure)
 
-    def _report(self, flipped: bool, trouble: str | None) -> None:
-        """Changes, and what stands in the way before the first success; not the same again and again."""
+    def _report(self, changed: bool, failure: str | None) -> None:
+        """Log readiness changes, and failures while not ready. Skip consecutive duplicates."""
         text = ""
-        if flipped:
-            text = "the checks pass: ready" if self._readiness.ready else f"not ready: {trouble}"
-        elif trouble and not self._readiness.ready:
-            text = f"not ready{'' if self._was_ready else ' yet'}: {trouble}"
+        if changed:
+            text = "checks passed: ready" if self._readiness.ready else f"not ready: {failure}"
+        elif failure and not self._readiness.ready:
+            text = f"not ready{'' if self._was_ready else ' yet'}: {failure}"
         if text and text != self._last_message:
             self._log(text)
             self._last_message = text

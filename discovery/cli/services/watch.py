@@ -1,4 +1,4 @@
-"""``watch``: every change as it happens."""
+"""``discovery watch``: stream changes to instances or keys."""
 
 from __future__ import annotations
 
@@ -9,43 +9,51 @@ from typing import Any
 import click
 
 from discovery.cli.common import options, output
+from discovery.cli.common.command import Command
 from discovery.client.http import Unreachable
-from discovery.client.problem import format_problem
 from discovery.client.watch import Watch, WatchRejected
 
 
 @click.command(
+    cls=Command,
     epilog="""\b
 Examples:
-  discovery watch web                  (its instances, then every change)
+  discovery watch web     # current instances, then every change
   discovery watch --key-prefix config/
-  discovery watch web --since 41 --json"""
+  discovery watch web --since 41 --json""",
 )
 @click.argument("service", required=False)
-@click.option("--namespace", "-n", metavar="NS", help="Namespace of SERVICE (default), or all services of it")
-@click.option("--key-prefix", metavar="PREFIX", help="Keys instead of instances; empty: all")
-@click.option("--since", type=int, metavar="REV", help="Only what came after this revision")
-@click.option("--json", "as_json", is_flag=True, help="Print the server's JSON, an object a line")
+@click.option(
+    "--namespace", "-n", metavar="NS", help="Namespace of SERVICE. Without SERVICE, watch the entire namespace"
+)
+@click.option(
+    "--key-prefix",
+    metavar="PREFIX",
+    help="Watch keys with this prefix instead of instances; an empty prefix matches all",
+)
+@click.option("--since", type=int, metavar="REV", help="Show only changes after this revision")
+@click.option("--json", "as_json", is_flag=True, help="Print changes and errors as JSON, one object per line")
 @options.servers
 def watch(
     service: str | None, namespace: str | None, key_prefix: str | None, since: int | None, as_json: bool,
     servers: list[str], token: str,
 ) -> None:  # fmt: skip
-    """Show every change of SERVICE, of a namespace, of all instances, or of keys, until it is interrupted.
+    """Stream changes to instances or keys.
 
-    It goes on at another server when one breaks off, without a gap. When it was away for so long that the servers
-    have forgotten what happened since, it ends with 1: begin anew without --since.
+    Watches SERVICE, a namespace, all instances or a key prefix until it is interrupted. If a server fails, the watch
+    resumes on another without missing a change. If the changes it needs have been compacted, it exits with 1; start it
+    again without --since.
     """
     if key_prefix is not None and (service or namespace):
-        raise click.UsageError("--key-prefix watches keys: give no SERVICE and no --namespace beside it")
+        raise click.UsageError("--key-prefix cannot be combined with SERVICE or --namespace")
     query = {"namespace": (namespace or "default") if service else namespace, "service": service}
-    follow = Watch(servers, token, {**query, "key_prefix": key_prefix}, since, _print_json if as_json else _print_text)
+    stream = Watch(servers, token, {**query, "key_prefix": key_prefix}, since, _print_json if as_json else _print_text)
     try:
-        follow.run()
-    except Unreachable as problem:
-        output.fail(str(problem))
-    except WatchRejected as refusal:
-        output.fail(format_problem(refusal.response))
+        stream.run()
+    except Unreachable as error:
+        output.fail(str(error))
+    except WatchRejected as rejection:
+        output.require_success(rejection.response)
     except KeyboardInterrupt:
         return
 
@@ -56,24 +64,26 @@ def _print_json(group: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
 
 
 def _print_text(group: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
-    for _, told in group:
-        if told["kind"] in ("put", "delete"):
-            click.echo(output.row((f"{told['revision']:>8}", f"{told['kind']:<6}", _name(told), *_details(told))))
+    for _, change in group:
+        if change["kind"] in ("put", "delete"):
+            click.echo(
+                output.row((f"{change['revision']:>8}", f"{change['kind']:<6}", _name(change), *_details(change)))
+            )
 
 
-def _name(told: Mapping[str, Any]) -> str:
-    if told["resource"] == "key":
-        return str(told["key"])
-    return "/".join(told[part] for part in ("namespace", "service", "id") if part in told)
+def _name(change: Mapping[str, Any]) -> str:
+    if change["resource"] == "key":
+        return str(change["key"])
+    return "/".join(change[part] for part in ("namespace", "service", "id") if part in change)
 
 
-def _details(told: Mapping[str, Any]) -> tuple[object, ...]:
-    """What it is now, or why it is gone."""
-    if told["kind"] == "delete":
-        return (told["reason"],)
-    if told["resource"] == "key":
-        return (base64.b64decode(told["value_base64"]).decode(errors="replace"),)
-    if told["resource"] == "service":
+def _details(change: Mapping[str, Any]) -> tuple[object, ...]:
+    """Return the new value, or the reason for a deletion."""
+    if change["kind"] == "delete":
+        return (change["reason"],)
+    if change["resource"] == "key":
+        return (base64.b64decode(change["value_base64"]).decode(errors="replace"),)
+    if change["resource"] == "service":
         return ("settings",)
-    instance = told["instance"]
+    instance = change["instance"]
     return output.addresses(instance), output.ports(instance["ports"]), instance["status"]

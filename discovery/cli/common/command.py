@@ -1,0 +1,91 @@
+"""Base classes for commands: ``--help`` with headings, and usage errors as JSON under ``--json``."""
+
+from __future__ import annotations
+
+import itertools
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import click
+
+from discovery.cli.common import output
+
+Sections = Mapping[str, Sequence[str]]
+"""Help headings in display order, each with the flags or command names listed under it."""
+
+CONNECTION_SECTION: Final[Sections] = {"Connection options": ("--server", "--ca-file", "--token-file", "--timeout")}
+
+
+class Command(click.Command):
+    """A command that lists its options under headings.
+
+    Args:
+        option_sections: flags by heading. The remaining options are listed first, under "Options".
+    """
+
+    def __init__(self, *args: Any, option_sections: Sections = CONNECTION_SECTION, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.option_sections = option_sections
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        rows = {param.opts[0]: row for param in self.get_params(ctx) if (row := param.get_help_record(ctx))}
+        rows = {flag: row for flag, row in rows.items() if flag.startswith("-")}
+        _write_sections(formatter, rows, self.option_sections, "Options")
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        # If parsing fails, ``--json`` may not have been processed yet, so look for it in the raw arguments.
+        has_flag = any(param.name == "as_json" for param in self.params)
+        as_json = has_flag and "--json" in itertools.takewhile(lambda arg: arg != "--", args)
+        try:
+            return super().parse_args(ctx, args)
+        except click.UsageError as error:
+            if as_json:
+                output.fail_as_json({"error": error.format_message()}, error.exit_code)
+            raise
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except click.UsageError as error:
+            if ctx.params.get("as_json"):
+                output.fail_as_json({"error": error.format_message()}, error.exit_code)
+            raise
+
+
+class Group(Command, click.Group):
+    """A group that lists its commands under headings and never truncates their summaries.
+
+    Args:
+        command_sections: command names by heading. The remaining commands are listed first, under "Commands".
+    """
+
+    command_class = Command
+
+    def __init__(self, *args: Any, command_sections: Sections | None = None, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.command_sections = command_sections or {}
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        super().format_options(ctx, formatter)
+        self.format_commands(ctx, formatter)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        commands = {name: command for name, command in self.commands.items() if not command.hidden}
+        width = max(map(len, commands))
+        rows = {
+            name: (name.ljust(width), command.get_short_help_str(sys.maxsize)) for name, command in commands.items()
+        }
+        _write_sections(formatter, rows, self.command_sections, "Commands")
+
+
+def _write_sections(
+    formatter: click.HelpFormatter, rows: Mapping[str, tuple[str, str]], sections: Sections, default_heading: str
+) -> None:
+    """Write ``rows`` under their headings, and skip headings that have none."""
+    assigned = set(itertools.chain.from_iterable(sections.values()))
+    unassigned = [name for name in rows if name not in assigned]
+    for heading, names in {default_heading: unassigned, **sections}.items():
+        if section := [rows[name] for name in names if name in rows]:
+            with formatter.section(heading):
+                formatter.write_dl(section)
