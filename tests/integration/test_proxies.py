@@ -279,9 +279,8 @@ def test_removed_instance_stops_receiving_requests(
     scenario: Scenario, traffic: Traffic, name: str, instance: str, how: str
 ) -> None:
     if instance == "a" and name in KEEPS_LAST_ADDRESS:
-        assert last_request_at(traffic, ADDRESSES["a"]) < first_request_at(
-            traffic, ADDRESSES["e"]
-        )  # but not once there are others
+        # It must still drop the old address once there are other instances.
+        assert last_request_at(traffic, ADDRESSES["a"]) < first_request_at(traffic, ADDRESSES["e"])
         return
     assert name not in scenario.missed[f"avoid {instance}"]
     late_s = max(0.0, last_request_at(traffic, ADDRESSES[instance]) - scenario.times[f"{instance} left"])
@@ -368,4 +367,4 @@ def test_requests_reach_all_of_a_hundred_instances(many_instances: None, traffic
     def reached() -> bool:
         return len({call.backend for call in traffic.calls} & set(MANY_ADDRESSES)) >= expected
 
-    eventually(reached, TIMEOUT_S, f"a request for each of {expected}")
+    eventually(reached, TIMEOUT_S, f"requests to {expected} instances")

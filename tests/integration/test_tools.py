@@ -128,7 +128,7 @@ def test_scraper_tracks_registration_drain_and_eviction(node: Node, tmp_path: Pa
         node.register("app", "stable", "127.0.0.1", ports={"metrics": node.http_port}, ttl=None)
         node.register("app", "drained", "127.0.0.1", ports={"metrics": node.http_port, "http": 1}, ttl=None)
         node.register("app", "dead", "127.0.0.1", ports={"metrics": node.http_port}, ttl=60)
-        eventually(lambda: targets() == [dead, stable, drained], WAIT_S, "three targets")
+        eventually(lambda: targets() == [dead, drained, stable], WAIT_S, "three targets")
         node.request("PUT", "namespaces/default/services/app/instances/drained/status", {"status": "draining"})
         node.register("app", "dead", "127.0.0.1", ports={"metrics": node.http_port}, ttl=1)  # its last heartbeat
         eventually(lambda: targets() == [stable], WAIT_S, "removal of the drained and expired targets")

@@ -17,15 +17,14 @@ from discovery.api.consul.backend.plan import separate_commands
 from discovery.api.consul.protocol.request import ConsulError
 from discovery.command import Batch, Command, TxnDone, Written, encode
 from discovery.core import acl, feature_levels
+from discovery.core.failure_text import to_exception
 from discovery.errors import (
     ClientError,
-    FieldError,
     NotFound,
     OutcomeUnknown,
     Overloaded,
     PreconditionFailed,
     TooLarge,
-    from_code,
 )
 from discovery.model import Lease
 from discovery.raft.protocol.types import RaftStatus
@@ -152,8 +151,7 @@ class CatalogWriter:
         if len(encode(batch, None, self._actor)) > limits.COMMAND_BYTES_MAX:
             raise TooLarge(f"the request writes more than {limits.COMMAND_BYTES_MAX} bytes: send fewer checks at once")
         if failure := self._registry.store.refusal(batch, self._actor, self._registry.status().level):
-            fields = (FieldError(failure.field, failure.rule),) if failure.field else ()
-            raise from_code(failure.code, failure.detail, fields)
+            raise to_exception(failure)
 
     async def _send(self, catalog: CatalogPlan, batch: Batch) -> None:
         """Write the batch, and note the instances whose status its guards do not cover."""
