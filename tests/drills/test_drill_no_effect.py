@@ -47,7 +47,9 @@ def test_plan_of_true_commands_fails_and_reports_no_fault(cluster: Cluster, tmp_
     assert {result["story"] for result in json.loads((tmp_path / "r.json").read_text())["results"]} == {""}
     page = (tmp_path / "r.html").read_text()
     assert [
-        claim for claim in ("was killed", "kill the leader", "down by the drill", "was isolated") if claim in page
+        claim
+        for claim in ("was killed", "kill the leader", "was taken down by the drill", "was isolated")
+        if claim in page
     ] == []
 
 

@@ -60,8 +60,8 @@ def test_all_skips_the_read_storm_if_the_token_does_not_allow_it(tmp_path: Path)
         token = new_token(node, DRILL_PERMISSIONS)
         results = drill(node, "all", token)
         assert {result.failure for result in results.values()} == {""}
-        assert "lacks the right to register" in results["read-storm"].skipped
-        assert "lacks the right to register" in drill(node, "read-storm", token)["read-storm"].failure
+        assert "does not have permission to register" in results["read-storm"].skipped
+        assert "does not have permission to register" in drill(node, "read-storm", token)["read-storm"].failure
 
 
 @pytest.mark.timeout(180)

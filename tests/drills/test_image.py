@@ -222,7 +222,7 @@ def test_health_check_distinguishes_running_node_from_none(deployed: Deployment)
     )
     output = deployed.shell("docker run --rm discovery health 2>&1; echo $?")
     assert output.splitlines()[-1] == "1"
-    assert "no node runs on the data directory /var/lib/discovery" in output
+    assert "no node is running on the data directory /var/lib/discovery" in output
 
 
 @pytest.mark.long
