@@ -108,7 +108,7 @@ class Server:
         for server in self._servers:
             server.close()
         for call in list(self._streams):
-            call.end(GrpcError(Code.UNAVAILABLE, "this node is shutting down: try another node", "shutdown"))
+            call.end(GrpcError(Code.UNAVAILABLE, "this node is shutting down; use another node", "shutdown"))
         for connection in self._all_connections():
             connection.go_away()
 

@@ -79,5 +79,5 @@ async def wait_for_change(
     if connection.transport is None:
         raise BadRequest("the client disconnected")
     if waiting.closed:
-        raise Unavailable("this node is shutting down: try another node")
+        raise Unavailable("this node is shutting down; use another node")
     return woken

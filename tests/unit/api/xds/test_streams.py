@@ -256,7 +256,7 @@ async def test_client_receives_only_readable_services(xds_for: Any, services: An
 async def test_client_without_read_permission_is_rejected(xds_for: Any) -> None:
     async with xds_for("") as xds:
         trailers = await (await xds.envoy()).end()
-    assert (trailers["grpc-status"], "takes a token" in trailers["grpc-message"]) == ("16", True)
+    assert (trailers["grpc-status"], "a token with permission to read" in trailers["grpc-message"]) == ("16", True)
 
 
 async def test_token_authenticates_stream_and_revocation_ends_it(xds_for: Any, services: Any) -> None:
