@@ -1,4 +1,4 @@
-"""Three members in one process, over real sockets and disks."""
+"""Three members in one process, with real sockets and disks."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ ZONE = "cluster.local"
 
 
 class Cluster:
-    """Members by id, which can be stopped and started again on the same directory and address."""
+    """Members by id that can be stopped and restarted on the same directory and address."""
 
     def __init__(self, path, ids=IDS, **options):
         self.path, self.options = path, options
         self.sockets = {node: socket.create_server(("127.0.0.1", 0)) for node in ids}
         self.peers = {node: f"127.0.0.1:{sock.getsockname()[1]}" for node, sock in self.sockets.items()}
         self.rafts, self.machines = {}, {}
-        self.deaths = []
+        self.fatal_errors = []
 
     def config(self, node, **changes):
         config = RaftConfig(
@@ -43,7 +43,7 @@ class Cluster:
     async def start(self, *ids, **changes):
         for node in ids or self.peers:
             machine = ItemsMachine()
-            raft = Raft(self.config(node, **changes), machine, fatal=lambda *death: self.deaths.append(death))
+            raft = Raft(self.config(node, **changes), machine, fatal=lambda *error: self.fatal_errors.append(error))
             self.rafts[node], self.machines[node] = raft, machine
             await raft.start([self.sockets[node].dup()])
 
@@ -66,21 +66,21 @@ class Cluster:
 async def eventually(condition, within_s=30.0):
     until = time.monotonic() + within_s
     while not condition():
-        assert time.monotonic() < until, "it did not happen in time"
+        assert time.monotonic() < until, "timed out waiting for the condition"
         await asyncio.sleep(0.005)
 
 
 @pytest.fixture
 async def cluster(tmp_path):
-    made = Cluster(tmp_path)
-    yield made
-    await made.stop()
-    for sock in made.sockets.values():
+    instance = Cluster(tmp_path)
+    yield instance
+    await instance.stop()
+    for sock in instance.sockets.values():
         sock.close()
-    assert made.deaths == []
+    assert instance.fatal_errors == []
 
 
-async def test_three_members_found_a_cluster_elect_and_replicate_from_each(cluster):
+async def test_three_members_bootstrap_elect_and_replicate(cluster):
     await cluster.start()
     await cluster.elected()
     assert len({raft.cluster for raft in cluster.rafts.values()}) == 1
@@ -91,7 +91,7 @@ async def test_three_members_found_a_cluster_elect_and_replicate_from_each(clust
         assert cluster.machines[node].items == [b"n1", b"n2", b"n3"]
 
 
-async def test_an_acknowledged_write_is_read_through_a_barrier_on_every_member(cluster):
+async def test_read_barrier_shows_acknowledged_writes_on_every_member(cluster):
     await cluster.start()
     await cluster.elected()
     for count in range(1, 31):
@@ -109,7 +109,7 @@ async def test_only_the_leader_confirms(cluster):
         await cluster.rafts[await cluster.follower()].confirm()
 
 
-async def test_a_decision_of_another_term_is_dropped_and_never_forwarded(cluster):
+async def test_term_bound_command_is_dropped_in_another_term_and_never_forwarded(cluster):
     await cluster.start()
     leader = await cluster.elected()
     term = cluster.rafts[leader].status().term
@@ -121,7 +121,7 @@ async def test_a_decision_of_another_term_is_dropped_and_never_forwarded(cluster
     assert cluster.machines[leader].items == [b"mine"]
 
 
-async def test_the_status_names_all_members_with_their_addresses(cluster):
+async def test_status_lists_all_members_with_their_addresses(cluster):
     await cluster.start()
     leader = await cluster.elected()
     status = cluster.rafts[leader].status()
@@ -132,7 +132,7 @@ async def test_the_status_names_all_members_with_their_addresses(cluster):
     assert (status.node, status.role, status.ready, status.leaderless_s) == (leader, "leader", True, 0.0)
 
 
-async def test_the_machine_hears_of_every_turn_of_leadership(cluster):
+async def test_machine_is_notified_of_every_role_change(cluster):
     await cluster.start()
     leader = await cluster.elected()
     term = cluster.rafts[leader].status().term
@@ -141,7 +141,7 @@ async def test_the_machine_hears_of_every_turn_of_leadership(cluster):
     assert cluster.machines[await cluster.follower()].roles[-1] == ("follower", term, leader, False)
 
 
-async def test_a_leader_that_stops_hands_over_and_writes_go_on_at_once(cluster):
+async def test_stopping_leader_transfers_leadership(cluster):
     await cluster.start()
     leader = await cluster.elected()
     await cluster.rafts[leader].propose(b"before", 30.0)
@@ -154,7 +154,7 @@ async def test_a_leader_that_stops_hands_over_and_writes_go_on_at_once(cluster):
     assert cluster.rafts[rest[0]].status().term == term + 1
 
 
-async def test_everything_is_there_after_all_members_stopped(cluster):
+async def test_writes_survive_a_restart_of_all_members(cluster):
     await cluster.start()
     await cluster.elected()
     for count in range(50):
@@ -168,11 +168,11 @@ async def test_everything_is_there_after_all_members_stopped(cluster):
     assert cluster.rafts["n1"].cluster == before
 
 
-async def test_nothing_is_founded_while_a_peer_is_missing_and_the_wait_is_named(cluster):
+async def test_bootstrap_waits_for_a_missing_peer_and_names_it(cluster):
     await cluster.start("n1", "n2")
     await eventually(lambda: cluster.rafts["n1"].status().members[1].alive)
-    assert cluster.rafts["n1"].waiting() == "peers n3, to found the cluster"
-    with pytest.raises(NotApplied, match="waits for peers n3"):
+    assert cluster.rafts["n1"].waiting() == "peers n3 to bootstrap the cluster"
+    with pytest.raises(NotApplied, match="is waiting for peers n3"):
         await cluster.rafts["n1"].propose(b"x", 1.0)
     with pytest.raises(Unavailable, match="peers n3"):
         await cluster.rafts["n1"].read_barrier(1.0)
@@ -182,7 +182,7 @@ async def test_nothing_is_founded_while_a_peer_is_missing_and_the_wait_is_named(
     assert cluster.rafts["n1"].waiting() == ""
 
 
-async def test_a_cluster_of_one_founds_itself_and_leads_at_once(tmp_path):
+async def test_single_node_bootstraps_and_leads_at_once(tmp_path):
     cluster = Cluster(tmp_path, ("n1",))
     await cluster.start()
     begin = time.monotonic()
@@ -199,7 +199,7 @@ async def test_a_cluster_of_one_founds_itself_and_leads_at_once(tmp_path):
     cluster.sockets["n1"].close()
 
 
-async def test_hazard_20_a_wiped_member_neither_votes_nor_counts(cluster):
+async def test_hazard_20_wiped_member_neither_votes_nor_counts(cluster):
     await cluster.start()
     leader = await cluster.elected()
     wiped, other = (node for node in IDS if node != leader)
@@ -217,7 +217,7 @@ async def test_hazard_20_a_wiped_member_neither_votes_nor_counts(cluster):
     assert await cluster.rafts[other].propose(b"again", 30.0) in (2, 3)
 
 
-async def test_the_founded_list_holds_and_another_one_is_only_a_warning(cluster, caplog):
+async def test_stored_members_override_different_peer_options(cluster, caplog):
     await cluster.start()
     await cluster.elected()
     await cluster.stop()
@@ -229,7 +229,7 @@ async def test_the_founded_list_holds_and_another_one_is_only_a_warning(cluster,
     assert await cluster.rafts["n3"].propose(b"x", 30.0) == 1
 
 
-async def test_a_member_whose_log_is_gone_refuses_to_start(cluster):
+async def test_member_with_a_missing_log_refuses_to_start(cluster):
     await cluster.start()
     await cluster.elected()
     await cluster.stop("n1")
@@ -239,17 +239,17 @@ async def test_a_member_whose_log_is_gone_refuses_to_start(cluster):
         await cluster.start("n1")
 
 
-async def test_questions_travel_between_members_in_order_with_the_rounds(cluster):
+async def test_peer_requests_are_ordered_with_confirmation_rounds(cluster):
     await cluster.start()
     leader = await cluster.elected()
-    heard = []
+    received = []
 
     async def slow(peer, payload):
         await asyncio.sleep(0.01)
         return payload.upper()
 
     def at_once(peer, payload):
-        heard.append((peer, payload))
+        received.append((peer, payload))
         return b"noted"
 
     def refuse(peer, payload):
@@ -259,15 +259,15 @@ async def test_questions_travel_between_members_in_order_with_the_rounds(cluster
     cluster.rafts[leader].on_request("note", at_once)
     cluster.rafts[leader].on_request("refuse", refuse)
     follower = await cluster.follower()
-    asked = cluster.rafts[follower]
-    assert await asked.request(leader, "slow", b"text", 2.0) == b"TEXT"
+    client = cluster.rafts[follower]
+    assert await client.request(leader, "slow", b"text", 2.0) == b"TEXT"
     assert await cluster.rafts[leader].request(leader, "slow", b"self", 2.0) == b"SELF"
     with pytest.raises(Unavailable, match="not now"):
-        await asked.request(leader, "refuse", b"", 2.0)
-    with pytest.raises(OutcomeUnknown, match="did not answer"):
-        await asked.request(leader, "slow", b"", 0.001)
+        await client.request(leader, "refuse", b"", 2.0)
+    with pytest.raises(OutcomeUnknown, match="did not respond"):
+        await client.request(leader, "slow", b"", 0.001)
     with pytest.raises(Unavailable, match="no connection"):
-        await asked.request("n9", "slow", b"", 1.0)
+        await client.request("n9", "slow", b"", 1.0)
 
     pending = []
     for node in IDS:
@@ -275,13 +275,16 @@ async def test_questions_travel_between_members_in_order_with_the_rounds(cluster
             raft = cluster.rafts[node]
             raft.before_round(lambda raft=raft: pending.append(raft.request(leader, "note", b"beat", 2.0)))
     await cluster.rafts[leader].confirm()
-    assert heard  # what a follower flushed before its answer was heard before the round ended
+    assert received  # a request sent before the acknowledgment arrived before the round ended
     await asyncio.gather(*pending)
 
 
 @pytest.mark.parametrize("secret", [None, b"the secret of this cluster"], ids=["plain", "secret"])
-async def test_a_full_log_is_compacted_and_a_member_far_behind_gets_a_snapshot(tmp_path, secret):
-    """Its parts and the entries behind it are the largest messages there are: with a secret each bears a tag."""
+async def test_lagging_member_gets_a_snapshot_after_compaction(tmp_path, secret):
+    """Snapshot chunks and the entries after them are the largest messages.
+
+    With a secret, each needs exactly one tag.
+    """
     settings = Settings(snapshot_bytes=2_000_000)
     cluster = Cluster(tmp_path, settings=settings, segment_bytes=500_000, retained_bytes=1_000_000, secret=secret)
     await cluster.start()
@@ -305,10 +308,10 @@ async def test_a_full_log_is_compacted_and_a_member_far_behind_gets_a_snapshot(t
     await cluster.stop()
     for sock in cluster.sockets.values():
         sock.close()
-    assert cluster.deaths == []
+    assert cluster.fatal_errors == []
 
 
-async def test_a_secret_beyond_loopback_is_required(tmp_path):
+async def test_non_loopback_address_requires_a_secret(tmp_path):
     sock = socket.create_server(("0.0.0.0", 0))
     raft = Raft(RaftConfig("n1", ZONE, tmp_path, {}, "10.0.0.1:8300"), ItemsMachine())
     with pytest.raises(ConfigError, match="--raft-secret-file"):
@@ -317,25 +320,25 @@ async def test_a_secret_beyond_loopback_is_required(tmp_path):
     sock.close()
 
 
-async def test_members_with_different_secrets_never_meet(cluster):
+async def test_members_with_different_secrets_do_not_connect(cluster):
     await cluster.start("n1", secret=b"one secret of ours")
     await cluster.start("n2", "n3", secret=b"a different secret")
     await eventually(lambda: cluster.rafts["n2"].status().members[2].alive)
-    assert cluster.rafts["n1"].waiting() == "peers n2, n3, to found the cluster"
+    assert cluster.rafts["n1"].waiting() == "peers n2, n3 to bootstrap the cluster"
 
 
-def test_addresses_that_do_not_fit_into_a_handshake_are_refused_at_start(tmp_path):
+def test_addresses_too_long_for_a_handshake_are_rejected_at_startup(tmp_path):
     peers = {f"n{number}": "h" * 500 + ":8300" for number in range(9)}
     with pytest.raises(ConfigError, match=r"--peer, .*too many for a handshake"):
         Raft(RaftConfig("n1", ZONE, tmp_path, peers, "10.0.0.1:8300"), ItemsMachine())
 
 
-def test_a_short_secret_is_refused(tmp_path):
+def test_short_secret_is_rejected(tmp_path):
     with pytest.raises(ConfigError, match="fewer than 16 bytes"):
         Raft(RaftConfig("n1", ZONE, tmp_path, {}, "10.0.0.1:8300", secret=b"short"), ItemsMachine())
 
 
-async def test_a_failed_sync_ends_the_process_and_acknowledges_nothing(cluster):
+async def test_failed_sync_ends_the_process_and_acknowledges_nothing(cluster):
     await cluster.start()
     leader = await cluster.elected()
 
@@ -344,19 +347,19 @@ async def test_a_failed_sync_ends_the_process_and_acknowledges_nothing(cluster):
 
     cluster.rafts[leader]._disk.sync = fail
     proposal = asyncio.ensure_future(cluster.rafts[leader].propose(b"x", 1.0))
-    await eventually(lambda: cluster.deaths)
+    await eventually(lambda: cluster.fatal_errors)
     assert not proposal.done()
     proposal.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await proposal
-    what, error = cluster.deaths.pop()
-    assert what == "the log cannot be written"
+    operation, error = cluster.fatal_errors.pop()
+    assert operation == "cannot write the Raft log"
     assert isinstance(error, OSError)
     del cluster.rafts[leader]._disk.sync
     cluster.rafts[leader]._driver._task.cancel()
 
 
-async def test_an_exception_in_a_pass_ends_the_process(cluster):
+async def test_exception_in_a_pass_ends_the_process(cluster):
     await cluster.start()
     leader = await cluster.elected()
 
@@ -364,11 +367,11 @@ async def test_an_exception_in_a_pass_ends_the_process(cluster):
         raise ZeroDivisionError
 
     cluster.rafts[leader]._engine.step = fail
-    await eventually(lambda: cluster.deaths)
-    assert cluster.deaths.pop()[0] == "the Raft driver failed"
+    await eventually(lambda: cluster.fatal_errors)
+    assert cluster.fatal_errors.pop()[0] == "the Raft driver failed"
 
 
-async def test_an_idle_cluster_of_three_takes_hardly_any_cpu(cluster):
+async def test_idle_cluster_uses_little_cpu(cluster):
     await cluster.start()
     await cluster.elected()
     begin, used = time.monotonic(), time.process_time()
@@ -378,17 +381,17 @@ async def test_an_idle_cluster_of_three_takes_hardly_any_cpu(cluster):
     assert share < 0.06
 
 
-async def test_a_disk_that_stands_still_keeps_nobody_waiting_beyond_his_time(tmp_path, monkeypatch):
-    """No pass ends while the disk does not answer: deadlines must not depend on one."""
+async def test_requests_time_out_when_wal_write_hangs(tmp_path, monkeypatch):
+    """No pass ends while the disk hangs, so deadlines must not depend on one."""
     monkeypatch.setattr(pending_calls, "GRACE_S", 0.05)
     monkeypatch.setattr(limits, "HEARTBEAT_TIMEOUT_S", 0.1)
-    alone = Cluster(tmp_path, ids=("n1",))
-    await alone.start()
-    await alone.elected()
-    raft = alone.rafts["n1"]
-    goes_on = threading.Event()
+    cluster = Cluster(tmp_path, ids=("n1",))
+    await cluster.start()
+    await cluster.elected()
+    raft = cluster.rafts["n1"]
+    resume = threading.Event()
     write = raft._wal.write
-    monkeypatch.setattr(raft._wal, "write", lambda batch: (goes_on.wait(20), write(batch)))
+    monkeypatch.setattr(raft._wal, "write", lambda batch: (resume.wait(20), write(batch)))
     try:
         async with asyncio.timeout(5):
             with pytest.raises(OutcomeUnknown):
@@ -398,73 +401,77 @@ async def test_a_disk_that_stands_still_keeps_nobody_waiting_beyond_his_time(tmp
             with pytest.raises(Unavailable):
                 await raft.read_barrier(0.1)
     finally:
-        goes_on.set()
-    assert await raft.propose(b"two", 30.0) == 2, "what was given up is applied all the same"
-    await alone.stop()
-    alone.sockets["n1"].close()
-    assert alone.deaths == []
+        resume.set()
+    assert await raft.propose(b"two", 30.0) == 2, "the write that timed out is still applied"
+    await cluster.stop()
+    cluster.sockets["n1"].close()
+    assert cluster.fatal_errors == []
 
 
 class Crash(BaseException):
-    """The process is gone: nothing of it runs on."""
+    """A simulated process crash."""
 
 
-def _crashing(monkeypatch, node, step):
-    """Let the member that is built next die when its founding comes to ``step``; returns what says that it did."""
-    died = []
+def crash_during_bootstrap(monkeypatch, node, step):
+    """Make ``node`` crash when its bootstrap reaches ``step``. Return a list that records the crash."""
+    crashes = []
 
     def crash(*_):
-        died.append(node)
+        crashes.append(node)
         raise Crash
 
-    raft_begin, store, rename = Wal.initialize, DataDirectory.store, RealDisk.rename
+    real_initialize, store, rename = Wal.initialize, DataDirectory.store, RealDisk.rename
 
-    def founding(identity):
+    def is_bootstrap(identity):
         return identity.bootstrapped and identity.node == node
 
-    def begin(wal):
+    def initialize(wal):
         if node not in str(wal._disk.path):
-            return raft_begin(wal)
+            return real_initialize(wal)
         if step == "before the log":
             crash()
-        if step == "the log's file is empty":
+        if step == "with an empty log file":
             wal._active_segment()
             crash()
-        return raft_begin(wal)
+        return real_initialize(wal)
 
-    def stored(directory, identity):
-        if founding(identity) and step == "before the identity":
+    def store_identity(directory, identity):
+        if is_bootstrap(identity) and step == "before the identity":
             crash()
         store(directory, identity)
-        if founding(identity) and step == "after the identity":
+        if is_bootstrap(identity) and step == "after the identity":
             crash()
 
-    def renamed(disk, old, new):
-        if step == "the identity has no name" and b'"cluster": ""' not in disk.read(old) and disk.path.name == node:
+    def rename_file(disk, old, new):
+        if (
+            step == "before the identity is renamed"
+            and b'"cluster": ""' not in disk.read(old)
+            and disk.path.name == node
+        ):
             crash()
         return rename(disk, old, new)
 
-    monkeypatch.setattr(Wal, "initialize", begin)
-    monkeypatch.setattr(DataDirectory, "store", stored)
-    monkeypatch.setattr(RealDisk, "rename", renamed)
-    return died
+    monkeypatch.setattr(Wal, "initialize", initialize)
+    monkeypatch.setattr(DataDirectory, "store", store_identity)
+    monkeypatch.setattr(RealDisk, "rename", rename_file)
+    return crashes
 
 
 @pytest.mark.parametrize(
     "step",
     [
         "before the log",
-        "the log's file is empty",
+        "with an empty log file",
         "before the identity",
-        "the identity has no name",
+        "before the identity is renamed",
         "after the identity",
     ],
 )
-async def test_a_crash_at_any_step_of_the_founding_heals(cluster, monkeypatch, step):
+async def test_bootstrap_recovers_from_a_crash_at_any_step(cluster, monkeypatch, step):
     with monkeypatch.context() as patch:
-        died = _crashing(patch, "n2", step)
+        crashes = crash_during_bootstrap(patch, "n2", step)
         await cluster.start()
-        await eventually(lambda: died)
+        await eventually(lambda: crashes)
         await cluster.stop("n2")
     await cluster.start("n2")
     await cluster.elected()
@@ -473,15 +480,15 @@ async def test_a_crash_at_any_step_of_the_founding_heals(cluster, monkeypatch, s
         assert await cluster.rafts[node].propose(node.encode(), 30.0) == number
 
 
-async def test_a_disk_that_fails_at_the_founding_ends_the_process(cluster, monkeypatch):
-    """A second fsync after a failed one may report success for pages that were thrown away."""
+async def test_disk_error_during_bootstrap_ends_the_process(cluster, monkeypatch):
+    """A second fsync after a failed one may report success for pages that the kernel has dropped."""
 
     def failing(wal):
         raise OSError(5, "Input/output error")
 
     monkeypatch.setattr(Wal, "initialize", failing)
     await cluster.start()
-    await eventually(lambda: cluster.deaths)
-    assert isinstance(cluster.deaths[0][1], OSError)
-    await cluster.stop()  # the others find the same, sooner or later
-    cluster.deaths.clear()
+    await eventually(lambda: cluster.fatal_errors)
+    assert isinstance(cluster.fatal_errors[0][1], OSError)
+    await cluster.stop()  # the other members may report the same error
+    cluster.fatal_errors.clear()

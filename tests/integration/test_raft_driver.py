@@ -1,4 +1,4 @@
-"""The driver's pass: what leaves before the sync, what only after it, and that nothing steps in between."""
+"""The driver's pass: which messages precede the sync, which follow it, and that no pass overlaps a sync."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ APPEND = AppendEntries(1, 1, 0, 1, 0)
 ACK = NextIndex(1, 2, reset=False, success=True)
 
 
-class Scene:
-    """A fake engine, log and stream in one, that writes down the order of things."""
+class Fakes:
+    """A fake engine, state machine, log and transport that records the order of calls."""
 
     def __init__(self):
         self.order = []
@@ -27,7 +27,7 @@ class Scene:
         self.disk = threading.Event()
         self.disk.set()
         self.jobs = []
-        self.deaths = []
+        self.fatal_errors = []
         self.broken_log = None
         self.deadline = float("inf")
 
@@ -81,32 +81,32 @@ class Scene:
 
 
 @pytest.fixture
-async def scene():
-    made = Scene()
-    made.driver = Driver(made, made, made, made, made, fatal=lambda *death: made.deaths.append(death))
-    made.driver.connected("n2")
-    made.driver.connected("n3")
-    made.driver.start()
-    await made.driver.next_pass()
-    made.order.clear()
-    yield made
-    made.disk.set()
-    if made.broken_log is not None:
-        made.driver._task.cancel()
-    await made.driver.stop()
+async def fakes():
+    fake = Fakes()
+    fake.driver = Driver(fake, fake, fake, fake, fake, fatal=lambda *error: fake.fatal_errors.append(error))
+    fake.driver.connected("n2")
+    fake.driver.connected("n3")
+    fake.driver.start()
+    await fake.driver.next_pass()
+    fake.order.clear()
+    yield fake
+    fake.disk.set()
+    if fake.broken_log is not None:
+        fake.driver._task.cancel()
+    await fake.driver.stop()
 
 
-async def test_stop_writes_the_commit_index(scene):
-    await scene.driver.stop()
-    assert scene.order[-3:] == ["flush commit", "step", "synced"]
+async def test_stop_writes_the_commit_index(fakes):
+    await fakes.driver.stop()
+    assert fakes.order[-3:] == ["flush commit", "step", "synced"]
 
 
-async def run(scene, *outputs):
-    scene.outputs += outputs
-    scene.driver.wake()
-    while scene.outputs:
-        scene.driver.wake()
-        await scene.driver.next_pass()
+async def run(fakes, *outputs):
+    fakes.outputs += outputs
+    fakes.driver.wake()
+    while fakes.outputs:
+        fakes.driver.wake()
+        await fakes.driver.next_pass()
 
 
 async def until(condition):
@@ -116,70 +116,70 @@ async def until(condition):
         await asyncio.sleep(0.001)
 
 
-async def test_appends_leave_before_the_sync_and_everything_else_after_it(scene):
-    scene.disk.clear()
-    answer = asyncio.get_running_loop().create_future()
-    scene.outputs.append(
-        Output(early=[("n2", APPEND), ("n3", APPEND)], batch=b"x", late=[("n2", ACK)], resolved=[(answer, 7)])
+async def test_early_messages_precede_the_sync_and_late_ones_follow_it(fakes):
+    fakes.disk.clear()
+    future = asyncio.get_running_loop().create_future()
+    fakes.outputs.append(
+        Output(early=[("n2", APPEND), ("n3", APPEND)], batch=b"x", late=[("n2", ACK)], resolved=[(future, 7)])
     )
-    scene.driver.wake()
-    await until(lambda: "sync begins" in scene.order)
-    scene.driver.receive("n2", ACK)
+    fakes.driver.wake()
+    await until(lambda: "sync begins" in fakes.order)
+    fakes.driver.receive("n2", ACK)
     await asyncio.sleep(0.02)
-    assert not answer.done()
-    assert scene.order == ["step", "AppendEntries to n2", "AppendEntries to n3", "sync begins", "receive"]
-    scene.disk.set()
-    assert await answer == 7
-    assert scene.order[5:8] == ["sync ends", "synced", "NextIndex to n2"]
+    assert not future.done()
+    assert fakes.order == ["step", "AppendEntries to n2", "AppendEntries to n3", "sync begins", "receive"]
+    fakes.disk.set()
+    assert await future == 7
+    assert fakes.order[5:8] == ["sync ends", "synced", "NextIndex to n2"]
 
 
-async def test_a_pass_with_a_batch_is_followed_by_another_only_when_the_engine_asks_for_it(scene):
-    await run(scene, Output(batch=b"x"))
+async def test_pass_is_repeated_only_when_the_engine_is_due(fakes):
+    await run(fakes, Output(batch=b"x"))
     await asyncio.sleep(0.02)
-    assert scene.order.count("step") == 1, "whoever acknowledges the batch wakes the driver"
-    scene.deadline = 0.0
-    scene.driver.wake()
-    await until(lambda: scene.order.count("step") > 3)
+    assert fakes.order.count("step") == 1, "only an event or a deadline starts the next pass"
+    fakes.deadline = 0.0
+    fakes.driver.wake()
+    await until(lambda: fakes.order.count("step") > 3)
 
 
-async def test_a_pass_without_a_batch_syncs_nothing_and_the_driver_rests(scene):
-    await run(scene, Output(late=[("n2", ACK)]))
+async def test_pass_without_a_batch_does_not_sync(fakes):
+    await run(fakes, Output(late=[("n2", ACK)]))
     await asyncio.sleep(0.02)
-    assert scene.order == ["step", "synced", "NextIndex to n2"]
+    assert fakes.order == ["step", "synced", "NextIndex to n2"]
 
 
-async def test_what_was_meant_for_a_stream_that_ended_meanwhile_is_not_sent_on_the_next_one(scene):
-    scene.disk.clear()
-    scene.outputs.append(Output(batch=b"x", late=[("n2", ACK), ("n3", ACK)]))
-    scene.driver.wake()
-    await until(lambda: "sync begins" in scene.order)
-    scene.driver.disconnected("n2", hint=True)
-    scene.driver.connected("n2")
-    scene.disk.set()
-    await until(lambda: "NextIndex to n3" in scene.order)
-    assert "NextIndex to n2" not in scene.order
+async def test_late_messages_are_dropped_after_a_reconnect(fakes):
+    fakes.disk.clear()
+    fakes.outputs.append(Output(batch=b"x", late=[("n2", ACK), ("n3", ACK)]))
+    fakes.driver.wake()
+    await until(lambda: "sync begins" in fakes.order)
+    fakes.driver.disconnected("n2", hint=True)
+    fakes.driver.connected("n2")
+    fakes.disk.set()
+    await until(lambda: "NextIndex to n3" in fakes.order)
+    assert "NextIndex to n2" not in fakes.order
 
 
-async def test_a_failed_sync_ends_the_process_before_anything_is_told(scene):
-    scene.broken_log = OSError(28, "No space left on device")
-    answer = asyncio.get_running_loop().create_future()
-    scene.outputs.append(Output(batch=b"x", late=[("n2", ACK)], resolved=[(answer, 7)]))
-    scene.driver.wake()
-    await until(lambda: scene.deaths)
-    assert scene.deaths[0] == ("the log cannot be written", scene.broken_log)
-    assert not answer.done()
-    assert "NextIndex to n2" not in scene.order
+async def test_failed_sync_ends_the_process_before_anything_is_acknowledged(fakes):
+    fakes.broken_log = OSError(28, "No space left on device")
+    future = asyncio.get_running_loop().create_future()
+    fakes.outputs.append(Output(batch=b"x", late=[("n2", ACK)], resolved=[(future, 7)]))
+    fakes.driver.wake()
+    await until(lambda: fakes.fatal_errors)
+    assert fakes.fatal_errors[0] == ("cannot write the Raft log", fakes.broken_log)
+    assert not future.done()
+    assert "NextIndex to n2" not in fakes.order
 
 
-async def test_an_answer_nobody_waits_for_any_more_is_no_error(scene):
-    answer = asyncio.get_running_loop().create_future()
-    answer.cancel()
-    await run(scene, Output(resolved=[(answer, 7)]))
+async def test_result_for_a_cancelled_future_is_ignored(fakes):
+    future = asyncio.get_running_loop().create_future()
+    future.cancel()
+    await run(fakes, Output(resolved=[(future, 7)]))
     await asyncio.sleep(0.01)
-    assert scene.deaths == []
+    assert fakes.fatal_errors == []
 
 
-async def test_a_job_runs_beside_the_passes_and_its_end_is_told(scene):
+async def test_job_runs_concurrently_and_reports_its_result(fakes):
     gate = threading.Event()
 
     def chunks():
@@ -193,37 +193,37 @@ async def test_a_job_runs_beside_the_passes_and_its_end_is_told(scene):
         def commit_sync(self):
             pass
 
-    scene.writer = lambda index, term: Writer()
+    fakes.writer = lambda index, term: Writer()
     job = SaveSnapshot(5, 1, chunks)
-    await run(scene, Output(jobs=[job]), Output(late=[("n2", ACK)]))
-    assert scene.jobs == []
+    await run(fakes, Output(jobs=[job]), Output(late=[("n2", ACK)]))
+    assert fakes.jobs == []
     gate.set()
-    await until(lambda: scene.jobs == [(job, None)])
+    await until(lambda: fakes.jobs == [(job, None)])
 
 
-async def test_at_the_end_a_snapshot_under_way_is_finished_first(scene):
-    """Otherwise whoever opens the directory next takes its unfinished file away from under it."""
-    begun, gate, written = threading.Event(), threading.Event(), []
+async def test_stop_waits_for_a_running_snapshot_job(fakes):
+    """Otherwise the next process to open the directory would delete the file that the job is writing."""
+    started, gate, written = threading.Event(), threading.Event(), []
 
     class Writer:
         def append(self, chunk):
-            begun.set()
+            started.set()
             gate.wait(5.0)
 
         def commit_sync(self):
             written.append(True)
 
-    scene.writer = lambda index, term: Writer()
-    await run(scene, Output(jobs=[SaveSnapshot(5, 1, lambda: [b"x"])]))
-    await until(begun.is_set)
-    ending = asyncio.create_task(scene.driver.stop())
-    await until(lambda: not scene.driver._writer._thread.is_alive())
+    fakes.writer = lambda index, term: Writer()
+    await run(fakes, Output(jobs=[SaveSnapshot(5, 1, lambda: [b"x"])]))
+    await until(started.is_set)
+    stop_task = asyncio.create_task(fakes.driver.stop())
+    await until(lambda: not fakes.driver._writer._thread.is_alive())
     gate.set()
-    await ending
+    await stop_task
     assert written == [True]
 
 
-async def test_a_damaged_transfer_is_told_and_a_failing_disk_ends_the_process(scene):
+async def test_damaged_transfer_is_reported_and_disk_error_ends_the_process(fakes):
     class Receiver:
         def __init__(self, error):
             self.error = error
@@ -232,20 +232,20 @@ async def test_a_damaged_transfer_is_told_and_a_failing_disk_ends_the_process(sc
             raise self.error
 
     damaged = InstallSnapshot(5, 1, Receiver(CorruptData("damaged")))
-    await run(scene, Output(jobs=[damaged]))
-    await until(lambda: scene.jobs)
-    assert isinstance(scene.jobs[0][1], CorruptData)
-    await run(scene, Output(jobs=[InstallSnapshot(6, 1, Receiver(OSError(5, "I/O error")))]))
-    await until(lambda: scene.deaths)
-    assert scene.deaths[0][0] == "a snapshot cannot be written or loaded"
+    await run(fakes, Output(jobs=[damaged]))
+    await until(lambda: fakes.jobs)
+    assert isinstance(fakes.jobs[0][1], CorruptData)
+    await run(fakes, Output(jobs=[InstallSnapshot(6, 1, Receiver(OSError(5, "I/O error")))]))
+    await until(lambda: fakes.fatal_errors)
+    assert fakes.fatal_errors[0][0] == "cannot write or load a snapshot"
 
 
-async def test_how_long_a_write_has_been_under_way_is_known_while_it_is(scene):
-    assert scene.driver.pending_sync_s == 0
-    scene.disk.clear()
-    scene.outputs.append(Output(batch=b"batch"))
-    scene.driver.wake()
-    await until(lambda: scene.driver.pending_sync_s > 0.01)
-    scene.disk.set()
-    await until(lambda: scene.order[-1] == "synced")
-    assert scene.driver.pending_sync_s == 0
+async def test_pending_sync_s_reports_the_age_of_the_current_write(fakes):
+    assert fakes.driver.pending_sync_s == 0
+    fakes.disk.clear()
+    fakes.outputs.append(Output(batch=b"batch"))
+    fakes.driver.wake()
+    await until(lambda: fakes.driver.pending_sync_s > 0.01)
+    fakes.disk.set()
+    await until(lambda: fakes.order[-1] == "synced")
+    assert fakes.driver.pending_sync_s == 0

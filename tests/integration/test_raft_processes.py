@@ -1,4 +1,4 @@
-"""Three members, each its own process, killed without warning: what was acknowledged is there."""
+"""Three members in separate processes that are killed without warning: no acknowledged write is lost."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TICKS = os.sysconf("SC_CLK_TCK")
 
 
 class Member:
-    """A process that is told what to do by lines."""
+    """A member process that is controlled through JSON lines."""
 
     def __init__(self, node, directory, sock, peers, **options):
         self.node, self.sock = node, sock
@@ -49,22 +49,22 @@ class Member:
     async def _read(self, stdout):
         while line := await stdout.readline():
             if not line.endswith(b"\n"):
-                break  # the kill came in the middle of it
-            said = json.loads(line)
-            if "ack" in said:
-                self.acked.append(said["ack"])
+                break  # the process was killed in the middle of this line
+            message = json.loads(line)
+            if "ack" in message:
+                self.acked.append(message["ack"])
                 self.acked_at.append(time.monotonic())
-            elif "id" in said and (waiter := self.answers.pop(said["id"], None)) and not waiter.done():
-                waiter.set_result(said)
+            elif "id" in message and (waiter := self.answers.pop(message["id"], None)) and not waiter.done():
+                waiter.set_result(message)
 
-    def tell(self, do, **wish):
+    def send(self, command, **arguments):
         number = next(self.numbers)
         self.answers[number] = asyncio.get_running_loop().create_future()
-        self.process.stdin.write(json.dumps({"id": number, "do": do, **wish}).encode() + b"\n")
+        self.process.stdin.write(json.dumps({"id": number, "do": command, **arguments}).encode() + b"\n")
         return self.answers[number]
 
     async def status(self):
-        return (await asyncio.wait_for(self.tell("status"), 5.0))["status"]
+        return (await asyncio.wait_for(self.send("status"), 5.0))["status"]
 
     async def kill(self):
         self.process.send_signal(signal.SIGKILL)
@@ -86,11 +86,11 @@ class Member:
 async def members(tmp_path):
     sockets = {node: socket.create_server(("127.0.0.1", 0)) for node in IDS}
     peers = {node: f"127.0.0.1:{sock.getsockname()[1]}" for node, sock in sockets.items()}
-    made = {node: Member(node, tmp_path / node, sockets[node], peers) for node in IDS}
-    for member in made.values():
+    by_id = {node: Member(node, tmp_path / node, sockets[node], peers) for node in IDS}
+    for member in by_id.values():
         await member.start()
-    yield made
-    for member in made.values():
+    yield by_id
+    for member in by_id.values():
         with contextlib.suppress(ProcessLookupError):
             await member.kill()
     for sock in sockets.values():
@@ -109,22 +109,22 @@ async def leader_of(members, within_s=30.0):
 
 
 async def items_of(member):
-    answer = await asyncio.wait_for(member.tell("barrier", timeout=8.0), 10.0)
-    assert "error" not in answer, answer
-    return (await asyncio.wait_for(member.tell("items"), 20.0))["items"]
+    response = await asyncio.wait_for(member.send("barrier", timeout=8.0), 10.0)
+    assert "error" not in response, response
+    return (await asyncio.wait_for(member.send("items"), 20.0))["items"]
 
 
 def keys(items):
     return [item.split(" ")[0] for item in items]
 
 
-async def test_a_leader_killed_under_load_loses_nothing_and_writes_go_on(members):
+async def test_leader_killed_under_load_loses_no_write(members):
     gaps = []
     for turn in range(4):
         leader = await leader_of(members.values())
         others = [member for member in members.values() if member is not leader]
         for member in others:
-            member.tell("load", prefix=f"{member.node}-{turn}", callers=8, size=50)
+            member.send("load", prefix=f"{member.node}-{turn}", callers=8, size=50)
         counts = [len(member.acked) for member in others]
         await until(lambda: all(len(m.acked) > c + 50 for m, c in zip(others, counts, strict=True)))  # noqa: B023
         killed_at = time.monotonic()
@@ -136,33 +136,33 @@ async def test_a_leader_killed_under_load_loses_nothing_and_writes_go_on(members
         for member in members.values():
             await member.start()
     leader = await leader_of(members.values())
-    assert_all_there(members, keys(await items_of(leader)))
+    assert_no_write_lost(members, keys(await items_of(leader)))
     print(f"\nwrite gaps after kill -9 of the leader: {[f'{gap:.3f}' for gap in sorted(gaps)]} s")
     assert max(gaps) < 8.0
 
 
-async def test_all_members_killed_at_once_under_load_keep_every_acknowledged_write(members):
+async def test_all_members_killed_under_load_lose_no_acknowledged_write(members):
     for turn in range(4):
         await leader_of(members.values())
         counts = [len(member.acked) for member in members.values()]
         for member in members.values():
-            member.tell("load", prefix=f"{member.node}-{turn}", callers=32, size=200)
+            member.send("load", prefix=f"{member.node}-{turn}", callers=32, size=200)
         await until(lambda: all(len(m.acked) > c + 200 for m, c in zip(members.values(), counts, strict=True)))  # noqa: B023
         await asyncio.gather(*(member.kill() for member in members.values()))
         for member in members.values():
             await member.start()
     leader = await leader_of(members.values())
     items = keys(await items_of(leader))
-    assert_all_there(members, items)
+    assert_no_write_lost(members, items)
     for member in members.values():
         assert keys(await items_of(member)) == items
 
 
-async def test_a_leader_that_was_stopped_for_a_while_acknowledges_nothing_deposed(members):
+async def test_paused_and_deposed_leader_acknowledges_no_lost_write(members):
     leader = await leader_of(members.values())
     others = [member for member in members.values() if member is not leader]
     for member in members.values():
-        member.tell("load", prefix=member.node, callers=4, size=20)
+        member.send("load", prefix=member.node, callers=4, size=20)
     await until(lambda: all(len(member.acked) > 20 for member in members.values()))
     leader.process.send_signal(signal.SIGSTOP)
     stopped_at = time.monotonic()
@@ -173,13 +173,11 @@ async def test_a_leader_that_was_stopped_for_a_while_acknowledges_nothing_depose
     for member in members.values():
         await member.kill()
         await member.start()
-    assert_all_there(members, keys(await items_of(await leader_of(members.values()))))
+    assert_no_write_lost(members, keys(await items_of(await leader_of(members.values()))))
 
 
 @pytest.mark.parametrize("lying_disk", [False, True], ids=["synced", "never synced"])
-async def test_a_loss_of_power_on_all_hosts_takes_nothing_that_was_synced(
-    tmp_path, lying_disk, require_root, require_tool
-):
+async def test_power_loss_on_all_hosts_loses_no_synced_write(tmp_path, lying_disk, require_root, require_tool):
     require_root()
     require_tool("mkfs.ext4", "e2fsprogs")
     with contextlib.ExitStack() as mounts:
@@ -189,11 +187,11 @@ async def test_a_loss_of_power_on_all_hosts_takes_nothing_that_was_synced(
             file.truncate(100 * 2**20)
         subprocess.run(["mkfs.ext4", "-q", "-F", image], check=True)
         disk = mounts.enter_context(mounted(tmp_path / "before", "-o", "loop,commit=600", image))
-        acked = await acknowledged_until_the_power_fails(disk, lambda: shutil.copyfile(image, copy), lying_disk)
+        acked = await write_until_power_loss(disk, lambda: shutil.copyfile(image, copy), lying_disk)
         after = mounts.enter_context(mounted(tmp_path / "after", "-o", "loop", copy))
         present = []
         with contextlib.suppress(TimeoutError, OSError) if lying_disk else contextlib.nullcontext():
-            present = await items_after(after)  # without a sync there may be no log at all, and no member starts
+            present = await items_after(after)  # without syncs there may be no log at all, so no member starts
     lost = len(set(acked) - set(present))
     print(f"\n{len(acked)} acknowledged before the power failed, {lost} lost")
     assert acked
@@ -215,22 +213,22 @@ async def running(directory, **options):
     with contextlib.ExitStack() as closing:
         sockets = {node: closing.enter_context(socket.create_server(("127.0.0.1", 0))) for node in IDS}
         peers = {node: f"127.0.0.1:{sock.getsockname()[1]}" for node, sock in sockets.items()}
-        made = [Member(node, directory / node, sockets[node], peers, **options) for node in IDS]
-        for member in made:
+        processes = [Member(node, directory / node, sockets[node], peers, **options) for node in IDS]
+        for member in processes:
             await member.start()
         try:
-            yield made
+            yield processes
         finally:
-            for member in made:
+            for member in processes:
                 with contextlib.suppress(ProcessLookupError):
                     await member.kill()
 
 
-async def acknowledged_until_the_power_fails(disk, fail, lying_disk):
+async def write_until_power_loss(disk, fail, lying_disk):
     async with running(disk, lying_disk=lying_disk) as members:
         await leader_of(members)
         for member in members:
-            member.tell("load", prefix=member.node, callers=8, size=100)
+            member.send("load", prefix=member.node, callers=8, size=100)
         await until(lambda: all(len(member.acked) > 300 for member in members))
         for member in members:
             member.process.send_signal(signal.SIGSTOP)
@@ -245,19 +243,19 @@ async def items_after(disk):
         return keys(await items_of(await leader_of(members)))
 
 
-async def test_hostile_bytes_close_the_connection_and_cost_nothing(members):
+async def test_hostile_bytes_close_the_connection_without_using_memory(members):
     leader = await leader_of(members.values())
     port = leader.sock.getsockname()[1]
     before = leader.memory_mib()
     for payload in hostile():
-        assert await answer_to(port, payload) == b"", payload[:40]
+        assert await response_to(port, payload) == b"", payload[:40]
     idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(200)]
-    assert (await asyncio.wait_for(leader.tell("propose", item="alive"), 5.0))["length"] >= 1
+    assert (await asyncio.wait_for(leader.send("propose", item="alive"), 5.0))["length"] >= 1
     for _, writer in idle:
         writer.close()
-    grown = leader.memory_mib() - before
-    print(f"\nafter hostile bytes: {grown:.1f} MiB more")
-    assert grown < 16
+    growth_mib = leader.memory_mib() - before
+    print(f"\nafter hostile bytes: {growth_mib:.1f} MiB more")
+    assert growth_mib < 16
     assert not os.path.exists("/tmp/discovery-pickle-ran")
     assert (await leader.status())["ready"]
 
@@ -281,10 +279,11 @@ def hostile():
     yield os.urandom(100_000)
     yield (5).to_bytes(4, "big") + b"\x95\xa5hell"
     yield b"\x00\x00\x00\x00" * 1000
-    yield (64).to_bytes(4, "big") + b"\x94\xa5hello\x01\xa2n1\xa2n2"  # begins well and stops: the time limit ends it
+    # a valid start and then silence, so the handshake times out
+    yield (64).to_bytes(4, "big") + b"\x94\xa5hello\x01\xa2n1\xa2n2"
 
 
-async def answer_to(port, payload):
+async def response_to(port, payload):
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     writer.write(payload)
     try:
@@ -301,22 +300,22 @@ async def test_throughput_of_three_processes_with_every_write_synced(members):
     titles = ("at", "callers", "bytes", "puts/s", "p50 ms", "p99 ms", "stall ms", "CPU us/put, 3 nodes")
     print("\n" + " ".join(f"{title:>8}" for title in titles))
     follower = next(member for member in members.values() if member is not leader)
-    for place, member in (("leader", leader), ("follower", follower)):
+    for role, member in (("leader", leader), ("follower", follower)):
         for callers, total, size in ((1, 1000, 20), (64, 20_000, 20), (256, 60_000, 20), (16, 80, 900_000)):
             used = sum(m.cpu_s() for m in members.values())
-            answer = await asyncio.wait_for(member.tell("bench", callers=callers, total=total, size=size), 60.0)
+            response = await asyncio.wait_for(member.send("bench", callers=callers, total=total, size=size), 60.0)
             used = sum(m.cpu_s() for m in members.values()) - used
-            rest = (answer["p50_ms"], answer["p99_ms"], answer["stall_ms"], used / total * 1e6)
-            row = (place, callers, size, f"{answer['per_s']:.0f}", *(f"{number:.2f}" for number in rest))
+            rest = (response["p50_ms"], response["p99_ms"], response["stall_ms"], used / total * 1e6)
+            row = (role, callers, size, f"{response['per_s']:.0f}", *(f"{number:.2f}" for number in rest))
             print(" ".join(f"{cell:>8}" for cell in row))
             if callers == 256:
-                assert answer["per_s"] > 5_000
+                assert response["per_s"] > 5_000
 
 
 async def until(condition, within_s=30.0):
     end = time.monotonic() + within_s
     while not condition():
-        assert time.monotonic() < end, "it did not happen in time"
+        assert time.monotonic() < end, "timed out waiting for the condition"
         await asyncio.sleep(0.01)
 
 
@@ -325,7 +324,7 @@ def longest_gap(times, since):
     return max(after - before for before, after in itertools.pairwise(recent))
 
 
-def assert_all_there(members, items):
+def assert_no_write_lost(members, items):
     present = set(items)
     acked = [item for member in members.values() for item in member.acked]
     missing = [item for item in acked if item not in present]

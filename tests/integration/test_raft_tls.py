@@ -1,4 +1,4 @@
-"""Transports over TLS: who is refused is named with cause and remedy, files change meanwhile, stalls move nobody."""
+"""The peer transport over TLS: refusal messages, certificate rotation, and stalled handshakes."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ def other_authority(tmp_path_factory):
 
 
 @contextlib.asynccontextmanager
-async def running(*shown):
-    """n1 and n2, each with (certificate, secret)."""
+async def running(*credentials):
+    """Run n1 and n2, each with a (certificate reloader, secret) pair."""
     sockets = {node: socket.create_server(("127.0.0.1", 0)) for node in IDS}
-    nodes = [Node(node, sockets, secret, keeper) for node, (keeper, secret) in zip(IDS, shown, strict=True)]
+    nodes = [Node(node, sockets, secret, reloader) for node, (reloader, secret) in zip(IDS, credentials, strict=True)]
     for node in nodes:
         await node.start()
     try:
@@ -48,84 +48,88 @@ async def running(*shown):
 
 
 def connected(*nodes):
-    return all(node.told[-1:] and node.told[-1][0] in ("connected", "message") for node in nodes)
+    return all(node.events[-1:] and node.events[-1][0] in ("connected", "message") for node in nodes)
 
 
-def refused(caplog, *words):
+def refused(caplog, *fragments):
     text = "\n".join(line for line in caplog.text.splitlines() if "peer connection refused" in line)
-    return all(word in text for word in words)
+    return all(fragment in text for fragment in fragments)
 
 
-async def stays_refused(nodes, caplog, *words):
-    await eventually(lambda: refused(caplog, *words), WITHIN_S)
-    assert [node.told for node in nodes] == [[], []]
+async def stays_refused(nodes, caplog, *fragments):
+    await eventually(lambda: refused(caplog, *fragments), WITHIN_S)
+    assert [node.events for node in nodes] == [[], []]
 
 
-async def test_a_node_of_another_authority_is_refused_and_both_say_why(authority, other_authority, caplog):
-    shown = CertReloader(authority.files("n1"), "n1"), CertReloader(other_authority.files("n2"), "n2")
-    async with running(*((keeper, None) for keeper in shown)) as nodes:
-        words = "n2 at 127.0.0.1", "shows a certificate of an authority that is not trusted here: compare --tls-ca"
-        await stays_refused(nodes, caplog, *words, "does not trust the authority of this node's certificate")
+async def test_untrusted_ca_is_refused_and_logged_on_both_nodes(authority, other_authority, caplog):
+    reloaders = CertReloader(authority.files("n1"), "n1"), CertReloader(other_authority.files("n2"), "n2")
+    async with running(*((reloader, None) for reloader in reloaders)) as nodes:
+        fragments = "n2 at 127.0.0.1", "presented a certificate from an untrusted CA: compare --tls-ca"
+        await stays_refused(nodes, caplog, *fragments, "does not trust the CA of this node's certificate")
 
 
-@pytest.mark.parametrize("late", IDS)
-async def test_an_expired_certificate_is_refused_and_both_say_so(authority, tmp_path, caplog, late):
-    made = {node: authority.files(node, days=1, age_days=3 if node == late else 0) for node in IDS}
-    async with running(*((CertReloader(made[node], node), None) for node in IDS)) as nodes:
-        words = "shows a certificate that has expired", "refuses this node's certificate as expired"
-        await stays_refused(nodes, caplog, *words)
+@pytest.mark.parametrize("expired", IDS)
+async def test_expired_certificate_is_refused_and_logged_on_both_nodes(authority, tmp_path, caplog, expired):
+    files = {node: authority.files(node, days=1, age_days=3 if node == expired else 0) for node in IDS}
+    async with running(*((CertReloader(files[node], node), None) for node in IDS)) as nodes:
+        fragments = "presented a certificate that has expired", "rejected this node's certificate as expired"
+        await stays_refused(nodes, caplog, *fragments)
 
 
-@pytest.mark.parametrize("liar", IDS)
-async def test_a_certificate_for_another_name_is_refused(authority, caplog, liar):
+@pytest.mark.parametrize("misnamed", IDS)
+async def test_certificate_for_another_node_is_refused(authority, caplog, misnamed):
     files = {node: authority.files(node) for node in (*IDS, "n3")}
-    keepers = {
-        node: CertReloader(files["n3"], "n3") if node == liar else CertReloader(files[node], node) for node in IDS
+    reloaders = {
+        node: CertReloader(files["n3"], "n3") if node == misnamed else CertReloader(files[node], node) for node in IDS
     }
-    async with running(*((keepers[node], None) for node in IDS)) as nodes:
-        await stays_refused(nodes, caplog, f"{liar} at 127.0.0.1", f"shows a certificate for n3, not for {liar}")
+    async with running(*((reloaders[node], None) for node in IDS)) as nodes:
+        await stays_refused(
+            nodes, caplog, f"{misnamed} at 127.0.0.1", f"presented a certificate for n3, not for {misnamed}"
+        )
 
 
 @pytest.mark.parametrize("plain", IDS)
 @pytest.mark.parametrize("secret", [None, SECRET], ids=["no secret", "secret"])
-async def test_a_plain_peer_is_refused_whoever_dials(authority, caplog, plain, secret):
-    keepers = {node: None if node == plain else CertReloader(authority.files(node), node) for node in IDS}
-    word = {
-        "n1": "does not speak TLS: it needs --tls-cert, --tls-key and --tls-ca, as this node has",
-        "n2": "speaks TLS, and this node has no certificate: it needs --tls-cert, --tls-key and --tls-ca",
+async def test_peer_without_tls_is_refused_in_both_directions(authority, caplog, plain, secret):
+    reloaders = {node: None if node == plain else CertReloader(authority.files(node), node) for node in IDS}
+    fragment = {
+        "n1": "does not use TLS: like this node, it needs --tls-cert, --tls-key and --tls-ca",
+        "n2": "uses TLS, but this node has no certificate: set --tls-cert, --tls-key and --tls-ca",
     }[plain]
-    async with running(*((keepers[node], secret) for node in IDS)) as nodes:
-        await stays_refused(nodes, caplog, word)
+    async with running(*((reloaders[node], secret) for node in IDS)) as nodes:
+        await stays_refused(nodes, caplog, fragment)
 
 
-async def test_the_dialer_of_a_plain_peer_says_that_it_hung_up(authority, caplog):
+async def test_dialer_logs_that_a_peer_without_tls_closed_the_connection(authority, caplog):
     async with running((CertReloader(authority.files("n1"), "n1"), None), (None, None)) as nodes:
-        await stays_refused(nodes, caplog, "n2 at 127.0.0.1", "ended the connection before the handshake was done")
+        await stays_refused(nodes, caplog, "n2 at 127.0.0.1", "closed the connection during the handshake")
 
 
 @pytest.mark.parametrize("secrets", [(SECRET, b"another of sixteen bytes"), (SECRET, None), (None, SECRET)])
-async def test_a_certificate_does_not_replace_the_secret(authority, caplog, secrets):
-    shown = [(CertReloader(authority.files(node), node), secret) for node, secret in zip(IDS, secrets, strict=True)]
-    async with running(*shown) as nodes:
+async def test_secret_is_still_required_with_a_certificate(authority, caplog, secrets):
+    credentials = [
+        (CertReloader(authority.files(node), node), secret) for node, secret in zip(IDS, secrets, strict=True)
+    ]
+    async with running(*credentials) as nodes:
         await stays_refused(nodes, caplog, "cluster secret")
 
 
-async def test_new_files_serve_new_connections_and_those_that_stand_go_on(authority):
+async def test_reloaded_certificate_applies_to_new_connections_only(authority):
     files = {node: authority.files(node) for node in IDS}
-    keepers = {node: CertReloader(files[node], node) for node in IDS}
-    async with running(*((keepers[node], None) for node in IDS)) as (one, other):
+    reloaders = {node: CertReloader(files[node], node) for node in IDS}
+    async with running(*((reloaders[node], None) for node in IDS)) as (one, other):
         await eventually(lambda: connected(one, other), WITHIN_S)
-        stream = one.transport._connections["n2"]
+        connection = one.transport._connections["n2"]
         before = serial(other, "n1")
-        authority.put(files["n1"], authority.make("n1"))
-        keepers["n1"].poll()
-        keepers["n1"].poll()
+        authority.install(files["n1"], authority.issue("n1"))
+        reloaders["n1"].poll()
+        reloaders["n1"].poll()
         one.transport.send("n2", [frame(1)])
-        await eventually(lambda: ("message", 1) in other.told, WITHIN_S)
-        assert one.transport._connections["n2"] is stream
+        await eventually(lambda: ("message", 1) in other.events, WITHIN_S)
+        assert one.transport._connections["n2"] is connection
         assert serial(other, "n1") == before
-        stream._transport.abort()
-        await eventually(lambda: other.told.count(("connected", "n1")) == 2, WITHIN_S)
+        connection._transport.abort()
+        await eventually(lambda: other.events.count(("connected", "n1")) == 2, WITHIN_S)
         assert serial(other, "n1") != before
 
 
@@ -133,7 +137,7 @@ def serial(node, peer):
     return node.transport._connections[peer]._tls._tls.getpeercert()["serialNumber"]
 
 
-async def test_another_authority_is_brought_in_without_an_interruption(authority, other_authority, tmp_path):
+async def test_ca_rotation_with_a_bundle_keeps_peers_connected(authority, other_authority, tmp_path):
     both = tmp_path / "both.pem"
     both.write_bytes(authority.pair.cert + other_authority.pair.cert)
     old = {node: msgspec.structs.replace(authority.files(node), ca=str(both)) for node in IDS}
@@ -142,19 +146,21 @@ async def test_another_authority_is_brought_in_without_an_interruption(authority
         await eventually(lambda: connected(*nodes), WITHIN_S)
 
 
-async def test_a_node_whose_files_do_not_fit_speaks_to_nobody_until_they_do(authority, caplog):
+async def test_node_with_invalid_certificate_files_refuses_peers_until_they_are_fixed(authority, caplog):
     files = {node: authority.files(node) for node in IDS}
-    gone = msgspec.structs.replace(files["n2"], key=files["n2"].key + ".later")
-    waiting = CertReloader(gone, "n2")
-    async with running((CertReloader(files["n1"], "n1"), None), (waiting, None)) as nodes:
-        await stays_refused(nodes, caplog, "is not spoken to", "cannot be read: No such file or directory")
-        Path(files["n2"].key).rename(gone.key)
-        waiting.poll()
-        waiting.poll()
+    missing_key = msgspec.structs.replace(files["n2"], key=files["n2"].key + ".later")
+    reloader = CertReloader(missing_key, "n2")
+    async with running((CertReloader(files["n1"], "n1"), None), (reloader, None)) as nodes:
+        await stays_refused(
+            nodes, caplog, "this node has no valid certificate", "cannot be read: No such file or directory"
+        )
+        Path(files["n2"].key).rename(missing_key.key)
+        reloader.poll()
+        reloader.poll()
         await eventually(lambda: connected(*nodes), WITHIN_S)
 
 
-async def test_stalled_handshakes_are_bounded_in_number_and_time_and_move_nobody(authority):
+async def test_stalled_tls_handshakes_are_bounded_and_do_not_affect_peers(authority):
     async with running(*((CertReloader(authority.files(node), node), None) for node in IDS)) as (one, other):
         await eventually(lambda: connected(one, other), WITHIN_S)
         hello = one.transport.create_tls_stream(server=False).outgoing()
@@ -162,20 +168,21 @@ async def test_stalled_handshakes_are_bounded_in_number_and_time_and_move_nobody
         strangers = []
         for number in range(limits.PEER_HANDSHAKES_MAX * 2):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
-            writer.write(hello[: number * 7] if number % 2 else hello)  # half a hello, or one and then silence
+            # a partial ClientHello, or a full one and then silence
+            writer.write(hello[: number * 7] if number % 2 else hello)
             strangers.append((reader, writer))
         await eventually(lambda: len(other.transport._handshakes) == limits.PEER_HANDSHAKES_MAX, WITHIN_S)
         for number in range(200):
             one.transport.send("n2", [frame(number)])
-            await eventually(lambda n=number: ("message", n) in other.told, WITHIN_S)
+            await eventually(lambda n=number: ("message", n) in other.events, WITHIN_S)
             assert len(other.transport._handshakes) <= limits.PEER_HANDSHAKES_MAX
         one.transport._connections["n2"]._transport.abort()
-        await eventually(lambda: other.told.count(("connected", "n1")) == 2, WITHIN_S)
-        begin = time.monotonic()
+        await eventually(lambda: other.events.count(("connected", "n1")) == 2, WITHIN_S)
+        start = time.monotonic()
         for reader, writer in strangers:
             with contextlib.suppress(ConnectionResetError):
                 await asyncio.wait_for(reader.read(), WITHIN_S)
             writer.close()
-        assert time.monotonic() - begin < 10 * limits.PEER_HANDSHAKE_S_MAX
+        assert time.monotonic() - start < 10 * limits.PEER_HANDSHAKE_S_MAX
         assert not other.transport._handshakes
         assert connected(one, other)

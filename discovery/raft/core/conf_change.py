@@ -22,11 +22,11 @@ from discovery.raft.protocol.types import Settings
 _SILENT_PERIODS: Final = 3
 """The leader does not wait for a peer that has not responded for this many heartbeat periods."""
 _REPLACEMENT_WAIT_S: Final = 2.0
-"""Time for a removed member's replacement to connect. It was rejected until the removal and must redial."""
+"""Time for the replacement of a removed member to connect; it was rejected until the removal."""
 
 
 def _is_in_sync(core: Core, settings: Settings, peer: str) -> bool:
-    """Return whether a voter is responsive and needs no snapshot, so that it could lead or complete a quorum at once."""
+    """Return whether a voter responds and needs no snapshot, so that it could lead or complete a quorum at once."""
     if peer not in core.voters:
         return False
     node = core.nodes[peer]

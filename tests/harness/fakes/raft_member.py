@@ -1,7 +1,7 @@
-"""A bare Raft member for tests: a machine that keeps a list, in this process or in one of its own.
+"""A minimal Raft member for tests, with a list as its state machine. It runs in-process or as its own process.
 
-As a program (``python -m harness.fakes.raft_member JSON``) it speaks lines of JSON: on stdin what to do, on stdout
-what happened. The tests kill it without warning and start it again on the same directory.
+As a program (``python -m harness.fakes.raft_member JSON``) it reads JSON commands from stdin and writes JSON results to
+stdout, one per line. The tests kill it without warning and restart it on the same directory.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _LINE_BYTES_MAX: Final = 1 << 24
 
 
 class ItemsMachine:
-    """The simplest state machine: a list of the commands applied; ``apply`` answers the new length."""
+    """A state machine that lists the applied commands. ``apply`` returns the new length."""
 
     def __init__(self) -> None:
         self.items: list[bytes] = []
@@ -38,13 +38,13 @@ class ItemsMachine:
         self.roles: list[tuple[Role, int, str | None, bool]] = []
 
     def apply(self, command: bytes, meta: Meta) -> int:
-        """Append."""
+        """Append the command."""
         self.time_ms = max(self.time_ms, meta.time_ms)
         self.items.append(command)
         return len(self.items)
 
     def snapshot(self) -> Callable[[], Iterator[bytes]]:
-        """A copy of the list."""
+        """Copy the list and return a function that yields it in chunks."""
         items, time_ms = self.items.copy(), self.time_ms
 
         def chunks() -> Iterator[bytes]:
@@ -62,27 +62,27 @@ class ItemsMachine:
         return chunks
 
     def load(self, chunks: Iterator[bytes]) -> ItemsMachine:
-        """The copy again."""
-        loaded = ItemsMachine()
+        """Build a machine from a snapshot's chunks."""
+        machine = ItemsMachine()
         try:
-            loaded.time_ms = msgspec.msgpack.decode(next(chunks), type=int)
+            machine.time_ms = msgspec.msgpack.decode(next(chunks), type=int)
             for chunk in chunks:
-                loaded.items += msgspec.msgpack.decode(chunk, type=list[bytes])
+                machine.items += msgspec.msgpack.decode(chunk, type=list[bytes])
         except (msgspec.MsgspecError, StopIteration) as error:
-            raise CorruptData(f"no list: {error}") from error
-        return loaded
+            raise CorruptData(f"invalid snapshot: {error}") from error
+        return machine
 
     def install(self, state: ItemsMachine) -> None:
-        """Take its place."""
+        """Replace the state with a loaded one."""
         self.items, self.time_ms = state.items, state.time_ms
 
     def role(self, role: Role, term: int, leader: str | None, ready: bool) -> None:
-        """Remember."""
+        """Record the role change."""
         self.roles.append((role, term, leader, ready))
 
 
 class _CommandLoop:
-    """Does what the lines on stdin say."""
+    """The executor of the commands on stdin."""
 
     def __init__(self, raft: Raft, machine: ItemsMachine) -> None:
         self._raft, self._machine = raft, machine
@@ -97,7 +97,7 @@ class _CommandLoop:
         }
 
     async def run(self) -> None:
-        """Until stdin ends."""
+        """Run commands until stdin is closed."""
         reader = asyncio.StreamReader(limit=_LINE_BYTES_MAX)
         loop = asyncio.get_running_loop()
         await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
@@ -107,35 +107,35 @@ class _CommandLoop:
             task.add_done_callback(self._tasks.discard)
         await self._raft.stop()
 
-    async def _handle(self, wish: dict[str, Any]) -> None:
+    async def _handle(self, request: dict[str, Any]) -> None:
         try:
-            answer = await self._handlers[wish["do"]](wish)
+            response = await self._handlers[request["do"]](request)
         except RegistryError as error:
-            answer = {"error": error.code, "detail": error.detail}
-        _emit({"id": wish["id"], **answer})
+            response = {"error": error.code, "detail": error.detail}
+        _emit({"id": request["id"], **response})
 
-    async def _status(self, wish: dict[str, Any]) -> dict[str, Any]:
+    async def _status(self, request: dict[str, Any]) -> dict[str, Any]:
         return {"status": msgspec.to_builtins(self._raft.status()), "waiting": self._raft.waiting()}
 
-    async def _propose(self, wish: dict[str, Any]) -> dict[str, Any]:
-        length = await self._raft.propose(wish["item"].encode(), wish.get("timeout", 5.0))
+    async def _propose(self, request: dict[str, Any]) -> dict[str, Any]:
+        length = await self._raft.propose(request["item"].encode(), request.get("timeout", 5.0))
         return {"length": length}
 
-    async def _barrier(self, wish: dict[str, Any]) -> dict[str, Any]:
-        await self._raft.read_barrier(wish.get("timeout", 5.0))
+    async def _barrier(self, request: dict[str, Any]) -> dict[str, Any]:
+        await self._raft.read_barrier(request.get("timeout", 5.0))
         return {"length": len(self._machine.items)}
 
-    async def _items(self, wish: dict[str, Any]) -> dict[str, Any]:
+    async def _items(self, request: dict[str, Any]) -> dict[str, Any]:
         return {"items": [item.decode()[:64] for item in self._machine.items]}
 
-    async def _load(self, wish: dict[str, Any]) -> dict[str, Any]:
-        """Propose without end; each acknowledgement is a line at once, so that a kill cannot take it back."""
-        padding = "." * wish.get("size", 0)
+    async def _load(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Propose forever. Each acknowledgment is printed at once, so that a kill cannot hide it."""
+        padding = "." * request.get("size", 0)
 
         async def caller(number: int) -> None:
             count = 0
             while True:
-                item = f"{wish['prefix']}-{number}-{count}"
+                item = f"{request['prefix']}-{number}-{count}"
                 count += 1
                 with contextlib.suppress(RegistryError):
                     await self._raft.propose(f"{item} {padding}".encode(), 2.0)
@@ -143,29 +143,29 @@ class _CommandLoop:
                     continue
                 await asyncio.sleep(0.01)
 
-        await asyncio.gather(*(caller(number) for number in range(wish["callers"])))
+        await asyncio.gather(*(caller(number) for number in range(request["callers"])))
         return {}
 
-    async def _bench(self, wish: dict[str, Any]) -> dict[str, Any]:
-        callers, total = wish["callers"], wish["total"]
-        command = b"x" * wish.get("size", 20)
+    async def _bench(self, request: dict[str, Any]) -> dict[str, Any]:
+        callers, total = request["callers"], request["total"]
+        command = b"x" * request.get("size", 20)
         times: list[float] = []
-        stalls = asyncio.create_task(_max_loop_lag_ms())
+        lag = asyncio.create_task(_max_loop_lag_ms())
 
         async def caller() -> None:
             for _ in range(total // callers):
-                begin = time.perf_counter()
+                start = time.perf_counter()
                 await self._raft.propose(command, 10.0)
-                times.append(time.perf_counter() - begin)
+                times.append(time.perf_counter() - start)
 
-        begin = time.perf_counter()
+        start = time.perf_counter()
         await asyncio.gather(*(caller() for _ in range(callers)))
-        took = time.perf_counter() - begin
+        duration_s = time.perf_counter() - start
         times.sort()
-        stalls.cancel()
+        lag.cancel()
         return {
-            "stall_ms": await stalls,
-            "per_s": len(times) / took,
+            "stall_ms": await lag,
+            "per_s": len(times) / duration_s,
             "p50_ms": times[len(times) // 2] * 1e3,
             "p99_ms": times[len(times) * 99 // 100] * 1e3,
             "max_ms": times[-1] * 1e3,
@@ -173,18 +173,18 @@ class _CommandLoop:
 
 
 async def _max_loop_lag_ms() -> float:
-    """The longest time, in ms, that the loop was late, until cancelled."""
+    """Return the longest event loop delay in ms, once cancelled."""
     worst = 0.0
     with contextlib.suppress(asyncio.CancelledError):
         while True:
-            begin = time.perf_counter()
+            start = time.perf_counter()
             await asyncio.sleep(0.001)
-            worst = max(worst, time.perf_counter() - begin - 0.001)
+            worst = max(worst, time.perf_counter() - start - 0.001)
     return worst * 1e3
 
 
-def _emit(answer: dict[str, Any]) -> None:
-    sys.stdout.write(json.dumps(answer) + "\n")
+def _emit(response: dict[str, Any]) -> None:
+    sys.stdout.write(json.dumps(response) + "\n")
     sys.stdout.flush()
 
 
@@ -199,7 +199,7 @@ async def _main(options: dict[str, Any]) -> None:
         settings=msgspec.convert(options.get("settings", {}), Settings),
         **options.get("log", {}),
     )
-    if options.get("lying_disk"):  # a disk whose sync does nothing: a test must notice
+    if options.get("lying_disk"):  # syncs do nothing, which the power-loss test must detect
         RealDisk.sync = RealDisk.sync_dir = lambda *_: None  # type: ignore[assignment, method-assign]
     raft = Raft(config, machine)
     await raft.start([socket.socket(fileno=options["fd"])])

@@ -1,4 +1,4 @@
-"""Engines on a table: messages lie in a queue until a test delivers or drops them. Time moves only by hand."""
+"""Raft engines on a fake network. Messages stay queued until a test delivers or drops them, and time is manual."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from discovery.core import feature_levels
 from discovery.errors import DiskFull
 from discovery.raft.core.engine import Engine
 from discovery.raft.core.syncobj import Core
-from discovery.raft.protocol import messages as codec
 from discovery.raft.protocol.configuration import Change, Configuration, Member, initial_configuration
+from discovery.raft.protocol.messages import RaftMessage, decode, encode
 from discovery.raft.protocol.types import EngineStatus, Job, Output, Role, Settings, run_job
 from discovery.raft.storage.snapshots import SnapshotStore
 from discovery.raft.storage.wal import Wal
@@ -24,7 +24,7 @@ SMALL = Settings(snapshot_bytes=1 << 40, batch_bytes=2048, window_bytes=8192, ch
 
 
 class ListMachine:
-    """A state machine that remembers what it was given; a command ``boom`` raises."""
+    """A state machine that records its commands. The command ``boom`` raises."""
 
     def __init__(self) -> None:
         self.applied: list[bytes] = []
@@ -33,7 +33,7 @@ class ListMachine:
         self.time_ms = 0
 
     def apply(self, command: bytes, meta: Meta) -> object:
-        """Remember; the result is the number of commands so far."""
+        """Record the command and return the number of commands so far."""
         if command == b"boom":
             raise ValueError(command)
         self.applied.append(command)
@@ -42,83 +42,83 @@ class ListMachine:
         return len(self.applied)
 
     def snapshot(self) -> Callable[[], Iterator[bytes]]:
-        """A copy."""
+        """Copy the state and return a function that yields it in chunks."""
         data = msgspec.msgpack.encode((self.time_ms, self.applied))
-        return lambda: iter([data[at : at + 256] for at in range(0, len(data), 256)])
+        return lambda: iter([data[offset : offset + 256] for offset in range(0, len(data), 256)])
 
     def load(self, chunks: Iterator[bytes]) -> Any:
-        """From chunks."""
+        """Decode a snapshot."""
         return msgspec.msgpack.decode(b"".join(chunks), type=tuple[int, list[bytes]])
 
     def install(self, state: Any) -> None:
-        """Swap."""
+        """Replace the state with a loaded one."""
         self.time_ms, self.applied = state
 
     def role(self, role: Role, term: int, leader: str | None, ready: bool) -> None:
-        """Remember."""
+        """Record the role change."""
         self.roles.append((role, term, leader, ready))
 
 
 class FakeNode:
-    """One engine with its disk and what it answered."""
+    """One engine with its simulated disk and the results that it returned."""
 
-    def __init__(self, rig: FakeNetwork, name: str) -> None:
-        self.network, self.name = rig, name
+    def __init__(self, network: FakeNetwork, name: str) -> None:
+        self.network, self.name = network, name
         self.disk = SimDisk(random.Random(name))  # noqa: S311
         self.results: dict[Any, Any] = {}
         self.jobs: list[Job] = []
         self.output: Output | None = None
-        self.settings = rig.settings
+        self.settings = network.settings
         self.start()
 
     def start(self) -> None:
-        """Start a process on what the disk holds."""
-        rig = self.network
-        self.wal = Wal.open(self.disk, segment_bytes=1024, retained_bytes=rig.retained_bytes)
+        """Start a new engine on the current content of the disk."""
+        network = self.network
+        self.wal = Wal.open(self.disk, segment_bytes=1024, retained_bytes=network.retained_bytes)
         self.snapshots = SnapshotStore(self.disk)
         self.machine = ListMachine()
         self.engine = Engine(
             node_id=self.name,
-            peers=[other for other in rig.names if other != self.name],
+            peers=[other for other in network.names if other != self.name],
             wal=self.wal,
             snapshots=self.snapshots,
             machine=self.machine,
-            clock=lambda: rig.now,
-            wall_ms=lambda: int(rig.now * 1000),
-            random=random.Random(f"{self.name}{rig.now}"),  # noqa: S311
+            clock=lambda: network.now,
+            wall_ms=lambda: int(network.now * 1000),
+            random=random.Random(f"{self.name}{network.now}"),  # noqa: S311
             settings=self.settings,
-            core_class=rig.core_class,
-            incarnation=rig.incarnation(self.name),
-            members=rig.members,
-            level=rig.level_of(self.name),
+            core_class=network.core_class,
+            incarnation=network.incarnation(self.name),
+            members=network.members,
+            level=network.level_of(self.name),
         )
         self.core = self.engine._core
 
     @property
     def status(self) -> EngineStatus:
-        """The engine's."""
+        """The engine's status."""
         return self.engine.status()
 
     @property
     def log(self) -> list[tuple[int, int]]:
-        """(index, term) of each entry."""
+        """The (index, term) of each entry."""
         return [(index, term) for _, index, term in self.wal[:]]
 
     def step(self) -> Output:
-        """One pass with its sync; what it sends goes into the rig's queue."""
+        """Run one pass and its sync, and queue the messages that it sends."""
         output = self.begin()
         self.finish(output)
         return output
 
     def begin(self) -> Output:
-        """The first half of a pass: before the sync."""
+        """Run the part of a pass before the sync."""
         output = self.engine.step()
         self.network.post(self.name, output.early)
         self.jobs += output.jobs
         return output
 
     def finish(self, output: Output) -> None:
-        """The second half: the sync and what follows it; without room nothing follows it."""
+        """Sync, send the late messages unless the disk is full, and record the results."""
         try:
             if output.batch is not None:
                 self.wal.write(output.batch)
@@ -132,7 +132,7 @@ class FakeNode:
             self.results[token] = result
 
     def run_jobs(self) -> None:
-        """Do what waits for a thread."""
+        """Run the pending snapshot jobs."""
         jobs, self.jobs = self.jobs, []
         for job in jobs:
             result: Any = None
@@ -144,7 +144,7 @@ class FakeNode:
             self.engine.job_done(job, result)
 
     def wipe(self) -> None:
-        """Lose the data directory, and start on an empty one."""
+        """Restart with an empty data directory."""
         self.network.isolate(self.name)
         self.network.queue = [item for item in self.network.queue if item[0] != self.name]
         self.network.wiped[self.name] = self.network.wiped.get(self.name, 0) + 1
@@ -152,7 +152,7 @@ class FakeNode:
         self.start()
 
     def restart(self, *, power: bool = False) -> None:
-        """Kill -9 (or loss of power) and start."""
+        """Restart after kill -9, or after a power loss."""
         self.network.isolate(self.name)
         self.network.queue = [item for item in self.network.queue if item[0] != self.name]
         if power:
@@ -163,7 +163,7 @@ class FakeNode:
 
 
 class FakeNetwork:
-    """Some engines and the table between them."""
+    """A set of engines and the message queue between them."""
 
     def __init__(
         self,
@@ -176,9 +176,12 @@ class FakeNetwork:
         levels: dict[str, int] | None = None,
         level: int = feature_levels.LEVEL,
     ) -> None:
-        """``voters``: only the first so many are members, the others may be added; ``None``: all are.
+        """Create ``count`` connected nodes named a, b, c, ...
 
-        ``known``: the feature levels that nodes know, the latest unless named; ``level``: that of the cluster.
+        Args:
+            voters: how many of them are members initially; ``None`` means all. The others can be added.
+            levels: the feature level that each node supports; the default is the latest.
+            level: the cluster's initial feature level.
         """
         self.levels = levels or {}
         self.now = 1000.0
@@ -188,7 +191,7 @@ class FakeNetwork:
         if voters is not None:
             self.members = initial_configuration({name: Member("", f"{name}-0") for name in self.names[:voters]}, level)
         self.core_class, self.settings, self.retained_bytes = core_class, settings, retained_bytes
-        self.queue: list[tuple[str, str, codec.RaftMessage]] = []
+        self.queue: list[tuple[str, str, RaftMessage]] = []
         self.links: set[tuple[str, str]] = set()
         self.stopped: set[str] = set()
         self.hold_jobs = False
@@ -200,33 +203,33 @@ class FakeNetwork:
         return self.nodes[name]
 
     def incarnation(self, name: str) -> str:
-        """Of the data directory that a node has now."""
+        """Return the incarnation of a node's current data directory."""
         return f"{name}-{self.wiped.get(name, 0)}" if self.members is not None else ""
 
     def level_of(self, name: str) -> int:
-        """The highest feature level that the version of a node knows."""
+        """Return the highest feature level that a node supports."""
         return self.levels.get(name, feature_levels.LEVEL)
 
-    def post(self, source: str, messages: Sequence[tuple[str, codec.RaftMessage]]) -> None:
-        """Lay messages on the table, if there is a stream."""
+    def post(self, source: str, messages: Sequence[tuple[str, RaftMessage]]) -> None:
+        """Queue the messages whose sender and receiver are connected."""
         self.queue += [(source, target, message) for target, message in messages if (source, target) in self.links]
 
-    def inject(self, source: str, target: str, message: codec.RaftMessage) -> None:
-        """Deliver a message that nobody sent; a pass follows."""
+    def inject(self, source: str, target: str, message: RaftMessage) -> None:
+        """Deliver a made-up message and run a pass on the receiver."""
         self.nodes[target].engine.receive(source, message)
         self.nodes[target].step()
 
     def join(self, name: str, *others: str) -> None:
-        """Connect a node with the others (all)."""
+        """Connect a node to ``others``, or to all nodes."""
         for other in others or self.names:
             if other != name and (name, other) not in self.links:
                 self.links |= {(name, other), (other, name)}
-                for here, there in ((name, other), (other, name)):
-                    self.nodes[here].engine.level_announced(there, self.level_of(there))
-                    self.nodes[here].engine.connected(there, self.incarnation(there))
+                for local, remote in ((name, other), (other, name)):
+                    self.nodes[local].engine.level_announced(remote, self.level_of(remote))
+                    self.nodes[local].engine.connected(remote, self.incarnation(remote))
 
     def isolate(self, name: str, *others: str, hint: bool = False) -> None:
-        """End a node's streams to the others (all); what is on the table between them is lost."""
+        """Disconnect a node from ``others``, or from all nodes, and drop the messages queued between them."""
         for other in others or self.names:
             if (name, other) in self.links:
                 self.links -= {(name, other), (other, name)}
@@ -235,16 +238,16 @@ class FakeNetwork:
                 self.nodes[other].engine.disconnected(name, hint)
 
     def deliver(self) -> None:
-        """Hand over everything that lies on the table now."""
+        """Deliver all queued messages, except to stopped nodes."""
         queue, self.queue = self.queue, []
         for source, target, message in queue:
             if target in self.stopped:
                 self.queue.append((source, target, message))
             else:
-                self.nodes[target].engine.receive(source, codec.decode(codec.encode(message)))  # type: ignore[arg-type]
+                self.nodes[target].engine.receive(source, decode(encode(message)))  # type: ignore[arg-type]
 
     def settle(self, passes: int = 200) -> None:
-        """Pass and deliver until nothing moves at this instant."""
+        """Run passes and deliver messages, without advancing the time, until nothing is due."""
         for _ in range(passes):
             self.deliver()
             busy = [node for node in self.nodes.values() if node.name not in self.stopped and self._due(node)]
@@ -259,7 +262,7 @@ class FakeNetwork:
         return node.engine.next_deadline() <= self.now
 
     def run(self, seconds: float) -> None:
-        """Let time go by, instant after instant."""
+        """Advance the time from one deadline to the next."""
         end = self.now + seconds
         self.settle()
         while self.now < end:
@@ -269,17 +272,17 @@ class FakeNetwork:
             self.settle()
 
     def elect(self, name: str) -> None:
-        """Make a node campaign now; it wins if its peers let it."""
+        """Make a node campaign now. It wins if its peers vote for it."""
         self.nodes[name].engine._prevote.campaign()
         self.nodes[name].step()
         self.settle()
 
     def propose(self, name: str, command: bytes, *, within: float = 5.0, term: int | None = None) -> None:
-        """Propose at a node; the token is the command."""
+        """Propose a command on a node. The command is also its token."""
         self.nodes[name].engine.propose(command, command, self.now + within, term)
 
     def change(self, name: str, change: Change) -> Any:
-        """Ask a node for a change of members; what it answered, ``None`` if nothing yet."""
+        """Request a membership change and return its result, or ``None`` if it is still pending."""
         node = self.nodes[name]
         node.results.pop(change, None)
         node.engine.change(change, change)
@@ -287,5 +290,5 @@ class FakeNetwork:
         return node.results.get(change)
 
     def leaders(self) -> list[str]:
-        """Names of those that lead and are ready."""
+        """Return the names of the running nodes that lead and are ready."""
         return [node.name for node in self.nodes.values() if node.name not in self.stopped and node.status.ready]

@@ -1,4 +1,4 @@
-"""The certificate in use: follows its files, keeps the old one when the new do not fit, and says when it ends."""
+"""Certificate reloading: it follows file changes, keeps the old certificate on errors, and warns before expiry."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def _log(caplog):
     caplog.set_level(logging.INFO, "discovery.security.cert_reloader")
 
 
-class Wall:
-    """A clock that the test moves."""
+class FakeWallClock:
+    """A wall clock that the test advances."""
 
     def __init__(self):
         self.now = time.time()
@@ -37,102 +37,102 @@ class Wall:
         return self.now
 
 
-def test_a_change_is_taken_up_when_it_has_stayed_for_a_look(authority):
+def test_change_is_loaded_once_stable_for_one_poll(authority):
     files = authority.files("n1", days=10)
-    keeper = CertReloader(files, "n1")
-    first = keeper.current
-    keeper.poll()
-    assert keeper.current is first
-    authority.put(files, authority.make("n1", days=200))
-    keeper.poll()
-    assert keeper.current is first  # the key may be there and the certificate not yet
-    keeper.poll()
-    assert keeper.current.expires - first.expires > 100 * DAY_S
-    taken = keeper.current
-    keeper.poll()
-    assert keeper.current is taken
+    reloader = CertReloader(files, "n1")
+    first = reloader.current
+    reloader.poll()
+    assert reloader.current is first
+    authority.install(files, authority.issue("n1", days=200))
+    reloader.poll()
+    assert reloader.current is first  # the key may be written before the certificate
+    reloader.poll()
+    assert reloader.current.expires - first.expires > 100 * DAY_S
+    reloaded = reloader.current
+    reloader.poll()
+    assert reloader.current is reloaded
 
 
-def test_a_change_half_made_is_never_seen(authority):
+def test_half_written_change_is_not_loaded(authority):
     files = authority.files("n1")
-    keeper = CertReloader(files, "n1")
-    pair = authority.make("n1", days=200)
-    keeper.poll()
+    reloader = CertReloader(files, "n1")
+    pair = authority.issue("n1", days=200)
+    reloader.poll()
     Path(files.key).write_bytes(pair.key)
-    keeper.poll()
+    reloader.poll()
     Path(files.cert).write_bytes(pair.cert)
-    keeper.poll()
-    keeper.poll()
-    assert keeper.load_error == ""
-    assert keeper.current.expires - time.time() > 100 * DAY_S
+    reloader.poll()
+    reloader.poll()
+    assert reloader.load_error == ""
+    assert reloader.current.expires - time.time() > 100 * DAY_S
 
 
 @pytest.mark.parametrize(
-    ("spoil", "word"),
+    ("damage", "fragment"),
     [
-        (lambda made, files: Path(files.key).write_text("junk"), "in PEM"),
-        (lambda made, files: Path(files.key).write_bytes(made.make("n1").key), "is not the key of"),
-        (lambda made, files: Path(files.cert).unlink(), "cannot be read: No such file or directory"),
-        (lambda made, files: made.put(files, made.make("n2")), "is not for node n1"),
-        (lambda made, files: Path(files.ca).write_text(""), "holds no certificate of an authority"),
+        (lambda ca, files: Path(files.key).write_text("junk"), "in PEM"),
+        (lambda ca, files: Path(files.key).write_bytes(ca.issue("n1").key), "does not match the certificate"),
+        (lambda ca, files: Path(files.cert).unlink(), "cannot be read: No such file or directory"),
+        (lambda ca, files: ca.install(files, ca.issue("n2")), "is not for node n1"),
+        (lambda ca, files: Path(files.ca).write_text(""), "contains no CA certificate"),
     ],
-    ids=["junk", "another key", "gone", "another node's", "empty authority"],
+    ids=["junk", "another key", "missing", "another node", "empty CA"],
 )
-def test_files_that_do_not_fit_are_named_once_and_the_old_stay_in_use(authority, caplog, spoil, word):
+def test_invalid_files_are_logged_once_and_the_old_certificate_is_kept(authority, caplog, damage, fragment):
     files = authority.files("n1")
-    keeper = CertReloader(files, "n1")
-    first = keeper.current
-    spoil(authority, files)
+    reloader = CertReloader(files, "n1")
+    first = reloader.current
+    damage(authority, files)
     for _ in range(5):
-        keeper.poll()
-    assert keeper.current is first
-    assert word in keeper.load_error
+        reloader.poll()
+    assert reloader.current is first
+    assert fragment in reloader.load_error
     errors = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
     assert len(errors) == 1
-    assert word in errors[0]
-    assert errors[0].endswith("the one before stays in use")
+    assert fragment in errors[0]
+    assert errors[0].endswith("keeping the previous one")
     authority.ca.write_bytes(authority.pair.cert)
-    authority.put(files, authority.make("n1"))
-    keeper.poll()
-    keeper.poll()
-    assert keeper.load_error == ""
-    assert keeper.current is not first
+    authority.install(files, authority.issue("n1"))
+    reloader.poll()
+    reloader.poll()
+    assert reloader.load_error == ""
+    assert reloader.current is not first
 
 
-def test_a_node_without_files_that_fit_waits_for_them(authority, caplog):
+def test_missing_files_are_loaded_when_they_appear(authority, caplog):
     files = authority.files("n1")
-    gone = msgspec.structs.replace(files, cert=files.cert + ".later")
-    keeper = CertReloader(gone, "n1")
-    assert keeper.current is None
-    assert "nobody can be spoken to until it is mended" in caplog.text
-    Path(files.cert).rename(gone.cert)
-    keeper.poll()
-    keeper.poll()
-    assert keeper.current is not None
+    missing_cert = msgspec.structs.replace(files, cert=files.cert + ".later")
+    reloader = CertReloader(missing_cert, "n1")
+    assert reloader.current is None
+    assert "TLS is unavailable until this is fixed" in caplog.text
+    Path(files.cert).rename(missing_cert.cert)
+    reloader.poll()
+    reloader.poll()
+    assert reloader.current is not None
     assert "is in use, valid until" in caplog.text
 
 
-def test_the_end_is_reminded_of_daily_and_is_an_error_once_it_has_come(authority, caplog):
-    wall = Wall()
-    keeper = CertReloader(authority.files("n1", days=40), "n1", wall=wall)
+def test_expiry_warns_daily_and_then_logs_an_error(authority, caplog):
+    wall = FakeWallClock()
+    reloader = CertReloader(authority.files("n1", days=40), "n1", wall=wall)
 
-    def reminded():
-        found = [r.levelname for r in caplog.records if "expires on" in r.getMessage() or "expired" in r.getMessage()]
+    def reminder_levels():
+        levels = [r.levelname for r in caplog.records if "expires on" in r.getMessage() or "expired" in r.getMessage()]
         caplog.clear()
-        return found
+        return levels
 
-    assert reminded() == []
+    assert reminder_levels() == []
     wall.now += 11 * DAY_S
-    keeper.poll()
-    keeper.poll()
-    assert reminded() == ["WARNING"]
+    reloader.poll()
+    reloader.poll()
+    assert reminder_levels() == ["WARNING"]
     wall.now += DAY_S + 1
-    keeper.poll()
-    assert reminded() == ["WARNING"]
+    reloader.poll()
+    assert reminder_levels() == ["WARNING"]
     wall.now += 30 * DAY_S
-    keeper.poll()
-    assert reminded() == ["ERROR"]
-    assert keeper.current is not None
+    reloader.poll()
+    assert reminder_levels() == ["ERROR"]
+    assert reloader.current is not None
 
 
 async def until(condition, within_s=30.0):
@@ -142,32 +142,32 @@ async def until(condition, within_s=30.0):
         await asyncio.sleep(0.005)
 
 
-async def test_run_looks_by_itself_and_at_once_when_asked(authority, monkeypatch):
+async def test_run_reloads_periodically_and_on_request(authority, monkeypatch):
     files = authority.files("n1", days=10)
-    keeper = CertReloader(files, "n1")
-    first = keeper.current
-    keeper.request_reload()  # before it runs: nothing is lost, the files have just been read
+    reloader = CertReloader(files, "n1")
+    first = reloader.current
+    reloader.request_reload()  # harmless before run(): the files have just been read
     monkeypatch.setattr(cert_reloader, "POLL_INTERVAL_S", 1000.0)
-    task = asyncio.create_task(keeper.run())
-    await until(lambda: keeper._reload_requested is not None)
-    authority.put(files, authority.make("n1", days=20))
-    keeper.request_reload()
-    await until(lambda: keeper.current is not first)
-    second = keeper.current
+    task = asyncio.create_task(reloader.run())
+    await until(lambda: reloader._reload_requested is not None)
+    authority.install(files, authority.issue("n1", days=20))
+    reloader.request_reload()
+    await until(lambda: reloader.current is not first)
+    second = reloader.current
     monkeypatch.setattr(cert_reloader, "POLL_INTERVAL_S", 0.01)
-    keeper.request_reload()
-    authority.put(files, authority.make("n1", days=40))
-    await until(lambda: keeper.current.expires - second.expires > 10 * DAY_S)
+    reloader.request_reload()
+    authority.install(files, authority.issue("n1", days=40))
+    await until(lambda: reloader.current.expires - second.expires > 10 * DAY_S)
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
 
 
-def test_old_contexts_go_on_for_what_stands(authority):
-    """Nothing of a former certificate is changed by the next: connections under way keep theirs."""
+def test_reload_creates_new_contexts(authority):
+    """A reload must not modify the old contexts, which existing connections still use."""
     files = authority.files("n1")
-    keeper = CertReloader(files, "n1")
-    first = keeper.current
-    authority.put(files, authority.make("n1"))
-    keeper.reload()
-    assert isinstance(keeper.current, server_tls.Credentials)
-    assert keeper.current.server is not first.server
+    reloader = CertReloader(files, "n1")
+    first = reloader.current
+    authority.install(files, authority.issue("n1"))
+    reloader.reload()
+    assert isinstance(reloader.current, server_tls.Credentials)
+    assert reloader.current.server is not first.server

@@ -1,4 +1,4 @@
-"""Whoever waits for the engine is answered in his time, whatever the order in which deadlines come."""
+"""Pending calls time out on schedule, regardless of the order in which their deadlines are added."""
 
 from __future__ import annotations
 
@@ -16,41 +16,41 @@ def no_grace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pending_calls, "GRACE_S", 0.0)
 
 
-async def test_the_earliest_deadline_is_kept_whenever_it_comes() -> None:
-    waiting = PendingCalls()
-    patient = waiting.create(3600, OutcomeUnknown, "an hour")
-    second = waiting.create(0.02, Unavailable, "later")
-    first = waiting.create(0.01, NotApplied, "at once")
+async def test_earlier_deadline_added_later_still_fires() -> None:
+    calls = PendingCalls()
+    long_call = calls.create(3600, OutcomeUnknown, "an hour")
+    second = calls.create(0.02, Unavailable, "later")
+    first = calls.create(0.01, NotApplied, "at once")
     async with asyncio.timeout(30):
         with pytest.raises(NotApplied, match="at once"):
-            await waiting.wait(first)
+            await calls.wait(first)
         with pytest.raises(Unavailable, match="later"):
-            await waiting.wait(second)
-    assert not patient.done()
-    patient.cancel()
+            await calls.wait(second)
+    assert not long_call.done()
+    long_call.cancel()
 
 
-async def test_who_was_answered_is_not_answered_again() -> None:
-    waiting = PendingCalls()
-    answered, last = waiting.create(0, NotApplied, "late"), waiting.create(0, NotApplied, "late")
-    answered.set_result(7)
+async def test_resolved_call_does_not_time_out() -> None:
+    calls = PendingCalls()
+    resolved, last = calls.create(0, NotApplied, "late"), calls.create(0, NotApplied, "late")
+    resolved.set_result(7)
     async with asyncio.timeout(30):
         with pytest.raises(NotApplied):
-            await waiting.wait(last)
-    assert await waiting.wait(answered) == 7
+            await calls.wait(last)
+    assert await calls.wait(resolved) == 7
 
 
-async def test_at_the_end_the_outcome_is_unknown_to_all_who_still_wait() -> None:
-    waiting = PendingCalls()
-    gone, there = waiting.create(3600, NotApplied, ""), waiting.create(3600, NotApplied, "")
-    leaving = asyncio.create_task(waiting.wait(gone))
+async def test_close_fails_pending_and_later_calls_with_outcome_unknown() -> None:
+    calls = PendingCalls()
+    abandoned, pending = calls.create(3600, NotApplied, ""), calls.create(3600, NotApplied, "")
+    waiter = asyncio.create_task(calls.wait(abandoned))
     await asyncio.sleep(0)
-    leaving.cancel()
+    waiter.cancel()
     with pytest.raises(asyncio.CancelledError):
-        await leaving
-    waiting.close()
-    assert gone.cancelled()
-    with pytest.raises(OutcomeUnknown, match="stopped before the answer"):
-        await waiting.wait(there)
+        await waiter
+    calls.close()
+    assert abandoned.cancelled()
+    with pytest.raises(OutcomeUnknown, match="stopped before the outcome was known"):
+        await calls.wait(pending)
     with pytest.raises(OutcomeUnknown):
-        await waiting.wait(waiting.create(3600, NotApplied, ""))
+        await calls.wait(calls.create(3600, NotApplied, ""))

@@ -1,4 +1,4 @@
-"""The table of waiting commands: what it keeps, and for how long."""
+"""Pending proposals: deadlines and memory use."""
 
 from __future__ import annotations
 
@@ -13,39 +13,39 @@ from discovery.raft.protocol.types import Settings
 DAY_S = 86_400.0
 
 
-def answered(proposals: Proposals, count: int, *, within_s: float, size: int = 1) -> None:
-    """Commands that come, are sent, applied and answered, one after the other."""
+def apply_commands(proposals: Proposals, count: int, *, within_s: float, size: int = 1) -> None:
+    """Submit, send and apply ``count`` commands, one after the other."""
     for number in range(count):
         proposals.submit(number, bytes(size), number * 0.01 + within_s, None)
-        ((wire, _),) = proposals.take(1, 1 << 20)
-        proposals.on_applied(wire, "done")
+        ((wire_id, _),) = proposals.take(1, 1 << 20)
+        proposals.on_applied(wire_id, "done")
         proposals.resolved.clear()
 
 
 @pytest.mark.parametrize(("within_s", "count", "size"), [(10.0, 100, 100_000), (DAY_S, 20_000, 1)])
-def test_what_was_answered_is_not_kept_until_its_deadline(within_s, count, size):
-    """Commands may be large and many, and evictions have a day: memory must follow what waits, not what came."""
+def test_resolved_proposals_are_released_before_their_deadline(within_s, count, size):
+    """Commands may be large or many, and an eviction's deadline is a day away. Only pending ones may use memory."""
     proposals = Proposals(b"12345678", Settings())
     tracemalloc.start()
-    answered(proposals, count, within_s=within_s, size=size)
-    kept, _ = tracemalloc.get_traced_memory()
+    apply_commands(proposals, count, within_s=within_s, size=size)
+    retained, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert len(proposals) == 0
-    assert kept < 200_000
+    assert retained < 200_000
     assert proposals.next_deadline() == float("inf")
 
 
-def test_those_that_wait_are_answered_at_their_deadline_whoever_was_answered_before():
+def test_pending_proposals_expire_at_their_deadline():
     proposals = Proposals(b"12345678", Settings())
     proposals.submit("late", b"x", 11.0, None)
     proposals.submit("early", b"x", 10.0, None)
-    proposals.submit("answered", b"x", 10.0, None)
-    (*_, (wire, _)) = proposals.take(1, 1 << 20)
-    proposals.on_applied(wire, "done")
-    assert proposals.resolved == [("answered", "done")]
+    proposals.submit("applied", b"x", 10.0, None)
+    (*_, (wire_id, _)) = proposals.take(1, 1 << 20)
+    proposals.on_applied(wire_id, "done")
+    assert proposals.resolved == [("applied", "done")]
     assert 10.0 <= proposals.next_deadline() <= 10.1
     proposals.expire(10.1)
-    assert [token for token, _ in proposals.resolved] == ["answered", "early"]
+    assert [token for token, _ in proposals.resolved] == ["applied", "early"]
     assert isinstance(proposals.resolved[-1][1], OutcomeUnknown)
     assert 11.0 <= proposals.next_deadline() <= 11.1
     proposals.expire(11.1)
@@ -53,15 +53,15 @@ def test_those_that_wait_are_answered_at_their_deadline_whoever_was_answered_bef
     assert proposals.next_deadline() == float("inf")
 
 
-def test_what_no_leader_took_in_time_is_forgotten_too():
-    """Without a quorum nobody takes anything, and clients go on asking."""
+def test_expired_unsent_proposals_are_released():
+    """Without a quorum no command is sent, but clients keep submitting them."""
     proposals = Proposals(b"12345678", Settings())
     tracemalloc.start()
     for number in range(100):
         proposals.submit(number, bytes(100_000), float(number), None)
         proposals.expire(number + 0.1)
         proposals.resolved.clear()
-    kept, _ = tracemalloc.get_traced_memory()
+    retained, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert kept < 200_000
+    assert retained < 200_000
     assert not proposals.has_queued

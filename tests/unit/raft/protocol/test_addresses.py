@@ -31,12 +31,12 @@ def test_is_mismatch(stored, advertised, expected):
 
 @pytest.mark.parametrize("name", ["a", "b"])
 def test_update_changes_only_the_addresses_and_survives_a_restart(name):
-    rig = FakeNetwork(3)
-    rig.elect("a")
-    before = rig["a"].engine.members()[0].members
-    after = rig.change("a", Update(name, "10.0.1.1:8300", "http://10.0.1.1:8500"))
+    net = FakeNetwork(3)
+    net.elect("a")
+    before = net["a"].engine.members()[0].members
+    after = net.change("a", Update(name, "10.0.1.1:8300", "http://10.0.1.1:8500"))
     assert after.members == {**before, name: replace(before[name], raft="10.0.1.1:8300", http="http://10.0.1.1:8500")}
-    assert rig.change("a", Update(name, "10.0.1.1:8300", "")) == after
-    rig["c"].restart(power=True)
-    assert rig["c"].engine.members()[0] == after
-    assert rig.leaders() == ["a"]
+    assert net.change("a", Update(name, "10.0.1.1:8300", "")) == after
+    net["c"].restart(power=True)
+    assert net["c"].engine.members()[0] == after
+    assert net.leaders() == ["a"]

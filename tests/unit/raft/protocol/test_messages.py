@@ -1,4 +1,4 @@
-"""Peer messages and frames: what goes in comes out, and nothing else comes in."""
+"""Peer messages, frames and entries: round trips, and rejection of invalid input."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from hypothesis import strategies as st
 
 from discovery import limits
 from discovery.errors import InvalidInput
-from discovery.raft.protocol import entries
-from discovery.raft.protocol import messages as codec
+from discovery.raft.protocol import entries, messages
 from discovery.raft.protocol.messages import FrameDecoder, decode, encode, frame
 
 numbers = st.integers(0, 2**63 - 1)
@@ -31,11 +30,11 @@ FIELDS = {
     "reset": st.booleans(),
     "success": st.booleans(),
 }
-KINDS = codec.Message.__args__
+KINDS = messages.Message.__args__
 
 
-def message_of(kind: type) -> st.SearchStrategy[codec.Message]:
-    index = numbers | st.none() if kind is codec.ReadIndexReply else numbers
+def message_of(kind: type) -> st.SearchStrategy[messages.Message]:
+    index = numbers | st.none() if kind is messages.ReadIndexReply else numbers
     fields = {
         field.name: index if field.name == "index" else FIELDS.get(field.name, numbers)
         for field in msgspec.structs.fields(kind)
@@ -43,16 +42,16 @@ def message_of(kind: type) -> st.SearchStrategy[codec.Message]:
     return st.builds(kind, **fields)
 
 
-messages = st.one_of([message_of(kind) for kind in KINDS])
+any_message = st.one_of([message_of(kind) for kind in KINDS])
 
 
-@given(messages)
-def test_a_message_comes_out_as_it_went_in(message):
+@given(any_message)
+def test_message_round_trip(message):
     assert decode(encode(message)) == message
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_a_message_or_refused(data):
+def test_decode_returns_a_message_or_raises_invalid_input(data):
     try:
         message = decode(data)
     except InvalidInput:
@@ -60,14 +59,14 @@ def test_any_bytes_are_a_message_or_refused(data):
     assert isinstance(message, KINDS)
 
 
-@given(messages, st.data())
-def test_a_message_cut_short_is_refused(message, data):
+@given(any_message, st.data())
+def test_truncated_message_is_rejected(message, data):
     payload = encode(message)
     with pytest.raises(InvalidInput):
         decode(payload[: data.draw(st.integers(0, len(payload) - 1))])
 
 
-@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind not in (codec.AppRequest, codec.AppResponse)])
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind not in (messages.AppRequest, messages.AppResponse)])
 def test_every_raft_message_carries_the_senders_term(kind):
     assert msgspec.structs.fields(kind)[0].name == "term"
 
@@ -76,7 +75,7 @@ def test_every_raft_message_carries_the_senders_term(kind):
     "payload",
     [
         msgspec.msgpack.encode(["append", -1, 0, 0, 0, 0, []]),  # a negative term
-        msgspec.msgpack.encode(["append", 2**63, 0, 0, 0, 0, []]),  # beyond the numbers of the log
+        msgspec.msgpack.encode(["append", 2**63, 0, 0, 0, 0, []]),  # above the range of log numbers
         msgspec.msgpack.encode(["append", "1", 0, 0, 0, 0, []]),
         msgspec.msgpack.encode(["append", 1, 0, 0, 0, 0, [["text", 1, 1]]]),
         msgspec.msgpack.encode(["voted", 1]),
@@ -84,47 +83,48 @@ def test_every_raft_message_carries_the_senders_term(kind):
         b"\x80\x04\x95",  # a pickle
         b"\x91" * 100_000,
     ],
+    ids=["negative", "too large", "text term", "text command", "short", "unknown tag", "pickle", "deep nesting"],
 )
-def test_what_breaks_the_schema_is_refused(payload):
-    with pytest.raises(InvalidInput, match="no message"):
+def test_schema_violation_is_rejected(payload):
+    with pytest.raises(InvalidInput, match="cannot decode peer message"):
         decode(payload)
 
 
 @given(st.lists(blobs, max_size=8), st.data())
-def test_frames_come_out_whole_however_the_stream_is_cut(payloads, data):
+def test_frames_are_reassembled_from_any_split(payloads, data):
     stream = b"".join(frame(payload) for payload in payloads)
-    splitter, found, at = FrameDecoder(), [], 0
-    while at < len(stream):
-        step = data.draw(st.integers(1, len(stream) - at))
-        found += splitter.feed(stream[at : at + step])
-        at += step
-    assert found == payloads
+    decoder, decoded, offset = FrameDecoder(), [], 0
+    while offset < len(stream):
+        step = data.draw(st.integers(1, len(stream) - offset))
+        decoded += decoder.feed(stream[offset : offset + step])
+        offset += step
+    assert decoded == payloads
 
 
-def test_a_frame_above_the_limit_is_refused_before_its_bytes_arrive():
+def test_oversized_frame_is_rejected_before_its_payload_arrives():
     with pytest.raises(InvalidInput, match="announced"):
         FrameDecoder().feed((limits.PEER_FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
-    with pytest.raises(InvalidInput, match="above"):
+    with pytest.raises(InvalidInput, match="exceeds the limit"):
         frame(bytes(limits.PEER_FRAME_BYTES_MAX + 1))
 
 
 @given(st.integers(0, 2**63), st.lists(st.tuples(blobs, blobs), max_size=8))
-def test_a_packed_entry_comes_out_as_it_went_in(time_ms, items):
+def test_entry_round_trip(time_ms, items):
     packed = entries.pack(time_ms, items)
     assert entries.unpack(packed) == (time_ms, items)
     assert entries.time_of(packed) == time_ms
 
 
 @given(st.binary(max_size=100))
-def test_any_entry_is_commands_or_refused(data):
+def test_unpack_returns_commands_or_raises_invalid_input(data):
     try:
         time_ms, items = entries.unpack(data)
     except InvalidInput:
         return
     assert time_ms >= 0
-    assert all(isinstance(wire, bytes) and isinstance(command, bytes) for wire, command in items)
+    assert all(isinstance(wire_id, bytes) and isinstance(command, bytes) for wire_id, command in items)
 
 
-def test_the_largest_command_fits_an_entry():
+def test_largest_command_fits_an_entry():
     entry = entries.pack(0, [(bytes(16), bytes(limits.COMMAND_BYTES_MAX))])
     assert len(entry) <= limits.ENTRY_BYTES_MAX < 1024 * 1024

@@ -1,4 +1,4 @@
-"""Snapshots: what was committed is read back whole or refused, what was not committed never existed."""
+"""Snapshot files: a committed one is read back intact or rejected, and an uncommitted one leaves no trace."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from discovery.raft.storage.snapshots import SnapshotStore, file_name
 
 
 class MemoryDisk:
-    """Files in memory, with what was synced of each."""
+    """In-memory files with a log of syncs, renames and removals."""
 
     def __init__(self):
         self.files = {}
@@ -53,28 +53,28 @@ class MemoryDisk:
 CHUNKS = [b"a" * 1000, b"b", b"c" * 5000]
 
 
-def written(disk, index=7, term=2, chunks=CHUNKS):
+def write_snapshot(disk, index=7, term=2, chunks=CHUNKS):
     writer = SnapshotStore(disk).writer(index, term)
     for chunk in chunks:
         writer.append(chunk)
     return writer.commit_sync()
 
 
-def test_there_is_none_at_first():
+def test_new_store_has_no_snapshot():
     assert SnapshotStore(MemoryDisk()).latest() is None
 
 
 @settings(max_examples=50)
 @given(st.lists(st.binary(min_size=1, max_size=3000), max_size=20), st.integers(0, 2**60), st.integers(0, 2**60))
-def test_a_committed_snapshot_is_read_back_as_it_was(chunks, index, term):
+def test_snapshot_round_trip(chunks, index, term):
     disk = MemoryDisk()
-    file = written(disk, index, term, chunks)
-    again = SnapshotStore(disk).latest()
-    assert list(again.chunks()) == chunks
-    assert (again.index, again.term, again.size, again.digest) == (index, term, file.size, file.digest)
+    file = write_snapshot(disk, index, term, chunks)
+    reopened = SnapshotStore(disk).latest()
+    assert list(reopened.chunks()) == chunks
+    assert (reopened.index, reopened.term, reopened.size, reopened.digest) == (index, term, file.size, file.digest)
 
 
-def test_it_is_durable_before_it_has_its_name_and_the_older_one_goes_last():
+def test_commit_syncs_before_the_rename_and_removes_the_old_snapshot_last():
     disk = MemoryDisk()
     store = SnapshotStore(disk)
     store.writer(3, 1).commit_sync()
@@ -85,15 +85,15 @@ def test_it_is_durable_before_it_has_its_name_and_the_older_one_goes_last():
     assert store.latest().index == 7
 
 
-def test_an_unfinished_one_never_existed():
+def test_partial_file_is_removed_at_startup():
     disk = MemoryDisk()
-    written(disk, 3, 1)
+    write_snapshot(disk, 3, 1)
     SnapshotStore(disk).writer(9, 1).append(b"half")
     assert SnapshotStore(disk).latest().index == 3
     assert disk.list() == [file_name(3, 1)]
 
 
-def test_a_discarded_one_leaves_nothing():
+def test_discard_removes_the_partial_file():
     disk = MemoryDisk()
     writer = SnapshotStore(disk).writer(9, 1)
     writer.discard()
@@ -101,7 +101,7 @@ def test_a_discarded_one_leaves_nothing():
     assert disk.list() == []
 
 
-def test_a_late_older_snapshot_does_not_replace_a_newer_one():
+def test_older_snapshot_does_not_replace_a_newer_one():
     store = SnapshotStore(MemoryDisk())
     late = store.writer(5, 1)
     store.writer(9, 2).commit_sync()
@@ -110,29 +110,29 @@ def test_a_late_older_snapshot_does_not_replace_a_newer_one():
     assert store.disk.list() == [file_name(9, 2)]
 
 
-def test_hazard_08_any_flipped_bit_is_refused_and_never_an_empty_or_older_state():
+def test_hazard_08_any_flipped_bit_is_rejected():
     disk = MemoryDisk()
-    written(disk, 7, 2, [b"state", b"more"])
+    write_snapshot(disk, 7, 2, [b"state", b"more"])
     name = file_name(7, 2)
     for position in range(len(disk.files[name])):
         disk.files[name][position] ^= 4
-        with pytest.raises(CorruptData, match=rf"{name}: damaged at offset \d+: .*Way out.*has not run since"):
+        with pytest.raises(CorruptData, match=rf"{name}: damaged at offset \d+: .*To recover.*has not run since"):
             SnapshotStore(disk).latest()
         disk.files[name][position] ^= 4
     assert list(SnapshotStore(disk).latest().chunks()) == [b"state", b"more"]
 
 
 @pytest.mark.parametrize("cut", [1, 5, 20, 40])
-def test_a_snapshot_that_is_too_short_is_refused(cut):
+def test_truncated_snapshot_is_rejected(cut):
     disk = MemoryDisk()
-    written(disk)
+    write_snapshot(disk)
     del disk.files[file_name(7, 2)][-cut:]
     with pytest.raises(CorruptData):
         SnapshotStore(disk).latest()
 
 
-def test_a_snapshot_travels_raw_and_arrives_the_same(tmp_path):
-    source = written(MemoryDisk())
+def test_transferred_snapshot_is_identical(tmp_path):
+    source = write_snapshot(MemoryDisk())
     store = SnapshotStore(RealDisk(tmp_path))
     receiver = store.receiver(source.index, source.term, source.size, source.digest)
     for offset in range(0, source.size, 700):
@@ -143,12 +143,12 @@ def test_a_snapshot_travels_raw_and_arrives_the_same(tmp_path):
 
 
 @pytest.mark.parametrize("change", ["short", "long", "bit"])
-def test_a_snapshot_that_arrives_damaged_is_refused_and_the_present_one_stays(change):
-    source = written(MemoryDisk())
+def test_damaged_transfer_is_rejected_and_the_current_snapshot_is_kept(change):
+    source = write_snapshot(MemoryDisk())
     raw = bytearray(source.read(0, source.size))
     damaged = {"short": raw[:-1], "long": raw + b"x", "bit": raw[:500] + bytes([raw[500] ^ 1]) + raw[501:]}[change]
     disk = MemoryDisk()
-    written(disk, 3, 1)
+    write_snapshot(disk, 3, 1)
     store = SnapshotStore(disk)
     receiver = store.receiver(source.index, source.term, source.size, source.digest)
     receiver.append(bytes(damaged))
@@ -158,7 +158,7 @@ def test_a_snapshot_that_arrives_damaged_is_refused_and_the_present_one_stays(ch
     assert disk.list() == [file_name(3, 1)]
 
 
-def test_a_file_with_the_right_digest_and_foreign_content_is_refused():
+def test_transfer_with_a_valid_digest_but_invalid_content_is_rejected():
     import hashlib
 
     junk = b"not a snapshot at all, but honestly announced"
@@ -168,7 +168,7 @@ def test_a_file_with_the_right_digest_and_foreign_content_is_refused():
         receiver.commit_sync()
 
 
-def test_a_replaced_snapshot_can_no_longer_be_read_and_says_so():
+def test_reading_a_replaced_snapshot_raises_os_error():
     store = SnapshotStore(MemoryDisk())
     old = store.writer(3, 1).commit_sync()
     store.writer(4, 1).commit_sync()

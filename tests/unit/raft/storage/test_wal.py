@@ -1,4 +1,4 @@
-"""The log: what a completed write left is there again, a torn one is wholly gone, damage is refused."""
+"""The write-ahead log: completed writes are recovered, torn ones are dropped entirely, and damage is rejected."""
 
 from __future__ import annotations
 
@@ -56,26 +56,26 @@ class TornDisk:
     def sync_dir(self):
         self.names_synced = set(self.files)
 
-    def crash(self, chance: random.Random) -> TornDisk:
+    def crash(self, rng: random.Random) -> TornDisk:
         after = TornDisk()
         for name, data in self.files.items():
             if name in self.names_synced:
-                after.files[name] = self._torn(data, self.synced[name], chance)
+                after.files[name] = self._torn(data, self.synced[name], rng)
                 after.synced[name] = len(after.files[name])
         after.sync_dir()
         return after
 
     @staticmethod
-    def _torn(data: bytearray, synced: int, chance: random.Random) -> bytearray:
+    def _torn(data: bytearray, synced: int, rng: random.Random) -> bytearray:
         torn = bytearray(data)
-        for begin in range(synced - synced % BLOCK, len(data), BLOCK):
-            if chance.random() < 0.5:
-                lost = slice(max(begin, synced), min(begin + BLOCK, len(data)))
+        for start in range(synced - synced % BLOCK, len(data), BLOCK):
+            if rng.random() < 0.5:
+                lost = slice(max(start, synced), min(start + BLOCK, len(data)))
                 torn[lost] = bytes(lost.stop - lost.start)
-        return torn[: chance.choice([len(data), chance.randint(synced, len(data))])]
+        return torn[: rng.choice([len(data), rng.randint(synced, len(data))])]
 
 
-def seen(wal: Wal) -> tuple[int, str | None, list[tuple[bytes, int, int]]]:
+def wal_state(wal: Wal) -> tuple[int, str | None, list[tuple[bytes, int, int]]]:
     return wal.term, wal.voted_for, wal[:]
 
 
@@ -85,7 +85,7 @@ def sync(wal: Wal) -> None:
         wal.write(batch)
 
 
-def filled(disk, entries: int, size: int = 40, **options) -> Wal:
+def filled_wal(disk, entries: int, size: int = 40, **options) -> Wal:
     wal = Wal.open(disk, SALT, **options)
     for index in range(1, entries + 1):
         wal.term = index
@@ -94,11 +94,11 @@ def filled(disk, entries: int, size: int = 40, **options) -> Wal:
     return wal
 
 
-def test_a_new_log_is_empty_and_has_term_zero_and_no_vote():
-    assert seen(Wal.open(TornDisk())) == (0, None, [])
+def test_new_log_is_empty_with_term_zero_and_no_vote():
+    assert wal_state(Wal.open(TornDisk())) == (0, None, [])
 
 
-def test_term_vote_and_entries_are_there_again():
+def test_term_vote_and_entries_are_recovered():
     disk = TornDisk()
     wal = Wal.open(disk, SALT)
     wal.term, wal.voted_for = 7, "n2"
@@ -106,26 +106,26 @@ def test_term_vote_and_entries_are_there_again():
     wal.add(b"b", 2, 7)
     wal.setRaftCommitIndex(2)
     sync(wal)
-    again = Wal.open(disk, SALT)
-    assert seen(again) == (7, "n2", [(b"a", 1, 0), (b"b", 2, 7)])
-    assert again.getRaftCommitIndex() == 2
+    reopened = Wal.open(disk, SALT)
+    assert wal_state(reopened) == (7, "n2", [(b"a", 1, 0), (b"b", 2, 7)])
+    assert reopened.getRaftCommitIndex() == 2
 
 
-def test_nothing_is_taken_when_nothing_changed():
-    wal = filled(TornDisk(), 3)
+def test_take_returns_none_without_changes():
+    wal = filled_wal(TornDisk(), 3)
     wal.term = wal.term
     wal.setRaftCommitIndex(3)
     assert wal.take() is None
 
 
-def test_what_was_taken_is_not_taken_twice():
+def test_take_returns_each_change_once():
     wal = Wal.open(TornDisk())
     wal.add(b"a", 1, 1)
     assert wal.take() is not None
     assert wal.take() is None
 
 
-def test_the_commit_hint_is_clamped_to_the_end_of_the_log():
+def test_stored_commit_index_is_clamped_to_the_end_of_the_log():
     disk = TornDisk()
     wal = Wal.open(disk)
     wal.add(b"a", 1, 1)
@@ -134,9 +134,9 @@ def test_the_commit_hint_is_clamped_to_the_end_of_the_log():
     assert Wal.open(disk).getRaftCommitIndex() == 1
 
 
-def test_cut_entries_stay_cut_and_their_successors_stand():
+def test_truncation_and_later_entries_are_recovered():
     disk = TornDisk()
-    wal = filled(disk, 9)
+    wal = filled_wal(disk, 9)
     wal.deleteEntriesFrom(4)
     wal.add(b"new", 5, 20)
     sync(wal)
@@ -144,9 +144,9 @@ def test_cut_entries_stay_cut_and_their_successors_stand():
     assert [entry[1] for entry in wal[:]] == [1, 2, 3, 4, 5]
 
 
-def test_a_cleared_log_may_begin_anywhere():
+def test_cleared_log_may_restart_at_any_index():
     disk = TornDisk()
-    wal = filled(disk, 9)
+    wal = filled_wal(disk, 9)
     wal.clear()
     wal.add(b"snapshot", 500, 30)
     wal.add(b"next", 501, 30)
@@ -165,12 +165,12 @@ def test_segments_rotate_and_every_one_begins_with_the_hard_state():
     wal.term = 4
     sync(wal)
     assert len(disk.files) < 3
-    assert seen(Wal.open(disk, SALT)) == (4, "n1", wal[:])
+    assert wal_state(Wal.open(disk, SALT)) == (4, "n1", wal[:])
 
 
-def test_compaction_keeps_the_entry_of_the_snapshot_and_what_is_to_be_retained():
+def test_compaction_keeps_the_snapshot_entry_and_the_retained_bytes():
     disk = TornDisk()
-    wal = filled(disk, 60, segment_bytes=500, retained_bytes=2000)
+    wal = filled_wal(disk, 60, segment_bytes=500, retained_bytes=2000)
     wal.compact(55)
     wal.term = 99
     sync(wal)
@@ -182,7 +182,7 @@ def test_compaction_keeps_the_entry_of_the_snapshot_and_what_is_to_be_retained()
 def test_compaction_removes_the_oldest_file_first_and_each_durably():
     events = []
 
-    class Told(TornDisk):
+    class RecordingDisk(TornDisk):
         def remove(self, name):
             super().remove(name)
             events.append(name)
@@ -191,7 +191,7 @@ def test_compaction_removes_the_oldest_file_first_and_each_durably():
             super().sync_dir()
             events.append("dir")
 
-    wal = filled(Told(), 40, segment_bytes=300, retained_bytes=0)
+    wal = filled_wal(RecordingDisk(), 40, segment_bytes=300, retained_bytes=0)
     events.clear()
     wal.compact(40)
     wal.term = 99
@@ -202,32 +202,33 @@ def test_compaction_removes_the_oldest_file_first_and_each_durably():
     assert set(removals[1::2]) == {"dir"}
 
 
-def test_a_torn_tail_is_cut_durably_once():
+def test_torn_tail_is_truncated_durably():
     disk = TornDisk()
-    wal = filled(disk, 5)
-    before = seen(wal)
+    wal = filled_wal(disk, 5)
+    before = wal_state(wal)
     (name,) = disk.files
     disk.files[name] += b"DWL1 half a batch"
-    again = Wal.open(disk, SALT)
-    assert seen(again) == before
+    reopened = Wal.open(disk, SALT)
+    assert wal_state(reopened) == before
     assert disk.synced[name] == len(disk.files[name])
-    again.add(b"after", 6, 9)
-    sync(again)
-    assert Wal.open(disk, SALT)[:] == again[:]
+    reopened.add(b"after", 6, 9)
+    sync(reopened)
+    assert Wal.open(disk, SALT)[:] == reopened[:]
 
 
-def test_hazard_23_a_bad_batch_before_a_later_one_is_refused_with_file_offset_and_way_out():
+def test_hazard_23_damage_before_a_later_batch_is_rejected_with_file_offset_and_remedy():
+    """The remedy must warn against old copies of the directory, which lack votes and acknowledged writes."""
     disk = TornDisk()
-    filled(disk, 5)
+    filled_wal(disk, 5)
     (name,) = disk.files
     disk.files[name][wal_format.HEADER_BYTES + 3] ^= 1
-    with pytest.raises(CorruptData, match=rf"{name}: damaged at offset 0: .*Way out.*has not run since"):
+    with pytest.raises(CorruptData, match=rf"{name}: damaged at offset 0: .*To recover.*has not run since"):
         Wal.open(disk, SALT)
 
 
-def test_a_bad_batch_before_a_torn_one_is_refused():
+def test_damage_before_a_torn_batch_is_rejected():
     disk = TornDisk()
-    filled(disk, 2)
+    filled_wal(disk, 2)
     (name,) = disk.files
     disk.files[name][wal_format.HEADER_BYTES + 3] ^= 1
     del disk.files[name][-5:]
@@ -235,71 +236,71 @@ def test_a_bad_batch_before_a_torn_one_is_refused():
         Wal.open(disk, SALT)
 
 
-def test_a_segment_that_is_missing_is_noticed():
+def test_missing_segment_is_detected():
     disk = TornDisk()
-    filled(disk, 40, segment_bytes=300)
+    filled_wal(disk, 40, segment_bytes=300)
     names = sorted(disk.files)
     disk.remove(names[len(names) // 2])
-    with pytest.raises(CorruptData, match="the log before it ends at batch"):
+    with pytest.raises(CorruptData, match="the previous one ends at batch"):
         Wal.open(disk, SALT)
 
 
-def test_a_segment_that_lost_its_end_is_noticed_because_a_later_one_exists():
+def test_truncated_segment_before_a_later_one_is_detected():
     disk = TornDisk()
-    filled(disk, 40, segment_bytes=300)
+    filled_wal(disk, 40, segment_bytes=300)
     first = min(disk.files)
     del disk.files[first][-7:]
     with pytest.raises(CorruptData, match="a later segment exists"):
         Wal.open(disk, SALT)
 
 
-def test_a_client_cannot_make_a_torn_value_look_like_a_later_batch():
+def test_client_value_cannot_forge_a_later_batch():
     disk = TornDisk()
-    wal = filled(disk, 3)
-    before = seen(wal)
+    wal = filled_wal(disk, 3)
+    before = wal_state(wal)
     forged = b"".join(wal_format.encode(b"x", n, wal_format.derive_salt(b"guess")) for n in range(100))
     wal.add(b"." * 600 + forged, 4, 9)
     sync(wal)
     (name,) = disk.files
     disk.files[name][-1] ^= 1
-    assert seen(Wal.open(disk, SALT)) == before
+    assert wal_state(Wal.open(disk, SALT)) == before
 
 
-def test_files_of_others_are_left_alone():
+def test_other_files_are_ignored():
     disk = TornDisk()
-    filled(disk, 3)
+    filled_wal(disk, 3)
     disk.create("snapshot-1")
     assert len(Wal.open(disk, SALT)) == 3
 
 
-def test_the_real_disk_gives_back_what_it_took(tmp_path):
+def test_round_trip_on_a_real_disk(tmp_path):
     disk = RealDisk(tmp_path / "log")
-    wal = filled(disk, 60, segment_bytes=500, retained_bytes=1000)
+    wal = filled_wal(disk, 60, segment_bytes=500, retained_bytes=1000)
     wal.compact(50)
     wal.term = 99
     sync(wal)
     disk.close()
-    again = RealDisk(tmp_path / "log")
-    assert seen(Wal.open(again, SALT)) == seen(wal)
-    again.close()
+    reopened = RealDisk(tmp_path / "log")
+    assert wal_state(Wal.open(reopened, SALT)) == wal_state(wal)
+    reopened.close()
 
 
-def test_a_hundred_thousand_entries_load_in_about_a_second():
+def test_hundred_thousand_entries_load_quickly():
     disk = TornDisk()
     wal = Wal.open(disk, SALT)
     for index in range(1, 100_001):
         wal.add(b"x" * 100, index, 1)
         if index % 4 == 0:
             sync(wal)
-    took = min(timed(lambda: Wal.open(disk, SALT)) for _ in range(3))
-    print(f"\n100,000 entries in 25,000 batches: {took:.3f} s")
-    assert took < 10.0
+    duration_s = min(timed(lambda: Wal.open(disk, SALT)) for _ in range(3))
+    print(f"\n100,000 entries in 25,000 batches: {duration_s:.3f} s")
+    assert duration_s < 10.0
 
 
 def timed(call) -> float:
-    begin = time.perf_counter()
+    start = time.perf_counter()
     call()
-    return time.perf_counter() - begin
+    return time.perf_counter() - start
 
 
 operations = st.lists(
@@ -336,24 +337,24 @@ def run(wal: Wal, step: tuple[str, int | str | None]) -> None:
 
 @settings(max_examples=300, deadline=None)
 @given(operations, st.integers(0, 2**32), st.integers(200, 3000))
-def test_after_any_crash_the_log_is_as_the_last_write_left_it_or_holds_the_torn_one_wholly(steps, seed, segment):
+def test_crash_recovers_the_last_write_or_the_entire_interrupted_one(steps, seed, segment):
     options = {"segment_bytes": segment, "retained_bytes": segment}
     disk = TornDisk()
     wal = Wal.open(disk, SALT, **options)
-    synced = seen(wal)
+    synced = wal_state(wal)
     for step in steps:
         run(wal, step)
         if step[0] == "sync":
             sync(wal)
-            synced = seen(wal)
-    torn, in_flight = interrupted(wal, disk)
-    again = Wal.open(torn.crash(random.Random(seed)), SALT, **options)
-    assert holds(again, synced) or holds(again, in_flight)
+            synced = wal_state(wal)
+    torn, in_flight = interrupt_write(wal, disk)
+    reopened = Wal.open(torn.crash(random.Random(seed)), SALT, **options)
+    assert has_state(reopened, synced) or has_state(reopened, in_flight)
 
 
-def interrupted(wal: Wal, disk: TornDisk) -> tuple[TornDisk, tuple]:
-    """The disk while the last batch was appended but not synced."""
-    in_flight = seen(wal)
+def interrupt_write(wal: Wal, disk: TornDisk) -> tuple[TornDisk, tuple]:
+    """Interrupt a write after the append and before the sync. Return the disk and the state being written."""
+    in_flight = wal_state(wal)
     batch = wal.take()
     if batch is not None:
 
@@ -363,16 +364,16 @@ def interrupted(wal: Wal, disk: TornDisk) -> tuple[TornDisk, tuple]:
         def fail(_name):
             raise PowerLoss
 
-        creating = disk.create
-        disk.create = lambda name: (creating(name), setattr(disk, "sync", lambda n: setattr(disk, "sync", fail)))
+        create = disk.create
+        disk.create = lambda name: (create(name), setattr(disk, "sync", lambda n: setattr(disk, "sync", fail)))
         disk.sync = fail
         with pytest.raises(PowerLoss):
             wal.write(batch)
     return disk, in_flight
 
 
-def holds(wal: Wal, state: tuple) -> bool:
-    """Whether the log is that state; older entries that compaction had given up may still be there."""
+def has_state(wal: Wal, state: tuple) -> bool:
+    """Return whether the log has this state, possibly preceded by compacted entries whose files still exist."""
     term, vote, entries = state
     tail = wal[len(wal) - len(entries) :] if entries else wal[:]
     return (wal.term, wal.voted_for, tail) == (term, vote, entries)
@@ -380,16 +381,16 @@ def holds(wal: Wal, state: tuple) -> bool:
 
 @settings(max_examples=300, deadline=None)
 @given(operations, st.data())
-def test_a_flipped_bit_is_never_read_as_something_else(steps, data):
+def test_flipped_bit_is_never_read_as_other_data(steps, data):
     disk = TornDisk()
     wal = Wal.open(disk, SALT, segment_bytes=1000)
-    states = [seen(wal)]
+    states = [wal_state(wal)]
     for step in steps:
         if step[0] == "compact":
             continue
         run(wal, step)
         sync(wal)
-        states.append(seen(wal))
+        states.append(wal_state(wal))
     name = data.draw(st.sampled_from(sorted(disk.files) or [""]))
     if not name or not disk.files[name]:
         return
@@ -397,19 +398,19 @@ def test_a_flipped_bit_is_never_read_as_something_else(steps, data):
     disk.files[name][position] ^= 1 << data.draw(st.integers(0, 7))
     in_last_batch = name == max(disk.files) and position >= last_frame(disk.files[name])
     try:
-        again = Wal.open(disk, SALT, segment_bytes=1000)
+        reopened = Wal.open(disk, SALT, segment_bytes=1000)
     except CorruptData:
         assert not in_last_batch
     else:
         assert in_last_batch
-        assert seen(again) in states
+        assert wal_state(reopened) in states
 
 
 def last_frame(data: bytearray) -> int:
     return bytes(data).rfind(wal_format.MAGIC) if wal_format.MAGIC in data else 0
 
 
-def test_what_was_read_at_the_start_is_durable():
+def test_data_read_at_startup_is_made_durable():
     """A process killed between write and sync leaves its batch in the page cache, where the next one reads it."""
     disk = TornDisk()
     wal = Wal.open(disk, SALT)
@@ -418,13 +419,14 @@ def test_what_was_read_at_the_start_is_durable():
     name = disk.list()[-1]
     disk.synced[name] = 0
     disk.names_synced.clear()
-    again = Wal.open(disk, SALT)
-    assert again[-1][0] == b"written"
+    reopened = Wal.open(disk, SALT)
+    assert reopened[-1][0] == b"written"
     after = Wal.open(disk.crash(random.Random(1)), SALT)
     assert after[-1][0] == b"written"
 
 
-def test_the_log_of_another_data_directory_is_refused_and_left_alone():
+def test_log_of_another_data_directory_is_rejected_and_not_modified():
+    """Its first checksum fails, which must not be mistaken for a torn tail and truncated."""
     disk = TornDisk()
     wal = Wal.open(disk, SALT)
     for number in range(1, 4):

@@ -1,4 +1,4 @@
-"""The handshake: two who share a secret agree, everyone else is refused, and nothing can be used twice."""
+"""The peer handshake and frame tags: peers that share a secret connect, and nothing can be forged or replayed."""
 
 from __future__ import annotations
 
@@ -16,110 +16,110 @@ from discovery.raft.transport.handshake import Dialer, Hello, Listener, Refused,
 SECRET = b"sixteen bytes and more"
 
 
-def announced(node):
+def announcement(node):
     return Announcement(node, f"inc-{node}", "", "cluster.local", ("n1", "n2"), (), "127.0.0.1:1", "http://h", "0.1")
 
 
 def dialer(secret=SECRET, node="n1", to="n2", nonce=b"d" * 32):
-    return Dialer(node, to, announced(node), secret, nonce)
+    return Dialer(node, to, announcement(node), secret, nonce)
 
 
 def listener(secret=SECRET, node="n2", peers=("n1", "n3"), nonce=b"l" * 32):
-    return Listener(node, peers, announced(node), secret, nonce)
+    return Listener(node, peers, announcement(node), secret, nonce)
 
 
-def shake(one, other):
-    payload, turn = one.first(), [other, one]
+def run_handshake(one, other):
+    payload, turn = one.hello(), [other, one]
     while payload is not None:
         payload = turn[0].feed(payload)
         turn.reverse()
 
 
 @pytest.mark.parametrize("secret", [SECRET, None])
-def test_two_peers_agree_and_know_each_other(secret):
+def test_handshake_exchanges_announcements(secret):
     one, other = dialer(secret), listener(secret)
-    shake(one, other)
+    run_handshake(one, other)
     assert one.done
     assert other.done
-    assert one.peer == announced("n2")
-    assert other.peer == announced("n1")
+    assert one.peer == announcement("n2")
+    assert other.peer == announcement("n1")
 
 
 @pytest.mark.parametrize(("one", "other"), [(SECRET, b"another secret, as long"), (SECRET, None), (None, SECRET)])
-def test_different_secrets_never_agree(one, other):
+def test_different_secrets_are_refused(one, other):
     left, right = dialer(one), listener(other)
     with pytest.raises(Refused, match="secret"):
-        shake(left, right)
+        run_handshake(left, right)
     assert not left.done
     assert not right.done
 
 
-def test_a_proof_cannot_be_replayed_on_another_connection():
+def test_proof_cannot_be_replayed_on_another_connection():
     one, other = dialer(), listener()
-    proof = one.feed(other.feed(one.first()))
+    proof = one.feed(other.feed(one.hello()))
     later = listener(nonce=b"m" * 32)
-    later.feed(one.first())
+    later.feed(one.hello())
     with pytest.raises(Refused, match="secret"):
         later.feed(proof)
 
 
-def test_a_listeners_own_proof_cannot_be_reflected():
+def test_listeners_proof_cannot_be_reflected():
     other = listener()
     one = dialer()
-    welcome = msgspec.msgpack.decode(other.feed(one.first()))
+    welcome = msgspec.msgpack.decode(other.feed(one.hello()))
     reflected = msgspec.msgpack.encode(["proof", welcome[3], welcome[4]])
     with pytest.raises(Refused):
         other.feed(reflected)
 
 
-def test_an_announcement_cannot_be_exchanged_on_the_way():
+def test_announcement_cannot_be_altered_in_transit():
     one, other = dialer(), listener()
-    welcome = msgspec.msgpack.decode(other.feed(one.first()))
-    welcome[3] = encode_announcement(msgspec.structs.replace(announced("n2"), incarnation="forged"))
+    welcome = msgspec.msgpack.decode(other.feed(one.hello()))
+    welcome[3] = encode_announcement(msgspec.structs.replace(announcement("n2"), incarnation="forged"))
     with pytest.raises(Refused, match="secret"):
         one.feed(msgspec.msgpack.encode(welcome))
 
 
-def test_ones_own_nonce_is_not_accepted_back():
+def test_reflected_nonce_is_refused():
     with pytest.raises(Refused, match="nonce"):
-        listener(nonce=b"d" * 32).feed(dialer().first())
+        listener(nonce=b"d" * 32).feed(dialer().hello())
 
 
 @pytest.mark.parametrize(
-    ("hello", "why"),
+    ("hello", "reason"),
     [
         (Hello(3, "n1", "n2", b"d" * 32), "protocol 3"),
         (Hello(1, "n1", "n2", b"d" * 32), "no cluster secret"),
-        (Hello(2, "n1", "n3", b"d" * 32), "leads here"),
-        (Hello(2, "n9", "n2", b"d" * 32), "no peer"),
-        (Hello(2, "n3", "n2", b"d" * 32), "no peer that dials"),
+        (Hello(2, "n1", "n3", b"d" * 32), "leads to this node"),
+        (Hello(2, "n9", "n2", b"d" * 32), "not a peer"),
+        (Hello(2, "n3", "n2", b"d" * 32), "not a peer that may dial"),
         (Hello(2, "n1", "n2", b"short"), "nonce"),
     ],
 )
-def test_a_stranger_is_refused_before_he_learns_anything(hello, why):
-    with pytest.raises(Refused, match=why):
+def test_invalid_hello_is_refused_before_the_welcome(hello, reason):
+    with pytest.raises(Refused, match=reason):
         listener().feed(msgspec.msgpack.encode(hello))
 
 
-def test_a_dialer_that_reaches_another_node_says_so():
+def test_dialer_detects_that_it_reached_another_node():
     one = dialer(to="n3")
-    welcome = ["welcome", "n2", b"l" * 32, encode_announcement(announced("n2")), b""]
+    welcome = ["welcome", "n2", b"l" * 32, encode_announcement(announcement("n2")), b""]
     with pytest.raises(Refused, match="leads to another node"):
         one.feed(msgspec.msgpack.encode(welcome))
 
 
-def test_a_node_that_announces_another_name_is_refused():
-    one, other = dialer(None), Listener("n2", ("n1",), announced("n5"), None, b"l" * 32)
-    with pytest.raises(Refused, match="calls itself"):
-        shake(one, other)
+def test_announcement_with_a_different_id_is_refused():
+    one, other = dialer(None), Listener("n2", ("n1",), announcement("n5"), None, b"l" * 32)
+    with pytest.raises(Refused, match="identified itself as both"):
+        run_handshake(one, other)
 
 
 @pytest.mark.parametrize("turn", ["accepted", "proof"])
-def test_frames_out_of_turn_are_refused(turn):
+def test_unexpected_frames_are_refused(turn):
     frame = {"accepted": ["accepted"], "proof": ["proof", b"", b""]}[turn]
-    with pytest.raises(Refused, match="out of turn"):
+    with pytest.raises(Refused, match="sent an unexpected"):
         dialer().feed(msgspec.msgpack.encode(frame))
-    with pytest.raises(Refused, match="out of turn"):
+    with pytest.raises(Refused, match="sent an unexpected"):
         listener().feed(msgspec.msgpack.encode(frame))
 
 
@@ -140,73 +140,73 @@ def test_any_bytes_are_refused(payload):
         listener().feed(payload)
 
 
-def test_an_announcement_too_long_for_a_frame_is_an_error_at_home():
+def test_oversized_announcement_cannot_be_encoded():
     with pytest.raises(ValueError, match="too many for a handshake"):
-        encode_announcement(msgspec.structs.replace(announced("n1"), http="h" * 5000))
+        encode_announcement(msgspec.structs.replace(announcement("n1"), http="h" * 5000))
 
 
-# -- the tags of what follows -----------------------------------------------------------------------------------------
+# -- frame tags -------------------------------------------------------------------------------------------------------
 
 
-def sealed(one, other):
-    """A frame's way there and back: (sending, expecting) of each direction."""
-    shake(one, other)
+def connect_macs(one, other):
+    """Complete a handshake and return the (sender, receiving) MACs of each direction."""
+    run_handshake(one, other)
     (from_one, to_one), (from_other, to_other) = one.frame_macs(), other.frame_macs()
     return (from_one, to_other), (from_other, to_one)
 
 
-def test_with_a_secret_both_directions_are_tagged_under_keys_of_their_own():
-    there, back = sealed(dialer(), listener())
+def test_each_direction_has_its_own_tag_key():
+    there, back = connect_macs(dialer(), listener())
     for number in range(3):
         frame = b"frame %d" % number
-        for sending, expecting in (there, back):
-            expecting.check(frame, sending.tag(frame))
+        for sender, receiver in (there, back):
+            receiver.check(frame, sender.tag(frame))
     assert there[0].tag(b"x") != back[0].tag(b"x")
 
 
 @given(st.binary(max_size=300), st.integers(0, 10_000), st.integers(1, 255))
-def test_no_changed_frame_or_tag_passes(frame, at, flip):
-    (sending, expecting), _ = sealed(dialer(), listener())
-    whole = bytearray(frame + sending.tag(frame))
-    whole[at % len(whole)] ^= flip
-    with pytest.raises(Refused, match="tag is wrong"):
-        expecting.check(bytes(whole[:-16]), bytes(whole[-16:]))
+def test_altered_frame_or_tag_is_refused(frame, position, flip):
+    (sender, receiver), _ = connect_macs(dialer(), listener())
+    data = bytearray(frame + sender.tag(frame))
+    data[position % len(data)] ^= flip
+    with pytest.raises(Refused, match="invalid tag"):
+        receiver.check(bytes(data[:-16]), bytes(data[-16:]))
 
 
 @pytest.mark.parametrize("order", [(0, 0), (1,), (0, 2), (1, 0)], ids=["replayed", "cut", "one left out", "swapped"])
-def test_a_frame_out_of_its_place_does_not_pass(order):
-    (sending, expecting), _ = sealed(dialer(), listener())
-    tagged = [(b"same", sending.tag(b"same")) for _ in range(3)]
+def test_replayed_dropped_or_reordered_frame_is_refused(order):
+    (sender, receiver), _ = connect_macs(dialer(), listener())
+    tagged = [(b"same", sender.tag(b"same")) for _ in range(3)]
     *first, last = (tagged[position] for position in order)
     with contextlib.suppress(Refused):
         for one in first:
-            expecting.check(*one)
-    with pytest.raises(Refused, match="one is missing"):
-        expecting.check(*last)
+            receiver.check(*one)
+    with pytest.raises(Refused, match="altered or lost in transit"):
+        receiver.check(*last)
 
 
-def test_what_was_said_on_another_connection_or_by_this_side_does_not_pass():
-    (sending, expecting), (_, own) = sealed(dialer(), listener())
-    (later, _), _ = sealed(dialer(nonce=b"e" * 32), listener())
+def test_tag_from_another_connection_or_direction_is_refused():
+    (sender, receiver), (_, own) = connect_macs(dialer(), listener())
+    (later, _), _ = connect_macs(dialer(nonce=b"e" * 32), listener())
     with pytest.raises(Refused):
-        expecting.check(b"x", later.tag(b"x"))
+        receiver.check(b"x", later.tag(b"x"))
     with pytest.raises(Refused):
-        own.check(b"x", sending.tag(b"x"))
+        own.check(b"x", sender.tag(b"x"))
 
 
 @pytest.mark.parametrize("secret", [SECRET, None])
-def test_over_tls_or_without_a_secret_there_are_no_tags(secret):
+def test_frames_have_no_tags_over_tls_or_without_a_secret(secret):
     one, other = dialer(secret), listener(secret)
     if secret is not None:
         one.set_certificate_names(frozenset({"n2"}))
         other.set_certificate_names(frozenset({"n1"}))
-    shake(one, other)
+    run_handshake(one, other)
     assert (one.done, other.done, one.frame_macs(), other.frame_macs()) == (True, True, None, None)
 
 
-def test_nobody_on_the_way_can_talk_two_who_have_a_secret_out_of_tags():
+def test_downgrade_to_the_untagged_protocol_is_refused():
     one, other = dialer(), listener()
-    weaker = msgspec.msgpack.decode(one.first())
+    weaker = msgspec.msgpack.decode(one.hello())
     weaker[1] = 1
-    with pytest.raises(Refused, match="no cluster secret, or a version that does not protect messages"):
+    with pytest.raises(Refused, match="no cluster secret, or runs a version that does not authenticate messages"):
         other.feed(msgspec.msgpack.encode(weaker))

@@ -1,4 +1,4 @@
-"""Who must go when strangers flood the Raft port."""
+"""The choice of which handshake to close when the Raft port is flooded."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from discovery.raft.transport.pool import Transport
 FLOOD = 3 * limits.PEER_HANDSHAKES_MAX
 
 
-class Coming:
-    """A connection whose handshake is not done."""
+class PendingConnection:
+    """A connection with an unfinished handshake."""
 
-    def __init__(self, host: str, *, spoke: bool = False, dialed: bool = False) -> None:
-        self.host, self.spoke, self.dialed = host, spoke, dialed
+    def __init__(self, host: str, *, received_data: bool = False, dialed: bool = False) -> None:
+        self.host, self.received_data, self.dialed = host, received_data, dialed
         self.open = True
 
     def close(self) -> None:
@@ -24,18 +24,18 @@ class Coming:
 @pytest.mark.parametrize(
     ("peer", "stranger"),
     [
-        (Coming("10.0.0.1"), {"spoke": True}),
-        (Coming("10.0.0.9", spoke=True), {}),
-        (Coming("10.0.0.9", dialed=True), {"spoke": True}),
+        (PendingConnection("10.0.0.1"), {"received_data": True}),
+        (PendingConnection("10.0.0.9", received_data=True), {}),
+        (PendingConnection("10.0.0.9", dialed=True), {"received_data": True}),
     ],
-    ids=["from elsewhere", "that says nothing", "while this node dials"],
+    ids=["flood from another host", "silent flood", "outgoing connection"],
 )
-def test_a_flood_closes_no_handshake_of_a_peer(peer, stranger):
+def test_flood_does_not_close_a_peers_handshake(peer, stranger):
     transport = Transport("n2", None, None, {}, None)
     transport.handshake_started(peer)
-    flood = [Coming("10.0.0.9", **stranger) for _ in range(FLOOD)]
+    flood = [PendingConnection("10.0.0.9", **stranger) for _ in range(FLOOD)]
     for connection in flood:
         transport.handshake_started(connection)
-        assert connection.open, "the one that just came has had no time to speak"
+        assert connection.open, "the newest connection has had no time to send anything"
     assert peer.open
     assert sum(connection.open for connection in flood) <= limits.PEER_HANDSHAKES_MAX

@@ -1,4 +1,4 @@
-"""Questions between nodes: placed in the stream at once, bounded, answered once."""
+"""RPC between nodes: requests are sent immediately, limited in number, and resolved once."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from discovery.raft.transport.rpc import Rpc
 
 
 def linked():
-    """Two nodes whose messages arrive at once; and what travelled."""
-    travelled = []
+    """Return two nodes with instant delivery, and the list of messages sent."""
+    sent = []
     nodes = {}
 
     def sender(name, other):
         def send(peer, message):
-            travelled.append((name, message))
+            sent.append((name, message))
             if peer != other:
                 return False
             nodes[other].message(name, message)
@@ -28,23 +28,23 @@ def linked():
         return send
 
     nodes["a"], nodes["b"] = Rpc("a", sender("a", "b")), Rpc("b", sender("b", "a"))
-    return nodes["a"], nodes["b"], travelled
+    return nodes["a"], nodes["b"], sent
 
 
-async def test_a_question_stands_in_the_stream_when_request_returns():
-    one, _, travelled = linked()
+async def test_request_is_sent_before_the_call_returns():
+    one, _, sent = linked()
     future = one.request("b", "k", b"x", 1.0)
-    assert travelled[0] == ("a", AppRequest(travelled[0][1].id, "k", b"x"))
-    with pytest.raises(NotFound, match="no question of kind 'k'"):
+    assert sent[0] == ("a", AppRequest(sent[0][1].id, "k", b"x"))
+    with pytest.raises(NotFound, match="no handler for requests of kind 'k'"):
         await future
 
 
-async def test_what_a_handler_does_before_it_waits_happens_in_the_streams_order():
+async def test_synchronous_part_of_a_handler_runs_in_message_order():
     one, other, _ = linked()
-    seen = []
+    payloads = []
 
     def handler(peer, payload):
-        seen.append(payload)
+        payloads.append(payload)
         return later(payload)
 
     async def later(payload):
@@ -53,12 +53,12 @@ async def test_what_a_handler_does_before_it_waits_happens_in_the_streams_order(
 
     other.on_request("k", handler)
     first, second = one.request("b", "k", b"1", 1.0), one.request("b", "k", b"2", 1.0)
-    assert seen == [b"1", b"2"]
+    assert payloads == [b"1", b"2"]
     assert await second == b"22"
     assert await first == b"11"
 
 
-async def test_too_many_unanswered_questions_of_one_peer_are_refused(monkeypatch):
+async def test_concurrent_requests_per_peer_are_limited(monkeypatch):
     monkeypatch.setattr(limits, "PEER_REQUESTS_MAX", 3)
     one, other, _ = linked()
     gate = asyncio.Event()
@@ -68,15 +68,15 @@ async def test_too_many_unanswered_questions_of_one_peer_are_refused(monkeypatch
         return b"done"
 
     other.on_request("k", slow)
-    waiting = [one.request("b", "k", b"", 5.0) for _ in range(3)]
+    futures = [one.request("b", "k", b"", 5.0) for _ in range(3)]
     with pytest.raises(Overloaded):
         await one.request("b", "k", b"", 5.0)
     gate.set()
-    assert await asyncio.gather(*waiting) == [b"done"] * 3
+    assert await asyncio.gather(*futures) == [b"done"] * 3
     assert await one.request("b", "k", b"", 5.0) == b"done"
 
 
-async def test_a_lost_stream_leaves_the_outcome_open_and_no_memory_behind():
+async def test_lost_connection_gives_outcome_unknown_and_leaks_nothing():
     one, other, _ = linked()
 
     async def never(peer, payload):
@@ -86,57 +86,57 @@ async def test_a_lost_stream_leaves_the_outcome_open_and_no_memory_behind():
     other.on_request("k", never)
     future = one.request("b", "k", b"", 5.0)
     one.disconnected("b")
-    with pytest.raises(OutcomeUnknown, match="the connection to b ended"):
+    with pytest.raises(OutcomeUnknown, match="the connection to b was lost"):
         await future
-    assert one._asked == {}
+    assert one._pending == {}
     await asyncio.sleep(0)
     other.close()
     await asyncio.sleep(0.01)
     assert other._handler_tasks == {}
 
 
-async def test_an_answer_from_another_peer_or_out_of_the_blue_changes_nothing():
+async def test_response_from_another_peer_or_with_an_unknown_id_is_ignored():
     one = Rpc("a", lambda peer, message: True)
     future = one.request("b", "k", b"", 5.0)
     (number,) = one._pending
     one.message("c", AppResponse(number, "", b"forged"))
-    one.message("b", AppResponse(number + 98, "", b"unasked"))
+    one.message("b", AppResponse(number + 98, "", b"unsolicited"))
     assert not future.done()
     one.message("b", AppResponse(number, "", b"true"))
     assert await future == b"true"
 
 
-async def test_an_answer_to_a_former_process_fits_no_question_of_its_successor():
-    """Heartbeats would be acknowledged that nobody noted."""
+async def test_response_to_a_previous_process_is_ignored():
+    """Otherwise it could acknowledge heartbeats that the leader never recorded."""
     sent = []
     for _ in range(2):  # the second one is a new process on the same node
         one = Rpc("a", lambda peer, message: sent.append(message) or True)
         future = one.request("b", "heartbeat", b"", 5.0)
-    one.message("b", AppResponse(sent[0].id, "", b"of a batch long gone"))
+    one.message("b", AppResponse(sent[0].id, "", b"old batch"))
     assert not future.done()
     one.close()
     with pytest.raises(OutcomeUnknown):
         await future
 
 
-async def test_a_broken_handler_is_an_error_for_the_asker_and_not_for_the_stream(caplog):
+async def test_handler_exception_fails_only_that_request(caplog):
     one, other, _ = linked()
     other.on_request("k", lambda peer, payload: 1 // 0)
     with pytest.raises(Exception, match="ZeroDivisionError"):
         await one.request("b", "k", b"", 1.0)
-    assert "answering peer a failed" in caplog.text
+    assert "internal error while handling a request from peer a" in caplog.text
 
 
-async def test_a_question_to_oneself_needs_no_stream():
-    one, _, travelled = linked()
+async def test_request_to_self_is_handled_locally():
+    one, _, sent = linked()
     one.on_request("k", lambda peer, payload: payload + peer.encode())
     assert await one.request("a", "k", b"x", 1.0) == b"xa"
     with pytest.raises(NotFound):
         await one.request("a", "other", b"", 1.0)
-    assert travelled == []
+    assert sent == []
 
 
-async def test_without_a_stream_it_was_surely_not_asked():
+async def test_request_without_a_connection_raises_unavailable():
     one, _, _ = linked()
     with pytest.raises(Unavailable):
         await one.request("z", "k", b"", 1.0)

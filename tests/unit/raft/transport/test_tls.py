@@ -1,4 +1,4 @@
-"""TLS between two peers without a socket: whom it lets in, what it says of the others, and that nothing is lost."""
+"""Peer TLS without sockets: accepted and refused certificates, error messages, and stream integrity."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from discovery.raft.transport.tls import RECORD_PREFIXES, TlsStream
 from discovery.security import server_tls
 from harness.cluster.certificates import Authority
 
-from .test_hello import announced, dialer, listener
+from .test_handshake import announcement, dialer, listener
 
 
 @pytest.fixture(scope="module")
@@ -24,7 +24,7 @@ def authority(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def ours(authority):
+def credentials(authority):
     return {node: server_tls.load(authority.files(node), node) for node in ("n1", "n2")}
 
 
@@ -32,19 +32,19 @@ def pair(client, server):
     return TlsStream(client.client, server=False), TlsStream(server.server, server=True)
 
 
-def shake(one, other, limit=10):
-    """Carry bytes to and fro until there are none; gives what each said in plain text."""
-    heard = {one: b"", other: b""}
+def run_handshake(one, other, limit=10):
+    """Exchange bytes until the handshake is done, and return the plaintext that each side received."""
+    received = {one: b"", other: b""}
     for _ in range(limit):
         for source, target in ((one, other), (other, one)):
             if data := source.outgoing():
-                heard[target] += target.receive(data)
-    return heard[one], heard[other]
+                received[target] += target.receive(data)
+    return received[one], received[other]
 
 
-def test_both_sides_know_the_others_names(ours):
-    one, other = pair(ours["n1"], ours["n2"])
-    assert shake(one, other) == (b"", b"")
+def test_both_sides_learn_the_peers_certificate_names(credentials):
+    one, other = pair(credentials["n1"], credentials["n2"])
+    assert run_handshake(one, other) == (b"", b"")
     assert one.names == {"n2"}
     assert other.names == {"n1"}
     assert one._tls.version() == "TLSv1.3"
@@ -55,196 +55,196 @@ def test_both_sides_know_the_others_names(ours):
     chunk=st.integers(1, 5000),
 )
 @settings(max_examples=30)
-def test_every_byte_arrives_in_order_however_the_wire_cuts_it(ours, parts, chunk):
-    one, other = pair(ours["n1"], ours["n2"])
-    shake(one, other)
-    said = {one: b"", other: b""}
-    heard = {one: b"", other: b""}
-    for forth, data in parts:
-        source, target = (one, other) if forth else (other, one)
+def test_bytes_arrive_in_order_however_the_stream_is_split(credentials, parts, chunk):
+    one, other = pair(credentials["n1"], credentials["n2"])
+    run_handshake(one, other)
+    sent = {one: b"", other: b""}
+    received = {one: b"", other: b""}
+    for forward, data in parts:
+        source, target = (one, other) if forward else (other, one)
         source.encrypt(data)
-        said[target] += data
+        sent[target] += data
         wire = source.outgoing()
-        for at in range(0, len(wire), chunk):
-            heard[target] += target.receive(wire[at : at + chunk])
-    assert heard == said
+        for offset in range(0, len(wire), chunk):
+            received[target] += target.receive(wire[offset : offset + chunk])
+    assert received == sent
 
 
-def test_a_write_taken_in_parts_is_still_whole(ours):
-    taken = []
+def test_partial_tls_writes_are_completed(credentials):
+    writes = []
 
-    class Sparing:
-        """OpenSSL in a mode in which it takes some bytes at a time."""
+    class PartialWriter:
+        """An SSL object that accepts only three bytes per write."""
 
         def write(self, data):
-            taken.append(bytes(data[:3]))
-            return len(taken[-1])
+            writes.append(bytes(data[:3]))
+            return len(writes[-1])
 
-    one, _ = pair(ours["n1"], ours["n2"])
-    one._tls = Sparing()
+    one, _ = pair(credentials["n1"], credentials["n2"])
+    one._tls = PartialWriter()
     one.encrypt(b"vote for me")
-    assert taken == [b"vot", b"e f", b"or ", b"me"]
+    assert writes == [b"vot", b"e f", b"or ", b"me"]
 
 
 def refusals(client, server):
-    """What each side says when they do not agree: the first to refuse, and the other once it hears the alert."""
+    """Return each side's refusal: from the side that rejects first, and from the other when it gets the alert."""
     one, other = pair(client, server)
-    said = {}
+    errors = {}
     for _ in range(6):
         for name, source, target in (("listener", one, other), ("dialer", other, one)):
             data = source.outgoing()
-            if data and name not in said:
+            if data and name not in errors:
                 try:
                     target.receive(data)
                 except Refused as error:
-                    said[name] = str(error)
-    return said
+                    errors[name] = str(error)
+    return errors
 
 
-def test_another_authority_is_said_on_both_sides(ours, tmp_path):
+def test_untrusted_ca_is_reported_on_both_sides(credentials, tmp_path):
     other = Authority(tmp_path / "other")
     stranger = server_tls.load(other.files("n2"), "n2")
-    assert refusals(ours["n1"], stranger) == {
-        "dialer": "shows a certificate of an authority that is not trusted here: compare --tls-ca of both",
-        "listener": "does not trust the authority of this node's certificate: compare --tls-ca of both",
+    assert refusals(credentials["n1"], stranger) == {
+        "dialer": "presented a certificate from an untrusted CA: compare --tls-ca on both nodes",
+        "listener": "does not trust the CA of this node's certificate: compare --tls-ca on both nodes",
     }
 
 
-def test_a_dialer_of_another_authority_is_refused_by_the_listener(ours, authority, tmp_path):
+def test_listener_refuses_a_dialer_from_an_untrusted_ca(credentials, authority, tmp_path):
     files = Authority(tmp_path / "other").files("n1")
     stranger = server_tls.load(files, "n1")
-    stranger.client.load_verify_locations(str(authority.ca))  # trusts ours; ours does not trust it
-    said = refusals(stranger, ours["n2"])
-    assert "of an authority that is not trusted here" in said["listener"]
-    assert "does not trust the authority of this node's certificate" in said["dialer"]
+    stranger.client.load_verify_locations(str(authority.ca))  # it trusts our CA, but we do not trust its CA
+    errors = refusals(stranger, credentials["n2"])
+    assert "from an untrusted CA" in errors["listener"]
+    assert "does not trust the CA of this node's certificate" in errors["dialer"]
 
 
-@pytest.mark.parametrize(("age_days", "word"), [(3, "has expired"), (-1, "is not valid yet: compare the clocks")])
-def test_a_certificate_out_of_its_time_is_refused(ours, authority, age_days, word):
+@pytest.mark.parametrize(("age_days", "fragment"), [(3, "has expired"), (-1, "is not valid yet: compare the clocks")])
+def test_certificate_outside_its_validity_period_is_refused(credentials, authority, age_days, fragment):
     files = authority.files("n3", days=1, age_days=age_days)
-    late = server_tls.load(files, "n3")
-    assert word in refusals(ours["n1"], late)["dialer"]
-    assert word in refusals(late, ours["n2"])["listener"]
+    invalid = server_tls.load(files, "n3")
+    assert fragment in refusals(credentials["n1"], invalid)["dialer"]
+    assert fragment in refusals(invalid, credentials["n2"])["listener"]
     if age_days > 0:
-        assert "refuses this node's certificate as expired" in refusals(late, ours["n2"])["dialer"]
+        assert "rejected this node's certificate as expired" in refusals(invalid, credentials["n2"])["dialer"]
 
 
-def test_a_dialer_without_a_certificate_is_refused(ours, authority):
+def test_dialer_without_a_certificate_is_refused(credentials, authority):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.load_verify_locations(str(authority.ca))
-    bare = server_tls.Credentials(ours["n1"].server, context, 0, 0)
-    said = refusals(bare, ours["n2"])
-    assert said["listener"].startswith("shows no certificate")
-    assert said["dialer"].startswith("wants a certificate of this node")
+    bare = server_tls.Credentials(credentials["n1"].server, context, 0, 0)
+    errors = refusals(bare, credentials["n2"])
+    assert errors["listener"].startswith("presented no certificate")
+    assert errors["dialer"].startswith("requires a certificate from this node")
 
 
-def test_an_older_tls_is_refused(ours, authority):
+def test_tls_1_2_is_refused(credentials, authority):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.maximum_version = ssl.TLSVersion.TLSv1_2
     context.load_verify_locations(str(authority.ca))
-    said = refusals(server_tls.Credentials(ours["n1"].server, context, 0, 0), ours["n2"])
-    assert said["listener"] == "does not speak TLS 1.3"
+    errors = refusals(server_tls.Credentials(credentials["n1"].server, context, 0, 0), credentials["n2"])
+    assert errors["listener"] == "does not support TLS 1.3"
 
 
 @pytest.mark.parametrize(
     "garbage", [b"\x00\x00\x00\x2a" + bytes(50), b"GET / HTTP/1.1\r\n\r\n" * 5, b"SSH-2.0-x\r\n" * 5]
 )
-def test_who_speaks_no_tls_is_told_from_who_speaks_it_badly(ours, garbage):
+def test_non_tls_data_is_refused(credentials, garbage):
     with pytest.raises(Refused):
-        TlsStream(ours["n1"].server, server=True).receive(garbage)
+        TlsStream(credentials["n1"].server, server=True).receive(garbage)
 
 
-def test_a_plain_peer_is_recognised(ours):
-    hello = dialer().first()
-    with pytest.raises(Refused, match="does not speak TLS: it needs --tls-cert"):
-        TlsStream(ours["n1"].server, server=True).receive(len(hello).to_bytes(4, "big") + hello)
+def test_plaintext_hello_is_recognized(credentials):
+    hello = dialer().hello()
+    with pytest.raises(Refused, match="does not use TLS: like this node, it needs --tls-cert"):
+        TlsStream(credentials["n1"].server, server=True).receive(len(hello).to_bytes(4, "big") + hello)
 
 
-def test_tls_begins_as_the_plain_side_expects(ours):
-    assert TlsStream(ours["n1"].client, server=False).outgoing().startswith(RECORD_PREFIXES)
+def test_tls_starts_with_a_known_record_prefix(credentials):
+    assert TlsStream(credentials["n1"].client, server=False).outgoing().startswith(RECORD_PREFIXES)
 
 
-def test_what_comes_before_the_agreement_is_bounded(ours):
-    one, other = pair(ours["n1"], ours["n2"])
-    begin = one.outgoing()
-    other.receive(begin[:-1])
+def test_tls_handshake_size_is_limited(credentials):
+    one, other = pair(credentials["n1"], credentials["n2"])
+    client_hello = one.outgoing()
+    other.receive(client_hello[:-1])
     other._received = limits.PEER_TLS_HANDSHAKE_BYTES_MAX
-    with pytest.raises(Refused, match="before TLS was agreed on"):
-        other.receive(begin[-1:])
+    with pytest.raises(Refused, match="bytes during the TLS handshake"):
+        other.receive(client_hello[-1:])
 
 
 @given(at=st.integers(0, 10_000), flip=st.integers(1, 255))
 @settings(max_examples=40)
-def test_a_bit_changed_on_the_way_ends_the_stream_and_gives_nothing(ours, at, flip):
-    one, other = pair(ours["n1"], ours["n2"])
-    shake(one, other)
+def test_altered_record_yields_no_plaintext(credentials, at, flip):
+    one, other = pair(credentials["n1"], credentials["n2"])
+    run_handshake(one, other)
     one.encrypt(b"vote for me" * 30)
     wire = bytearray(one.outgoing())
     wire[at % len(wire)] ^= flip
     with contextlib.suppress(Refused):
-        assert other.receive(bytes(wire)) == b""  # a length made greater: it waits for more
+        assert other.receive(bytes(wire)) == b""  # the length was increased, so it waits for more
 
 
-def test_a_record_replayed_or_left_out_ends_the_stream(ours):
-    one, other = pair(ours["n1"], ours["n2"])
-    shake(one, other)
+def test_replayed_or_dropped_record_is_refused(credentials):
+    one, other = pair(credentials["n1"], credentials["n2"])
+    run_handshake(one, other)
     one.encrypt(b"first")
     first = one.outgoing()
     one.encrypt(b"second")
     second = one.outgoing()
     assert other.receive(first) == b"first"
-    with pytest.raises(Refused, match="no TLS record of this connection"):
+    with pytest.raises(Refused, match="sent an invalid TLS record"):
         other.receive(first)
     with pytest.raises(Refused):
         other.receive(second)
 
 
-def test_a_stream_that_is_ended_properly_is_refused_too(ours):
-    one, other = pair(ours["n1"], ours["n2"])
-    shake(one, other)
+def test_clean_tls_shutdown_closes_the_connection(credentials):
+    one, other = pair(credentials["n1"], credentials["n2"])
+    run_handshake(one, other)
     with pytest.raises(ssl.SSLWantReadError):
         one._tls.unwrap()
-    with pytest.raises(Refused, match="ended the TLS session"):
+    with pytest.raises(Refused, match="closed the TLS session"):
         other.receive(one.outgoing())
 
 
-# -- the id and the name ----------------------------------------------------------------------------------------------
+# -- node id and certificate names ------------------------------------------------------------------------------------
 
 
-def test_an_id_that_is_no_name_of_the_certificate_is_refused_on_both_sides():
-    with pytest.raises(Refused, match="shows a certificate for n3, not for n2"):
+def test_id_missing_from_the_certificate_is_refused_on_both_sides():
+    with pytest.raises(Refused, match="presented a certificate for n3, not for n2"):
         dialer().set_certificate_names(frozenset({"n3"}))
     other = listener()
     other.set_certificate_names(frozenset({"n3", "n1.example.net", "*"}))
-    with pytest.raises(Refused, match=r"shows a certificate for \*, n1.example.net, n3, not for n1"):
-        other.feed(dialer().first())
+    with pytest.raises(Refused, match=r"presented a certificate for \*, n1.example.net, n3, not for n1"):
+        other.feed(dialer().hello())
 
 
-def test_an_id_that_is_a_name_goes_on_and_still_needs_the_secret():
+def test_matching_certificate_still_needs_the_secret():
     one, other = dialer(b"one secret of sixteen"), listener(b"another secret of sixteen")
     one.set_certificate_names(frozenset({"n2", "host2.example.net"}))
     other.set_certificate_names(frozenset({"n1"}))
-    welcome = other.feed(one.first())
+    welcome = other.feed(one.hello())
     with pytest.raises(Refused, match="does not know the cluster secret"):
         one.feed(welcome)
 
 
-def test_a_certificate_without_names_is_nobodys():
-    with pytest.raises(Refused, match="shows a certificate for no name"):
+def test_certificate_without_names_is_refused():
+    with pytest.raises(Refused, match="presented a certificate for no name"):
         dialer().set_certificate_names(frozenset())
 
 
-def test_names_are_asked_of_the_whole_handshake():
-    """What a listener believes at the end is what the certificate said at the beginning."""
-    other = Listener("n2", ("n1", "n0"), announced("n2"), None, b"l" * 32)
+def test_certificate_names_bind_the_entire_handshake():
+    """The id that a listener finally accepts must be the one that the certificate named."""
+    other = Listener("n2", ("n1", "n0"), announcement("n2"), None, b"l" * 32)
     other.set_certificate_names(frozenset({"n1"}))
-    one = Dialer("n1", "n2", announced("n1"), None, b"d" * 32)
+    one = Dialer("n1", "n2", announcement("n1"), None, b"d" * 32)
     proof = one.feed(other.feed(one.hello()))
     other.feed(proof)
-    assert other.peer == announced("n1")
-    liar = Listener("n2", ("n1", "n0"), announced("n2"), None, b"l" * 32)
-    liar.set_certificate_names(frozenset({"n1"}))
+    assert other.peer == announcement("n1")
+    second_listener = Listener("n2", ("n1", "n0"), announcement("n2"), None, b"l" * 32)
+    second_listener.set_certificate_names(frozenset({"n1"}))
     with pytest.raises(Refused):
-        liar.feed(Dialer("n0", "n2", announced("n0"), None, b"d" * 32).hello())
+        second_listener.feed(Dialer("n0", "n2", announcement("n0"), None, b"d" * 32).hello())

@@ -1,4 +1,4 @@
-"""PySyncObj as shipped, on a table as in ``harness.fakes.raft_network``: what the hazards' tests show to fail."""
+"""Unmodified PySyncObj nodes on an in-memory transport, which the hazard tests use to reproduce each failure."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from pysyncobj.transport import Transport
 from discovery.raft.core.syncobj_patch import frozen
 
 
-class Table(Transport):
+class RecordingTransport(Transport):
+    """A transport that records sent messages."""
+
     def __init__(self) -> None:
         super().__init__(None, None, [])
         self.sent: list[tuple[str, dict[str, Any]]] = []
@@ -25,18 +27,18 @@ class Table(Transport):
         return True
 
 
-class Shipped(SyncObj):
-    """Stock, but for its transport and for the thread that would drive it."""
+class StockNode(SyncObj):
+    """An unmodified SyncObj with an in-memory transport and no tick thread."""
 
     def __init__(self, name: str, others: str, **options: Any) -> None:
         options = {"appendEntriesUseBatch": True, "commandsWaitLeader": False, **options}
-        self.table = Table()
+        self.recorder = RecordingTransport()
         super().__init__(
-            Node(name), [Node(o) for o in others], SyncObjConf(autoTick=False, **options), transport=self.table
+            Node(name), [Node(o) for o in others], SyncObjConf(autoTick=False, **options), transport=self.recorder
         )
         self.values: list[Any] = []
         for other in others:
-            self.table._onNodeConnected(Node(other))
+            self.recorder._onNodeConnected(Node(other))
 
     @replicated
     def put(self, value: Any) -> int:
@@ -48,11 +50,11 @@ class Shipped(SyncObj):
     def tick(self) -> None:
         self._onTick(0)
 
-    def hear(self, source: str, **message: Any) -> list[dict[str, Any]]:
-        """Deliver a message; the answers."""
-        self.table.sent.clear()
-        self.table._onMessageReceived(Node(source), message)
-        return [answer for _, answer in self.table.sent]
+    def receive(self, source: str, **message: Any) -> list[dict[str, Any]]:
+        """Deliver a message and return the responses."""
+        self.recorder.sent.clear()
+        self.recorder._onMessageReceived(Node(source), message)
+        return [response for _, response in self.recorder.sent]
 
     def campaign(self) -> None:
         self._SyncObj__raftElectionDeadline = frozen.now - 1
@@ -62,55 +64,55 @@ class Shipped(SyncObj):
         return [self._SyncObj__raftLog[i] for i in range(len(self._SyncObj__raftLog))]
 
     def append(self, value: Any, index: int, term: int) -> None:
-        """An entry as a leader would have added it."""
+        """Append an entry as a leader would."""
         command = b"\x00" + pysyncobj.pickle.dumps((self._methodToID["put_v0"], (value,)))
         self._SyncObj__raftLog.add(command, index, term)
 
 
-class Shop:
-    """Makes shipped nodes and moves their messages."""
+class StockCluster:
+    """A factory for stock nodes that also delivers their messages."""
 
     def __init__(self) -> None:
         frozen.now = 5000.0
-        self.made: list[Shipped] = []
+        self.nodes: list[StockNode] = []
 
-    def node(self, name: str, others: str, **options: Any) -> Shipped:
-        self.made.append(Shipped(name, others, **options))
-        return self.made[-1]
+    def node(self, name: str, others: str, **options: Any) -> StockNode:
+        self.nodes.append(StockNode(name, others, **options))
+        return self.nodes[-1]
 
     def close(self) -> None:
-        """The log's file and map, as the end of the process would."""
-        for node in self.made:
+        """Close the journals' files and memory maps, as process exit would."""
+        for node in self.nodes:
             file = getattr(node._SyncObj__raftLog, "_FileJournal__journalFile", None)
             if file is not None:
                 file._ResizableFile__mm.close()
                 file._ResizableFile__f.close()
 
-    def exchange(self, nodes: dict[str, Shipped], rounds: int = 5) -> None:
-        """Deliver what was sent, tick, a few times; time goes by."""
+    def exchange(self, nodes: dict[str, StockNode], rounds: int = 5) -> None:
+        """Advance the time, tick, and deliver messages, ``rounds`` times."""
         for _ in range(rounds):
             frozen.now += 0.11
             for node in nodes.values():
                 node.tick()
             for name, node in nodes.items():
-                sent, node.table.sent = node.table.sent, []
+                sent, node.recorder.sent = node.recorder.sent, []
                 for target, message in sent:
                     if target in nodes:
-                        nodes[target].table._onMessageReceived(Node(name), message)
+                        nodes[target].recorder._onMessageReceived(Node(name), message)
 
 
 @pytest.fixture
-def shop(monkeypatch: pytest.MonkeyPatch) -> Iterator[Shop]:
-    """Stock nodes, with the pickle that the real program never lets them have."""
+def stock(monkeypatch: pytest.MonkeyPatch) -> Iterator[StockCluster]:
+    """Provide stock nodes, and restore the pickle module that the product disables."""
     monkeypatch.setattr(base, "pickle", pysyncobj.pickle)
-    shop = Shop()
-    yield shop
-    shop.close()
+    stock = StockCluster()
+    yield stock
+    stock.close()
 
 
 @pytest.fixture
 def count_calls(monkeypatch: pytest.MonkeyPatch) -> Callable[[Any, str], list[int]]:
-    """Count the calls of a function of a module."""
+    """Return a function that counts the calls to an attribute of a module or object."""
 
     def count(module: Any, name: str) -> list[int]:
         calls: list[int] = []

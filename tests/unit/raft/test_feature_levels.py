@@ -1,0 +1,259 @@
+"""Feature levels: the level rises only when all members support it, and versions that are too old are rejected."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from discovery.core import feature_levels
+from discovery.core.feature_levels import BASE, LEVEL, UnsupportedFeatureLevel
+from discovery.errors import ConfigError, Conflict, NotApplied
+from discovery.raft.membership import Membership
+from discovery.raft.protocol.bootstrap import Announcement, classify_peer, join_cluster
+from discovery.raft.protocol.configuration import (
+    Add,
+    Configuration,
+    ConfigurationHistory,
+    Member,
+    Remove,
+    encode_entry,
+    initial_configuration,
+)
+from discovery.raft.protocol.identity import Identity
+from discovery.raft.storage.data_dir import FORMAT, DataDirectory
+from harness.fakes.raft_network import FakeNetwork
+
+D = Add("d", "10.0.0.4:8300", "http://d")
+
+
+def levels_of(net: FakeNetwork) -> set[int]:
+    return {node.engine.members()[1].level for node in net.nodes.values() if node.name not in net.stopped}
+
+
+def led_by_a(levels: dict[str, int], count: int = 3) -> FakeNetwork:
+    net = FakeNetwork(count, voters=3, levels=levels, level=BASE)
+    net.elect("a")
+    net.run(0.3)
+    assert net.leaders() == ["a"]
+    return net
+
+
+def upgrade(net: FakeNetwork, name: str) -> None:
+    """Restart the node with the latest version on the same data directory."""
+    net.levels[name] = LEVEL
+    net[name].restart()
+    net.join(name)
+    net.run(3.0)
+
+
+def test_level_rises_when_all_members_support_it():
+    assert levels_of(led_by_a({})) == {LEVEL}
+
+
+def test_level_is_held_back_by_one_old_member():
+    net = led_by_a({"c": BASE})
+    assert levels_of(net) == {BASE}
+    upgrade(net, "c")
+    assert levels_of(net) == {LEVEL}
+
+
+def test_level_rises_after_the_last_node_of_a_rolling_upgrade():
+    net = led_by_a({"a": BASE, "b": BASE, "c": BASE})
+    for name in ("c", "b"):
+        upgrade(net, name)
+        net.propose(name, name.encode())
+        net.run(1.0)
+        assert levels_of(net) == {BASE}
+    upgrade(net, "a")
+    assert levels_of(net) == {LEVEL}
+    assert [node.machine.applied for node in net.nodes.values()] == [[b"c", b"b"]] * 3
+
+
+def test_level_is_held_back_by_a_member_that_never_announced():
+    net = FakeNetwork(3, voters=3, level=BASE)
+    net["c"].restart()
+    for name in ("a", "b"):
+        net[name].restart()  # forgets the peers' announced levels
+    net.join("a", "b")
+    net.elect("a")
+    net.run(1.0)
+    assert net.leaders() == ["a"]
+    assert net["a"].engine.members()[1].level == BASE
+    net.join("c")
+    net.run(1.0)
+    assert levels_of(net) == {LEVEL}
+
+
+def test_level_is_not_held_back_by_a_down_member_that_announced_earlier():
+    net = FakeNetwork(3, voters=3, levels={"b": BASE}, level=BASE)
+    net.elect("a")
+    net.run(0.3)
+    net.isolate("c")
+    net.stopped.add("c")
+    upgrade(net, "b")
+    assert levels_of(net) == {LEVEL}
+
+
+def test_membership_change_is_rejected_below_the_required_level():
+    net = led_by_a({"c": BASE}, 4)
+    for change in (D, Remove("c")):
+        result = net.change("a", change)
+        assert isinstance(result, Conflict)
+        assert "held back by c, which supports only level 1" in result.detail
+    assert sorted(net["a"].engine.members()[0].members) == ["a", "b", "c"]
+    upgrade(net, "c")
+    net["a"].results.clear()
+    net.change("a", D)
+    net.run(0.3)
+    assert "d" in net["a"].engine.members()[0].voters()
+
+
+def test_old_member_misses_a_membership_change_without_the_level_check(monkeypatch):
+    """This is why the level exists: the old version ignores the entry and counts different majorities."""
+    monkeypatch.setattr("discovery.raft.core.conf_change.ConfChanges._check_level", lambda *_: None)
+    monkeypatch.setattr(
+        ConfigurationHistory, "on_append", ignore_configurations_below_level(ConfigurationHistory.on_append)
+    )
+    net = led_by_a({"c": BASE}, 4)
+    net.change("a", D)
+    net.run(0.3)
+    assert "d" in net["a"].engine.members()[0].voters()
+    assert "d" not in net["c"].engine.members()[0].voters()
+
+
+def ignore_configurations_below_level(on_append):
+    def old_on_append(self, command, index):
+        return False if self.known_level < feature_levels.MEMBERS else on_append(self, command, index)
+
+    return old_on_append
+
+
+def test_membership_change_during_a_level_raise_can_be_retried():
+    net = FakeNetwork(4, voters=3, level=BASE)
+    net.elect("a")
+    net["a"].results.clear()
+    if net["a"].engine.members()[0].level == BASE:
+        assert isinstance(net.change("a", D), NotApplied)
+    net.run(0.3)
+    net.change("a", D)
+    net.run(0.3)
+    assert "d" in net["a"].engine.members()[0].voters()
+
+
+def test_adding_a_node_below_the_cluster_level_is_rejected():
+    net = led_by_a({"d": BASE}, 4)
+    assert levels_of(net) - {BASE} == {LEVEL}
+    result = net.change("a", D)
+    assert isinstance(result, Conflict)
+    assert f"d supports feature level 1, but the cluster is at {LEVEL}" in result.detail
+
+
+def test_command_is_applied_with_the_level_at_its_log_index():
+    net = FakeNetwork(3, voters=3, levels={"c": BASE}, level=BASE)
+    net.elect("a")
+    net.propose("a", b"before")
+    net.run(0.3)
+    upgrade(net, "c")
+    net.propose("a", b"after")
+    net.run(0.3)
+    for node in net.nodes.values():
+        applied_levels = dict(zip(node.machine.applied, [meta.level for meta in node.machine.metas], strict=True))
+        assert applied_levels == {b"before": BASE, b"after": LEVEL}
+
+
+def test_old_version_does_not_start_on_a_newer_log():
+    net = led_by_a({})
+    net.levels["b"] = BASE
+    with pytest.raises(
+        UnsupportedFeatureLevel, match=rf"feature level {LEVEL}, but this version supports only up to 1.*Install"
+    ):
+        net["b"].restart()
+
+
+def test_configuration_above_the_supported_level_is_rejected():
+    history = ConfigurationHistory(initial_configuration({"a": Member("", "1")}, BASE), BASE)
+    with pytest.raises(UnsupportedFeatureLevel):
+        history.on_append(encode_entry(Configuration({"a": Member("", "1")}, level=LEVEL)), 7)
+    with pytest.raises(UnsupportedFeatureLevel):
+        history.rebuild(Configuration({"a": Member("", "1")}, level=LEVEL), [], 7)
+
+
+def identity(level: int, node: str = "n1", cluster: str = "c") -> Identity:
+    members = {name: Member(f"10.0.0.1:{number}", name) for number, name in enumerate(("n1", "n2"), 1)}
+    return Identity(FORMAT, node, "cluster.local", node, cluster, members if cluster else {}, level=level)
+
+
+def announcement(level: int, cluster_level: int, cluster: str = "c") -> Announcement:
+    members = (("n1", "n1", "10.0.0.1:1"), ("n2", "n2", "10.0.0.1:2"))
+    return Announcement(
+        "n2", "n2", cluster, "cluster.local", ("n1", "n2"), members, "10.0.0.1:2", "", "0", 0, (), level, cluster_level
+    )
+
+
+@pytest.mark.parametrize(
+    ("cluster_level", "peer_level", "expected"),
+    [(BASE, BASE, "member"), (LEVEL, BASE, "stranger"), (LEVEL, LEVEL, "member")],
+)
+def test_peer_below_the_cluster_level_is_rejected(cluster_level, peer_level, expected):
+    kind, reason = classify_peer(identity(cluster_level), announcement(peer_level, BASE))
+    assert kind == expected
+    assert not reason or "install the version that the other members run" in reason
+
+
+def test_joining_node_adopts_the_cluster_level():
+    joined = join_cluster(identity(BASE, cluster=""), announcement(LEVEL, LEVEL))
+    assert joined is not None
+    assert joined.level == LEVEL
+
+
+def test_announcement_without_level_fields_means_the_base_level():
+    fields = msgspec.msgpack.decode(msgspec.msgpack.encode(announcement(LEVEL, LEVEL)))[:9]
+    decoded = msgspec.msgpack.decode(msgspec.msgpack.encode(fields), type=Announcement)
+    assert (decoded.level, decoded.cluster_level) == (BASE, BASE)
+
+
+def test_data_directory_rejects_old_versions_only_after_the_level_rises(tmp_path):
+    for level, format in ((BASE, 1), (LEVEL, 2)):
+        directory = DataDirectory(tmp_path)
+        directory.store(identity(level))
+        assert msgspec.json.decode((tmp_path / "identity.json").read_bytes())["format"] == format
+        assert directory.identity("n1", "cluster.local") == identity(level)
+        configured = {"n1": "10.0.0.1:1", "n2": "10.0.0.1:2"}
+        if level > BASE:
+            with pytest.raises(
+                ConfigError, match=rf"data_dir .*feature level {LEVEL}, but this version supports only up to 1"
+            ):
+                Membership(directory, identity(level), configured, http="", version="0", level=BASE)
+        directory.close()
+
+
+def test_restart_replays_entries_before_the_raise_at_the_base_level(tmp_path):
+    """Otherwise a restarted node would apply old entries differently from the other nodes."""
+    directory = DataDirectory(tmp_path)
+    configured = {"n1": "10.0.0.1:1", "n2": "10.0.0.1:2"}
+    seed = Membership(directory, identity(LEVEL), configured, http="", version="0", level=LEVEL).active
+    directory.close()
+    history = ConfigurationHistory(seed, LEVEL)
+    history.on_append(encode_entry(Configuration(seed.members, level=LEVEL)), 7)
+    assert [history.at(index).level for index in (1, 6, 7)] == [BASE, BASE, LEVEL]
+
+
+def test_node_does_not_join_a_cluster_above_its_level(tmp_path):
+    directory = DataDirectory(tmp_path)
+    for cluster in ("", "c"):
+        configured = {"n1": "10.0.0.1:1", "n2": "10.0.0.1:2"}
+        members = Membership(directory, identity(BASE, cluster=cluster), configured, http="", version="0", level=BASE)
+        members.check_levels()
+        members.on_announcement("n2", announcement(LEVEL, LEVEL, "another"))
+        if cluster:
+            members.check_levels()  # another cluster's level is irrelevant
+        members.on_announcement("n2", announcement(LEVEL, LEVEL))
+        with pytest.raises(UnsupportedFeatureLevel, match=f"n2 is a member of a cluster at feature level {LEVEL}"):
+            members.check_levels()
+    directory.close()
+
+
+def test_testing_level_variable_can_only_lower_the_level():
+    assert feature_levels.supported({}) == LEVEL
+    levels = [feature_levels.supported({"DISCOVERY_TESTING_LEVEL": text}) for text in ("1", "9", "0", "x")]
+    assert levels == [1, LEVEL, 1, LEVEL]
