@@ -246,7 +246,7 @@ class Evictor:
             self.evicted += result.deleted
         if result.braked:
             logger.warning(
-                "%d lease(s) expired but are held back by the brake (see `discovery services`)", len(result.braked)
+                "%d lease(s) expired but are held back by the brake (see: discovery services)", len(result.braked)
             )
             self.unbrake(self._brakes.park(self._leadership.lessor, result.braked, self._leadership.now()))
         for due in expired:

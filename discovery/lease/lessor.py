@@ -164,7 +164,7 @@ class Lessor:
                     self.checkpointed.update(ids)
 
     def _spread(self, ids: list[int], last: int, now: float) -> None:
-        """Spread leases with the same deadline over earlier slots, so that renewed ones are moved before the deadline."""
+        """Spread leases with the same deadline over earlier slots, so that renewed ones are moved in advance."""
         slots = max(1, (last - _slot_now(now)) // 2)  # most live clients renew within half of the TTL
         for number, start in enumerate(range(0, len(ids), SLOT_LEASES)):
             slot, batch = last - number % slots, ids[start : start + SLOT_LEASES]

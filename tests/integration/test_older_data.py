@@ -42,7 +42,7 @@ def level(node: Node) -> int:
     return value
 
 
-def found(node: Node) -> dict[str, Any]:
+def api_state(node: Node) -> dict[str, Any]:
     """Return the node's API responses in the form of ``expected.json``."""
     instances = [instance for instance in get(node, "instances")["instances"] if instance["namespace"] != "system"]
     for instance in instances:
@@ -62,12 +62,12 @@ def found(node: Node) -> dict[str, Any]:
     }
 
 
-def known(actual: Any, expected: Any) -> Any:
+def old_fields(actual: Any, expected: Any) -> Any:
     """Return ``actual`` without the fields that the older version did not have."""
     if isinstance(expected, dict):
-        return {name: known(actual[name], value) for name, value in expected.items()}
+        return {name: old_fields(actual[name], value) for name, value in expected.items()}
     if isinstance(expected, list) and len(actual) == len(expected):
-        return [known(*pair) for pair in zip(actual, expected, strict=True)]
+        return [old_fields(*pair) for pair in zip(actual, expected, strict=True)]
     return actual
 
 
@@ -81,7 +81,7 @@ def test_older_data_directory_loads_completely(node: Node) -> None:
     before = identity(node)
     node.start().wait_ready()
     expected = {name: value for name, value in EXPECTED.items() if name != "revision"}
-    assert known(found(node), expected) == expected
+    assert old_fields(api_state(node), expected) == expected
     assert get(node, "cluster")["revision"] >= EXPECTED["revision"]
     assert sorted(node.query("web.default").addresses) == [f"10.0.0.{number}" for number in range(1, 7)]
     assert node.query("slow.default", "AAAA").addresses == ["fd00::1"]
@@ -105,7 +105,7 @@ def test_downgrade_works_only_until_feature_level_rises(node: Node) -> None:
     node.start().wait_ready()
     assert level(node) == BASE
     refused = node.request("POST", "cluster/members", {"id": "n2", "raft": "127.0.0.1:1"})
-    assert (refused.status, "held by n1" in refused.json()["detail"]) == (409, True)
+    assert (refused.status, "held back by n1" in refused.json()["detail"]) == (409, True)
     assert node.register("web", "web-9", "10.0.0.9", ttl=None).status == 201
     node.kill()
     assert json.loads(before) == identity(node), "an older version can read it"

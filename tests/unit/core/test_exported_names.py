@@ -1,8 +1,8 @@
 """The exported Python names keep their methods, fields and parameters.
 
-``exported_names.txt`` was generated from commit 54fe0b1. Lines may be added to it, but not changed or removed. Each
-line is ``module:name`` or ``module:Class.member``. A parameter list in parentheses follows for a function, and for a
-class with a constructor or with Struct fields.
+``exported_names.txt`` was generated from commits 54fe0b1 and b3d46da. It omits ``limits.WOKEN_ANSWERS_MAX``, which was
+removed between them. Lines may be added, but not changed or removed. Each line is ``module:name`` or
+``module:Class.member``, followed by the parameters of a function or constructor, or the fields of a Struct.
 """
 
 from __future__ import annotations

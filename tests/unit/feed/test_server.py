@@ -307,6 +307,7 @@ async def test_visible_times_out_and_lagging_worker_is_killed(node, worker, regi
 
 
 async def test_worker_is_not_lagging_before_visibility_timeout(node, worker, register, until):
+    """Otherwise ``/readyz`` would fail whenever a write is in flight to a worker."""
     first = await worker(node.path)
     await until(counted(node, first))
     now = time.monotonic()

@@ -236,6 +236,7 @@ def test_undrained_instance_does_not_cancel_a_loss() -> None:
 
 
 def test_braked_lease_is_not_proposed_until_all_its_instances_may_expire() -> None:
+    """Otherwise a shared lease would be proposed and braked again in every slot, filling the log."""
     leader = Leader(0.6)
     for number in (1, 2, 3):
         leader.register(number)
@@ -269,6 +270,7 @@ def test_new_instances_let_braked_ones_expire() -> None:
 
 
 def test_braked_lease_stays_held_while_eviction_is_pending() -> None:
+    """Otherwise a heartbeat could be acknowledged just before the instance is evicted."""
     leader = Leader(1.0)
     leader.register(1)
     leader.run(TTL_S + LATE_S)
@@ -465,6 +467,7 @@ async def test_heartbeat_releases_brake_in_log(node, register, until) -> None:
 
 
 async def test_braked_lease_is_evicted_after_rejected_proposal(node, register, until, monkeypatch) -> None:
+    """The lease must go back on the wheel, or the dead instance would stay forever."""
     await brake(node, 1.0, 1.0)
     await node.registry.write(register("a", 1_000, lease=7))
     await until(lambda: node.registry.store.braked("default", "web") == 1)

@@ -90,6 +90,7 @@ async def test_mass_expiry_takes_one_revision(node, register, until, monkeypatch
 
 
 async def test_leases_with_many_attachments_are_evicted_in_several_commands(node, until, monkeypatch):
+    """Attachments count toward the limit, or a few leases could remove 100,000 keys in one command."""
     monkeypatch.setattr(limits, "EVICTIONS_PER_COMMAND_MAX", 5)
     for lease in (1, 2, 3):
         await node.registry.write(Grant(lease, 60_000))
@@ -105,6 +106,7 @@ async def test_leases_with_many_attachments_are_evicted_in_several_commands(node
 
 @pytest.mark.parametrize(("wait_s", "proposed"), [(60.0, 1), (0.01, 2)])
 async def test_evictions_wait_while_too_many_are_in_flight(node, register, until, monkeypatch, wait_s, proposed):
+    """Applying all evictions at once would delay the heartbeats of live instances."""
     monkeypatch.setattr(limits, "EVICTIONS_OPEN_MAX", 1)
     monkeypatch.setattr(evictions, "BACKPRESSURE_S_MAX", wait_s)
     proposals = Proposals(node, Evict, monkeypatch)

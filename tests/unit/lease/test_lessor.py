@@ -318,6 +318,7 @@ def test_checkpoint_scan_is_sliced():
 
 
 def test_expiry_after_election_does_not_scan_all_renewed_leases():
+    """If all leases shared one slot, moving the renewed ones would delay heartbeats and evictions."""
     clocks = lessor(*(Lease(id, 10_000) for id in range(1, 20_001)))
     idle = list(range(1, 20_001, 100))
     for id in set(range(1, 20_001)).difference(idle):

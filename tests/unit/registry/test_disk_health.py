@@ -15,7 +15,7 @@ NOW = 1000.0
 
 
 class Peers:
-    """Three nodes without a network. A request gets its response immediately, or fails if the peer is ``unreachable``."""
+    """Three nodes without a network. A request succeeds immediately, or fails if the peer is ``unreachable``."""
 
     def __init__(self):
         self.now = NOW

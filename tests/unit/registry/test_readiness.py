@@ -35,7 +35,7 @@ def status(
         (status("n1", ready=False), True, [], ["leader"], {"writes"}),
         (status("n2"), False, [], ["history"], {"dns", "reads", "writes"}),
         (status("n2", full="the disk is full"), True, [], ["disk"], {"writes"}),
-        (status(None, stalled="the disk does not answer"), True, [], ["disk"], {"reads", "writes"}),
+        (status(None, stalled="the disk is not responding"), True, [], ["disk"], {"reads", "writes"}),
         (status("n2", applied=4), True, [], ["applied"], {"dns", "reads", "writes"}),
         (status("n2"), True, ["DNS worker 0 is not connected"], ["dns_workers"], {"dns"}),
     ],

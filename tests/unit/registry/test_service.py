@@ -217,6 +217,7 @@ async def replay(registry, raft, register, first, last):
 
 
 async def test_workers_do_not_see_old_states_during_log_replay(restarted, worker, register, until):
+    """Feeding workers during replay would make DNS deny names that exist."""
     registry, path, raft, _ = restarted
     dns_worker = await worker(path)
     raft.leader = "n2"

@@ -34,6 +34,7 @@ def test_deleting_missing_key_changes_nothing(log):
 
 
 def test_large_prefix_delete_requires_limit(log, refused, monkeypatch):
+    """Deleting a million keys in one command would stall every node for seconds."""
     monkeypatch.setattr(limits, "DELETIONS_PER_COMMAND_MAX", 3)
     for key in ("a", "p/1", "p/2", "p/3", "p/4"):
         log(Put(key, b""))
@@ -192,6 +193,7 @@ def test_transaction_fails_atomically(log, refused, monkeypatch):
 
 
 def test_transaction_result_size_is_limited(log, refused):
+    """Each row has a fixed cost, because reading many empty keys would also stall every node."""
     for key in ("a", "b"):
         log(Put(key, bytes(limits.VALUE_BYTES_MAX)))
     refused(Txn((), (Put("c", b""), Get("", prefix=True)), ()), "too_large", "read fewer keys")

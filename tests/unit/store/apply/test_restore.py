@@ -143,8 +143,8 @@ def test_restore_starts_new_history_with_older_revisions_compacted(saved, empty)
     for revision in (0, saved.revision, store.revision - 1):
         with pytest.raises(Compacted):
             store.changes_since(revision)
-    indexes = [store.index_of_catalog(), store.index_of_prefix(""), store.index_of_prefix("k/"), store.index_of_key("k/1"),
-               store.index_of_namespace("default"), store.index_of_service("default", "web"),
+    indexes = [store.index_of_catalog(), store.index_of_prefix(""), store.index_of_prefix("k/"),
+               store.index_of_key("k/1"), store.index_of_namespace("default"), store.index_of_service("default", "web"),
                store.index_of_instance("default", "web", "web-1")]  # fmt: skip
     assert indexes == [store.revision] * len(indexes)
 

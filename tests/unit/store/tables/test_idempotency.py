@@ -92,6 +92,7 @@ def test_empty_transaction_reserves_its_key(log):
 
 
 def test_large_results_leave_capacity_for_writes(log, monkeypatch):
+    """A few transactions with large results must not block all writes that use an Idempotency-Key."""
     monkeypatch.setattr(limits, "IDEMPOTENCY_BYTES_MAX", 20_000)
     log(Put("big", b"x" * 1_000))
     log.register()
