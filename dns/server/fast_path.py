@@ -77,7 +77,7 @@ class _Request(NamedTuple):
     """The state of one query in the fast path."""
 
     key: bytes  # the key in the response cache
-    body: bytes
+    body: bytes  # the query without its ID
     end: int
     template: Template
     labels: list[bytes]  # relative to the apex

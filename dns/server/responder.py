@@ -110,7 +110,7 @@ class Responder:
         self._stale = False
         self.options = EdnsOptions(settings.node, cookies, wall_clock)
         self._address_of: Callable[[Any], bytes] = packed_address  # returns the packed address of ``_sender``
-        self._sender: Any = None
+        self._sender: Any = None  # the current client: a socket address or a slot
         self._tag = b""  # prefix of cache keys; identifies the client's network
         self._cache = ResponseCache()
         self._fast_path = FastPath(self._cache)

@@ -174,7 +174,7 @@ class Http2Session:
     def goaway(self) -> bytes:
         """Close the session and return its final bytes, including GOAWAY. The session cannot be used afterward."""
         if self._preface is None:
-            with contextlib.suppress(H2Error):  # it is over already
+            with contextlib.suppress(H2Error):  # the connection may already be closed
                 self._h2.close_connection()
         data = self.to_send()
         # Break h2's reference cycles. The worker's garbage collector skips objects that existed at a full sync.

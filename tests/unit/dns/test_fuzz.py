@@ -69,12 +69,12 @@ class Mutator:
             data[self.rng.randrange(len(data))] ^= 1 << self.rng.randrange(8)
 
     def cut(self, data: bytearray) -> None:
-        index = self.rng.randrange(len(data) + 1)
-        del data[index : index + self.rng.randint(1, 6)]
+        offset = self.rng.randrange(len(data) + 1)
+        del data[offset : offset + self.rng.randint(1, 6)]
 
     def insert(self, data: bytearray) -> None:
-        index = self.rng.randrange(len(data) + 1)
-        data[index:index] = self.rng.randbytes(self.rng.randint(1, 6))
+        offset = self.rng.randrange(len(data) + 1)
+        data[offset:offset] = self.rng.randbytes(self.rng.randint(1, 6))
 
     def splice(self, data: bytearray) -> None:
         other = self.rng.choice(self.corpus)
@@ -83,9 +83,9 @@ class Mutator:
     def header(self, data: bytearray) -> None:
         """Replace the flags or a count with an interesting value."""
         if len(data) >= 12:
-            index = self.rng.choice([2, 4, 6, 8, 10])
-            values = [0, 1, 2, 0xFFFF] if index > 2 else [0, 0x100, 0x120, 0x130, 0x8000, 0x2800, 0x2000, 0x40, 0x7FFF]
-            data[index : index + 2] = struct.pack("!H", self.rng.choice(values))
+            offset = self.rng.choice([2, 4, 6, 8, 10])
+            values = [0, 1, 2, 0xFFFF] if offset > 2 else [0, 0x100, 0x120, 0x130, 0x8000, 0x2800, 0x2000, 0x40, 0x7FFF]
+            data[offset : offset + 2] = struct.pack("!H", self.rng.choice(values))
 
     def question(self, data: bytearray) -> None:
         """Replace the packet with a valid query for an interesting name, sometimes with random case or OPT."""

@@ -24,7 +24,7 @@ FORBIDDEN = [
 FORBIDDEN += ["aiohttp", "prometheus_client", "asyncio", "uvloop", "click"]
 
 
-def test_a_worker_imports_neither_raft_nor_store_nor_http() -> None:
+def test_worker_imports_neither_raft_nor_store_nor_http() -> None:
     code = "import discovery.dns.worker, sys; print(*sys.modules)"
     loaded = subprocess.run(
         [sys.executable, "-P", "-c", code], capture_output=True, text=True, check=True

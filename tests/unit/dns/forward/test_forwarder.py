@@ -19,7 +19,7 @@ from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.sections import Response
 from harness.fakes.dns_upstream import reply_to
 
-OWN_ID = b"ourselves"[:8]
+OWN_ID = b"own-node"
 RECORD = "www.example.com. 60 IN A 192.0.2.1"
 
 
@@ -70,7 +70,7 @@ def test_silent_upstream_fails_over_and_first_response_wins() -> None:
     rig = Rig()
     assert rig.query() is None
     rig.run(STAGGER_S)
-    assert [(host, index) for host, _, index in rig.sent] == [("10.0.0.1", 0.0), ("10.0.0.2", STAGGER_S)]
+    assert [(host, sent_at) for host, _, sent_at in rig.sent] == [("10.0.0.1", 0.0), ("10.0.0.2", STAGGER_S)]
     rig.reply(rig.open[1], RECORD)
     assert [response.rcode for response in rig.responses] == [codes.NOERROR]
     assert rig.open == []
@@ -90,7 +90,7 @@ def test_single_silent_upstream_is_retried_until_servfail() -> None:
     rig = Rig(servers=1)
     rig.query()
     rig.run(limits.DNS_FORWARD_S_MAX)
-    assert [index for _, _, index in rig.sent] == [0.0, RETRY_S, 2 * RETRY_S, 3 * RETRY_S]
+    assert [sent_at for _, _, sent_at in rig.sent] == [0.0, RETRY_S, 2 * RETRY_S, 3 * RETRY_S]
     assert [(response.rcode, response.ede) for response in rig.responses] == [
         (codes.SERVFAIL, codes.EDE_NO_REACHABLE_AUTHORITY)
     ]
@@ -291,7 +291,7 @@ def test_probes_back_off_when_sending_fails() -> None:
 
 def test_path_with_own_id_or_too_many_ids_is_a_loop() -> None:
     rig = Rig()
-    result = rig.query(path=[b"somebody", OWN_ID])
+    result = rig.query(path=[b"other-id", OWN_ID])
     assert result is not None
     assert result.rcode == codes.SERVFAIL
     assert rig.query(path=[bytes((number,)) * 8 for number in range(4)]) is not None

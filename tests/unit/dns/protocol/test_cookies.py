@@ -55,10 +55,10 @@ def test_random_cookie_is_invalid(cookie: bytes, client: bytes) -> None:
 
 
 @pytest.mark.parametrize("index", range(FULL_BYTES))
-def test_cookie_with_flipped_bit_is_invalid(index: int) -> None:
+def test_cookie_with_flipped_bit_is_invalid(offset: int) -> None:
     cookies = Cookies(b"secret")
     full_cookie = bytearray(cookies.issue(CLIENT_COOKIE, CLIENT, NOW))
-    full_cookie[index] ^= 1
+    full_cookie[offset] ^= 1
     assert not cookies.is_valid(bytes(full_cookie), CLIENT, NOW)
 
 
@@ -71,7 +71,7 @@ def test_cookie_is_bound_to_address_and_secret() -> None:
 def test_keys_rotate_daily_and_few_are_cached() -> None:
     cookies = Cookies(b"secret")
     midnight = NOW // KEY_LIFETIME_S * KEY_LIFETIME_S
-    before, after = (cookies.issue(CLIENT_COOKIE, CLIENT, midnight + index) for index in (-1, 0))
+    before, after = (cookies.issue(CLIENT_COOKIE, CLIENT, midnight + offset) for offset in (-1, 0))
     assert cookies._key(midnight // KEY_LIFETIME_S) != cookies._key(midnight // KEY_LIFETIME_S - 1)
     assert cookies.is_valid(before, CLIENT, midnight + 60)
     assert cookies.is_valid(after, CLIENT, midnight - 60)

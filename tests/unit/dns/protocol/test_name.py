@@ -157,6 +157,6 @@ def test_instance_hostname(fields: dict[str, object], expected: str) -> None:
     assert is_label(expected)
 
 
-def test_the_unique_label_is_a_hash_of_the_id() -> None:
+def test_unique_label_is_a_hash_of_the_id() -> None:
     assert name.unique_label("a") == b"i-ca978112"
     assert is_label(name.unique_label("web:0/ü").decode())

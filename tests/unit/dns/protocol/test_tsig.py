@@ -144,13 +144,13 @@ def verifies(packet: bytes) -> bool:
 def test_any_changed_byte_fails_except_case_of_tsig_names() -> None:
     wire = signed_query().wire
     names = {
-        wire.index(word) + index for word in (b"transfer", b"example", b"hmac", b"sha") for index in range(len(word))
+        wire.index(word) + offset for word in (b"transfer", b"example", b"hmac", b"sha") for offset in range(len(word))
     }
-    for index in range(2, len(wire)):  # skip the ID, which is replaced by the original ID from the TSIG record
+    for offset in range(2, len(wire)):  # skip the ID, which is replaced by the original ID from the TSIG record
         accepted = [
-            bits for bits in range(256) if verifies(wire[:index] + bytes([wire[index] ^ bits]) + wire[index + 1 :])
+            bits for bits in range(256) if verifies(wire[:offset] + bytes([wire[offset] ^ bits]) + wire[offset + 1 :])
         ]
-        assert accepted == ([0, 0x20] if index in names else [0]), index
+        assert accepted == ([0, 0x20] if offset in names else [0]), offset
 
 
 PACKET = signed_query().wire
@@ -171,7 +171,7 @@ def test_unsigned_message_has_no_tsig() -> None:
     assert tsig.may_be_signed(PACKET[2:])
 
 
-def test_a_signature_that_is_not_last_is_malformed() -> None:
+def test_signature_that_is_not_last_is_malformed() -> None:
     opt = b"\0\0\x29\x04\xd0\0\0\0\0\0\0"
     packet = PACKET[:11] + b"\2" + PACKET[12:] + opt
     with pytest.raises(tsig.MalformedTsig):

@@ -146,8 +146,8 @@ def packets(draw: st.DrawFn) -> bytes:
     packet = struct.pack("!HHHHHH", 7, flags, 1, 0, 0, int(opt is not None)) + name + struct.pack("!HH", rtype, rclass)
     packet += tail
     if draw(st.integers(0, 9)) == 0:
-        index = draw(st.integers(0, len(packet) - 1))
-        packet = packet[:index] + draw(st.binary(max_size=2)) + packet[index + draw(st.integers(0, 2)) :]
+        offset = draw(st.integers(0, len(packet) - 1))
+        packet = packet[:offset] + draw(st.binary(max_size=2)) + packet[offset + draw(st.integers(0, 2)) :]
     return packet
 
 
@@ -452,16 +452,16 @@ def seeds() -> list[bytes]:
 def mutated(packet: bytes, rng: random.Random) -> bytes:
     data = bytearray(packet)
     for _ in range(rng.randrange(1, 4)):
-        index = rng.randrange(len(data) + 1)
+        offset = rng.randrange(len(data) + 1)
         match rng.randrange(4):
             case 0 if data:
-                data[index % len(data)] = rng.randrange(256)
+                data[offset % len(data)] = rng.randrange(256)
             case 1 if data:
-                del data[index : index + rng.randrange(1, 5)]
+                del data[offset : offset + rng.randrange(1, 5)]
             case 2:
-                data[index:index] = rng.randbytes(rng.randrange(1, 5))
+                data[offset:offset] = rng.randbytes(rng.randrange(1, 5))
             case _ if data:
-                data[index % len(data)] ^= 1 << rng.randrange(8)
+                data[offset % len(data)] ^= 1 << rng.randrange(8)
     return bytes(data)
 
 

@@ -186,7 +186,7 @@ def test_batch_keeps_order_and_omits_dropped_messages() -> None:
     assert server.dropped == 2
 
 
-def test_a_burst_in_one_batch_gets_different_first_addresses() -> None:
+def test_burst_in_one_batch_gets_different_first_addresses() -> None:
     replies = make_server().serve([(packet(), number) for number in range(6)])
     assert len({str(parsed(reply).rr[0].rdata) for reply, _ in replies}) == 3
 

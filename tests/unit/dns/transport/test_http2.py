@@ -37,8 +37,8 @@ class Pair:
     def exchange(self, part: int = 1 << 20) -> None:
         """Exchange bytes, in chunks of ``part``, until the client has nothing left to send."""
         while data := self.client.data_to_send():
-            for index in range(0, len(data), part):
-                self.requests += self.server.receive(data[index : index + part])
+            for offset in range(0, len(data), part):
+                self.requests += self.server.receive(data[offset : offset + part])
             self.receive()
 
     def receive(self) -> None:

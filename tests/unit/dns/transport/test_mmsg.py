@@ -305,7 +305,7 @@ def test_self_test_detects_wrong_behavior(monkeypatch: pytest.MonkeyPatch) -> No
         mmsg.is_supported.cache_clear()
 
 
-def test_the_buffers_live_as_long_as_the_slots(opened: list[Any]) -> None:
+def test_buffers_live_as_long_as_the_slots(opened: list[Any]) -> None:
     """The kernel gets raw pointers to the buffers, so Python must not free or move them."""
     sock = listen(opened, "127.0.0.1", True)
     slots: Slots = sock.exchange._slots  # type: ignore[attr-defined]

@@ -66,7 +66,7 @@ def query(server: Responder, client: str, qname: str, rtype: str = "A") -> list[
     ("client", "network"),
     [*CLIENTS.items(), ("::ffff:10.1.0.20", "blue"), ("fd01:0:0:1::1", None), ("fe80::1%eth0", None), ("", None)],
 )
-def test_a_client_is_on_the_network_with_the_longest_prefix(client: str, network: str | None) -> None:
+def test_client_is_on_the_network_with_the_longest_prefix(client: str, network: str | None) -> None:
     assert Networks(NETWORKS).match(packed_address((client,))) == network
 
 

@@ -99,7 +99,7 @@ def test_undo_select_repeats_selection() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_large_set_empties_in_any_order_and_fills_again(seed: int) -> None:
+def test_large_set_empties_in_any_order_and_fills_again(seed: int) -> None:
     order = random.Random(seed)
     rotation: RoundRobin[int] = RoundRobin()
     inside: set[int] = set()
