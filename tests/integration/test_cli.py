@@ -6,12 +6,13 @@ import json
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from harness.cluster.nodes import Cluster, free_port, running_cluster
+from harness.cluster.nodes import Cluster, eventually, free_port, running_cluster
 
 
 @pytest.fixture(scope="module")
@@ -21,22 +22,22 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def discovery(cluster: Cluster, *arguments: str, code: int = 0) -> str:
-    """Run ``discovery …`` with all nodes as servers; stdout when it ended with ``code``, else a failure."""
+    """Run ``discovery …`` against all nodes and assert its exit code. Return stdout on success, otherwise stderr."""
     env = {"DISCOVERY_SERVER": ",".join(cluster.urls), "PATH": "/usr/bin:/bin"}
     line = [sys.executable, "-P", "-m", "discovery", *arguments]
-    done = subprocess.run(line, env=env, capture_output=True, text=True, timeout=30, check=False)
-    assert done.returncode == code, done.stderr
-    return done.stdout if code == 0 else done.stderr
+    result = subprocess.run(line, env=env, capture_output=True, text=True, timeout=30, check=False)
+    assert result.returncode == code, result.stderr
+    return result.stdout if code == 0 else result.stderr
 
 
 def as_json(cluster: Cluster, *arguments: str) -> Any:
     return json.loads(discovery(cluster, *arguments, "--json"))
 
 
-def test_an_instance_from_registration_to_deregistration(cluster: Cluster) -> None:
-    made = as_json(cluster, "register", "web", "-a", "10.0.0.7", "-p", "http=8080", "--id", "web-0", "--ttl", "60")
-    assert made["lease"]["ttl"] == 60
-    lease = made["lease"]["id"]
+def test_instance_lifecycle_from_register_to_deregister(cluster: Cluster) -> None:
+    instance = as_json(cluster, "register", "web", "-a", "10.0.0.7", "-p", "http=8080", "--id", "web-0", "--ttl", "60")
+    assert instance["lease"]["ttl"] == 60
+    lease = instance["lease"]["id"]
     assert "default/web/web-0" in discovery(cluster, "instances", "web")
     assert "web" in discovery(cluster, "services")
     assert discovery(cluster, "resolve", "web.default.svc.cluster.local").endswith(" IN A 10.0.0.7\n")
@@ -50,13 +51,14 @@ def test_an_instance_from_registration_to_deregistration(cluster: Cluster) -> No
     assert "deregistered" in discovery(cluster, "events", "--service", "web")
 
 
-def test_a_bad_field_is_named_and_a_missing_instance_says_what_to_do(cluster: Cluster) -> None:
-    said = discovery(cluster, "register", "web", "-a", "10.0.0.7", "-p", "http=70000", code=1)
-    assert "ports[0].port: must be 1..65535 (got 70000)" in said
+def test_errors_name_the_invalid_field_and_the_remedy(cluster: Cluster) -> None:
+    stderr = discovery(cluster, "register", "web", "-a", "10.0.0.7", "-p", "http=70000", code=1)
+    assert "ports[0].port: must be 1..65535 (got 70000)" in stderr
+    assert stderr.count("must be 1..65535") == 1
     assert "register again" in discovery(cluster, "heartbeat", "web", "nobody", code=1)
 
 
-def test_keys_from_put_to_delete(cluster: Cluster) -> None:
+def test_kv_lifecycle_from_put_to_delete(cluster: Cluster) -> None:
     discovery(cluster, "kv", "put", "config/a", "1", "--if-revision", "0")
     discovery(cluster, "kv", "put", "config//ü +%", "2")
     assert discovery(cluster, "kv", "get", "config/a", "--strong") == "1"
@@ -68,7 +70,7 @@ def test_keys_from_put_to_delete(cluster: Cluster) -> None:
     assert "404" in discovery(cluster, "kv", "get", "config/a", code=1)
 
 
-def test_the_cluster_as_its_members_see_it(cluster: Cluster) -> None:
+def test_members_leader_and_status_describe_the_cluster(cluster: Cluster) -> None:
     assert [member["id"] for member in as_json(cluster, "members")["members"]] == ["n1", "n2", "n3"]
     leader = discovery(cluster, "leader").strip()
     assert leader in ("n1", "n2", "n3")
@@ -79,18 +81,34 @@ def test_the_cluster_as_its_members_see_it(cluster: Cluster) -> None:
     assert discovery(cluster, "status").endswith("healthy\n")
 
 
-def test_another_server_is_asked_when_one_is_down(cluster: Cluster) -> None:
-    nobody = f"http://127.0.0.1:{free_port()}"
-    assert discovery(cluster, "leader", "--server", nobody, "--server", cluster.nodes[1].url)
-    assert "Connection refused" in discovery(cluster, "leader", "--server", nobody, code=1)
+def test_client_fails_over_when_a_server_is_down(cluster: Cluster) -> None:
+    dead_server = f"http://127.0.0.1:{free_port()}"
+    assert discovery(cluster, "leader", "--server", dead_server, "--server", cluster.nodes[1].url)
+    assert "Connection refused" in discovery(cluster, "leader", "--server", dead_server, code=1)
 
 
 @pytest.mark.parametrize("option", ["--http", "--dns", "--raft"])
-def test_a_port_in_use_ends_with_2_and_names_the_option(cluster: Cluster, tmp_path: Path, option: str) -> None:
+def test_serve_exits_2_and_names_the_option_when_a_port_is_in_use(
+    cluster: Cluster, tmp_path: Path, option: str
+) -> None:
     node = cluster.nodes[0]
     ports = {"--http": free_port(), "--dns": free_port(), "--raft": free_port()}
     ports[option] = {"--http": node.http_port, "--dns": node.dns_port, "--raft": node.raft_port}[option]
     flags = [word for name, port in ports.items() for word in (name, f"127.0.0.1:{port}")]
-    said = discovery(cluster, "serve", "--data-dir", str(tmp_path / "data"), *flags, code=2)
-    assert option in said
-    assert str(ports[option]) in said
+    stderr = discovery(cluster, "serve", "--data-dir", str(tmp_path / "data"), *flags, code=2)
+    assert option in stderr
+    assert str(ports[option]) in stderr
+
+
+def test_tokens_bootstrap_uses_its_own_node_before_and_after_the_cluster_forms(tmp_path: Path) -> None:
+    with closing(Cluster(tmp_path, 3, options=["--http-anonymous", "none"])) as cluster:
+        n1, n2, n3 = cluster.nodes
+        n2.start()
+        eventually((n2.data / "operator-token").exists, 60, "the local token")
+        command = ("tokens", "bootstrap", "--data-dir", str(n2.data))
+        assert "the cluster has not formed yet; n2 cannot reach n1, n3" in discovery(cluster, *command, code=1)
+        n1.start()
+        n3.start()
+        for node in cluster:
+            node.wait_ready()
+        assert discovery(cluster, *command).startswith("operator.")

@@ -1,4 +1,4 @@
-"""The supervisor with stand-ins for its children: what it starts again, what ends it, and what it leaves behind."""
+"""The real supervisor with fake children: restarts, shutdown and cleanup."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from harness.cluster.nodes import eventually
 from harness.cluster.processes import alive, children
 
 STAND_INS = Path(__file__).with_name("stand_ins")
-SEARCHED = os.pathsep.join([str(STAND_INS), *filter(None, [os.environ.get("PYTHONPATH")])])
+PYTHONPATH = os.pathsep.join([str(STAND_INS), *filter(None, [os.environ.get("PYTHONPATH")])])
 
 
 class Supervised:
-    """A running supervisor, its stdout and stderr in files, and what its children noted."""
+    """A running supervisor, with its stdout, its stderr and its children's notes in files."""
 
     def __init__(self, folder: Path, mode: str, http: str) -> None:
         self.folder = folder
         environment = os.environ | {
             "MODE": mode,
             "NOTES": str(folder / "notes"),
-            "PYTHONPATH": SEARCHED,
+            "PYTHONPATH": PYTHONPATH,
             "RUNTIME_DIRECTORY": str(folder),
         }
         (folder / "notes").touch()
@@ -80,7 +80,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
             supervised.process.wait()
 
 
-def test_the_ready_line_is_printed_once_however_often_the_node_starts(start: Start) -> None:
+def test_ready_line_is_printed_once_across_node_restarts(start: Start) -> None:
     supervised = start()
     supervised.until_ready()
     os.kill(supervised.pids("node starts")[0], signal.SIGKILL)
@@ -91,13 +91,13 @@ def test_the_ready_line_is_printed_once_however_often_the_node_starts(start: Sta
     assert " raft=127.0.0.1:" in line
 
 
-def test_until_ready_the_log_says_what_it_waits_for(start: Start) -> None:
+def test_log_reports_what_the_node_waits_for_until_ready(start: Start) -> None:
     supervised = start("waits")
     supervised.until(lambda: "not ready yet: waiting for a leader" in supervised.text("err"))
     assert supervised.text("out") == ""
 
 
-def test_one_worker_joins_first_and_the_others_and_replacements_when_they_are_synced(start: Start) -> None:
+def test_only_the_first_worker_binds_before_it_is_synced(start: Start) -> None:
     supervised = start()
     supervised.until_ready()
     supervised.until_noted("worker 1 synced")
@@ -109,7 +109,7 @@ def test_one_worker_joins_first_and_the_others_and_replacements_when_they_are_sy
     assert len(supervised.notes("node starts")) == 1
 
 
-def test_a_helper_is_started_again_when_it_dies_and_ends_with_the_rest(start: Start) -> None:
+def test_helper_is_restarted_and_stops_with_the_daemon(start: Start) -> None:
     supervised = start("helper")
     supervised.until_ready()
     supervised.until_noted("worker watcher")
@@ -120,41 +120,41 @@ def test_a_helper_is_started_again_when_it_dies_and_ends_with_the_rest(start: St
     assert not any(map(alive, supervised.pids("worker watcher")))
 
 
-def test_a_node_that_keeps_crashing_is_started_again_ever_more_slowly(start: Start) -> None:
+def test_crashing_node_is_restarted_with_backoff(start: Start) -> None:
     supervised = start("crashes")
-    supervised.until(lambda: "starting it again in 0.4 s" in supervised.text("err"))
-    waits = [line.rpartition(" in ")[2] for line in supervised.text("err").splitlines() if "node ended" in line]
+    supervised.until(lambda: "restarting it in 0.4 s" in supervised.text("err"))
+    waits = [line.rpartition(" in ")[2] for line in supervised.text("err").splitlines() if "node exited" in line]
     assert waits[:4] == ["0.0 s", "0.1 s", "0.2 s", "0.4 s"]
 
 
-def test_back_off_has_a_limit_and_a_steady_life_ends_it() -> None:
+def test_backoff_is_capped_and_resets_after_stable_uptime() -> None:
     backoff = Backoff()
     assert [backoff.delay_s(0.0) for _ in range(10)][-1] == RESTART_S_MAX
     assert backoff.delay_s(STABLE_UPTIME_S) == 0.0
     assert backoff.delay_s(0.0) > 0.0
 
 
-def test_killing_the_supervisor_takes_every_child_along(start: Start) -> None:
+def test_children_die_when_the_supervisor_is_killed(start: Start) -> None:
     supervised = start()
     supervised.until_ready()
-    family = children(supervised.process.pid)
-    assert len(family) == 3
+    child_pids = children(supervised.process.pid)
+    assert len(child_pids) == 3
     supervised.process.kill()
-    supervised.until(lambda: not any(map(alive, family)))
+    supervised.until(lambda: not any(map(alive, child_pids)))
 
 
-def test_the_next_start_removes_what_a_killed_supervisor_left(start: Start, tmp_path: Path) -> None:
+def test_next_start_removes_the_directory_of_a_killed_supervisor(start: Start, tmp_path: Path) -> None:
     killed = start()
     killed.until_ready()
-    (left,) = tmp_path.glob("discovery-feed-*")
+    (leftover,) = tmp_path.glob("discovery-feed-*")
     killed.process.kill()
     killed.process.wait()
-    os.utime(left, (0, 0))
-    start().until(lambda: not left.exists())
+    os.utime(leftover, (0, 0))
+    start().until(lambda: not leftover.exists())
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_workers_answer_until_the_node_has_drained(start: Start, number: signal.Signals, tmp_path: Path) -> None:
+def test_workers_keep_running_until_the_node_has_drained(start: Start, number: signal.Signals, tmp_path: Path) -> None:
     supervised = start("slow drain")
     supervised.until_ready()
     supervised.process.send_signal(number)
@@ -167,7 +167,7 @@ def test_workers_answer_until_the_node_has_drained(start: Start, number: signal.
     assert list(tmp_path.glob("discovery-feed-*")) == []
 
 
-def test_while_the_node_drains_new_connections_are_refused_not_kept_waiting(start: Start) -> None:
+def test_new_connections_are_refused_while_draining(start: Start) -> None:
     supervised = start("slow drain")
     supervised.until_ready()
     address = supervised.text("out").split("http=http://")[1].split()[0].split(":")
@@ -177,11 +177,11 @@ def test_while_the_node_drains_new_connections_are_refused_not_kept_waiting(star
         socket.create_connection((address[0], int(address[1])), timeout=5)
 
 
-def test_a_second_signal_hastens_the_end(start: Start) -> None:
-    supervised = start("deaf")
+def test_second_signal_forces_the_stop(start: Start) -> None:
+    supervised = start("ignores sigterm")
     supervised.until_ready()
     supervised.process.terminate()
-    supervised.process.send_signal(signal.SIGINT)  # the echo of the first through another way counts for nothing
+    supervised.process.send_signal(signal.SIGINT)  # an immediate duplicate of the first signal is ignored
     supervised.until(lambda: "draining" in supervised.text("err"))
     first = time.monotonic()
     supervised.until(lambda: time.monotonic() > first + 2 * FORCE_STOP_AFTER_S)
@@ -190,7 +190,7 @@ def test_a_second_signal_hastens_the_end(start: Start) -> None:
     assert supervised.exit_code() == 0
 
 
-def test_a_child_that_dies_while_draining_is_not_started_again(start: Start) -> None:
+def test_child_is_not_restarted_while_draining(start: Start) -> None:
     supervised = start("slow drain")
     supervised.until_ready()
     supervised.process.terminate()
@@ -206,10 +206,10 @@ def test_a_child_that_dies_while_draining_is_not_started_again(start: Start) -> 
     [
         ("refused", 2, "--id n1: the data directory belongs to n2"),
         ("corrupt", 1, "the log is damaged"),
-        ("usage", 2, "refused its configuration"),
+        ("usage", 2, "rejected its configuration"),
     ],
 )
-def test_what_a_restart_cannot_mend_ends_it_with_the_reason(start: Start, mode: str, code: int, text: str) -> None:
+def test_fatal_node_error_stops_the_daemon_with_the_reason(start: Start, mode: str, code: int, text: str) -> None:
     supervised = start(mode)
     assert supervised.exit_code() == code
     assert text in supervised.text("err")
@@ -217,21 +217,21 @@ def test_what_a_restart_cannot_mend_ends_it_with_the_reason(start: Start, mode: 
     assert supervised.text("out") == ""
 
 
-def test_orphans_are_reaped_as_pid_1_must(start: Start) -> None:
+def test_orphans_are_reaped(start: Start) -> None:
     supervised = start("orphans")
     supervised.until_ready()
     (orphan,) = supervised.pids("node orphan")
     supervised.until(lambda: not Path(f"/proc/{orphan}").exists())
 
 
-def test_babble_on_the_control_channel_does_not_stop_it(start: Start) -> None:
-    supervised = start("babbles")
+def test_invalid_control_messages_are_ignored(start: Start) -> None:
+    supervised = start("garbage")
     supervised.until_ready()
     supervised.process.terminate()
     assert supervised.exit_code() == 0
 
 
-def test_a_hangup_is_survived(start: Start) -> None:
+def test_sighup_does_not_stop_the_supervisor(start: Start) -> None:
     supervised = start()
     supervised.until_ready()
     supervised.process.send_signal(signal.SIGHUP)
@@ -240,8 +240,8 @@ def test_a_hangup_is_survived(start: Start) -> None:
 
 
 @pytest.mark.parametrize("closed", ["<&- >&- 2>&-", ">&-", "2>&-"])
-def test_closed_standard_streams_are_no_trouble(closed: str, tmp_path: Path) -> None:
-    environment = os.environ | {"MODE": "ready", "NOTES": str(tmp_path / "notes"), "PYTHONPATH": SEARCHED}
+def test_supervisor_runs_with_closed_standard_streams(closed: str, tmp_path: Path) -> None:
+    environment = os.environ | {"MODE": "ready", "NOTES": str(tmp_path / "notes"), "PYTHONPATH": PYTHONPATH}
     line = f"exec {sys.executable} -P {STAND_INS / 'supervise.py'} 127.0.0.1:0 {closed}"
     with subprocess.Popen(["sh", "-c", line], env=environment | {"RUNTIME_DIRECTORY": str(tmp_path)}) as supervised:
         try:
@@ -252,7 +252,7 @@ def test_closed_standard_streams_are_no_trouble(closed: str, tmp_path: Path) -> 
     assert (tmp_path / "notes").read_text().count("node starts") == 1
 
 
-def test_a_port_in_use_is_exit_2_and_names_the_option(start: Start) -> None:
+def test_port_in_use_exits_2_and_names_the_option(start: Start) -> None:
     with socket.create_server(("127.0.0.1", 0)) as foreign:
         port = foreign.getsockname()[1]
         supervised = start(http=f"127.0.0.1:{port}")
@@ -260,8 +260,8 @@ def test_a_port_in_use_is_exit_2_and_names_the_option(start: Start) -> None:
     assert f"--http (key http.listen): 127.0.0.1:{port}: TCP port {port} is in use" in supervised.text("err")
 
 
-def test_the_supervisor_loads_none_of_the_heavy_rooms() -> None:
+def test_supervisor_imports_no_heavy_packages() -> None:
     code = "import sys, discovery.supervisor.main; print(*sorted(sys.modules))"
-    done = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, check=True)
+    result = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, check=True)
     heavy = {"aiohttp", "pysyncobj", "asyncio", "uvloop", "discovery.raft", "discovery.store", "discovery.node"}
-    assert not heavy & set(done.stdout.split())
+    assert not heavy & set(result.stdout.split())

@@ -1,4 +1,4 @@
-"""SIGUSR2: the daemon becomes the version that is installed now, and nobody who asks it notices."""
+"""Live upgrade (SIGUSR2) of real nodes, without interrupting DNS."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import pytest
 from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
 
 NAME = "web.default"
-DONE = "node and workers are of the installed version"
+DONE = "upgrade complete"
 
 
 @pytest.fixture
@@ -26,23 +26,23 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
-class Asking(threading.Thread):
-    """Asks a node's DNS and API without a pause, and keeps what went wrong."""
+class QueryLoad(threading.Thread):
+    """A thread that sends DNS queries continuously and records the failures."""
 
     def __init__(self, node: Node) -> None:
         super().__init__(daemon=True)
-        self.node, self.ended = node, threading.Event()
-        self.asked, self.wrong = 0, []
+        self.node, self.stopped = node, threading.Event()
+        self.queries, self.failures = 0, []
 
     def run(self) -> None:
-        while not self.ended.is_set():
-            self.asked += 1
+        while not self.stopped.is_set():
+            self.queries += 1
             try:
-                answer = self.node.query(NAME)
-                if "10.1.2.3" not in str(answer):
-                    self.wrong.append(f"DNS: {answer}")
+                response = self.node.query(NAME)
+                if "10.1.2.3" not in str(response):
+                    self.failures.append(f"DNS: {response}")
             except (OSError, ValueError) as error:
-                self.wrong.append(f"DNS: {error!r}")
+                self.failures.append(f"DNS: {error!r}")
 
 
 def upgrade(node: Node) -> None:
@@ -54,28 +54,28 @@ def upgrade(node: Node) -> None:
         raise RuntimeError(f"{error}:\n{node.log()}") from error
 
 
-def test_an_upgrade_costs_no_answer_and_replaces_every_process(cluster: Cluster) -> None:
+def test_upgrade_replaces_every_process_without_losing_a_query(cluster: Cluster) -> None:
     node = cluster.leader()
     assert node.register("web", "a", address="10.1.2.3", ttl=None).status == 201
     supervisor, process, workers = node.supervisor, node.node_process(), node.worker_processes()
-    asking = Asking(node)
-    asking.start()
+    load = QueryLoad(node)
+    load.start()
     upgrade(node)
-    asking.ended.set()
-    asking.join()
+    load.stopped.set()
+    load.join()
     assert node.process is not None
     assert node.process.poll() is None
     assert node.supervisor == supervisor
     assert node.node_process() != process
     assert len(node.worker_processes()) == 2
     assert not set(node.worker_processes()) & set(workers)
-    assert asking.asked > 100
-    assert asking.wrong == []
+    assert load.queries > 100
+    assert load.failures == []
     assert node.request("PUT", "kv/after", b"1").status == 200
     assert node.output().count("ready id=") == 1
 
 
-def test_a_cluster_upgraded_node_by_node_keeps_accepting_writes(cluster: Cluster) -> None:
+def test_rolling_upgrade_keeps_accepting_writes(cluster: Cluster) -> None:
     for number, node in enumerate(cluster):
         upgrade(node)
         for other in cluster:
@@ -83,14 +83,14 @@ def test_a_cluster_upgraded_node_by_node_keeps_accepting_writes(cluster: Cluster
     assert cluster.leader().request("GET", "cluster").json()["leader"]
 
 
-def test_an_upgraded_node_still_ends_in_order_and_its_children_with_it(cluster: Cluster) -> None:
+def test_node_stops_gracefully_after_two_upgrades(cluster: Cluster) -> None:
     node = cluster.nodes[0]
     upgrade(node)
-    upgrade(node)  # and again: what was handed over once can be handed over twice
+    upgrade(node)  # the handover must work repeatedly
     assert node.terminate() == 0
 
 
-def test_a_version_that_does_not_work_is_not_changed_to(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_broken_version_fails_preflight_and_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     broken = tmp_path / "broken"
     broken.mkdir()
     monkeypatch.setenv("PYTHONPATH", str(broken))
@@ -99,7 +99,7 @@ def test_a_version_that_does_not_work_is_not_changed_to(tmp_path: Path, monkeypa
         process = node.node_process()
         (broken / "uvloop.py").write_text("raise ImportError('this version is broken')\n")
         os.kill(node.supervisor, signal.SIGUSR2)
-        eventually(lambda: "does not work" in node.log(), 30, "the refusal")
+        eventually(lambda: "failed its preflight check" in node.log(), 30, "the failure")
         assert "this version is broken" in node.log()
         assert node.node_process() == process
         (broken / "uvloop.py").unlink()
@@ -107,13 +107,13 @@ def test_a_version_that_does_not_work_is_not_changed_to(tmp_path: Path, monkeypa
         assert node.node_process() != process
 
 
-def test_a_supervisor_that_dies_after_an_upgrade_takes_its_children_with_it(cluster: Cluster) -> None:
+def test_children_die_with_an_upgraded_supervisor(cluster: Cluster) -> None:
     node = cluster.nodes[0]
     upgrade(node)
-    family = [node.node_process(), *node.worker_processes()]
+    child_pids = [node.node_process(), *node.worker_processes()]
     os.kill(node.supervisor, signal.SIGKILL)
     deadline = time.monotonic() + 10
-    while any(Path(f"/proc/{pid}").exists() for pid in family):
+    while any(Path(f"/proc/{pid}").exists() for pid in child_pids):
         assert time.monotonic() < deadline
         time.sleep(0.02)
     assert node.process is not None
@@ -121,27 +121,29 @@ def test_a_supervisor_that_dies_after_an_upgrade_takes_its_children_with_it(clus
     node.process = None
 
 
-def command(node: Node, *more: str) -> subprocess.CompletedProcess[str]:
-    """``discovery upgrade``, as an operator types it on the node's host."""
+def upgrade_command(node: Node, *more: str) -> subprocess.CompletedProcess[str]:
+    """Run ``discovery upgrade`` as an operator would on the node's host."""
     line = [str(Path(sys.executable).with_name("discovery")), "upgrade", "--data-dir", str(node.data), *more]
     return subprocess.run(line, capture_output=True, text=True, timeout=120, check=False)
 
 
-def test_the_command_watches_until_all_processes_are_new(cluster: Cluster) -> None:
+def test_upgrade_command_waits_until_all_processes_are_replaced(cluster: Cluster) -> None:
     node = cluster.nodes[0]
     process, workers = node.node_process(), node.worker_processes()
-    done = command(node)
-    assert (done.returncode, done.stderr) == (0, "")
-    assert f"node process {node.node_process()} is started" in done.stdout
-    assert done.stdout.splitlines()[-1].startswith("done in")
+    result = upgrade_command(node)
+    assert (result.returncode, result.stderr) == (0, "")
+    assert f"started node process {node.node_process()}\n" in result.stdout
+    assert result.stdout.splitlines()[-1].startswith("done in")
     assert node.node_process() != process
     assert not set(node.worker_processes()) & set(workers)
-    again = json.loads(command(node, "--json").stdout)
-    assert again["node"][1] == node.node_process()
-    assert sorted(again["workers"][1]) == sorted(node.worker_processes())
+    second = json.loads(upgrade_command(node, "--json").stdout)
+    assert second["node"][1] == node.node_process()
+    assert sorted(second["workers"][1]) == sorted(node.worker_processes())
 
 
-def test_the_command_says_that_a_version_does_not_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upgrade_command_reports_a_failed_preflight_and_a_missing_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     broken = tmp_path / "broken"
     broken.mkdir()
     before = os.environ.get("PYTHONPATH", "")
@@ -150,11 +152,11 @@ def test_the_command_says_that_a_version_does_not_work(tmp_path: Path, monkeypat
         node = cluster.nodes[0]
         process = node.node_process()
         (broken / "uvloop.py").write_text("raise ImportError('this version is broken')\n")
-        refused = command(node)
-        assert refused.returncode == 1
-        assert "the installed version does not work" in refused.stderr
-        assert "nothing has changed" in refused.stderr
+        failed = upgrade_command(node)
+        assert failed.returncode == 1
+        assert "the installed version failed its preflight check" in failed.stderr
+        assert "nothing has changed" in failed.stderr
         assert node.node_process() == process
         node.terminate()
-        nobody = command(node)
-        assert (nobody.returncode, "no node runs on the data directory" in nobody.stderr) == (1, True)
+        missing = upgrade_command(node)
+        assert (missing.returncode, "no node is running on the data directory" in missing.stderr) == (1, True)

@@ -1,4 +1,4 @@
-"""Stands in for the node process: says on the control channel what MODE wants, and notes what happens to it."""
+"""A fake node process. It sends the control messages that MODE selects, and records what happens to it in NOTES."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def note(*words: object) -> None:
         print("node", *words, file=file)
 
 
-def say(message: object) -> None:
+def send(message: object) -> None:
     channel.sendall(json.dumps(message).encode() + b"\n")
 
 
@@ -32,13 +32,13 @@ def drain(*_: object) -> None:
     sys.exit(0)
 
 
-signal.signal(signal.SIGTERM, signal.SIG_IGN if mode == "deaf" else drain)
+signal.signal(signal.SIGTERM, signal.SIG_IGN if mode == "ignores sigterm" else drain)
 note("starts", os.getpid())
 if mode == "refused":
-    say({"fatal": {"exit": 2, "text": "--id n1: the data directory belongs to n2"}})
+    send({"fatal": {"exit": 2, "text": "--id n1: the data directory belongs to n2"}})
     sys.exit(2)
 if mode == "corrupt":
-    say({"fatal": {"exit": 1, "text": "the log is damaged"}})
+    send({"fatal": {"exit": 1, "text": "the log is damaged"}})
     sys.exit(1)
 if mode == "usage":
     sys.exit(2)
@@ -49,12 +49,12 @@ if mode == "orphans":
     assert shell.stdout is not None
     note("orphan", int(shell.stdout.readline()))
     shell.wait()
-if mode == "babbles":
+if mode == "garbage":
     channel.sendall(b'not json\n{"fatal": 3}\n[]\n{"ready": false}\n')
 if mode == "waits":
-    say({"waiting": "a leader"})
+    send({"waiting": "a leader"})
 else:
-    say({"ready": True})
+    send({"ready": True})
 while data := channel.recv(4096):
     for line in data.splitlines():
         note("workers", *(index for index, _ in json.loads(line)["workers"]))

@@ -1,4 +1,4 @@
-"""Stands in for a DNS worker: notes how it was started, and sleeps."""
+"""A fake DNS worker. It records its arguments in NOTES and sleeps."""
 
 from __future__ import annotations
 

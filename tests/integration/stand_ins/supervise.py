@@ -1,4 +1,4 @@
-"""Runs the real supervisor over stand-ins for node and workers. Arguments: HTTP address, folder of the feed."""
+"""Run the real supervisor with fake children. The argument is the HTTP listen address."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from discovery.config import loader
 from discovery.supervisor import launch, main
 
 
-class StandIns(launch.Launcher):
+class FakeLauncher(launch.Launcher):
     def node(self, control_fd: int) -> tuple[list[str], list[int]]:
         return ["stand_in_node", str(control_fd)], [control_fd]
 
@@ -21,9 +21,9 @@ class StandIns(launch.Launcher):
         return {"watcher": (["stand_in_worker", "watcher"], [])} if os.environ["MODE"] == "helper" else {}
 
 
-launch.Launcher = StandIns  # type: ignore[misc]
+launch.Launcher = FakeLauncher  # type: ignore[misc]
 main.REPORT_INTERVAL_S = 0.05  # type: ignore[misc]
 if os.environ["MODE"] == "orphans":
-    ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER: orphans come to us, as to PID 1
+    ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER: adopt orphans, as PID 1 does
 flags = {"http": (sys.argv[1],), "dns": ("127.0.0.1:0",), "raft": "127.0.0.1:0", "dns_workers": 2}
 sys.exit(main.serve(loader.load(None, {}, flags)))

@@ -1,4 +1,4 @@
-"""A server that answers as it is told, and the command line against it."""
+"""Fixtures: fake HTTP servers, and the command line connected to one of them."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from harness.fakes import http_server
 
 @pytest.fixture
 def server() -> Iterator[http_server.Server]:
-    with http_server.server() as made:
-        yield made
+    with http_server.server() as fake:
+        yield fake
 
 
 @pytest.fixture
 def second_server() -> Iterator[http_server.Server]:
-    with http_server.server() as made:
-        yield made
+    with http_server.server() as fake:
+        yield fake
 
 
 @pytest.fixture
 def cli(server: http_server.Server) -> Callable[..., Result]:
-    """Runs ``discovery …`` against the server."""
+    """Return a function that runs ``discovery …`` against ``server``."""
 
     def invoke(*arguments: str, input: bytes | None = None) -> Result:
         return CliRunner().invoke(group, list(arguments), input=input, env={"DISCOVERY_SERVER": server.url})

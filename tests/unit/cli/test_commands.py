@@ -37,7 +37,7 @@ CLUSTER: dict[str, Any] = {
 KEY = {"key": "config/a", "value_base64": "MQ==", "revision": 9, "create_revision": 3, "version": 2, "lease": None}
 WEB_0 = "/api/v1/namespaces/default/services/web/instances/web-0"
 
-# command line | request it sends | the server's answer | what it prints
+# command line | expected request | server response | expected output
 ROWS: list[tuple[str, str, object, str]] = [
     ("register web -a 10.0.0.7 --id web-0", f"PUT {WEB_0}", INSTANCE, "instance   default/web/web-0"),
     ("register web -a 10.0.0.7 --id web-0 --lease 00aa --if-revision 3 --visible cluster",
@@ -55,7 +55,7 @@ ROWS: list[tuple[str, str, object, str]] = [
      "web      9          9      4"),
     ("services --strong --limit 1", "GET /api/v1/namespaces/default/services?limit=1&consistency=strong",
      {"services": [{"name": "web", "instances": 3, "ready": 2}], "revision": 4, "next": "web"},
-     "there is more: --after web"),
+     "more entries follow; continue with --after web"),
     ("instances web --status ready --tag v2",
      "GET /api/v1/namespaces/default/services/web/instances?status=ready&tag=v2",
      {"instances": [INSTANCE], "revision": 4}, "default/web/web-0  10.0.0.7   http=8080  ready   00aa   10.0 s"),
@@ -81,43 +81,45 @@ ROWS: list[tuple[str, str, object, str]] = [
      {"deleted": 4, "revision": 10}, "deleted 4"),
     ("kv list", "GET /api/v1/kv/?prefix=true", {"items": [KEY], "revision": 9}, "config/a  1      9         2"),
     ("members", "GET /api/v1/cluster", CLUSTER, "n2      leader    no     127.0.0.1:8301  -"),
-    ("members add n1 --raft 10.0.0.1:8300", "POST /api/v1/cluster/members", CLUSTER, "n1 is a member and votes"),
-    ("members add n4 --raft 10.0.0.1:8300 --wait 0", "POST /api/v1/cluster/members", CLUSTER, "n4 is added; it votes"),
-    ("members remove n1", "DELETE /api/v1/cluster/members/n1", {}, "n1 is no member any more"),
+    ("members add n1 --raft 10.0.0.1:8300", "POST /api/v1/cluster/members", CLUSTER, "n1 is now a voting member"),
+    ("members add n4 --raft 10.0.0.1:8300 --wait 0", "POST /api/v1/cluster/members", CLUSTER, "added n4 as a learner"),
+    ("members remove n1", "DELETE /api/v1/cluster/members/n1", {}, "removed n1 from the cluster"),
     ("leader", "GET /api/v1/cluster", CLUSTER, "n2"),
     ("leader --to n2", "POST /api/v1/cluster/leader", CLUSTER, "n2"),
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("line", "request_line", "answer", "printed"), ROWS, ids=[row[0] for row in ROWS])
-def test_a_command_asks_and_prints(cli, server, line: str, request_line: str, answer: object, printed: str) -> None:
-    server.respond_with((200, answer))
+@pytest.mark.parametrize(("line", "request_line", "response", "printed"), ROWS, ids=[row[0] for row in ROWS])
+def test_command_sends_request_and_prints_result(
+    cli, server, line: str, request_line: str, response: object, printed: str
+) -> None:
+    server.respond_with((200, response))
     result = cli(*line.split())
     assert result.exit_code == 0, result.output
-    assert f"{server.asked[-1].method} {server.asked[-1].path}" == request_line
+    assert f"{server.requests[-1].method} {server.requests[-1].path}" == request_line
     assert printed in result.output
 
 
 @pytest.mark.parametrize("line", ["--server http://127.0.0.1:1 remove n1", "--timeout 9 remove n1", "--json remove n1"])
-def test_an_option_of_the_list_of_members_is_not_lost_on_what_changes_them(cli, server, line: str) -> None:
+def test_members_rejects_options_before_the_subcommand(cli, server, line: str) -> None:
     result = cli("members", *line.split())
-    assert (result.exit_code, server.asked) == (2, [])
+    assert (result.exit_code, server.requests) == (2, [])
     assert f"write {line.split()[0]} after `remove`" in result.output
 
 
-def test_bytes_of_the_line_that_are_no_text_are_sent_as_they_were_typed(cli, server) -> None:
-    """The value of a key may be anything; of a name the server says what is wrong with it."""
+def test_non_utf8_arguments_are_sent_unchanged(cli, server) -> None:
+    """A value may contain any bytes, and the server reports an invalid name."""
     server.respond_with((200, {"revision": 9}))
     assert cli("kv", "put", "a\udcff", "b\udcff").exit_code == 0
-    assert (server.asked[-1].path, server.asked[-1].body) == ("/api/v1/kv/a%FF", b"b\xff")
+    assert (server.requests[-1].path, server.requests[-1].body) == ("/api/v1/kv/a%FF", b"b\xff")
     server.respond_with((400, {"detail": "must be UTF-8"}))
     assert cli("instances", "web", "--tag", "\udcff").exit_code == 1
-    assert server.asked[-1].path.endswith("?tag=%FF")
+    assert server.requests[-1].path.endswith("?tag=%FF")
     assert cli("register", "web", "-a", "10.0.0.7", "--tag", "\udcff").exit_code == 1
-    assert b'["\xff"]' in server.asked[-1].body
+    assert b'["\xff"]' in server.requests[-1].body
 
 
-def test_a_terminal_that_cannot_show_a_sign_gets_it_escaped(server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_characters_missing_from_the_terminal_encoding_are_escaped(server, monkeypatch: pytest.MonkeyPatch) -> None:
     server.respond_with((200, {"items": [KEY | {"value_base64": "eHh4" * 30}], "revision": 9}))
     screen = io.TextIOWrapper(io.BytesIO(), "latin-1")
     monkeypatch.setattr(sys, "stdout", screen)
@@ -129,14 +131,14 @@ def test_a_terminal_that_cannot_show_a_sign_gets_it_escaped(server, monkeypatch:
     assert "xxx\\u2026" in screen.read()
 
 
-def test_very_many_keys_are_deleted_in_steps(cli, server) -> None:
+def test_kv_delete_falls_back_to_batches(cli, server) -> None:
     server.respond_with(
         (413, {"title": "Too large"}),
         (200, {"deleted": 10_000, "revision": 10, "more": True}),
         (200, {"deleted": 7, "revision": 11, "more": False}),
     )
     assert cli("kv", "delete", "a", "--prefix").stdout == "deleted 10007, revision 11\n"
-    assert len(server.asked) == 3
+    assert len(server.requests) == 3
 
 
 JSON_ROWS = [
@@ -152,34 +154,34 @@ JSON_ROWS = [
 ]
 
 
-@pytest.mark.parametrize(("line", "answer"), JSON_ROWS, ids=[row[0] for row in JSON_ROWS])
-def test_json_is_the_servers_answer_on_one_line(cli, server, line: str, answer: object) -> None:
-    server.respond_with((200, answer))
+@pytest.mark.parametrize(("line", "response"), JSON_ROWS, ids=[row[0] for row in JSON_ROWS])
+def test_json_prints_the_server_response_on_one_line(cli, server, line: str, response: object) -> None:
+    server.respond_with((200, response))
     result = cli(*line.split(), "--json")
-    assert json.loads(result.stdout) == answer
+    assert json.loads(result.stdout) == response
     assert result.stdout.count("\n") == 1
 
 
-def test_json_of_a_key_has_what_the_headers_say(cli, server) -> None:
+def test_kv_get_json_includes_the_header_fields(cli, server) -> None:
     headers = {"X-Key-Revision": "9", "X-Key-Create-Revision": "3", "X-Key-Version": "2"}
     server.respond_with((200, b"1", headers))
     assert json.loads(cli("kv", "get", "config/a", "--json").stdout) == KEY
 
 
-def test_json_of_the_cluster(cli, server) -> None:
+def test_members_and_leader_json(cli, server) -> None:
     server.respond_with((200, CLUSTER))
     assert json.loads(cli("members", "--json").stdout) == {"members": CLUSTER["members"]}
     assert json.loads(cli("leader", "--json").stdout) == {"leader": "n2", "term": 7}
 
 
-def test_a_registration_carries_all_that_was_given(cli, server) -> None:
+def test_register_sends_all_options(cli, server) -> None:
     server.respond_with((201, INSTANCE))
     line = (
         "register web -a 10.0.0.7 -a fd00::7 -p http=8080 -p dns=53/udp -p 9 --ttl 1500ms --hostname h --weight 0 "
         "--priority 2 --dns-ttl 5 --tag v2 --tag blue --meta version=2.1 --meta x=a=b --status not_ready --id web-0"
     )
     assert cli(*line.split()).exit_code == 0
-    assert server.asked[0].json() == {
+    assert server.requests[0].json() == {
         "addresses": ["10.0.0.7", "fd00::7"],
         "ports": [
             {"name": "http", "port": 8080, "protocol": "tcp"},
@@ -191,89 +193,89 @@ def test_a_registration_carries_all_that_was_given(cli, server) -> None:
     }  # fmt: skip
 
 
-def test_an_address_may_be_on_a_network(cli, server) -> None:
+def test_register_accepts_an_address_on_a_network(cli, server) -> None:
     server.respond_with((201, INSTANCE | {"addresses": ["10.0.0.7", "fd00::7"], "networks": [None, "blue"]}))
-    shown = cli("register", "web", "-a", "10.0.0.7", "-a", "fd00::7@blue", "--id", "web-0")
-    assert server.asked[0].json()["addresses"] == ["10.0.0.7", {"address": "fd00::7", "network": "blue"}]
-    assert "10.0.0.7,fd00::7@blue" in shown.output
-    assert "names no network" in cli("register", "web", "-a", "10.0.0.7@").output
+    result = cli("register", "web", "-a", "10.0.0.7", "-a", "fd00::7@blue", "--id", "web-0")
+    assert server.requests[0].json()["addresses"] == ["10.0.0.7", {"address": "fd00::7", "network": "blue"}]
+    assert "10.0.0.7,fd00::7@blue" in result.output
+    assert "has no network name" in cli("register", "web", "-a", "10.0.0.7@").output
 
 
-def test_a_permanent_registration_says_null_and_a_joining_one_names_the_lease(cli, server) -> None:
+def test_register_sends_null_ttl_or_the_joined_lease(cli, server) -> None:
     server.respond_with((201, INSTANCE))
     cli("register", "web", "-a", "10.0.0.7", "--ttl", "none")
     cli("register", "web", "-a", "10.0.0.7", "--join", "00aa")
-    assert server.asked[0].json()["ttl"] is None
-    assert "ttl" not in server.asked[1].json()
-    assert server.asked[1].json()["lease"] == "00aa"
+    assert server.requests[0].json()["ttl"] is None
+    assert "ttl" not in server.requests[1].json()
+    assert server.requests[1].json()["lease"] == "00aa"
 
 
-def test_an_id_that_was_not_given_is_the_host_and_the_first_port() -> None:
+def test_default_id_is_the_host_name_and_first_port() -> None:
     assert default_id([{"port": 8080}], "Web_1.example.org") == "web-1-8080"
     assert default_id([], "web-1") == "web-1"
     assert len(default_id([{"port": 8080}], "h" * 64)) == 63
     assert default_id([{"port": 8080}], "___") == "host-8080"
 
 
-def test_a_value_may_come_from_stdin(cli, server) -> None:
+def test_kv_put_reads_the_value_from_stdin(cli, server) -> None:
     server.respond_with((200, {"revision": 9}))
     assert cli("kv", "put", "a", "--file", "-", input=b"\x00\xff").exit_code == 0
-    assert server.asked[0].body == b"\x00\xff"
+    assert server.requests[0].body == b"\x00\xff"
 
 
-def test_a_value_that_is_no_text_is_told_by_its_size(cli, server) -> None:
+def test_kv_list_shows_the_size_of_a_binary_value(cli, server) -> None:
     server.respond_with((200, {"items": [KEY | {"value_base64": "/w=="}], "revision": 9}))
     assert "(1 bytes)" in cli("kv", "list").stdout
 
 
-def test_a_refusal_names_the_fields_on_stderr_and_ends_with_1(cli, server) -> None:
-    fault = {"field": "ports[0].port", "rule": "must be 1..65535", "value": 70000}
-    server.respond_with((400, {"detail": "a field breaks a rule", "errors": [fault]}))
+def test_validation_error_names_the_field_on_stderr_and_exits_1(cli, server) -> None:
+    error = {"field": "ports[0].port", "rule": "must be 1..65535", "value": 70000}
+    server.respond_with((400, {"detail": "a field breaks a rule", "errors": [error]}))
     result = cli("register", "web", "-a", "10.0.0.7", "-p", "http=70000")
     assert result.exit_code == 1
     assert result.stdout == ""
     assert "ports[0].port: must be 1..65535 (got 70000)" in result.stderr
 
 
-def test_no_server_ends_with_1_and_names_it() -> None:
+def test_unreachable_server_is_named_and_exits_1() -> None:
     result = CliRunner().invoke(group, ["services", "--server", "http://127.0.0.1:1"])
     assert result.exit_code == 1
     assert "http://127.0.0.1:1: Connection refused" in result.stderr
 
 
-def test_a_write_that_dns_does_not_show_yet_is_a_warning(cli, server) -> None:
+def test_write_not_yet_visible_in_dns_prints_a_warning(cli, server) -> None:
     server.respond_with((204, {}, {"X-Registry-Visible": "false", "X-Registry-Missing": "n3"}))
     result = cli("deregister", "web", "web-0")
     assert result.exit_code == 0
-    assert "a DNS worker does not show it yet" in result.stderr
-    assert "not shown yet by n3" in result.stderr
+    assert "a DNS worker has not applied it yet" in result.stderr
+    assert "not yet visible on n3" in result.stderr
 
 
 @pytest.mark.parametrize("rcode", ["NXDOMAIN", "NOERROR"])
-def test_a_name_without_an_answer_ends_with_1(cli, server, rcode: str) -> None:
+def test_resolve_exits_1_for_an_empty_answer(cli, server, rcode: str) -> None:
     server.respond_with((200, {"rcode": rcode, "answers": [], "stale": False}))
     result = cli("resolve", "nothing")
     assert result.exit_code == 1
     assert rcode in result.stderr
 
 
-def test_no_leader_ends_with_1(cli, server) -> None:
+def test_leader_exits_1_without_a_leader(cli, server) -> None:
     server.respond_with((200, CLUSTER | {"leader": None}))
     result = cli("leader")
     assert (result.exit_code, result.stdout) == (1, "")
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
         ("register web", "--address"),
-        ("register web -a 10.0.0.7 -p http", "write NAME=N"),
-        ("register web -a 10.0.0.7 --ttl soon", "no duration"),
+        ("register web -a 10.0.0.7 -p http", "use NAME=N"),
+        ("register web -a 10.0.0.7 --ttl soon", "not a duration"),
         ("register web -a 10.0.0.7 --meta x", "KEY=VALUE"),
         ("services --server ftp://x", "HOST:PORT"),
-        ("services --token-file /nonexistent", "cannot be read"),
-        ("kv put a", "give a VALUE or --file"),
-        ("kv put a b --file -", "give a VALUE or --file"),
+        ("services --token-file /nonexistent", "cannot read /nonexistent"),
+        ("kv put a", "give either a VALUE or --file"),
+        ("kv put a b --file -", "give either a VALUE or --file"),
         ("nothing", "No such command"),
         ("run web -a 10.0.0.7", "CMD"),
         ("run Web_1 -a 10.0.0.7 -- true", "RFC 1123"),
@@ -282,29 +284,39 @@ def test_no_leader_ends_with_1(cli, server) -> None:
         ("run web -a 10.0.0.7 -p http=70000 -- true", "must be 1..65535"),
     ],
 )
-def test_a_mistake_on_the_line_ends_with_2_and_is_explained(cli, server, line: str, said: str) -> None:
+def test_usage_error_exits_2_with_an_explanation(cli, server, line: str, message: str) -> None:
     result = cli(*line.split())
     assert result.exit_code == 2, result.output
-    assert said in result.stderr
-    assert server.asked == []
+    assert message in result.stderr
+    assert server.requests == []
 
 
-def test_several_servers_come_by_flag_or_by_comma(server) -> None:
+def test_multiple_servers_by_flag_or_comma(server) -> None:
     server.respond_with((200, CLUSTER))
     by_flag = CliRunner().invoke(group, ["leader", "--server", "http://127.0.0.1:1", "--server", server.url])
     by_comma = CliRunner().invoke(group, ["leader"], env={"DISCOVERY_SERVER": f"http://127.0.0.1:1,{server.url}"})
     assert (by_flag.stdout, by_comma.stdout) == ("n2\n", "n2\n")
 
 
-def test_the_token_file_is_read(cli, server, tmp_path) -> None:
+def test_token_file_is_sent_as_bearer(cli, server, tmp_path) -> None:
     (tmp_path / "token").write_text("secret\n")
     server.respond_with((200, CLUSTER))
     cli("leader", "--token-file", str(tmp_path / "token"))
-    assert server.asked[0].headers["Authorization"] == "Bearer secret"
+    assert server.requests[0].headers["Authorization"] == "Bearer secret"
 
 
 @pytest.mark.parametrize("name", sorted(group.commands))
-def test_every_command_teaches(name: str) -> None:
+def test_every_command_has_help(name: str) -> None:
     result = CliRunner().invoke(group, [name, "--help"])
     assert result.exit_code == 0
     assert group.commands[name].help
+
+
+def test_401_names_the_token_option_or_the_empty_token_file(cli, server, tmp_path) -> None:
+    server.respond_with((401, {"detail": "a token is required"}))
+    assert "\nhint: pass a valid token with --token-file" in cli("services").stderr
+    file = tmp_path / "token"
+    file.write_text("\n")
+    result = cli("services", "--token-file", str(file))
+    assert result.exit_code == 1
+    assert f"\nhint: the token file {file} is empty" in result.stderr

@@ -1,4 +1,4 @@
-"""What SIGHUP changes, and what waits for a restart."""
+"""Which options a reload applies, and which need a restart."""
 
 from __future__ import annotations
 
@@ -18,25 +18,25 @@ def after(**flags: Any) -> loader.Config:
 
 
 @pytest.mark.parametrize(
-    ("flags", "said"),
+    ("flags", "message"),
     [
         ({}, "no option changed"),
         ({"dns_ttl": 3, "log_level": "debug"}, "dns.ttl, log.level changed"),
         ({"network": ("blue=10.0.0.0/8",)}, "networks changed"),
-        ({"http": ("127.0.0.1:1",)}, "no option changed; http.listen waits for a restart"),
-        ({"dns_ttl": 3, "zone": "a", "raft": "127.0.0.1:1"}, "dns.ttl changed; zone, raft.listen wait for a restart"),
+        ({"http": ("127.0.0.1:1",)}, "no option changed; restart required for http.listen"),
+        ({"dns_ttl": 3, "zone": "a", "raft": "127.0.0.1:1"}, "dns.ttl changed; restart required for zone, raft.listen"),
     ],
 )
-def test_it_says_what_changed_and_what_waits(flags: dict[str, Any], said: str) -> None:
-    assert str(compare(BEFORE, after(**flags))) == said
+def test_change_lists_applied_keys_and_those_needing_a_restart(flags: dict[str, Any], message: str) -> None:
+    assert str(compare(BEFORE, after(**flags))) == message
 
 
-def test_what_waits_stays_as_it_was_and_is_named_again_the_next_time() -> None:
-    wanted = after(dns_ttl=3, zone="another")
-    change = compare(BEFORE, wanted)
+def test_non_reloadable_option_is_unchanged_and_reported_again() -> None:
+    new_config = after(dns_ttl=3, zone="another")
+    change = compare(BEFORE, new_config)
     assert (change.config.dns.ttl, change.config.zone) == (3, BEFORE.zone)
-    assert str(compare(change.config, wanted)) == "no option changed; zone waits for a restart"
+    assert str(compare(change.config, new_config)) == "no option changed; restart required for zone"
 
 
-def test_every_key_that_changes_while_running_is_one() -> None:
+def test_reloadable_keys_exist() -> None:
     assert set(BY_KEY) >= RELOADABLE

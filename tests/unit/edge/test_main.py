@@ -1,4 +1,4 @@
-"""What an edge keeps on its disk, for a start without a node."""
+"""The edge's saved state, which lets it start while no node is reachable."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ def replica() -> Replica:
 
 
 async def saved(config: Config, age_s: float = 0.0) -> Replica:
-    """An edge that has saved what it knows, the latest ``age_s`` ago."""
+    """Return an edge that has saved a state which was current ``age_s`` seconds ago."""
     edge = replica()
     for index, command in enumerate((StartHistory("h1"), Put("a", b"1")), 1):
         edge.store.apply(encode(command), Meta(index, 1, 1_700_000_000_000))
     edge.install(edge.store, age_s)
-    kept = StateFile(config)
-    await kept.save(edge)
-    kept.close()
+    state_file = StateFile(config)
+    await state_file.save(edge)
+    state_file.close()
     return edge
 
 
-async def test_it_begins_with_what_it_knew_and_says_how_old_that_is(config: Config) -> None:
+async def test_saved_state_is_loaded_with_its_age(config: Config) -> None:
     before, after = await saved(config, 90.0), replica()
     StateFile(config).load(after)
     assert after.store.key("a") == before.store.key("a")
@@ -47,20 +47,20 @@ async def test_it_begins_with_what_it_knew_and_says_how_old_that_is(config: Conf
     assert after.stale
 
 
-async def test_what_has_not_changed_is_not_written_again_but_is_younger(config: Config) -> None:
+async def test_unchanged_state_updates_only_the_timestamp(config: Config) -> None:
     edge = await saved(config)
-    kept, file = StateFile(config), Path(config.data_dir) / STATE_FILE
-    kept.load(edge)
+    state_file, file = StateFile(config), Path(config.data_dir) / STATE_FILE
+    state_file.load(edge)
     before = file.stat().st_ino
     os.utime(file, (1, 1))
     edge.install(edge.store, 0.0)
-    await kept.save(edge)
+    await state_file.save(edge)
     assert file.stat().st_ino == before
     assert file.stat().st_mtime > time.time() - 60
 
 
-async def test_only_its_owner_may_read_what_is_saved(config: Config) -> None:
-    """Whatever the directory and the umask allow, and whoever left a file there that was not finished."""
+async def test_saved_state_is_readable_only_by_its_owner(config: Config) -> None:
+    """The mode must not depend on the umask or on a leftover temporary file."""
     (Path(config.data_dir) / STATE_FILE).with_suffix(".new").touch(0o644)
     before = os.umask(0o022)
     try:
@@ -70,14 +70,14 @@ async def test_only_its_owner_may_read_what_is_saved(config: Config) -> None:
     file = Path(config.data_dir) / STATE_FILE
     assert file.stat().st_mode & 0o777 == 0o600
     file.chmod(0o644)
-    kept = StateFile(config)
-    kept.load(edge)
-    await kept.save(edge)
-    assert file.stat().st_mode & 0o777 == 0o600, "one of a former version, though nothing has changed"
+    state_file = StateFile(config)
+    state_file.load(edge)
+    await state_file.save(edge)
+    assert file.stat().st_mode & 0o777 == 0o600, "an unchanged file from an earlier version is corrected too"
 
 
 @pytest.mark.parametrize("damage", [b"", b"no state", None])
-async def test_a_damaged_file_is_passed_over(config: Config, damage: bytes | None) -> None:
+async def test_corrupt_state_file_is_ignored(config: Config, damage: bytes | None) -> None:
     await saved(config)
     file = Path(config.data_dir) / STATE_FILE
     file.write_bytes(file.read_bytes()[:-9] if damage is None else damage)
@@ -91,14 +91,14 @@ async def test_a_damaged_file_is_passed_over(config: Config, damage: bytes | Non
 async def test_access_after_a_restart(config: Config, record: str, has_token: bool) -> None:
     before, after = await saved(config), replica()
     before.token_required = record == "closed"
-    kept = StateFile(with_value(config, "edge.token_file", "edge.token" if has_token else ""))
-    await kept.save(before)
+    state_file = StateFile(with_value(config, "edge.token_file", "edge.token" if has_token else ""))
+    await state_file.save(before)
     file = Path(config.data_dir) / METADATA_FILE
     if record == "damaged":
         file.write_bytes(b"")
     elif record == "missing":  # as left by 0.1.0
         file.unlink()
-    kept.load(after)
+    state_file.load(after)
     assert after.token_required == (has_token if record == "missing" else record != "open")
 
 
@@ -122,15 +122,15 @@ def test_anonymous_setting_of_an_edge(env: dict[str, str], expected: str) -> Non
 
 
 def test_node_cannot_inherit_access() -> None:
-    with pytest.raises(ConfigError, match="must be none or read"):
+    with pytest.raises(ConfigError, match="must be none, read, register or operate"):
         load(None, {}, {"http_anonymous": "inherit"})
 
 
-def test_two_edges_do_not_share_a_directory_nor_an_edge_that_of_a_node(config: Config) -> None:
-    kept = StateFile(config)
+def test_data_directory_of_another_edge_or_a_node_is_rejected(config: Config) -> None:
+    state_file = StateFile(config)
     with pytest.raises(ConfigError, match="in use by another process"):
         StateFile(config)
-    kept.close()
+    state_file.close()
     (Path(config.data_dir) / "identity.json").write_text("{}")
     with pytest.raises(ConfigError, match="belongs to a node"):
         StateFile(config)

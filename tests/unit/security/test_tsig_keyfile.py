@@ -1,4 +1,4 @@
-"""Files with TSIG keys, as tsig-keygen writes them or the secret alone."""
+"""TSIG key files, in tsig-keygen format or as a bare secret."""
 
 from __future__ import annotations
 
@@ -21,32 +21,32 @@ TEXT = base64.b64encode(SECRET).decode()
         (f"{TEXT}\n", "hmac-sha256"),
     ],
 )
-def test_a_key_as_tsig_keygen_writes_it_or_its_secret(text: str, algorithm: str) -> None:
+def test_parse_accepts_tsig_keygen_format_and_a_bare_secret(text: str, algorithm: str) -> None:
     assert parse("transfer.", text) == Key("transfer", algorithm, SECRET)
 
 
 @pytest.mark.parametrize(
-    ("text", "why"),
+    ("text", "reason"),
     [
-        (f'key "other" {{ algorithm hmac-sha256; secret "{TEXT}"; }};', "holds the key other, not transfer"),
-        (f'key "transfer" {{ algorithm hmac-md5; secret "{TEXT}"; }};', "must have an algorithm of hmac-sha256"),
+        (f'key "other" {{ algorithm hmac-sha256; secret "{TEXT}"; }};', "contains the key other, not transfer"),
+        (f'key "transfer" {{ algorithm hmac-md5; secret "{TEXT}"; }};', "must use one of the algorithms hmac-sha256"),
         ('key "transfer" { algorithm hmac-sha256; secret "c2hvcnQ="; };', "at least 16 bytes"),
-        ("not a secret", "as tsig-keygen writes it"),
+        ("not a secret", "in tsig-keygen format"),
         ("", "at least 16 bytes"),
     ],
 )
-def test_what_is_no_key_is_refused_with_the_reason(text: str, why: str) -> None:
-    with pytest.raises(InvalidKeyFile, match=why):
+def test_invalid_key_is_rejected_with_the_reason(text: str, reason: str) -> None:
+    with pytest.raises(InvalidKeyFile, match=reason):
         parse("transfer", text)
 
 
-def test_a_file_that_is_not_there_and_one_that_is_no_text(tmp_path: Path) -> None:
+def test_missing_or_binary_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(InvalidKeyFile, match="cannot be read: No such file"):
         load("transfer", str(tmp_path / "none"))
     (tmp_path / "odd").write_bytes(b"\xff" * 40)
-    with pytest.raises(InvalidKeyFile, match="must be text"):
+    with pytest.raises(InvalidKeyFile, match="must be ASCII text"):
         load("transfer", str(tmp_path / "odd"))
 
 
-def test_a_secret_is_in_no_log() -> None:
+def test_repr_hides_the_secret() -> None:
     assert "hidden" not in repr(Key("transfer", "hmac-sha256", b"hidden"))

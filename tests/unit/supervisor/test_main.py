@@ -1,4 +1,4 @@
-"""The supervisor's decisions on which child is started, how, and when: with children that only seem to run."""
+"""The supervisor's decisions on which child to start or stop, and when, tested with fake processes."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from discovery.supervisor.main import Supervisor, serve
 from discovery.system import log
 
 
-class Spawned:
-    """What was started, as (kind, index, join), and the signals that children got, as (name, number)."""
+class Recorder:
+    """A record of starts as (kind, index, join), and of signals as (child name, number)."""
 
     def __init__(self) -> None:
         self.started: list[tuple[str, int, str]] = []
@@ -42,17 +42,17 @@ class Spawned:
             self.signals.append((child.name, number))
 
 
-class Stage:
-    """A supervisor on a table, with two workers."""
+class Factory:
+    """A factory for supervisors with two workers and no real children."""
 
-    def __init__(self, path: Path, spawned: Spawned) -> None:
-        self.spawned, self._path = spawned, path
+    def __init__(self, path: Path, recorder: Recorder) -> None:
+        self.recorder, self._path = recorder, path
         self._sockets = [*socket.socketpair(), *socket.socketpair()]
 
     def supervisor(
         self, handed_over: tuple[int, ...] | None = None, helpers: dict[str, int] | None = None
     ) -> Supervisor:
-        lines = SimpleNamespace(
+        launcher = SimpleNamespace(
             sockets=SimpleNamespace(http=(), raft=(), xds=(), addresses=lambda: {}),
             config=SimpleNamespace(dns=SimpleNamespace(workers=2)),
             directory=self._path,
@@ -76,7 +76,7 @@ class Stage:
             )
         if handover is None:
             os.close(control[0])
-        return Supervisor(cast(launch.Launcher, lines), self._sockets[0], 0, handover, lambda: cast(Any, None))
+        return Supervisor(cast(launch.Launcher, launcher), self._sockets[0], 0, handover, lambda: cast(Any, None))
 
     def close(self) -> None:
         for sock in self._sockets:
@@ -84,18 +84,18 @@ class Stage:
 
 
 @pytest.fixture
-def spawned(monkeypatch: pytest.MonkeyPatch) -> Spawned:
-    found = Spawned()
-    monkeypatch.setattr(launch, "spawn", found.spawn)
-    monkeypatch.setattr(Child, "signal", lambda child, number: found.signal(child, number))
-    return found
+def recorder(monkeypatch: pytest.MonkeyPatch) -> Recorder:
+    recorder = Recorder()
+    monkeypatch.setattr(launch, "spawn", recorder.spawn)
+    monkeypatch.setattr(Child, "signal", lambda child, number: recorder.signal(child, number))
+    return recorder
 
 
 @pytest.fixture
-def stage(tmp_path: Path, spawned: Spawned) -> Iterator[Stage]:
-    found = Stage(tmp_path, spawned)
-    yield found
-    found.close()
+def factory(tmp_path: Path, recorder: Recorder) -> Iterator[Factory]:
+    factory = Factory(tmp_path, recorder)
+    yield factory
+    factory.close()
 
 
 def close(supervisor: Supervisor) -> None:
@@ -103,174 +103,168 @@ def close(supervisor: Supervisor) -> None:
     supervisor._selector.close()
 
 
-def end(supervisor: Supervisor, child: Child, status: int = 0) -> None:
+def exit_child(supervisor: Supervisor, child: Child, status: int = 0) -> None:
     supervisor._on_child_exit(child, status)
 
 
-def turn(supervisor: Supervisor) -> None:
+def run_once(supervisor: Supervisor) -> None:
     supervisor._advance_rollout()
     supervisor._children.start_due(time.monotonic())
 
 
-def test_an_upgrade_while_a_worker_is_being_restarted_replaces_the_others_and_starts_that_one_once(
-    stage: Stage, spawned: Spawned
-) -> None:
-    supervisor = stage.supervisor(handed_over=(0, 123))
-    former = next(iter(supervisor._children.retiring))
-    assert (former.pid, supervisor._children.retiring[former]) == (123, 1)
-    turn(supervisor)
-    assert spawned.started == [("worker", 0, "synced")]
-    end(supervisor, supervisor._children.node)
-    turn(supervisor)
+def test_upgrade_starts_a_restarting_worker_once_and_replaces_the_others(factory: Factory, recorder: Recorder) -> None:
+    supervisor = factory.supervisor(handed_over=(0, 123))
+    old = next(iter(supervisor._children.retiring))
+    assert (old.pid, supervisor._children.retiring[old]) == (123, 1)
+    run_once(supervisor)
+    assert recorder.started == [("worker", 0, "synced")]
+    exit_child(supervisor, supervisor._children.node)
+    run_once(supervisor)
     supervisor._children._on_message({"ready": True})
-    turn(supervisor)
-    assert spawned.started == [("worker", 0, "synced"), ("node", 0, ""), ("worker", 1, "synced")]
+    run_once(supervisor)
+    assert recorder.started == [("worker", 0, "synced"), ("node", 0, ""), ("worker", 1, "synced")]
     supervisor._children._on_message({"serving": [worker.pid for worker in supervisor._children.workers]})
-    turn(supervisor)
-    assert spawned.signals[-1] == ("dns-1 (former)", signal.SIGTERM)
-    end(supervisor, former)
-    turn(supervisor)
+    run_once(supervisor)
+    assert recorder.signals[-1] == ("dns-1 (old)", signal.SIGTERM)
+    exit_child(supervisor, old)
+    run_once(supervisor)
     assert supervisor._rollout is None
-    assert len(spawned.started) == 3
+    assert len(recorder.started) == 3
     close(supervisor)
 
 
-def restarted(supervisor: Supervisor, spawned: Spawned) -> tuple[str, int, str]:
-    """How worker 0 is started after a crash."""
+def restarted(supervisor: Supervisor, recorder: Recorder) -> tuple[str, int, str]:
+    """Crash worker 0 and return how it is restarted."""
     worker = supervisor._children.workers[0]
-    end(supervisor, worker, -11)
+    exit_child(supervisor, worker, -11)
     worker.due = 0.0
-    turn(supervisor)
-    return spawned.started[-1]
+    run_once(supervisor)
+    return recorder.started[-1]
 
 
-def test_while_nobody_is_on_the_port_the_first_worker_speaks_for_all_also_after_a_crash(
-    stage: Stage, spawned: Spawned
-) -> None:
-    supervisor = stage.supervisor()
-    turn(supervisor)
-    assert spawned.started == [("worker", 0, "first"), ("worker", 1, "synced"), ("node", 0, "")]
+def test_first_worker_binds_early_only_while_no_worker_is_serving(factory: Factory, recorder: Recorder) -> None:
+    supervisor = factory.supervisor()
+    run_once(supervisor)
+    assert recorder.started == [("worker", 0, "first"), ("worker", 1, "synced"), ("node", 0, "")]
     supervisor._children._on_message({"serving": [supervisor._children.workers[0].pid]})
-    assert restarted(supervisor, spawned) == ("worker", 0, "first")
+    assert restarted(supervisor, recorder) == ("worker", 0, "first")
     supervisor._children._on_message({"serving": [supervisor._children.workers[1].pid]})
-    assert restarted(supervisor, spawned) == ("worker", 0, "synced")
+    assert restarted(supervisor, recorder) == ("worker", 0, "synced")
     supervisor._children._on_message({"serving": []})
-    assert restarted(supervisor, spawned) == ("worker", 0, "first")
+    assert restarted(supervisor, recorder) == ("worker", 0, "first")
     supervisor._children._on_message({"ready": True})
-    assert restarted(supervisor, spawned) == ("worker", 0, "synced")
+    assert restarted(supervisor, recorder) == ("worker", 0, "synced")
     close(supervisor)
 
 
-def test_a_new_node_process_that_takes_long_is_not_killed_in_the_place_of_the_old_one(
-    stage: Stage, spawned: Spawned, monkeypatch: pytest.MonkeyPatch
+def test_slow_new_node_process_is_not_killed_by_the_old_deadline(
+    factory: Factory, recorder: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(upgrade, "NODE_STOP_TIMEOUT_S", 0.0)
-    supervisor = stage.supervisor(handed_over=(123, 124))
-    turn(supervisor)
+    supervisor = factory.supervisor(handed_over=(123, 124))
+    run_once(supervisor)
     assert supervisor._rollout is not None
     assert supervisor._rollout.deadline() is not None
-    end(supervisor, supervisor._children.node)
+    exit_child(supervisor, supervisor._children.node)
     supervisor._children.start_due(time.monotonic())
-    assert spawned.started == [("node", 0, "")]
-    turn(supervisor)
-    assert spawned.signals == [("node", signal.SIGTERM)]
+    assert recorder.started == [("node", 0, "")]
+    run_once(supervisor)
+    assert recorder.signals == [("node", signal.SIGTERM)]
     assert supervisor._rollout.deadline() is None
     close(supervisor)
 
 
-def test_an_old_node_process_that_does_not_end_is_killed(
-    stage: Stage, spawned: Spawned, monkeypatch: pytest.MonkeyPatch
+def test_old_node_process_is_killed_after_its_deadline(
+    factory: Factory, recorder: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(upgrade, "NODE_STOP_TIMEOUT_S", 0.0)
-    supervisor = stage.supervisor(handed_over=(123, 124))
-    turn(supervisor)
-    turn(supervisor)
-    assert spawned.signals == [("node", signal.SIGTERM), ("node", signal.SIGKILL)]
+    supervisor = factory.supervisor(handed_over=(123, 124))
+    run_once(supervisor)
+    run_once(supervisor)
+    assert recorder.signals == [("node", signal.SIGTERM), ("node", signal.SIGKILL)]
     close(supervisor)
 
 
-def test_a_helper_is_started_after_the_node_and_again_when_it_dies(stage: Stage, spawned: Spawned) -> None:
-    supervisor = stage.supervisor(helpers={"watcher": 0})
-    turn(supervisor)
-    assert spawned.started[2:] == [("node", 0, ""), ("helper", 0, "watcher")]
-    end(supervisor, supervisor._children.helpers[0], -9)
-    turn(supervisor)
-    assert spawned.started[4:] == [("helper", 0, "watcher")]
+def test_helper_starts_after_the_node_and_is_restarted(factory: Factory, recorder: Recorder) -> None:
+    supervisor = factory.supervisor(helpers={"watcher": 0})
+    run_once(supervisor)
+    assert recorder.started[2:] == [("node", 0, ""), ("helper", 0, "watcher")]
+    exit_child(supervisor, supervisor._children.helpers[0], -9)
+    run_once(supervisor)
+    assert recorder.started[4:] == [("helper", 0, "watcher")]
     supervisor._on_stop(signal.SIGTERM)
-    assert spawned.signals == [("node", signal.SIGTERM), ("watcher", signal.SIGTERM)]
-    end(supervisor, supervisor._children.helpers[0], 0)
-    turn(supervisor)
-    assert len(spawned.started) == 5
+    assert recorder.signals == [("node", signal.SIGTERM), ("watcher", signal.SIGTERM)]
+    exit_child(supervisor, supervisor._children.helpers[0], 0)
+    run_once(supervisor)
+    assert len(recorder.started) == 5
     close(supervisor)
 
 
-def test_an_upgrade_replaces_a_helper_once_the_new_node_serves_and_before_the_workers(
-    stage: Stage, spawned: Spawned
-) -> None:
-    supervisor = stage.supervisor(handed_over=(123, 124), helpers={"watcher": 125, "new": 0})
-    turn(supervisor)
-    assert spawned.started == [("helper", 0, "new")]
-    end(supervisor, supervisor._children.node)
-    turn(supervisor)
-    assert spawned.signals == [("node", signal.SIGTERM)]
+def test_upgrade_replaces_helpers_after_the_node_and_before_the_workers(factory: Factory, recorder: Recorder) -> None:
+    supervisor = factory.supervisor(handed_over=(123, 124), helpers={"watcher": 125, "new": 0})
+    run_once(supervisor)
+    assert recorder.started == [("helper", 0, "new")]
+    exit_child(supervisor, supervisor._children.node)
+    run_once(supervisor)
+    assert recorder.signals == [("node", signal.SIGTERM)]
     supervisor._children._on_message({"ready": True})
-    turn(supervisor)
-    assert spawned.signals == [("node", signal.SIGTERM), ("watcher", signal.SIGTERM)]
-    end(supervisor, supervisor._children.helpers[0])
-    turn(supervisor)
-    turn(supervisor)
-    assert spawned.started[1:] == [("node", 0, ""), ("worker", 0, "synced"), ("helper", 0, "watcher")]
+    run_once(supervisor)
+    assert recorder.signals == [("node", signal.SIGTERM), ("watcher", signal.SIGTERM)]
+    exit_child(supervisor, supervisor._children.helpers[0])
+    run_once(supervisor)
+    run_once(supervisor)
+    assert recorder.started[1:] == [("node", 0, ""), ("worker", 0, "synced"), ("helper", 0, "watcher")]
     close(supervisor)
 
 
 HANGS = ["sleep", "600"]
 
 
-def test_a_trial_that_hangs_is_killed_when_its_time_is_over(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_preflight_is_killed_after_its_timeout(factory: Factory, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upgrade, "command", lambda: HANGS)
-    supervisor = stage.supervisor()
+    supervisor = factory.supervisor()
     supervisor._children.ready = True
     supervisor._on_upgrade()
-    trial = supervisor._preflight
-    assert trial is not None
-    assert isinstance(trial.popen, subprocess.Popen)
+    preflight = supervisor._preflight
+    assert preflight is not None
+    assert isinstance(preflight.popen, subprocess.Popen)
     supervisor._advance_rollout()
-    assert trial.popen.poll() is None
-    assert trial.deadline() == trial.started + upgrade.PREFLIGHT_TIMEOUT_S
+    assert preflight.popen.poll() is None
+    assert preflight.deadline() == preflight.started + upgrade.PREFLIGHT_TIMEOUT_S
     monkeypatch.setattr(upgrade, "PREFLIGHT_TIMEOUT_S", 0.0)
     supervisor._advance_rollout()
-    assert trial.popen.wait(60) == -signal.SIGKILL
-    assert trial.deadline() is None
+    assert preflight.popen.wait(60) == -signal.SIGKILL
+    assert preflight.deadline() is None
     supervisor._on_preflight_exit(-signal.SIGKILL)
     assert supervisor._progress.counts == (1, 0, 1)
     close(supervisor)
 
 
-def test_after_a_trial_that_could_not_be_started_sighup_is_heard(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_sighup_works_after_a_preflight_that_could_not_start(
+    factory: Factory, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(upgrade, "command", lambda: ["/no/python"])
-    supervisor = stage.supervisor()
+    supervisor = factory.supervisor()
     supervisor._children.ready = True
     supervisor._on_upgrade()
     assert supervisor._progress.counts == (1, 0, 1)
-    assert "cannot be tried ([Errno 2] No such file" in caplog.text
+    assert "cannot start the preflight check: [Errno 2] No such file" in caplog.text
     supervisor._reload_requested = True
     supervisor._reload()
     assert not supervisor._reload_requested
     close(supervisor)
 
 
-def test_a_trial_ends_with_the_supervisor(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_preflight_is_killed_when_the_supervisor_exits(factory: Factory, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upgrade, "command", lambda: HANGS)
-    supervisor = stage.supervisor()
+    supervisor = factory.supervisor()
     supervisor._children.ready = True
     supervisor._on_upgrade()
-    trial = supervisor._preflight
-    assert trial is not None
-    assert isinstance(trial.popen, subprocess.Popen)
+    preflight = supervisor._preflight
+    assert preflight is not None
+    assert isinstance(preflight.popen, subprocess.Popen)
     supervisor._kill_all()
-    assert trial.popen.wait(60) == -signal.SIGKILL
+    assert preflight.popen.wait(60) == -signal.SIGKILL
     close(supervisor)
 
 
@@ -278,23 +272,23 @@ def test_a_trial_ends_with_the_supervisor(stage: Stage, monkeypatch: pytest.Monk
     ("group", "listening", "code"),
     [("http", "10.0.0.1:8500", 2), ("raft", "10.0.0.1:8300", 2), ("http", "127.0.0.1:1", 0), ("dns", "10.0.0.1:53", 0)],
 )
-def test_a_trial_fails_where_an_address_would_stay_and_its_protection_would_not(
+def test_preflight_fails_if_an_inherited_address_would_be_unprotected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture,
     group: str, listening: str, code: int,
 ) -> None:  # fmt: skip
-    """The file has gone back to loopback, where neither tokens nor a secret are needed."""
+    """The new configuration listens on loopback, so it needs neither tokens nor a cluster secret."""
     monkeypatch.setattr(log, "setup", lambda *_, **__: None)
-    told: dict[str, str] = {}
-    monkeypatch.setattr(subprocess, "Popen", lambda *_, env, **__: told.update(env))
+    environment: dict[str, str] = {}
+    monkeypatch.setattr(subprocess, "Popen", lambda *_, env, **__: environment.update(env))
     upgrade.spawn_preflight({group: (listening,)})
     for name in (upgrade.PREFLIGHT_VARIABLE, upgrade.ADDRESSES_VARIABLE):
-        monkeypatch.setenv(name, told[name])
+        monkeypatch.setenv(name, environment[name])
     assert serve(load(None, {}, {"data_dir": str(tmp_path)})) == code
     assert ("an upgrade keeps this address: restart instead" in caplog.text) is bool(code)
 
 
 @pytest.mark.parametrize(
-    ("held", "reason"),
+    ("identity", "reason"),
     [
         (Identity(FORMAT, "n1", "cluster.local", "a"), ""),
         (Identity(FORMAT, "n2", "cluster.local", "a"), "--id n1"),
@@ -302,27 +296,27 @@ def test_a_trial_fails_where_an_address_would_stay_and_its_protection_would_not(
         (Identity(FORMAT, "n1", "cluster.local", "a", level=LEVEL + 1), "feature level"),
     ],
 )
-def test_a_trial_fails_where_the_node_process_would_refuse_the_data_directory(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, held: Identity, reason: str
+def test_preflight_fails_if_the_node_would_reject_the_data_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, identity: Identity, reason: str
 ) -> None:
     monkeypatch.setenv(upgrade.PREFLIGHT_VARIABLE, "1")
     monkeypatch.setattr(log, "setup", lambda *_, **__: None)
     running = DataDirectory(tmp_path)
-    running.store(held)
+    running.store(identity)
     assert serve(load(None, {}, {"data_dir": str(tmp_path)})) == (2 if reason else 0)
     assert reason in caplog.text
     running.close()
 
 
-def test_a_fault_that_nobody_thought_of_in_a_changed_file_leaves_the_daemon_as_it_is(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_unexpected_error_during_reload_keeps_the_daemon_running(
+    factory: Factory, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def reread() -> Any:
         raise ZeroDivisionError
 
-    supervisor = stage.supervisor()
+    supervisor = factory.supervisor()
     monkeypatch.setattr(supervisor, "_reread", reread)
     supervisor._reload_config()
-    assert "SIGHUP: no option has changed: ZeroDivisionError()" in caplog.text
+    assert "SIGHUP: reload failed, keeping the current configuration: ZeroDivisionError()" in caplog.text
     assert "Traceback" in caplog.text
     close(supervisor)

@@ -1,4 +1,4 @@
-"""The supervisor's sockets: what is held, and errors an operator can act on."""
+"""The supervisor's listening sockets, and its bind errors."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ import pytest
 from discovery.config import loader as config
 from discovery.config import reload
 from discovery.errors import ConfigError
-from discovery.supervisor import sockets as listen
+from discovery.supervisor import sockets as listeners
 from harness.cluster.nodes import free_port
 
 
 @pytest.fixture(autouse=True)
-def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listen, "RETRY_S", 0.1)
+def _short_retry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listeners, "RETRY_S", 0.1)
 
 
 @pytest.fixture
-def held() -> Iterator[Any]:
-    """Sockets bound for a test; by number, as what the kernel picks for one protocol may be another's of the other."""
+def occupy() -> Iterator[Any]:
+    """Return a function that occupies a port. It picks one that is free for both TCP and UDP."""
     sockets: list[socket.socket] = []
 
     def hold(kind: socket.SocketKind, port: int = 0, reuse: bool = False) -> int:
@@ -48,14 +48,14 @@ def configured(**flags: Any) -> config.Config:
     return config.load(None, {}, free | flags)
 
 
-def refusal(**flags: Any) -> str:
+def error_for(**flags: Any) -> str:
     with pytest.raises(ConfigError) as caught:
-        listen.open_sockets(configured(**flags))
+        listeners.open_sockets(configured(**flags))
     return caught.value.detail
 
 
-def test_every_listener_is_bound_and_listens() -> None:
-    sockets = listen.open_sockets(configured(http=("127.0.0.1:0", "127.0.0.2:0")))
+def test_every_listener_is_bound_and_listening() -> None:
+    sockets = listeners.open_sockets(configured(http=("127.0.0.1:0", "127.0.0.2:0")))
     try:
         assert [sock.getsockname()[0] for sock in sockets.http] == ["127.0.0.1", "127.0.0.2"]
         for sock in sockets.all():
@@ -66,105 +66,109 @@ def test_every_listener_is_bound_and_listens() -> None:
         sockets.close()
 
 
-def test_after_an_upgrade_the_addresses_that_are_held_count_and_not_those_of_the_file() -> None:
+def test_bound_addresses_override_the_configuration_after_an_upgrade() -> None:
     before = configured()
-    sockets = listen.open_sockets(before)
+    sockets = listeners.open_sockets(before)
     try:
-        assert listen.effective_config(sockets.addresses(), before) == before
+        assert listeners.effective_config(sockets.addresses(), before) == before
         after = configured(http=("127.0.0.1:1",), raft="127.0.0.1:1", xds=("127.0.0.1:1",), dns_ttl=9)
-        holds = listen.effective_config(sockets.addresses(), after)
-        assert holds.http.listen == (listen.bound_address(sockets.http[0]),)
-        assert holds.raft.listen == listen.bound_address(sockets.raft[0])
-        assert str(reload.compare(holds, after)) == (
-            "no option changed; http.listen, xds.listen, raft.listen wait for a restart"
+        effective = listeners.effective_config(sockets.addresses(), after)
+        assert effective.http.listen == (listeners.bound_address(sockets.http[0]),)
+        assert effective.raft.listen == listeners.bound_address(sockets.raft[0])
+        assert str(reload.compare(effective, after)) == (
+            "no option changed; restart required for http.listen, xds.listen, raft.listen"
         )
     finally:
         sockets.close()
 
 
-def test_the_dns_port_is_left_free_for_the_workers_udp_sockets(held: Any) -> None:
-    sockets = listen.open_sockets(configured(dns=(f"127.0.0.1:{free_port()}",)))
+def test_udp_port_is_left_free_for_the_workers(occupy: Any) -> None:
+    sockets = listeners.open_sockets(configured(dns=(f"127.0.0.1:{free_port()}",)))
     try:
-        assert held(socket.SOCK_DGRAM, sockets.dns[0].getsockname()[1], reuse=True)
+        assert occupy(socket.SOCK_DGRAM, sockets.dns[0].getsockname()[1], reuse=True)
     finally:
         sockets.close()
 
 
 @pytest.mark.parametrize(("flag", "option"), [("http", "--http (key http.listen)"), ("dns", "--dns (key dns.listen)")])
-def test_a_port_in_use_is_named_with_its_option(flag: str, option: str, held: Any) -> None:
-    port = held(socket.SOCK_STREAM)
-    text = refusal(**{flag: (f"127.0.0.1:{port}",)})
+def test_port_in_use_names_the_option(flag: str, option: str, occupy: Any) -> None:
+    port = occupy(socket.SOCK_STREAM)
+    text = error_for(**{flag: (f"127.0.0.1:{port}",)})
     assert text.startswith(f"{option}: 127.0.0.1:{port}: TCP port {port} is in use by another process")
 
 
-def test_the_raft_port_in_use_is_named_too(held: Any) -> None:
-    port = held(socket.SOCK_STREAM)
-    assert refusal(raft=f"127.0.0.1:{port}").startswith(f"--raft (key raft.listen): 127.0.0.1:{port}: TCP port {port}")
+def test_raft_port_in_use_names_the_option(occupy: Any) -> None:
+    port = occupy(socket.SOCK_STREAM)
+    assert error_for(raft=f"127.0.0.1:{port}").startswith(
+        f"--raft (key raft.listen): 127.0.0.1:{port}: TCP port {port}"
+    )
 
 
-def test_a_foreign_daemon_that_shares_the_udp_port_is_found(held: Any) -> None:
-    port = held(socket.SOCK_DGRAM, reuse=True)
-    assert f"UDP port {port} is in use" in refusal(dns=(f"127.0.0.1:{port}",))
+def test_other_daemon_sharing_the_udp_port_is_detected(occupy: Any) -> None:
+    port = occupy(socket.SOCK_DGRAM, reuse=True)
+    assert f"UDP port {port} is in use" in error_for(dns=(f"127.0.0.1:{port}",))
 
 
-def test_an_address_of_another_host_is_refused() -> None:
-    assert refusal(dns=("203.0.113.254:8600",)) == (
+def test_non_local_address_is_rejected() -> None:
+    assert error_for(dns=("203.0.113.254:8600",)) == (
         "--dns (key dns.listen): 203.0.113.254:8600: no interface of this host has that address"
     )
 
 
-def test_a_privileged_port_says_what_would_give_the_right(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_privileged_port_error_lists_the_remedies(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise OSError(errno.EACCES, os.strerror(errno.EACCES))
 
     monkeypatch.setattr(socket.socket, "bind", refuse)
-    text = refusal(http=("127.0.0.1:80",))
-    assert text.startswith("--http (key http.listen): 127.0.0.1:80: TCP port 80 needs a right")
+    text = error_for(http=("127.0.0.1:80",))
+    assert text.startswith("--http (key http.listen): 127.0.0.1:80: TCP port 80 is privileged")
     assert "CAP_NET_BIND_SERVICE" in text
     assert "net.ipv4.ip_unprivileged_port_start" in text
 
 
-def test_a_failure_leaves_no_socket_behind(held: Any) -> None:
-    port = held(socket.SOCK_STREAM)
+def test_bind_failure_leaks_no_socket(occupy: Any) -> None:
+    port = occupy(socket.SOCK_STREAM)
     before = len(os.listdir("/proc/self/fd"))
-    refusal(raft=f"127.0.0.1:{port}")
+    error_for(raft=f"127.0.0.1:{port}")
     assert len(os.listdir("/proc/self/fd")) == before
 
 
-def test_a_port_that_is_given_up_in_time_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bind_waits_for_a_port_that_is_being_released(monkeypatch: pytest.MonkeyPatch) -> None:
     leaving = socket.create_server(("127.0.0.1", 0))
-    monkeypatch.setattr(listen, "RETRY_S", 5.0)
-    monkeypatch.setattr(listen.time, "sleep", lambda _: leaving.close())
-    sockets = listen.open_sockets(configured(raft=f"127.0.0.1:{leaving.getsockname()[1]}"))
+    monkeypatch.setattr(listeners, "RETRY_S", 5.0)
+    monkeypatch.setattr(listeners.time, "sleep", lambda _: leaving.close())
+    sockets = listeners.open_sockets(configured(raft=f"127.0.0.1:{leaving.getsockname()[1]}"))
     sockets.close()
 
 
-def test_the_address_shown_is_one_that_can_be_dialled() -> None:
-    sockets = listen.open_sockets(configured(http=("0.0.0.0:0", "127.0.0.2:0"), http_insecure=True))
+def test_preferred_address_is_dialable() -> None:
+    sockets = listeners.open_sockets(configured(http=("0.0.0.0:0", "127.0.0.2:0"), http_insecure=True))
     try:
-        assert listen.preferred_address(sockets.http).startswith("127.0.0.2:")
-        assert listen.preferred_address(sockets.http[:1]).startswith("127.0.0.1:")
-        assert listen.dialable("[::]:80") == "[::1]:80"
+        assert listeners.preferred_address(sockets.http).startswith("127.0.0.2:")
+        assert listeners.preferred_address(sockets.http[:1]).startswith("127.0.0.1:")
+        assert listeners.dialable("[::]:80") == "[::1]:80"
     finally:
         sockets.close()
 
 
-def over_a_re_execution(sockets: listen.Sockets, config: config.Config) -> listen.Sockets:
-    return listen.adopt({name: [os.dup(fd) for fd in fds] for name, fds in sockets.descriptors().items()}, config)
+def adopt_copy(sockets: listeners.Sockets, config: config.Config) -> listeners.Sockets:
+    return listeners.adopt({name: [os.dup(fd) for fd in fds] for name, fds in sockets.descriptors().items()}, config)
 
 
-def test_listeners_outlive_a_re_execution_and_one_that_is_new_is_opened(held: Any) -> None:
-    before = listen.open_sockets(configured())
-    busy = f"127.0.0.1:{held(socket.SOCK_STREAM)}"
+def test_adopt_keeps_listeners_and_opens_new_ones(occupy: Any) -> None:
+    before = listeners.open_sockets(configured())
+    busy = f"127.0.0.1:{occupy(socket.SOCK_STREAM)}"
     free = configured(xds=("127.0.0.1:0",))
-    with_xds = over_a_re_execution(before, free)
-    again = over_a_re_execution(with_xds, free)
-    without = over_a_re_execution(before, configured(xds=(busy,)))
+    with_xds = adopt_copy(before, free)
+    again = adopt_copy(with_xds, free)
+    without = adopt_copy(before, configured(xds=(busy,)))
     try:
-        assert list(map(listen.bound_address, with_xds.all()))[:3] == list(map(listen.bound_address, before.all()))
+        assert list(map(listeners.bound_address, with_xds.all()))[:3] == list(
+            map(listeners.bound_address, before.all())
+        )
         assert len(with_xds.xds) == 1
-        assert list(map(listen.bound_address, again.all())) == list(map(listen.bound_address, with_xds.all()))
-        assert (len(without.http), without.xds) == (1, []), "all others go on"
+        assert list(map(listeners.bound_address, again.all())) == list(map(listeners.bound_address, with_xds.all()))
+        assert (len(without.http), without.xds) == (1, []), "the other listeners keep working"
     finally:
         for sockets in (before, with_xds, again, without):
             sockets.close()

@@ -1,4 +1,4 @@
-"""The supervisor's look at its children: whom it kills, when it says that all is well, and when it keeps quiet."""
+"""The watchdog: which children it kills, and when it pings the service manager."""
 
 from __future__ import annotations
 
@@ -13,75 +13,75 @@ from discovery.supervisor.watchdog import LATE_S, POLL_INTERVAL_S, Watchdog
 from discovery.system.sd_notify import Notifier
 
 
-class Scene:
+class Fixture:
     def __init__(self, watchdog_s: float | None = 30.0) -> None:
-        self.words = 0
+        self.pings = 0
         self.killed: list[str] = []
-        self.silent: list[Child] = []
-        manager = SimpleNamespace(watchdog_s=watchdog_s, well=self.well)
-        self.watchdog = Watchdog(cast(Notifier, manager), lambda now: self.silent, 100.0)
+        self.unresponsive: list[Child] = []
+        manager = SimpleNamespace(watchdog_s=watchdog_s, ping_watchdog=self.ping)
+        self.watchdog = Watchdog(cast(Notifier, manager), lambda now: self.unresponsive, 100.0)
 
-    def well(self) -> None:
-        self.words += 1
+    def ping(self) -> None:
+        self.pings += 1
 
     def child(self, name: str) -> Child:
-        def signalled(number: signal.Signals) -> None:
+        def signaled(number: signal.Signals) -> None:
             assert number == signal.SIGKILL
             self.killed.append(name)
 
-        return cast(Child, type("Stub", (), {"name": name, "signal": staticmethod(signalled)})())
+        return cast(Child, type("Stub", (), {"name": name, "signal": staticmethod(signaled)})())
 
-    def look(self, late_s: float = 0.0) -> None:
+    def poll(self, late_s: float = 0.0) -> None:
         self.watchdog.poll(self.watchdog.due + late_s)
 
 
-def test_while_nobody_is_silent_the_manager_hears_so_four_times_in_its_period() -> None:
-    scene = Scene(watchdog_s=2.0)
-    scene.look()
-    assert scene.watchdog.due == 100.5
-    scene.watchdog.poll(100.4)
-    assert scene.words == 1
-    scene.look()
-    assert scene.words == 2
+def test_manager_is_pinged_four_times_per_period() -> None:
+    fixture = Fixture(watchdog_s=2.0)
+    fixture.poll()
+    assert fixture.watchdog.due == 100.5
+    fixture.watchdog.poll(100.4)
+    assert fixture.pings == 1
+    fixture.poll()
+    assert fixture.pings == 2
 
 
-def test_who_stays_silent_is_killed_and_the_watchdog_is_not_fed_meanwhile() -> None:
-    scene = Scene()
-    scene.silent = [scene.child("dns-0")]
-    scene.look()
-    assert (scene.killed, scene.words) == ([], 0)
-    scene.look()
-    assert (scene.killed, scene.words) == (["dns-0"], 0)
-    scene.silent = []
-    scene.look()
-    assert scene.words == 1
+def test_unresponsive_child_is_killed_and_pings_stop_meanwhile() -> None:
+    fixture = Fixture()
+    fixture.unresponsive = [fixture.child("dns-0")]
+    fixture.poll()
+    assert (fixture.killed, fixture.pings) == ([], 0)
+    fixture.poll()
+    assert (fixture.killed, fixture.pings) == (["dns-0"], 0)
+    fixture.unresponsive = []
+    fixture.poll()
+    assert fixture.pings == 1
 
 
-def test_who_spoke_between_two_looks_is_spared() -> None:
-    scene = Scene()
-    one, other = scene.child("node"), scene.child("dns-0")
-    scene.silent = [one]
-    scene.look()
-    scene.silent = [other]
-    scene.look()
-    assert scene.killed == []
+def test_child_that_responds_between_polls_is_not_killed() -> None:
+    fixture = Fixture()
+    node, worker = fixture.child("node"), fixture.child("dns-0")
+    fixture.unresponsive = [node]
+    fixture.poll()
+    fixture.unresponsive = [worker]
+    fixture.poll()
+    assert fixture.killed == []
 
 
-def test_after_a_stop_of_the_whole_host_nobody_is_judged() -> None:
-    scene = Scene()
-    scene.silent = [scene.child("node")]
-    scene.look()
-    scene.look(late_s=LATE_S + 0.1)
-    assert (scene.killed, scene.words) == ([], 1)
-    scene.look()
-    assert scene.killed == []
+def test_no_child_is_killed_after_a_host_suspend() -> None:
+    fixture = Fixture()
+    fixture.unresponsive = [fixture.child("node")]
+    fixture.poll()
+    fixture.poll(late_s=LATE_S + 0.1)
+    assert (fixture.killed, fixture.pings) == ([], 1)
+    fixture.poll()
+    assert fixture.killed == []
 
 
 @pytest.mark.parametrize("watchdog_s", [None, 0.0])
-def test_without_a_watchdog_who_hangs_is_killed_all_the_same(watchdog_s: float | None) -> None:
-    scene = Scene(watchdog_s)
-    scene.silent = [scene.child("node")]
-    scene.look()
-    assert scene.watchdog.due == 100.0 + POLL_INTERVAL_S
-    scene.look()
-    assert (scene.killed, scene.words) == (["node"], 0)
+def test_unresponsive_child_is_killed_without_a_manager_watchdog(watchdog_s: float | None) -> None:
+    fixture = Fixture(watchdog_s)
+    fixture.unresponsive = [fixture.child("node")]
+    fixture.poll()
+    assert fixture.watchdog.due == 100.0 + POLL_INTERVAL_S
+    fixture.poll()
+    assert (fixture.killed, fixture.pings) == (["node"], 0)

@@ -1,4 +1,4 @@
-"""Signs of life in a shared page."""
+"""Liveness timestamps in a shared page."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ import time
 from discovery.system.liveness import LivenessSlot, LivenessTable
 
 
-def test_who_has_not_begun_is_not_silent_and_who_stops_is() -> None:
-    pulses = LivenessTable()
-    child = LivenessSlot(f"{os.dup(pulses.fd)}:3")
+def test_slot_counts_as_silent_only_after_its_first_update() -> None:
+    table = LivenessTable()
+    slot = LivenessSlot(f"{os.dup(table.fd)}:3")
     now = time.monotonic()
-    assert pulses.silent_s(3, now + 100) == 0.0
-    child.touch()
-    assert 99 < pulses.silent_s(3, now + 100) <= 100
-    assert pulses.silent_s(2, now + 100) == 0.0
-    pulses.clear(3)
-    assert pulses.silent_s(3, now + 200) == 0.0
+    assert table.silent_s(3, now + 100) == 0.0
+    slot.touch()
+    assert 99 < table.silent_s(3, now + 100) <= 100
+    assert table.silent_s(2, now + 100) == 0.0
+    table.clear(3)
+    assert table.silent_s(3, now + 200) == 0.0
 
 
-def test_without_a_slot_nobody_looks() -> None:
+def test_empty_slot_argument_disables_reporting() -> None:
     LivenessSlot("").touch()

@@ -1,4 +1,4 @@
-"""Log lines: text for people, JSON for machines, and no forged lines."""
+"""Text and JSON log lines, and protection against forged lines."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ def logged() -> Iterator[Callable[[str, str], io.StringIO]]:
     root.handlers[:], root.level = before
 
 
-def test_a_text_line_says_when_how_bad_who_and_what(logged: Callable[[str], io.StringIO]) -> None:
+def test_text_line_has_time_level_origin_message_and_fields(logged: Callable[[str], io.StringIO]) -> None:
     stream = logged("text")
-    logging.getLogger("discovery.raft").info("peer %s connected", "n2", extra={"peer": "n2", "why": "it dialled"})
+    logging.getLogger("discovery.raft").info("peer %s connected", "n2", extra={"peer": "n2", "why": "it dialed"})
     time, rest = stream.getvalue().split(" ", 1)
     assert time.endswith("Z")
     assert "T" in time
-    assert rest == 'INFO node raft: peer n2 connected peer=n2 why="it dialled"\n'
+    assert rest == 'INFO node raft: peer n2 connected peer=n2 why="it dialed"\n'
 
 
-def test_a_json_line_holds_the_same_and_the_fields(logged: Callable[[str], io.StringIO]) -> None:
+def test_json_line_has_the_same_fields(logged: Callable[[str], io.StringIO]) -> None:
     stream = logged("json")
     logging.getLogger("discovery.raft").warning("late", extra={"peer": "n2", "ms": 7, "path": io})
     line = json.loads(stream.getvalue())
@@ -46,7 +46,7 @@ def test_a_json_line_holds_the_same_and_the_fields(logged: Callable[[str], io.St
 
 
 @pytest.mark.parametrize("format", ["text", "json"])
-def test_a_name_with_a_line_end_cannot_forge_a_line(format: str, logged: Callable[[str], io.StringIO]) -> None:
+def test_newline_in_a_value_cannot_forge_a_line(format: str, logged: Callable[[str], io.StringIO]) -> None:
     stream = logged(format)
     logging.getLogger("x").info("name %s", "a\n2026 ERROR all is lost\x1b[2J", extra={"f": "b\nc"})
     assert stream.getvalue().count("\n") == 1
@@ -54,7 +54,7 @@ def test_a_name_with_a_line_end_cannot_forge_a_line(format: str, logged: Callabl
 
 
 @pytest.mark.parametrize("format", ["text", "json"])
-def test_an_exception_shows_its_traceback(format: str, logged: Callable[[str], io.StringIO]) -> None:
+def test_exception_includes_its_traceback(format: str, logged: Callable[[str], io.StringIO]) -> None:
     stream = logged(format)
     try:
         raise ValueError("broken")
@@ -64,7 +64,7 @@ def test_an_exception_shows_its_traceback(format: str, logged: Callable[[str], i
     assert "Traceback" in stream.getvalue()
 
 
-def test_the_level_hides_what_lies_below_it(logged: Callable[[str, str], io.StringIO]) -> None:
+def test_messages_below_the_level_are_dropped(logged: Callable[[str, str], io.StringIO]) -> None:
     stream = logged("text", "warning")
     logging.getLogger("x").info("not shown")
     logging.getLogger("x").error("shown")

@@ -1,4 +1,4 @@
-"""What calls a drill off in order, so that no node stays frozen or cut off."""
+"""``discovery drill``: confirmation, and graceful interruption that leaves no node frozen or partitioned."""
 
 from __future__ import annotations
 
@@ -7,70 +7,83 @@ import io
 import os
 import signal
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any, cast
 
+import click
 import pytest
 
 from discovery.cli.admin import drill
 from discovery.drill import runner
 
-Say = Callable[[str], None]
-GONE = (signal.SIGHUP, signal.SIGQUIT, signal.SIGTERM, signal.SIGINT)
+Progress = Callable[[str], None]
+SIGNALS = (signal.SIGHUP, signal.SIGQUIT, signal.SIGTERM, signal.SIGINT)
 
 
-class Ended(Exception):
-    """The signal would have ended the process."""
+class Terminated(Exception):
+    """The signal would have terminated the process."""
 
 
 @pytest.fixture(autouse=True)
-def survived() -> Iterator[None]:
-    """A signal that the drill leaves to its default raises here instead of ending the tests."""
+def trap_signals() -> Iterator[None]:
+    """Turn signals that the drill does not handle into exceptions, so that they do not terminate pytest."""
 
     def end(number: int, _: object) -> None:
-        raise Ended(signal.Signals(number).name)
+        raise Terminated(signal.Signals(number).name)
 
-    before = {number: signal.signal(number, end) for number in GONE}
+    before = {number: signal.signal(number, end) for number in SIGNALS}
     yield
     for number, handler in before.items():
         signal.signal(number, handler)
 
 
-class Unread(io.StringIO):
-    """A pipe whose reader has gone."""
+class BrokenPipe(io.StringIO):
+    """A pipe whose reader has exited."""
 
     def write(self, text: str) -> int:
         raise BrokenPipeError
 
 
-def played(monkeypatch: pytest.MonkeyPatch, number: signal.Signals, patience_s: float = 10) -> str:
-    """A drill that gets a signal while a node is frozen, and what it reports."""
+def run_with_signal(monkeypatch: pytest.MonkeyPatch, number: signal.Signals, timeout_s: float = 10) -> str:
+    """Run a fake drill that receives a signal while a node is frozen, and return its report."""
 
-    async def rehearse(order: object, leave: Callable[[object], None], say: Say, stop: asyncio.Event) -> str:
-        leave(None)
-        say("freeze the leader n1")
+    async def run_drill(
+        options: object, confirm: Callable[[object], None], progress: Progress, stop: asyncio.Event
+    ) -> str:
+        confirm(None)
+        progress("freeze the leader n1")
         os.kill(os.getpid(), number)
-        async with asyncio.timeout(patience_s):
+        async with asyncio.timeout(timeout_s):
             await stop.wait()
-        say("resume n1")
+        progress("resume n1")
         return "report"
 
-    monkeypatch.setattr(runner, "run_drill", rehearse)
-    monkeypatch.setattr(drill, "_confirm", lambda chosen, yes: None)
+    monkeypatch.setattr(runner, "run_drill", run_drill)
+    monkeypatch.setattr(drill, "_confirm", lambda selection, yes: None)
     return cast(str, drill._run(cast(Any, None), yes=True))
 
 
-@pytest.mark.parametrize("number", GONE)
-def test_whatever_would_end_a_drill_calls_it_off(monkeypatch: pytest.MonkeyPatch, number: signal.Signals) -> None:
-    assert played(monkeypatch, number) == "report"
+@pytest.mark.parametrize("number", SIGNALS)
+def test_termination_signal_interrupts_the_drill_gracefully(
+    monkeypatch: pytest.MonkeyPatch, number: signal.Signals
+) -> None:
+    assert run_with_signal(monkeypatch, number) == "report"
 
 
-def test_progress_that_nobody_reads_stops_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sys.stderr", Unread())
-    assert played(monkeypatch, signal.SIGINT) == "report"
+def test_closed_stderr_does_not_stop_the_drill(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.stderr", BrokenPipe())
+    assert run_with_signal(monkeypatch, signal.SIGINT) == "report"
 
 
-def test_who_is_to_outlive_the_terminal_does(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sighup_is_ignored_under_nohup(monkeypatch: pytest.MonkeyPatch) -> None:
     """``nohup discovery drill …``: the signal is ignored from the start."""
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     with pytest.raises(TimeoutError):
-        played(monkeypatch, signal.SIGHUP, patience_s=0.1)
+        run_with_signal(monkeypatch, signal.SIGHUP, timeout_s=0.1)
+
+
+def test_confirmation_without_a_terminal_suggests_yes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.stdin", io.StringIO())
+    selection = SimpleNamespace(target=SimpleNamespace(nodes={}), skipped=(), injects_faults=False, floods=True)
+    with pytest.raises(click.UsageError, match="stdin is not a terminal; pass --yes"):
+        drill._confirm(cast(Any, selection), yes=False)

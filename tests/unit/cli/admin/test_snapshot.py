@@ -1,4 +1,4 @@
-"""``snapshot save | restore | inspect``: a file is whole and right, or it is not there and the text says why."""
+"""``discovery snapshot``: a saved file is complete and valid, or else it is not written and the error says why."""
 
 from __future__ import annotations
 
@@ -34,25 +34,25 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "all.snapshot"
 
 
-def test_save_asks_strongly_and_leaves_one_whole_private_file(cli: Cli, server: Any, data: bytes, file: Path) -> None:
+def test_save_uses_a_strong_read_and_writes_a_private_file(cli: Cli, server: Any, data: bytes, file: Path) -> None:
     server.respond_with((200, data))
     result = cli("snapshot", "save", str(file))
     assert result.exit_code == 0, result.output
-    assert server.asked[0].path == "/api/v1/snapshot?consistency=strong"
+    assert server.requests[0].path == "/api/v1/snapshot?consistency=strong"
     assert file.read_bytes() == data
     assert file.stat().st_mode & 0o777 == 0o600
     assert os.listdir(file.parent) == [file.name]
     assert "revision    10" in result.output
-    assert "checksum right" in result.output
+    assert "checksum valid" in result.output
 
 
-def test_save_without_a_leader_takes_what_the_node_has(cli: Cli, server: Any, data: bytes, file: Path) -> None:
+def test_save_stale_does_not_use_a_strong_read(cli: Cli, server: Any, data: bytes, file: Path) -> None:
     server.respond_with((200, data))
     assert cli("snapshot", "save", str(file), "--stale").exit_code == 0
-    assert server.asked[0].path == "/api/v1/snapshot"
+    assert server.requests[0].path == "/api/v1/snapshot"
 
 
-def test_a_file_that_is_there_is_replaced_only_by_a_whole_one(cli: Cli, server: Any, data: bytes, file: Path) -> None:
+def test_save_replaces_a_file_only_with_a_valid_snapshot(cli: Cli, server: Any, data: bytes, file: Path) -> None:
     file.write_bytes(b"the last good one")
     for damaged in (data[:-1], data[:-1] + bytes([data[-1] ^ 1]), b"<html>"):
         server.respond_with((200, damaged))
@@ -66,16 +66,18 @@ def test_a_file_that_is_there_is_replaced_only_by_a_whole_one(cli: Cli, server: 
     assert file.read_bytes() == data
 
 
-def test_what_the_server_refuses_is_said_and_leaves_no_file(cli: Cli, server: Any, file: Path) -> None:
+def test_save_without_quorum_suggests_stale_and_leaves_no_file(cli: Cli, server: Any, file: Path) -> None:
     server.respond_with((503, {"detail": "no leader is known"}))
     result = cli("snapshot", "save", str(file))
     assert (result.exit_code, os.listdir(file.parent)) == (1, [])
     assert "no leader is known (503" in result.output
+    assert "hint: without a quorum, pass --stale" in result.stderr
+    assert "--stale" not in cli("snapshot", "save", str(file), "--stale").stderr
+    server.respond_with((403, {"detail": "no permission"}))
+    assert "--stale" not in cli("snapshot", "save", str(file)).stderr
 
 
-def test_the_next_server_is_asked_when_one_cannot(
-    cli: Cli, server: Any, second_server: Any, data: bytes, file: Path
-) -> None:
+def test_save_fails_over_to_the_next_server(cli: Cli, server: Any, second_server: Any, data: bytes, file: Path) -> None:
     server.respond_with((503, {"detail": "starting"}))
     second_server.respond_with((200, data))
     servers = ("--server", server.url, "--server", second_server.url)
@@ -83,7 +85,7 @@ def test_the_next_server_is_asked_when_one_cannot(
     assert file.read_bytes() == data
 
 
-def test_a_full_disk_here_is_not_taken_for_a_broken_server(
+def test_save_reports_a_full_local_disk_as_a_file_error(
     cli: Cli, server: Any, data: bytes, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(_: int) -> None:
@@ -97,10 +99,10 @@ def test_a_full_disk_here_is_not_taken_for_a_broken_server(
     assert os.listdir(file.parent) == []
 
 
-def test_two_that_save_at_once_to_one_name_do_not_touch_each_others_file(
+def test_concurrent_saves_to_one_name_do_not_interfere(
     cli: Cli, server: Any, data: bytes, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The second begins, and is refused halfway, when the first has written all and not yet renamed it."""
+    """The second save starts, and fails midway, after the first has written its file but before it renames it."""
     sync, synced = os.fsync, []
 
     def meanwhile(descriptor: int) -> None:
@@ -118,65 +120,65 @@ def test_two_that_save_at_once_to_one_name_do_not_touch_each_others_file(
     assert os.listdir(file.parent) == [file.name]
 
 
-def test_a_folder_that_is_not_there_is_named(cli: Cli, server: Any, data: bytes, tmp_path: Path) -> None:
+def test_save_reports_a_missing_directory(cli: Cli, server: Any, data: bytes, tmp_path: Path) -> None:
     server.respond_with((200, data))
     result = cli("snapshot", "save", str(tmp_path / "none" / "x"))
     assert result.exit_code == 1
     assert "No such file or directory" in result.output
 
 
-def test_inspect_shows_what_is_in_the_file_and_asks_nobody(cli: Cli, server: Any, data: bytes, file: Path) -> None:
+def test_inspect_prints_the_header_without_a_request(cli: Cli, server: Any, data: bytes, file: Path) -> None:
     file.write_bytes(data)
-    shown = cli("snapshot", "inspect", str(file))
-    assert shown.exit_code == 0
+    result = cli("snapshot", "inspect", str(file))
+    assert result.exit_code == 0
     for text in ("history     h1", "zone        cluster.local", "keys        10", "taken       2023-11-14T22:13:20Z"):
-        assert text in shown.output
+        assert text in result.output
     body = json.loads(cli("snapshot", "inspect", str(file), "--json").output)
     assert (body["format"], body["bytes"], body["revision"], body["counts"]["keys"]) == (1, len(data), 10, 10)
-    assert server.asked == []
+    assert server.requests == []
 
 
 @pytest.mark.parametrize(
-    ("spoil", "text"),
+    ("corrupt", "text"),
     [
         (lambda data: b"", "ends after 0 bytes"),
         (lambda data: data[:-40], "ends after"),
         (lambda data: data[:1000] + b"?" + data[1001:], "is damaged"),
-        (lambda data: b"\x7fELF" + data, "no snapshot of discovery"),
+        (lambda data: b"\x7fELF" + data, "not a discovery snapshot"),
         (lambda data: data.replace(b"snapshot 1", b"snapshot 3", 1), "format 3, this version reads 1 and 2"),
     ],
 )
 @pytest.mark.parametrize("command", ["inspect", "restore"])
-def test_a_file_that_is_not_right_is_refused_before_any_server_is_asked(
-    cli: Cli, server: Any, data: bytes, file: Path, command: str, spoil: Any, text: str
+def test_corrupt_file_is_rejected_before_any_request(
+    cli: Cli, server: Any, data: bytes, file: Path, command: str, corrupt: Any, text: str
 ) -> None:
-    file.write_bytes(spoil(data))
+    file.write_bytes(corrupt(data))
     result = cli("snapshot", command, str(file))
     assert result.exit_code == 1
     assert result.output.startswith(f"error: {file}: ")
     assert text in result.output
-    assert server.asked == []
+    assert server.requests == []
 
 
 @pytest.mark.parametrize("command", ["inspect", "restore"])
-def test_a_file_that_is_not_there_is_named(cli: Cli, file: Path, command: str) -> None:
+def test_missing_file_is_named(cli: Cli, file: Path, command: str) -> None:
     result = cli("snapshot", command, str(file))
     assert (result.exit_code, result.output) == (1, f"error: {file}: No such file or directory\n")
 
 
-def test_restore_sends_the_file_as_it_is(cli: Cli, server: Any, data: bytes, file: Path) -> None:
+def test_restore_uploads_the_file_unchanged(cli: Cli, server: Any, data: bytes, file: Path) -> None:
     file.write_bytes(data)
     server.respond_with((200, {"revision": 10 + 2**30, "history": "h2", "from": {}}))
     result = cli("snapshot", "restore", str(file))
     assert result.exit_code == 0, result.output
-    asked = server.asked[0]
-    assert (asked.method, asked.path, asked.body) == ("PUT", "/api/v1/snapshot", data)
-    assert asked.headers["Content-Type"] == "application/octet-stream"
-    assert asked.headers["Idempotency-Key"]
+    request = server.requests[0]
+    assert (request.method, request.path, request.body) == ("PUT", "/api/v1/snapshot", data)
+    assert request.headers["Content-Type"] == "application/octet-stream"
+    assert request.headers["Idempotency-Key"]
     assert "revision 1073741834 of history h2" in result.output
 
 
-def test_a_restore_that_one_server_could_not_take_is_repeated_whole_under_its_key(
+def test_restore_fails_over_with_the_full_file_and_the_same_idempotency_key(
     cli: Cli, server: Any, second_server: Any, data: bytes, file: Path
 ) -> None:
     file.write_bytes(data)
@@ -185,11 +187,11 @@ def test_a_restore_that_one_server_could_not_take_is_repeated_whole_under_its_ke
     servers = ("--server", server.url, "--server", second_server.url)
     result = cli("snapshot", "restore", str(file), "--json", *servers)
     assert json.loads(result.output)["history"] == "h2"
-    assert second_server.asked[0].body == data
-    assert second_server.asked[0].headers["Idempotency-Key"] == server.asked[0].headers["Idempotency-Key"]
+    assert second_server.requests[0].body == data
+    assert second_server.requests[0].headers["Idempotency-Key"] == server.requests[0].headers["Idempotency-Key"]
 
 
-def test_a_cluster_that_is_not_empty_is_told_as_the_server_says_it(
+def test_restore_into_a_non_empty_cluster_prints_the_server_error(
     cli: Cli, server: Any, data: bytes, file: Path
 ) -> None:
     file.write_bytes(data)

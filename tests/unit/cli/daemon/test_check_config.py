@@ -1,4 +1,4 @@
-"""``discovery check-config``: what would hold and where it is from, or every fault at once."""
+"""``discovery check-config``: effective values with their sources, and all errors at once."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from discovery.config.validation import LISTEN_RULE
 from discovery.raft.storage.data_dir import DataDirectory
 from harness.cluster.certificates import Authority, options
 
-FAULTY = """
+INVALID = """
 colour = 1
 zone = 5
 [dns]
@@ -27,16 +27,16 @@ level = "loud"
 
 
 def check(*arguments: str, **env: str) -> Result:
-    known = {"STATE_DIRECTORY": "/nowhere", "DISCOVERY_CI": None}  # the latter is these tests' own
-    return CliRunner().invoke(group, ["check-config", *arguments], env=known | env)
+    defaults = {"STATE_DIRECTORY": "/nowhere", "DISCOVERY_CI": None}  # DISCOVERY_CI belongs to the test suite
+    return CliRunner().invoke(group, ["check-config", *arguments], env=defaults | env)
 
 
-def told(*arguments: str, **env: str) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(check(*arguments, "--json", **env).stdout)
-    return found
+def json_report(*arguments: str, **env: str) -> dict[str, Any]:
+    report: dict[str, Any] = json.loads(check(*arguments, "--json", **env).stdout)
+    return report
 
 
-def test_it_says_what_would_hold_and_where_each_value_is_from(tmp_path: Path) -> None:
+def test_check_config_prints_each_value_with_its_source(tmp_path: Path) -> None:
     file = tmp_path / "discovery.toml"
     file.write_text("[dns]\nttl = 3\nworkers = 2\n")
     result = check("--config", str(file), "--network", "blue=10.0.0.0/8", DISCOVERY_DNS_WORKERS="4")
@@ -46,18 +46,18 @@ def test_it_says_what_would_hold_and_where_each_value_is_from(tmp_path: Path) ->
     assert rows["dns.workers"] == ["DISCOVERY_DNS_WORKERS", "4"]
     assert rows["networks"] == ["--network", "blue=10.0.0.0/8"]
     assert rows["dns.udp_max"] == ["default", "1232"]
-    assert result.stdout.endswith("\nit would start\n")
+    assert result.stdout.endswith("\nthe configuration is valid\n")
 
 
-def test_every_fault_is_named_at_once_with_its_place_key_and_rule(tmp_path: Path) -> None:
+def test_check_config_reports_all_errors_with_source_key_and_rule(tmp_path: Path) -> None:
     file = tmp_path / "discovery.toml"
-    file.write_text(FAULTY)
+    file.write_text(INVALID)
     line = ("--config", str(file), "--id", "n1", "--peer", "n2=h:0", "--peer", "n3=x", "--tls-cert", "/no/a")
     result = check(*line, DISCOVERY_DNS_UDP_MAX="big")
     assert result.exit_code == 2
-    faults = [line.removeprefix("fault:  ") for line in result.stderr.splitlines()]
-    beginnings = [
-        f"{file}: colour: is no known key",
+    errors = [line.removeprefix("error:  ") for line in result.stderr.splitlines()]
+    prefixes = [
+        f"{file}: colour: is not a known key",
         "DISCOVERY_DNS_UDP_MAX: must be an integer",
         f"{file}: zone: must be text",
         "--peer: must be HOST:PORT (n2)",
@@ -67,28 +67,30 @@ def test_every_fault_is_named_at_once_with_its_place_key_and_rule(tmp_path: Path
         "--tls-key (key tls.key): is required",
         f"{file}: dns.workers: must be 1..64 (got 99)",
         f"{file}: log.format: must be text or json",
-        f"{file}: log.level: must be debug or info",
-        "11 at fault",
+        f"{file}: log.level: must be debug, info, warning or error",
+        "found 11 error(s)",
     ]
-    assert len(faults) == len(beginnings), faults
-    assert all(fault.startswith(begin) for fault, begin in zip(faults, beginnings, strict=True)), faults
+    assert len(errors) == len(prefixes), errors
+    assert all(error.startswith(prefix) for error, prefix in zip(errors, prefixes, strict=True)), errors
 
 
-def test_the_data_directory_of_another_node_is_a_fault(tmp_path: Path) -> None:
+def test_data_directory_of_another_node_is_an_error(tmp_path: Path) -> None:
     directory = DataDirectory(tmp_path / "data")
     directory.identity("n1", "cluster.local")
-    assert told("--data-dir", str(tmp_path / "data"))["faults"] == []
-    [fault] = told("--data-dir", str(tmp_path / "data"), "--id", "n2")["faults"]
+    assert json_report("--data-dir", str(tmp_path / "data"))["faults"] == []
+    [error] = json_report("--data-dir", str(tmp_path / "data"), "--id", "n2")["faults"]
     directory.close()
-    assert "belongs to id n1" in fault
+    assert "belongs to id n1" in error
 
 
-@pytest.mark.parametrize(("days", "said"), [(90, []), (9, ["expires on"])])
-def test_a_certificate_that_ends_soon_is_noted(tmp_path: Path, days: int, said: list[str]) -> None:
-    notes = told(*options(Authority(tmp_path).files("n1", days=days)))["notes"]
-    assert [word in note for word, note in zip(said, notes, strict=True)] == [True] * len(said)
+@pytest.mark.parametrize(("days", "expected"), [(90, []), (9, ["expires on"])])
+def test_expiring_certificate_is_a_note(tmp_path: Path, days: int, expected: list[str]) -> None:
+    notes = json_report(*options(Authority(tmp_path).files("n1", days=days)))["notes"]
+    assert [word in note for word, note in zip(expected, notes, strict=True)] == [True] * len(expected)
 
 
-def test_a_misspelt_variable_is_noted_and_those_of_kubernetes_are_not() -> None:
-    notes = told(DISCOVERY_DNS_WORKER="2", DISCOVERY_SERVICE_HOST="10.0.0.1")["notes"]
-    assert notes == ["DISCOVERY_DNS_WORKER is no option and is ignored (did you mean DISCOVERY_DNS_WORKERS?)"]
+def test_misspelled_variable_is_a_note_but_kubernetes_variables_are_not() -> None:
+    notes = json_report(DISCOVERY_DNS_WORKER="2", DISCOVERY_SERVICE_HOST="10.0.0.1")["notes"]
+    assert notes == [
+        "DISCOVERY_DNS_WORKER is not a known variable and is ignored (did you mean DISCOVERY_DNS_WORKERS?)"
+    ]

@@ -1,4 +1,4 @@
-"""``discovery health``: finds the node by its data directory, and says by its exit code whether it lives."""
+"""``discovery health``: it finds the node through its data directory and reports liveness in its exit code."""
 
 from __future__ import annotations
 
@@ -13,42 +13,42 @@ from discovery.client.http import Response, Unreachable
 from discovery.errors import NotFound
 from discovery.supervisor import upgrade_status
 
-FOUND = upgrade_status.Daemon(1, Path("/tmp/feed"), 2, "http://127.0.0.1:8500")
+DAEMON = upgrade_status.Daemon(1, Path("/tmp/feed"), 2, "http://127.0.0.1:8500")
 
 
 def check(
-    monkeypatch: pytest.MonkeyPatch, said: Response | Exception, found: upgrade_status.Daemon | Exception = FOUND
+    monkeypatch: pytest.MonkeyPatch, response: Response | Exception, daemon: upgrade_status.Daemon | Exception = DAEMON
 ) -> Result:
-    def give(what: object) -> object:
-        if isinstance(what, Exception):
-            raise what
-        return what
+    def return_or_raise(outcome: object) -> object:
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
 
-    monkeypatch.setattr(upgrade_status, "find", lambda place: give(found))
-    monkeypatch.setattr(health.Client, "get", lambda client, path: give(said))
+    monkeypatch.setattr(upgrade_status, "find", lambda directory: return_or_raise(daemon))
+    monkeypatch.setattr(health.Client, "get", lambda client, path: return_or_raise(response))
     return CliRunner().invoke(group, ["health", "--data-dir", "/data"])
 
 
-def test_a_node_that_answers_lives(monkeypatch: pytest.MonkeyPatch) -> None:
-    result = check(monkeypatch, Response(200, {}, b'{"status": "ok"}', FOUND.http))
+def test_responding_node_exits_0(monkeypatch: pytest.MonkeyPatch) -> None:
+    result = check(monkeypatch, Response(200, {}, b'{"status": "ok"}', DAEMON.http))
     assert (result.exit_code, result.output) == (0, 'http://127.0.0.1:8500: 200 {"status": "ok"}\n')
 
 
 @pytest.mark.parametrize(
-    ("said", "found"),
+    ("response", "daemon"),
     [
-        (Response(500, {}, b"", FOUND.http), FOUND),
-        (Unreachable("http://127.0.0.1:8500: timed out"), FOUND),
-        (Unreachable("not asked"), NotFound("no node runs on the data directory /data")),
+        (Response(500, {}, b"", DAEMON.http), DAEMON),
+        (Unreachable("http://127.0.0.1:8500: timed out"), DAEMON),
+        (Unreachable("never requested"), NotFound("no node is running on the data directory /data")),
     ],
 )
-def test_one_that_does_not_answer_or_is_not_there_does_not(
-    monkeypatch: pytest.MonkeyPatch, said: Response | Exception, found: upgrade_status.Daemon | Exception
+def test_failing_unreachable_or_missing_node_exits_1(
+    monkeypatch: pytest.MonkeyPatch, response: Response | Exception, daemon: upgrade_status.Daemon | Exception
 ) -> None:
-    assert check(monkeypatch, said, found).exit_code == 1
+    assert check(monkeypatch, response, daemon).exit_code == 1
 
 
-def test_a_wrong_configuration_is_exit_2(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_invalid_configuration_exits_2(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     file = tmp_path / "discovery.toml"
     file.write_text("colour = 1\n")
     result = CliRunner().invoke(group, ["health", "--config", str(file)])
@@ -65,6 +65,6 @@ def test_a_wrong_configuration_is_exit_2(monkeypatch: pytest.MonkeyPatch, tmp_pa
         ("127.0.0.1:0", "http://127.0.0.1:4711"),
     ],
 )
-def test_the_node_is_asked_where_this_host_reaches_it(listen: str, url: str) -> None:
+def test_local_url_replaces_wildcards_with_loopback(listen: str, url: str) -> None:
     settings = {"config": {"http": {"listen": [listen]}}, "http_url": "http://127.0.0.1:4711"}
     assert upgrade_status._local_http_url(settings) == url

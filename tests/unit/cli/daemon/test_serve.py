@@ -1,3 +1,5 @@
+"""``discovery serve`` and ``discovery edge``: how flags become a configuration."""
+
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -14,23 +16,23 @@ from discovery.supervisor import main
 
 @pytest.fixture
 def served(monkeypatch: pytest.MonkeyPatch) -> list[Config]:
-    """The configurations that would have been served; the supervisor says 7."""
-    found: list[Config] = []
+    """Record the configurations passed to a fake supervisor, which exits with 7."""
+    configs: list[Config] = []
 
     def serve(config: Config, reread: Callable[[], Config]) -> int:
         assert reread() == config
-        found.append(config)
+        configs.append(config)
         return 7
 
     monkeypatch.setattr(main, "serve", serve)
-    return found
+    return configs
 
 
 def serve(*arguments: str, **env: Any) -> Result:
     return CliRunner().invoke(group, ["serve", *arguments], env=env)
 
 
-def test_without_options_it_is_a_single_node_on_loopback(served) -> None:
+def test_default_is_a_single_node_on_loopback(served) -> None:
     result = serve()
     assert result.exit_code == 7
     assert served[0].id == "n1"
@@ -38,7 +40,7 @@ def test_without_options_it_is_a_single_node_on_loopback(served) -> None:
     assert served[0].peers == {}
 
 
-def test_flags_become_keys(served) -> None:
+def test_flags_set_their_keys(served) -> None:
     line = (
         "--id n2 --zone test --dns-workers 3 --peer n1=127.0.0.1:8301 --peer n2=127.0.0.1:8302 --raft 127.0.0.1:8302"
         " --http 127.0.0.1:1 --http [::1]:1 --http-insecure --dns-ttl 9 --log-format json --log-level debug"
@@ -52,7 +54,7 @@ def test_flags_become_keys(served) -> None:
     assert (config.log.format, config.log.level) == ("json", "debug")
 
 
-def test_a_flag_with_a_short_form_has_that_of_its_key_too(served) -> None:
+def test_long_form_of_a_short_flag_is_accepted(served) -> None:
     line = (
         "--http-listen 127.0.0.1:1 --http [::1]:1 --dns-listen 127.0.0.1:2 --raft-listen 127.0.0.1:3 --id n1"
         " --peers n1=127.0.0.1:3"
@@ -63,7 +65,7 @@ def test_a_flag_with_a_short_form_has_that_of_its_key_too(served) -> None:
     assert (config.raft.listen, config.peers) == ("127.0.0.1:3", {})
 
 
-def test_a_flag_beats_a_variable_and_a_variable_the_file(served, tmp_path) -> None:
+def test_flag_overrides_variable_overrides_file(served, tmp_path) -> None:
     file = tmp_path / "discovery.toml"
     file.write_text('zone = "file"\nid = "file"\n[dns]\nttl = 1\n')
     serve("--config", str(file), "--zone", "flag", DISCOVERY_ZONE="env", DISCOVERY_ID="env")
@@ -71,7 +73,7 @@ def test_a_flag_beats_a_variable_and_a_variable_the_file(served, tmp_path) -> No
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         (("--http", "nowhere"), "--http"),
         (("--dns-workers", "many"), "--dns-workers: must be an integer"),
@@ -79,14 +81,14 @@ def test_a_flag_beats_a_variable_and_a_variable_the_file(served, tmp_path) -> No
         (("--peer", "n2"), "--peer: must be ID=HOST:PORT"),
     ],
 )
-def test_a_configuration_error_ends_with_2_and_names_option_and_rule(served, arguments, said: str) -> None:
+def test_configuration_error_exits_2_and_names_option_and_rule(served, arguments, message: str) -> None:
     result = serve(*arguments)
     assert result.exit_code == 2
-    assert said in result.stderr
+    assert message in result.stderr
     assert served == []
 
 
-def test_an_edge_is_served_with_whom_it_follows(served, tmp_path) -> None:
+def test_follow_is_accepted_by_edge_and_rejected_by_serve(served, tmp_path) -> None:
     file = tmp_path / "edge.toml"
     file.write_text('[edge]\nfollow = ["https://n1:8500", "https://n2:8500"]\n')
     result = CliRunner().invoke(group, ["edge", "--config", str(file), "--dns", "127.0.0.1:1"])
@@ -97,12 +99,12 @@ def test_an_edge_is_served_with_whom_it_follows(served, tmp_path) -> None:
     assert (result.exit_code, "edge.follow: is for `discovery edge`" in result.stderr) == (2, True)
 
 
-def test_an_edge_must_follow_somebody(served) -> None:
+def test_edge_requires_follow(served) -> None:
     result = CliRunner().invoke(group, ["edge"])
     assert (result.exit_code, served) == (2, [])
     assert "--follow (key edge.follow): is required" in result.stderr
 
 
-def test_every_option_of_the_configuration_has_its_flag() -> None:
+def test_every_option_has_a_flag() -> None:
     flags = {name for command in ("serve", "edge") for param in group.commands[command].params for name in param.opts}
     assert {option.flag for option in OPTIONS} <= flags

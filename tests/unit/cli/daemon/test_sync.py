@@ -1,4 +1,4 @@
-"""``discovery sync kubernetes`` as far as its options go; ``tests/integration/test_kubernetes.py`` starts it."""
+"""The options of ``discovery sync kubernetes``. The command itself is covered by the integration tests."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from discovery.cli.daemon import sync as room
+from discovery.cli.daemon import sync
 from discovery.cli.root import group
 
 
-def test_the_token_stays_in_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    token, given = tmp_path / "token", list[Path | None]()
+def test_token_file_is_passed_on_so_that_it_can_be_rotated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    token, token_files = tmp_path / "token", list[Path | None]()
     token.write_text("web.secret")
-    monkeypatch.setattr(room.signal, "signal", lambda *_: None)
-    monkeypatch.setattr(room.Reflector, "start", lambda self: None)
-    monkeypatch.setattr(room.Sync, "run", lambda self, stopped: given.append(self._client.token_file))
+    monkeypatch.setattr(sync.signal, "signal", lambda *_: None)
+    monkeypatch.setattr(sync.Reflector, "start", lambda self: None)
+    monkeypatch.setattr(sync.Sync, "run", lambda self, stopped: token_files.append(self._client.token_file))
     line = ["sync", "kubernetes", "--api", "http://127.0.0.1:1", "--token-file", str(token)]
-    done = CliRunner().invoke(group, line)
-    assert (done.exit_code, given) == (0, [token]), done.output
+    result = CliRunner().invoke(group, line)
+    assert (result.exit_code, token_files) == (0, [token]), result.output

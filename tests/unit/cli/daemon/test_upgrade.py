@@ -1,4 +1,4 @@
-"""``discovery upgrade``: what it says when it may not, cannot, or when what it asked for comes to nothing."""
+"""``discovery upgrade``: its progress output and its errors."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ BEFORE = Progress("0.1", node=10, workers=(11, 12))
 
 @pytest.fixture
 def supervisor(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """What a supervisor tells, look after look; an exception is raised instead. SIGUSR2 is noted by ``signalled``."""
+    """Return the progress reports that a fake supervisor gives on successive polls. The last one repeats."""
     script: list[Any] = [BEFORE]
-    monkeypatch.setattr(upgrade_status, "find", lambda place: Daemon(9, Path("/run/d"), 10))
-    monkeypatch.setattr(upgrade_status, "read", lambda found: script.pop(0) if len(script) > 1 else script[0])
+    monkeypatch.setattr(upgrade_status, "find", lambda directory: Daemon(9, Path("/run/d"), 10))
+    monkeypatch.setattr(upgrade_status, "read", lambda daemon: script.pop(0) if len(script) > 1 else script[0])
     monkeypatch.setattr(os, "kill", lambda pid, number: None)
     return script
 
@@ -33,7 +33,7 @@ def upgrade(*more: str) -> Any:
     return CliRunner().invoke(group, ["upgrade", "--data-dir", "/d", "--wait", "5", *more])
 
 
-def test_each_step_is_a_line(supervisor: list[Any]) -> None:
+def test_each_step_prints_a_line(supervisor: list[Any]) -> None:
     supervisor += [
         Progress("0.1", "trying", 1, node=10, workers=(11, 12)),
         Progress("0.2", "replacing", 1, node=10, workers=(11, 12)),
@@ -41,67 +41,72 @@ def test_each_step_is_a_line(supervisor: list[Any]) -> None:
         Progress("0.2", "replacing", 1, node=20, workers=(21, 12)),
         Progress("0.2", "steady", 1, node=20, workers=(21, 22)),
     ]
-    done = upgrade()
-    assert done.exit_code == 0
-    *lines, last = done.stdout.splitlines()
+    result = upgrade()
+    assert result.exit_code == 0
+    *lines, last = result.stdout.splitlines()
     assert lines == [
-        "the installed version tries itself",
-        "the supervisor is of version 0.2; node process and DNS workers follow",
-        "node process 20 is started",
-        "DNS worker 0, process 21, is started",
-        "DNS worker 1, process 22, is started",
+        "running the preflight check of the installed version",
+        "the supervisor now runs version 0.2; replacing the node process and DNS workers",
+        "started node process 20",
+        "started DNS worker 0 (process 21)",
+        "started DNS worker 1 (process 22)",
     ]
     assert last.endswith("version 0.1, now 0.2")
 
 
 @pytest.mark.parametrize(
-    ("told", "why"),
+    ("progress", "reason"),
     [
-        (Progress("0.1", refused=1, said="not now", node=10), "not now; nothing has changed"),
-        (Progress("0.1", asked=1, failed=1, said="it is broken", node=10), "it is broken; nothing has changed"),
-        (Progress("0.1", asked=1, node=10), "told to end meanwhile"),
+        (Progress("0.1", refused=1, error="not now", node=10), "not now; nothing has changed"),
+        (Progress("0.1", started=1, failed=1, error="it is broken", node=10), "it is broken; nothing has changed"),
+        (Progress("0.1", started=1, node=10), "stopped during the upgrade"),
     ],
 )
-def test_what_comes_to_nothing_is_exit_code_1_with_the_reason(supervisor: list[Any], told: Progress, why: str) -> None:
-    supervisor.append(told)
-    done = upgrade()
-    assert (done.exit_code, why in done.stderr) == (1, True)
+def test_rejected_or_failed_upgrade_exits_1_with_the_reason(
+    supervisor: list[Any], progress: Progress, reason: str
+) -> None:
+    supervisor.append(progress)
+    result = upgrade()
+    assert (result.exit_code, reason in result.stderr) == (1, True)
 
 
-def test_what_takes_too_long_is_said_with_where_it_stands(supervisor: list[Any]) -> None:
+def test_timeout_names_the_current_step(supervisor: list[Any]) -> None:
     supervisor.append(Progress("0.1", "trying", 1, node=10))
-    done = upgrade("--wait", "100ms")
-    assert (done.exit_code, "not done in time, it is at: trying" in done.stderr) == (1, True)
+    result = upgrade("--wait", "100ms")
+    assert (result.exit_code, "timed out waiting for the upgrade (current step: trying)" in result.stderr) == (1, True)
 
 
 @pytest.mark.parametrize(
-    ("error", "why"),
-    [(PermissionError(), "belongs to another user: run this as that one, or as root"), (ProcessLookupError(), "ended")],
+    ("error", "reason"),
+    [
+        (PermissionError(), "belongs to another user: run this as that user or as root"),
+        (ProcessLookupError(), "has exited"),
+    ],
 )
-def test_a_signal_that_cannot_be_sent(
-    supervisor: list[Any], monkeypatch: pytest.MonkeyPatch, error: OSError, why: str
+def test_signal_failure_is_explained(
+    supervisor: list[Any], monkeypatch: pytest.MonkeyPatch, error: OSError, reason: str
 ) -> None:
     def kill(pid: int, number: int) -> None:
         assert (pid, number) == (9, signal.SIGUSR2)
         raise error
 
     monkeypatch.setattr(os, "kill", kill)
-    done = upgrade()
-    assert (done.exit_code, why in done.stderr) == (1, True)
+    result = upgrade()
+    assert (result.exit_code, reason in result.stderr) == (1, True)
 
 
-def test_a_directory_without_a_node_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_data_directory_without_a_node_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("discovery.cli.daemon.upgrade.FIND_TIMEOUT_S", 0.0)
     for content in (None, f"pid {os.getpid()}\n", "pid 0\n", ""):
         if content is not None:
             (tmp_path / "lock").write_text(content)
-        with pytest.raises(NotFound, match="no node runs on the data directory"):
+        with pytest.raises(NotFound, match="no node is running on the data directory"):
             upgrade_status.find(tmp_path)
-    done = CliRunner().invoke(group, ["upgrade", "--data-dir", str(tmp_path)])
-    assert (done.exit_code, "no node runs on" in done.stderr) == (1, True)
+    result = CliRunner().invoke(group, ["upgrade", "--data-dir", str(tmp_path)])
+    assert (result.exit_code, "no node is running on" in result.stderr) == (1, True)
 
 
-def test_a_directory_that_may_not_be_read_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_data_directory_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object, **__: object) -> str:
         raise PermissionError(13, "Permission denied", "/d/lock")
 
@@ -110,16 +115,21 @@ def test_a_directory_that_may_not_be_read_is_said(monkeypatch: pytest.MonkeyPatc
         upgrade_status.find(Path("/d"))
 
 
-def test_a_supervisor_that_tells_nothing_is_of_an_older_version_or_gone(tmp_path: Path) -> None:
-    with pytest.raises(Unavailable, match="does not say what it does"):
+def test_missing_progress_file_is_reported(tmp_path: Path) -> None:
+    with pytest.raises(Unavailable, match="cannot read the progress of the supervisor"):
         upgrade_status.read(Daemon(9, tmp_path, 10))
 
 
-def test_what_a_supervisor_tells_is_read_back_and_a_full_disk_does_not_stop_it(tmp_path: Path) -> None:
-    teller = ProgressWriter(tmp_path, "0.1", (1, 0, 0))
+def test_progress_round_trips_and_write_errors_are_ignored(tmp_path: Path) -> None:
+    writer = ProgressWriter(tmp_path, "0.1", (1, 0, 0))
     node = Child("node", lambda child: None)  # type: ignore[arg-type,return-value]
     node.adopt(7)
-    teller.fail("broken")
-    teller.write(None, object(), node, [])
+    writer.fail("broken")
+    writer.write(None, object(), node, [])
     assert upgrade_status.read(Daemon(9, tmp_path, 7)) == Progress("0.1", "replacing", 1, 0, 1, "broken", 7)
     ProgressWriter(tmp_path / "gone", "0.1", (0, 0, 0)).write(None, None, node, [])
+
+
+def test_progress_file_keeps_the_field_names_of_earlier_versions(tmp_path: Path) -> None:
+    (tmp_path / "progress.json").write_text('{"version": "0.1", "asked": 2, "said": "broken"}')
+    assert upgrade_status.read(Daemon(9, tmp_path, 10)) == Progress("0.1", started=2, error="broken")

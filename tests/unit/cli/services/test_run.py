@@ -1,4 +1,4 @@
-"""``discovery run`` as a process: its command, its signals, its exit code."""
+"""``discovery run`` as a process: its command, signals and exit code."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from harness.cluster.processes import alive, children
 LEASE = {"lease": {"id": "00aa", "ttl": 1.0, "remaining": 1.0}, "ttl": 1.0}
 SHOW_SIGNALS = """
 import os, signal, sys
-told, tell = os.pipe()  # not signal.pause(): a signal just before it is shown by the next one only
-os.set_blocking(tell, False)
-signal.set_wakeup_fd(tell)
+reader, writer = os.pipe()  # signal.pause() would miss a signal that arrives just before it
+os.set_blocking(writer, False)
+signal.set_wakeup_fd(writer)
 def show(number, _):
     print("got", signal.Signals(number).name, flush=True)
     if number in (signal.SIGTERM, signal.SIGINT):
@@ -35,12 +35,12 @@ for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1):
     signal.signal(number, show)
 print("up", flush=True)
 while True:
-    os.read(told, 1)
+    os.read(reader, 1)
 """
 
 
 class Wrapped:
-    """A running ``discovery run``; what it and its command write goes to a file."""
+    """A running ``discovery run``. Its output and that of its command go to a file."""
 
     def __init__(self, process: subprocess.Popen[bytes], output: Path) -> None:
         self.process = process
@@ -52,13 +52,13 @@ class Wrapped:
     def wait_for(self, text: str) -> None:
         eventually(lambda: text in self.output(), 60, f"{text!r} in the output")
 
-    def ended(self) -> int:
+    def exit_code(self) -> int:
         return self.process.wait(60)
 
 
 @pytest.fixture
 def run(server, tmp_path: Path) -> Iterator[Callable[..., Wrapped]]:
-    """Starts ``discovery run web … -- COMMAND`` against the server."""
+    """Return a function that starts ``discovery run web … -- COMMAND`` against the server."""
     server.respond_with((200, LEASE))
     started: list[Wrapped] = []
 
@@ -94,13 +94,13 @@ def run(server, tmp_path: Path) -> Iterator[Callable[..., Wrapped]]:
 
 
 def requests(server: Any) -> list[str]:
-    """What was asked, without repetitions of the heartbeat."""
-    found: list[str] = []
-    for asked in list(server.asked):
-        line = f"{asked.method} {asked.path.rpartition('/web-0')[2]}"
-        if line not in found[-1:]:
-            found.append(line)
-    return found
+    """Return the requests received, with consecutive duplicates removed."""
+    lines: list[str] = []
+    for request in list(server.requests):
+        line = f"{request.method} {request.path.rpartition('/web-0')[2]}"
+        if line not in lines[-1:]:
+            lines.append(line)
+    return lines
 
 
 def show_signals(run: Callable[..., Wrapped], *options: str) -> Wrapped:
@@ -110,34 +110,34 @@ def show_signals(run: Callable[..., Wrapped], *options: str) -> Wrapped:
     return wrapped
 
 
-def test_it_is_registered_while_the_command_runs(run, server) -> None:
+def test_instance_is_registered_while_the_command_runs(run, server) -> None:
     wrapped = run("sh", "-c", "read line < /dev/null; sleep 0.5; exit 3")
-    assert wrapped.ended() == 3
+    assert wrapped.exit_code() == 3
     assert requests(server) == ["PUT ", "PUT /heartbeat?lease=00aa", "PUT /status?lease=00aa", "DELETE ?lease=00aa"]
 
 
-def test_the_command_that_a_signal_killed_gives_128_and_the_number(run) -> None:
-    assert run("sh", "-c", "kill -KILL $$").ended() == 128 + signal.SIGKILL
+def test_exit_code_is_128_plus_the_fatal_signal(run) -> None:
+    assert run("sh", "-c", "kill -KILL $$").exit_code() == 128 + signal.SIGKILL
 
 
 @pytest.mark.parametrize(("command", "code"), [("/nonexistent/program", 127), ("/etc/passwd", 126)])
-def test_a_command_that_cannot_start_is_never_registered(run, server, command: str, code: int) -> None:
+def test_command_that_cannot_start_is_never_registered(run, server, command: str, code: int) -> None:
     wrapped = run(command)
-    assert wrapped.ended() == code
+    assert wrapped.exit_code() == code
     assert command in wrapped.output()
-    assert server.asked == []
+    assert server.requests == []
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_that_ends_the_command_drains_and_deregisters_first(run, server, number: signal.Signals) -> None:
+def test_termination_signal_drains_and_deregisters_first(run, server, number: signal.Signals) -> None:
     wrapped = show_signals(run)
     wrapped.process.send_signal(number)
-    assert wrapped.ended() == 5
+    assert wrapped.exit_code() == 5
     assert f"got {number.name}" in wrapped.output()
     assert requests(server)[-2:] == ["PUT /status?lease=00aa", "DELETE ?lease=00aa"]
 
 
-def test_other_signals_are_passed_on_and_change_nothing(run, server) -> None:
+def test_other_signals_are_forwarded_without_deregistering(run, server) -> None:
     wrapped = show_signals(run)
     for number in (signal.SIGHUP, signal.SIGUSR1):
         wrapped.process.send_signal(number)
@@ -145,137 +145,137 @@ def test_other_signals_are_passed_on_and_change_nothing(run, server) -> None:
     assert "DELETE ?lease=00aa" not in requests(server)
 
 
-def test_while_it_drains_it_stays_registered_and_the_command_is_not_told(run, server) -> None:
+def test_signal_is_deferred_during_the_drain(run, server) -> None:
     wrapped = show_signals(run, "--drain", "60")
     wrapped.process.send_signal(signal.SIGTERM)
     eventually(lambda: requests(server)[-2:] == ["PUT /status?lease=00aa", "PUT /heartbeat?lease=00aa"], 60)
     assert "got SIGTERM" not in wrapped.output()
-    wrapped.process.send_signal(signal.SIGTERM)  # the second one hastens
-    assert wrapped.ended() == 5
+    wrapped.process.send_signal(signal.SIGTERM)  # the second signal skips the drain
+    assert wrapped.exit_code() == 5
     assert requests(server)[-1] == "DELETE ?lease=00aa"
 
 
-# How it ends
+# Shutdown
 
 
-def test_a_signal_waits_for_the_instance_to_leave_but_not_for_ever() -> None:
-    ending = Shutdown(3, 10)
-    assert ending.on_signal(signal.SIGTERM, False, 100) == (False, False)
-    assert ending.release(False, 102.9) is None
-    assert ending.timeout_s(101) < 1
-    assert ending.release(False, 103) == signal.SIGTERM
-    assert ending.release(True, 104) is None
-    assert ending.kill_at == 113
-    assert ending.timeout_s(103) == 10
+def test_shutdown_defers_the_signal_until_a_timeout() -> None:
+    shutdown = Shutdown(3, 10)
+    assert shutdown.on_signal(signal.SIGTERM, False, 100) == (False, False)
+    assert shutdown.release(False, 102.9) is None
+    assert shutdown.timeout_s(101) < 1
+    assert shutdown.release(False, 103) == signal.SIGTERM
+    assert shutdown.release(True, 104) is None
+    assert shutdown.kill_at == 113
+    assert shutdown.timeout_s(103) == 10
 
 
-def test_a_second_signal_is_passed_on_at_once_and_the_grace_runs_from_then() -> None:
-    ending = Shutdown(60, 10)
-    ending.on_signal(signal.SIGTERM, False, 100)
-    assert ending.on_signal(signal.SIGINT, False, 101) == (True, True)
-    assert ending.release(True, 105) == signal.SIGTERM
-    assert ending.kill_at == 111
+def test_shutdown_forwards_a_second_signal_and_starts_the_grace_period() -> None:
+    shutdown = Shutdown(60, 10)
+    shutdown.on_signal(signal.SIGTERM, False, 100)
+    assert shutdown.on_signal(signal.SIGINT, False, 101) == (True, True)
+    assert shutdown.release(True, 105) == signal.SIGTERM
+    assert shutdown.kill_at == 111
 
 
-def test_the_grace_runs_from_ctrl_c_which_the_command_has_had() -> None:
-    ending = Shutdown(60, 10)
-    assert ending.on_signal(signal.SIGINT, True, 100) == (False, True)
-    assert ending.release(True, 100) is None
-    assert ending.kill_at == 110
+def test_shutdown_grace_period_starts_at_ctrl_c() -> None:
+    shutdown = Shutdown(60, 10)
+    assert shutdown.on_signal(signal.SIGINT, True, 100) == (False, True)
+    assert shutdown.release(True, 100) is None
+    assert shutdown.kill_at == 110
 
 
-def test_without_a_grace_nothing_is_killed() -> None:
-    ending = Shutdown(3, NEVER)
-    ending.on_signal(signal.SIGTERM, False, 100)
-    ending.release(True, 100)
-    assert ending.kill_at == NEVER
-    assert 0 < ending.timeout_s(1e9) < NEVER
+def test_shutdown_without_grace_never_kills() -> None:
+    shutdown = Shutdown(3, NEVER)
+    shutdown.on_signal(signal.SIGTERM, False, 100)
+    shutdown.release(True, 100)
+    assert shutdown.kill_at == NEVER
+    assert 0 < shutdown.timeout_s(1e9) < NEVER
 
 
-def test_after_the_grace_the_command_is_killed_with_all_that_it_started(run, server) -> None:
+def test_grace_expiry_kills_the_command_and_its_descendants(run, server) -> None:
     stubborn = "trap '' TERM; sh -c 'trap \"\" TERM; echo left $$; while :; do sleep 60; done' & echo up; wait; wait"
     wrapped = run("sh", "-c", stubborn, options=("--grace", "0.2"))
     wrapped.wait_for("up")
     wrapped.wait_for("left ")
     wrapped.wait_for("registered as web-0")
-    left = int(wrapped.output().split("left ")[1].split()[0])
+    descendant = int(wrapped.output().split("left ")[1].split()[0])
     wrapped.process.send_signal(signal.SIGTERM)
-    assert wrapped.ended() == 128 + signal.SIGKILL
+    assert wrapped.exit_code() == 128 + signal.SIGKILL
     assert "killed" in wrapped.output()
-    assert not alive(left)
+    assert not alive(descendant)
     assert requests(server)[-1] == "DELETE ?lease=00aa"
 
 
 @pytest.mark.parametrize("number", [signal.SIGALRM, signal.SIGPWR, signal.SIGRTMIN + 3])
-def test_every_signal_that_is_for_the_command_comes_there(run, number: int) -> None:
+def test_uncommon_signals_are_forwarded(run, number: int) -> None:
     show = f"import signal; print('up', flush=True) or print('got', int(signal.sigwait([{int(number)}])))"
     blocked = f"import signal; signal.pthread_sigmask(signal.SIG_BLOCK, [{int(number)}])\n{show}"
     wrapped = run(sys.executable, "-c", blocked)
     wrapped.wait_for("up")
     wrapped.process.send_signal(number)
-    assert wrapped.ended() == 0
+    assert wrapped.exit_code() == 0
     assert f"got {int(number)}" in wrapped.output()
 
 
 # Checks
 
 
-def test_with_a_check_it_is_not_ready_before_the_check_passes_and_again_when_it_fails(
-    run, server, second_server
-) -> None:
+def test_http_check_controls_readiness(run, server, second_server) -> None:
     server.respond_with((200, LEASE | {"status": "ready"}))
     second_server.respond_with((503, {}))
     options = ("--check-http", f"{second_server.url}/healthz", "--check-interval", "0.05", "--check-fall", "2")
     wrapped = run("sleep", "60", options=options)
     wrapped.wait_for("not ready yet: " + second_server.url + "/healthz: 503")
     eventually(lambda: "PUT /heartbeat?lease=00aa" in requests(server), 30)
-    assert server.asked[0].json()["status"] == "not_ready"
+    assert server.requests[0].json()["status"] == "not_ready"
     assert "PUT /status?lease=00aa" not in requests(server)
     second_server.respond_with((200, {}))
     eventually(lambda: statuses(server) == ["ready"], 30)
     second_server.respond_with((302, {}, {"Location": "/elsewhere"}))
     eventually(lambda: statuses(server) == ["ready", "not_ready"], 30)
-    wrapped.wait_for("302: a redirect, which is not followed")
-    assert {asked.path for asked in second_server.asked} == {"/healthz"}
+    wrapped.wait_for("302: redirects are not followed")
+    assert {request.path for request in second_server.requests} == {"/healthz"}
 
 
 def statuses(server: Any) -> list[str]:
-    return [asked.json()["status"] for asked in list(server.asked) if "/status" in asked.path]
+    return [request.json()["status"] for request in list(server.requests) if "/status" in request.path]
 
 
-def test_a_tcp_check_passes_as_soon_as_somebody_listens(run, server) -> None:
+def test_tcp_check_passes_once_the_port_listens(run, server) -> None:
     server.respond_with((200, LEASE | {"status": "ready"}))
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = str(listener.getsockname()[1])
         wrapped = run("sleep", "60", options=("--port", f"http={port}", "--check-tcp", "http"))
-        wrapped.wait_for("the checks pass: ready")
-    eventually(lambda: "ready" in [*(asked.json()["status"] for asked in server.asked[:1]), *statuses(server)], 60)
+        wrapped.wait_for("checks passed: ready")
+    eventually(
+        lambda: "ready" in [*(request.json()["status"] for request in server.requests[:1]), *statuses(server)], 60
+    )
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "message"),
     [
-        (("--check-http", "/healthz"), "no --port"),
-        (("--check-tcp", "nothere"), "no --port nothere=N is given"),
-        (("--check-tcp", "80", "--status", "maintenance"), "exclude each other"),
+        (("--check-http", "/healthz"), "there is no TCP port to check"),
+        (("--check-tcp", "nothere"), "unknown port name: add --port nothere=N"),
+        (("--check-tcp", "80", "--status", "maintenance"), "cannot be combined with a check"),
     ],
 )
-def test_a_check_that_makes_no_sense_ends_with_2_before_the_command_starts(run, server, options, said) -> None:
+def test_invalid_check_exits_2_before_the_command_starts(run, server, options, message) -> None:
     wrapped = run("sh", "-c", "echo started", options=options)
-    assert wrapped.ended() == 2
-    assert said in wrapped.output()
+    assert wrapped.exit_code() == 2
+    assert message in wrapped.output()
     assert "started" not in wrapped.output()
-    assert server.asked == []
+    assert server.requests == []
 
 
-# As the first process of a container
+# As PID 1 of a container
 
 ORPHANS = """
 import os, subprocess, sys, time
 for _ in range(20):
-    subprocess.run(["sh", "-c", "sleep 0.01 & exit 0"])  # its parent is gone before it
+    subprocess.run(["sh", "-c", "sleep 0.01 & exit 0"])  # sleep outlives its parent
 def zombies():
-    found = []
+    states = []
     for pid in filter(str.isdecimal, os.listdir("/proc")):
         try:
             with open(f"/proc/{pid}/stat") as file:
@@ -283,8 +283,8 @@ def zombies():
         except OSError:
             continue
         if name == "sleep" and int(parent) == os.getppid():
-            found.append(state)
-    return found
+            states.append(state)
+    return states
 deadline = time.monotonic() + 30
 while zombies() and time.monotonic() < deadline:
     time.sleep(0.02)
@@ -295,16 +295,16 @@ PID_1 = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
 
 
 @pytest.mark.parametrize("first", [True, False], ids=["as PID 1", "below another process"])
-def test_it_collects_the_orphans_of_its_command(run, first: bool) -> None:
+def test_orphans_are_reaped(run, first: bool) -> None:
     if first:
         requirements.require_root()
     wrapped = run(sys.executable, "-c", ORPHANS, prefix=PID_1 if first else ())
-    assert wrapped.ended() == 9
+    assert wrapped.exit_code() == 9
     assert "left 0" in wrapped.output()
     assert ("parent 1 left" in wrapped.output()) == first
 
 
-def test_orphans_come_to_it_and_not_to_pid_1(run) -> None:
+def test_orphans_are_adopted_as_subreaper(run) -> None:
     wrapped = run("sh", "-c", "sh -c 'sleep 60 & echo orphan $!'; echo up; exec sleep 60")
     wrapped.wait_for("up")
     orphan = int(wrapped.output().split("orphan ")[1].split()[0])
@@ -312,7 +312,7 @@ def test_orphans_come_to_it_and_not_to_pid_1(run) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_as_pid_1_it_passes_signals_on_although_the_kernel_keeps_them_from_a_pid_1(run, server, number) -> None:
+def test_signals_are_forwarded_as_pid_1(run, server, number) -> None:
     requirements.require_root()
     wrapped = run(sys.executable, "-c", SHOW_SIGNALS, prefix=PID_1)
     wrapped.wait_for("up\n")
@@ -321,43 +321,43 @@ def test_as_pid_1_it_passes_signals_on_although_the_kernel_keeps_them_from_a_pid
     os.kill(inside, number)
     wrapped.wait_for(f"got {number.name}")
     if number != signal.SIGHUP:
-        assert wrapped.ended() == 5
+        assert wrapped.exit_code() == 5
         assert requests(server)[-1] == "DELETE ?lease=00aa"
 
 
-def test_the_command_starts_without_any_server_and_ends_in_time(run) -> None:
+def test_command_starts_and_stops_without_a_server(run) -> None:
     wrapped = run(sys.executable, "-c", SHOW_SIGNALS, url="http://127.0.0.1:1")
     wrapped.wait_for("up\n")
     wrapped.wait_for("no server answered")
     wrapped.process.send_signal(signal.SIGTERM)
-    assert wrapped.ended() == 5
+    assert wrapped.exit_code() == 5
 
 
-def test_it_registers_as_soon_as_a_server_answers(run, server) -> None:
+def test_registration_is_retried_until_a_server_accepts_it(run, server) -> None:
     server.respond_with((503, {"detail": "no leader"}), (503, {"detail": "no leader"}), (200, LEASE))
     wrapped = run("sleep", "60")
     wrapped.wait_for("no leader")
     wrapped.wait_for("registered as web-0")
 
 
-def test_after_a_404_it_registers_again_by_itself(run, server) -> None:
+def test_heartbeat_404_registers_again(run, server) -> None:
     server.respond_with((200, LEASE), (404, {"detail": "no such instance"}), (200, LEASE))
     run("sleep", "60")
     heartbeat = "PUT /heartbeat?lease=00aa"
     eventually(lambda: requests(server)[:4] == ["PUT ", heartbeat, "PUT ?lease=00aa", heartbeat], 60)
 
 
-def test_the_next_token_is_read_as_soon_as_its_file_has_it(run, server, tmp_path: Path) -> None:
+def test_rotated_token_file_is_used(run, server, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text("first\n")
     run("sleep", "60", options=("--token-file", str(file)))
-    eventually(lambda: server.asked, 60)
-    assert server.asked[0].headers["Authorization"] == "Bearer first"
+    eventually(lambda: server.requests, 60)
+    assert server.requests[0].headers["Authorization"] == "Bearer first"
     file.write_text("next\n")
-    eventually(lambda: server.asked[-1].headers["Authorization"] == "Bearer next", 60)
+    eventually(lambda: server.requests[-1].headers["Authorization"] == "Bearer next", 60)
 
 
-def test_the_command_does_not_outlive_a_killed_wrapper(run) -> None:
+def test_command_dies_when_the_wrapper_is_killed(run) -> None:
     wrapped = run("sh", "-c", "echo pid $$; exec sleep 60")
     wrapped.wait_for("pid ")
     command = int(wrapped.output().split("pid ")[1].split()[0])
@@ -365,52 +365,60 @@ def test_the_command_does_not_outlive_a_killed_wrapper(run) -> None:
     eventually(lambda: not alive(command), 60, "the end of the command")
 
 
-def test_signals_that_the_wrapper_holds_back_are_not_blocked_in_the_command(run) -> None:
+def test_command_starts_with_no_blocked_signals(run) -> None:
     wrapped = run("sh", "-c", "grep SigBlk /proc/self/status")
-    assert wrapped.ended() == 0
+    assert wrapped.exit_code() == 0
     assert "SigBlk:\t0000000000000000" in wrapped.output()
 
 
-PATIENT = SHOW_SIGNALS.replace("if number in (signal.SIGTERM, signal.SIGINT)", "if number == signal.SIGTERM")
+SURVIVES_SIGINT = SHOW_SIGNALS.replace("if number in (signal.SIGTERM, signal.SIGINT)", "if number == signal.SIGTERM")
 
 
 @contextmanager
 def on_terminal(server: Any, output: Path) -> Iterator[tuple[Wrapped, BinaryIO]]:
-    """``discovery run`` as the leader of a terminal's session, and the end of that at which a person sits."""
+    """Start ``discovery run`` as a terminal's session leader, and yield it with the terminal's master side."""
     server.respond_with((200, LEASE))
-    terminal, theirs = os.openpty()
+    terminal, slave = os.openpty()
     line = [sys.executable, "-m", "discovery", "run", "web", "-a", "127.0.0.1", "--id", "web-0", "--server", server.url]
     with output.open("wb") as out:
         process = subprocess.Popen(
-            [*line, "--", sys.executable, "-c", PATIENT], stdin=theirs, stdout=out, stderr=theirs,
+            [*line, "--", sys.executable, "-c", SURVIVES_SIGINT], stdin=slave, stdout=out, stderr=slave,
             start_new_session=True, preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0),
         )  # fmt: skip
-    os.close(theirs)
+    os.close(slave)
     try:
-        with open(terminal, "wb", buffering=0) as person:
+        with open(terminal, "wb", buffering=0) as master:
             wrapped = Wrapped(process, output)
             wrapped.wait_for("up\n")
-            eventually(lambda: len(server.asked) > 1, 60, "the first heartbeat")
-            yield wrapped, person
+            eventually(lambda: len(server.requests) > 1, 60, "the first heartbeat")
+            yield wrapped, master
     finally:
         process.kill()
         process.wait()
 
 
 def test_ctrl_c_reaches_the_command_once(server, tmp_path: Path) -> None:
-    """The terminal sends it to the whole foreground group, so it must not be passed on a second time."""
-    with on_terminal(server, tmp_path / "output") as (wrapped, person):
-        person.write(b"\x03")
+    """The terminal signals the entire foreground process group, so the wrapper must not forward the signal."""
+    with on_terminal(server, tmp_path / "output") as (wrapped, master):
+        master.write(b"\x03")
         eventually(lambda: requests(server)[-1:] == ["DELETE ?lease=00aa"], 60)
         wrapped.process.send_signal(signal.SIGTERM)
-        assert wrapped.ended() == 5
+        assert wrapped.exit_code() == 5
         assert wrapped.output().count("got SIGINT") == 1
 
 
-def test_the_command_is_told_when_its_terminal_goes_away(server, tmp_path: Path) -> None:
-    """The kernel tells the leader of the session alone. Who lives on without a terminal stays registered."""
-    with on_terminal(server, tmp_path / "output") as (wrapped, person):
-        person.close()
+def test_sighup_is_forwarded_when_the_terminal_closes(server, tmp_path: Path) -> None:
+    """The kernel signals only the session leader. A command that survives without a terminal stays registered."""
+    with on_terminal(server, tmp_path / "output") as (wrapped, master):
+        master.close()
         wrapped.wait_for("got SIGHUP")
-        server.respond_with((404, {"detail": "no such instance"}), (200, LEASE))  # of which it cannot tell anybody
+        server.respond_with((404, {"detail": "no such instance"}), (200, LEASE))  # the wrapper can no longer log this
         eventually(lambda: "PUT ?lease=00aa" in requests(server), 60)
+
+
+def test_empty_token_file_prints_a_warning(run, tmp_path: Path) -> None:
+    file = tmp_path / "token"
+    file.touch()
+    wrapped = run("true", options=("--token-file", str(file)))
+    assert wrapped.exit_code() == 0
+    assert f"warning: the token file {file} is empty" in wrapped.output()

@@ -1,4 +1,4 @@
-"""Checks: what they ask, what counts as well, and when an instance is ready by them."""
+"""Readiness checks of ``discovery run``: parsing, probing, and the rise and fall thresholds."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ PORTS = [
         ("http://[::1]:82", "http://[::1]:82/"),
     ],
 )
-def test_where_an_http_check_asks(text: str, url: str) -> None:
+def test_http_check_target(text: str, url: str) -> None:
     assert str(run_check.parse_http(text, "10.0.0.7", PORTS)) == url
 
 
@@ -44,57 +44,57 @@ def test_where_an_http_check_asks(text: str, url: str) -> None:
     ["", "dns/x", "nothere/x", "0/x", "99999/x", "ftp://h/x", "http://", "http://h:0x/", "http://u:p@h/", "http://h/#f",
      "/a b", "/a\r\nX: y", "/ü"],
 )  # fmt: skip
-def test_an_http_check_that_makes_no_sense_is_refused(text: str) -> None:
+def test_invalid_http_check_is_rejected(text: str) -> None:
     with pytest.raises(InvalidCheck):
         run_check.parse_http(text, "10.0.0.7", PORTS)
 
 
 @pytest.mark.parametrize(
-    ("text", "shown"),
+    ("text", "target"),
     [("http", "tcp 10.0.0.7:8080"), ("9001", "tcp 10.0.0.7:9001"), ("127.0.0.1:9", "tcp 127.0.0.1:9"),
      ("[::1]:9", "tcp [::1]:9")],
 )  # fmt: skip
-def test_where_a_tcp_check_asks(text: str, shown: str) -> None:
-    assert str(run_check.parse_tcp(text, "10.0.0.7", PORTS)) == shown
+def test_tcp_check_target(text: str, target: str) -> None:
+    assert str(run_check.parse_tcp(text, "10.0.0.7", PORTS)) == target
 
 
 @pytest.mark.parametrize("text", ["dns", "0", "65536", "h:x", "nothere"])
-def test_a_tcp_check_that_makes_no_sense_is_refused(text: str) -> None:
+def test_invalid_tcp_check_is_rejected(text: str) -> None:
     with pytest.raises(InvalidCheck):
         run_check.parse_tcp(text, "10.0.0.7", PORTS)
 
 
-def test_without_a_port_there_is_nothing_to_check_by_a_path_alone() -> None:
-    with pytest.raises(InvalidCheck, match="no --port"):
+def test_http_check_with_only_a_path_needs_a_port() -> None:
+    with pytest.raises(InvalidCheck, match="no TCP port to check"):
         run_check.parse_http("/healthz", "10.0.0.7", [])
 
 
-# Asking
+# Probing
 
 
 @pytest.fixture
-def answering() -> Iterator[Callable[..., HttpCheck]]:
-    """Makes a check of a server that sends these bytes, a pause before each."""
+def serving() -> Iterator[Callable[..., HttpCheck]]:
+    """Return a factory for checks of a server that sends the given byte strings, with a pause before each."""
     opened: list[socket.socket] = []
 
     def serve(*parts: bytes, pause_s: float = 0.0) -> HttpCheck:
         listener = socket.create_server(("127.0.0.1", 0))
         opened.append(listener)
 
-        def answer() -> None:
+        def respond() -> None:
             with listener.accept()[0] as sock:
                 sock.recv(4096)
                 try:
                     for part in parts:
-                        over.wait(pause_s)
+                        finished.wait(pause_s)
                         sock.sendall(part)
                 except OSError:
                     return
                 if not parts:
-                    over.wait(30)
+                    finished.wait(30)
 
-        over = threading.Event()
-        threading.Thread(target=answer, daemon=True).start()
+        finished = threading.Event()
+        threading.Thread(target=respond, daemon=True).start()
         return HttpCheck("http", "127.0.0.1", listener.getsockname()[1], "/")
 
     yield serve
@@ -103,35 +103,35 @@ def answering() -> Iterator[Callable[..., HttpCheck]]:
 
 
 @pytest.mark.parametrize("line", [b"HTTP/1.1 200 OK\r\n", b"HTTP/1.0 204\r\n", b"HTTP/1.1 299 \r\n"])
-def test_a_2xx_is_well(answering: Any, line: bytes) -> None:
-    assert answering(line).ask(10) is None
+def test_http_check_passes_on_2xx(serving: Any, line: bytes) -> None:
+    assert serving(line).probe(10) is None
 
 
 @pytest.mark.parametrize(
-    ("sent", "why"),
+    ("response", "reason"),
     [
         (b"HTTP/1.1 503 Unavailable\r\n", "503"),
-        (b"HTTP/1.1 302 Found\r\nLocation: /ok\r\n", "302: a redirect, which is not followed"),
+        (b"HTTP/1.1 302 Found\r\nLocation: /ok\r\n", "302: redirects are not followed"),
         (b"HTTP/1.1 404 Not Found\r\n", "404"),
-        (b"220 mail ready\r\n", "no HTTP answer"),
-        (b"\xff" * 5000, "no HTTP answer"),
+        (b"220 mail ready\r\n", "not an HTTP response"),
+        (b"\xff" * 5000, "not an HTTP response"),
     ],
 )
-def test_whatever_else_is_not(answering: Any, sent: bytes, why: str) -> None:
-    assert answering(sent).ask(10) == why
+def test_http_check_fails_on_other_responses(serving: Any, response: bytes, reason: str) -> None:
+    assert serving(response).probe(10) == reason
 
 
-def test_silence_is_no_answer_in_time(answering: Any) -> None:
-    assert answering().ask(0.1) == "no answer in time"
+def test_http_check_times_out_on_silence(serving: Any) -> None:
+    assert serving().probe(0.1) == "timed out"
 
 
-def test_a_byte_at_a_time_gets_no_more_time(answering: Any) -> None:
-    began = time.monotonic()
-    assert answering(*[b"H"] * 200, pause_s=0.05).ask(0.3) == "no answer in time"
-    assert time.monotonic() - began < 5
+def test_http_check_timeout_covers_a_slow_status_line(serving: Any) -> None:
+    started = time.monotonic()
+    assert serving(*[b"H"] * 200, pause_s=0.05).probe(0.3) == "timed out"
+    assert time.monotonic() - started < 5
 
 
-def test_nobody_there() -> None:
+def test_checks_fail_on_connection_refused() -> None:
     with closing(socket.socket()) as bound:
         bound.bind(("127.0.0.1", 0))  # bound, not listening
         port = bound.getsockname()[1]
@@ -139,41 +139,41 @@ def test_nobody_there() -> None:
         assert HttpCheck("http", "127.0.0.1", port, "/").probe(10) == "connection refused"
 
 
-def test_a_listener_is_enough_for_tcp() -> None:
+def test_tcp_check_passes_with_a_listener() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         assert TcpCheck("127.0.0.1", listener.getsockname()[1]).probe(10) is None
 
 
-# Deciding
+# Thresholds
 
 
-def flips(outcomes: str, rise: int = 1, fall: int = 3) -> str:
-    """What the gate is after each outcome: ``+`` passed or open, ``-`` failed or closed."""
-    gate = Readiness(rise, fall)
-    shown = []
+def readiness_after(outcomes: str, rise: int = 1, fall: int = 3) -> str:
+    """Return the readiness after each result. ``+`` means passed or ready, and ``-`` failed or not ready."""
+    readiness = Readiness(rise, fall)
+    states = []
     for outcome in outcomes:
-        gate.record(outcome == "+")
-        shown.append("+" if gate.ready else "-")
-    return "".join(shown)
+        readiness.record(outcome == "+")
+        states.append("+" if readiness.ready else "-")
+    return "".join(states)
 
 
-def test_it_is_not_ready_before_the_first_success() -> None:
-    assert flips("---+") == "---+"
+def test_readiness_starts_as_not_ready() -> None:
+    assert readiness_after("---+") == "---+"
 
 
-def test_single_failures_do_not_end_it_but_three_in_a_row_do() -> None:
-    assert flips("+--+--+---+") == "+++++++++" + "-+"
+def test_readiness_falls_only_after_consecutive_failures() -> None:
+    assert readiness_after("+--+--+---+") == "+++++++++" + "-+"
 
 
-def test_with_a_rise_of_two_it_takes_two_in_a_row() -> None:
-    assert flips("+-++-++", rise=2, fall=1) == "---+--+"
+def test_readiness_rises_only_after_consecutive_successes() -> None:
+    assert readiness_after("+-++-++", rise=2, fall=1) == "---+--+"
 
 
 @given(st.text("+-", max_size=40), st.integers(1, 5), st.integers(1, 5))
-def test_it_never_changes_without_as_many_outcomes_in_a_row_as_it_takes(outcomes: str, rise: int, fall: int) -> None:
-    shown = "-" + flips(outcomes, rise, fall)
-    for position in range(1, len(shown)):
-        before, after = shown[position - 1 : position + 1]
+def test_readiness_changes_exactly_at_the_thresholds(outcomes: str, rise: int, fall: int) -> None:
+    states = "-" + readiness_after(outcomes, rise, fall)
+    for position in range(1, len(states)):
+        before, after = states[position - 1 : position + 1]
         needed = rise if before == "-" else fall
         row = outcomes[max(0, position - needed) : position]
         contrary = len(row) == needed and set(row) == {"+" if before == "-" else "-"}
@@ -182,47 +182,47 @@ def test_it_never_changes_without_as_many_outcomes_in_a_row_as_it_takes(outcomes
 
 
 class Scripted:
-    """A check with these outcomes."""
+    """A check that returns the given results in order."""
 
     def __init__(self, *outcomes: str | None) -> None:
         self.outcomes = list(outcomes)
-        self.asked = 0
+        self.calls = 0
 
     def __str__(self) -> str:
         return "it"
 
     def probe(self, timeout_s: float) -> str | None:
-        self.asked += 1
+        self.calls += 1
         return self.outcomes.pop(0)
 
 
-def test_a_checker_tells_changes_and_says_trouble_once() -> None:
+def test_checker_reports_changes_and_logs_a_failure_once() -> None:
     changes: list[bool] = []
-    said: list[str] = []
-    one = Scripted("refused", "refused", None, None, "503", "503", None)
-    checker = Checker([one], 1, 1, Readiness(1, 2), changes.append, said.append)
+    messages: list[str] = []
+    check = Scripted("refused", "refused", None, None, "503", "503", None)
+    checker = Checker([check], 1, 1, Readiness(1, 2), changes.append, messages.append)
     for _ in range(7):
         checker.run_once()
     assert changes == [True, False, True]
-    assert said == [
+    assert messages == [
         "not ready yet: it: refused",
-        "the checks pass: ready",
+        "checks passed: ready",
         "not ready: it: 503",
-        "the checks pass: ready",
+        "checks passed: ready",
     ]
 
 
-def test_all_checks_must_pass_and_after_the_first_that_fails_no_other_is_asked() -> None:
+def test_checker_stops_a_round_at_the_first_failure() -> None:
     changes: list[bool] = []
     first, second = Scripted(None, "no"), Scripted(None)
     checker = Checker([first, second], 1, 1, Readiness(1, 1), changes.append, lambda _: None)
     checker.run_once()
     checker.run_once()
     assert changes == [True, False]
-    assert (first.asked, second.asked) == (2, 1)
+    assert (first.calls, second.calls) == (2, 1)
 
 
-def test_the_thread_asks_until_it_is_stopped() -> None:
+def test_checker_thread_runs_until_stopped() -> None:
     opened = threading.Event()
     checker = Checker(
         [Scripted("no", "no", *[None] * 1000)], 0.01, 1, Readiness(), lambda _: opened.set(), lambda _: None

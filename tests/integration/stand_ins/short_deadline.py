@@ -1,4 +1,4 @@
-"""Runs ``discovery``, the first of the arguments, with a supervisor that soon takes silence for a hang."""
+"""Run ``discovery`` (the first argument) with a short liveness deadline."""
 
 from __future__ import annotations
 

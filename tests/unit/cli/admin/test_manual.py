@@ -1,0 +1,48 @@
+"""``discovery manual``: the committed man page and configuration reference are current and valid."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+from click.testing import CliRunner
+
+from discovery.cli.root import group
+from discovery.config import loader
+from discovery.config.schema import OPTIONS
+
+DOCS = Path(__file__).parents[4] / "docs"
+MAN_PAGE = DOCS / "discovery.1"
+CONFIGURATION_PAGE = DOCS / "reference/configuration.md"
+
+
+def test_man_page_is_current() -> None:
+    assert CliRunner().invoke(group, ["manual"]).stdout == MAN_PAGE.read_text(), "run: make man"
+
+
+def test_man_page_passes_mandoc_lint(require_tool: Callable[[str, str], str]) -> None:
+    command = [require_tool("mandoc", "mandoc"), "-T", "lint", "-W", "warning", str(MAN_PAGE)]
+    warnings = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False).stdout.splitlines()
+    assert [line for line in warnings if "missing date" not in line] == []  # the page is undated on purpose
+
+
+def test_configuration_page_is_current() -> None:
+    page = CliRunner().invoke(group, ["manual", "--configuration"]).stdout
+    assert page == CONFIGURATION_PAGE.read_text(), "run: make man"
+
+
+def test_configuration_page_has_one_row_per_option() -> None:
+    page = CONFIGURATION_PAGE.read_text()
+    assert [option.key for option in OPTIONS if page.count(f"\n| `{option.key}` |") != 1] == []
+    assert "| `dns.ttl` | integer | `--dns-ttl SECONDS` | `DISCOVERY_DNS_TTL` | `5` | yes |" in page
+    assert "| `zone` | text | `--zone ZONE` | `DISCOVERY_ZONE` | `cluster.local` | no |" in page
+
+
+def test_configuration_page_example_is_valid(tmp_path: Path) -> None:
+    [example] = re.findall(r"```toml\n(.*?)```", CONFIGURATION_PAGE.read_text(), re.S)
+    file, secret = tmp_path / "discovery.toml", tmp_path / "secret"
+    file.write_text(example)
+    secret.write_text("0123456789abcdef")
+    assert set(loader.load(file, {}, {"raft_secret_file": str(secret)}).peers) == {"n2", "n3"}

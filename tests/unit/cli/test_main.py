@@ -1,0 +1,26 @@
+"""The entry point: errors that occur outside any command."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from discovery.cli import main
+
+
+def test_full_output_device_is_reported_in_one_line() -> None:
+    with open("/dev/full", "w") as full:
+        result = subprocess.run(
+            [sys.executable, "-m", "discovery", "completion", "bash"], stdout=full, stderr=subprocess.PIPE, text=True
+        )
+    assert (result.returncode, result.stderr) == (1, "error: cannot write the output: No space left on device\n")
+
+
+def test_old_python_is_rejected_before_any_import(monkeypatch, capsys) -> None:
+    monkeypatch.setattr(sys, "version_info", (3, 10, 13))
+    with pytest.raises(SystemExit) as caught:
+        main()
+    assert caught.value.code == 2
+    assert capsys.readouterr().err == "error: discovery needs Python 3.11 or newer; this is 3.10\n"

@@ -1,0 +1,152 @@
+"""The async API client's failover between servers that refuse connections, hang or return errors."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+
+from discovery.client import async_http
+from discovery.client.async_http import AsyncClient, Response, Unreachable, instance_path
+
+CLOSED_PORT = "http://127.0.0.1:1"
+
+
+class Server:
+    """A scripted HTTP server."""
+
+    def __init__(self) -> None:
+        self.requests: list[str] = []
+        self.authorizations: list[str | None] = []
+        self.status = 200
+        self.body: Any = {}
+        self.hangs = False
+        self.redirect_to = ""
+        self.url = ""
+
+    async def handle(self, request: web.Request) -> web.Response:
+        self.requests.append(f"{request.method} {request.raw_path}")
+        self.authorizations.append(request.headers.get("Authorization"))
+        if self.hangs:
+            await asyncio.Event().wait()
+        if self.redirect_to:
+            raise web.HTTPTemporaryRedirect(self.redirect_to + request.raw_path)
+        body = self.body.pop(0) if isinstance(self.body, list) else self.body
+        return web.json_response(body, status=self.status)
+
+
+@pytest.fixture
+async def servers() -> AsyncIterator[list[Server]]:
+    instances, runners = [Server(), Server()], []
+    for server in instances:
+        app = web.Application()
+        app.router.add_route("*", "/{path:.*}", server.handle)
+        runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
+        await runner.setup()
+        site = web.TCPSite(runner, "127.0.0.1", 0)
+        await site.start()
+        server.url = f"http://127.0.0.1:{runner.addresses[0][1]}"
+        runners.append(runner)
+    yield instances
+    for runner in runners:
+        await runner.cleanup()
+
+
+async def test_client_fails_over_and_sticks_to_working_server(servers: list[Server]) -> None:
+    async with AsyncClient([CLOSED_PORT, servers[0].url, servers[1].url]) as client:
+        for _ in range(3):
+            assert (await client.send("GET", "/x", {"a": "1 b", "none": None})).ok
+    assert servers[0].requests == ["GET /x?a=1+b"] * 3
+    assert servers[1].requests == []
+
+
+@pytest.mark.parametrize("status", [429, 502, 503, 504])
+async def test_retryable_status_fails_over_and_conflict_does_not(servers: list[Server], status: int) -> None:
+    """A 429 from the rate limit is not a rejection of the registration."""
+    servers[0].status = status
+    async with AsyncClient([server.url for server in servers]) as client:
+        assert (await client.send("PUT", "/x", None, {})).server == servers[1].url
+        servers[1].status = 409
+        assert (await client.send("PUT", "/x", None, {})).status == 409
+
+
+async def test_hung_server_delays_only_the_first_request(
+    servers: list[Server], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(async_http, "FAILOVER_TIMEOUT_S", 0.2)
+    servers[0].hangs = True
+    async with AsyncClient([server.url for server in servers]) as client:
+        for _ in range(5):
+            assert (await client.send("GET", "/x")).server == servers[1].url
+    assert len(servers[0].requests) == 1
+
+
+async def test_non_object_response_fails_over(servers: list[Server]) -> None:
+    servers[0].body = "welcome"
+    async with AsyncClient([server.url for server in servers]) as client:
+        assert (await client.send("GET", "/x")).server == servers[1].url
+
+
+async def test_redirect_from_edge_forwards_the_token(servers: list[Server]) -> None:
+    edge, node = servers
+    edge.redirect_to = node.url
+    async with AsyncClient([edge.url], "secret") as client:
+        assert (await client.send("PUT", "/x", {"a": 1}, {})).ok
+    assert (node.requests, node.authorizations) == (["PUT /x?a=1"], ["Bearer secret"])
+
+
+@pytest.mark.parametrize("location", [CLOSED_PORT, "/somewhere", "mailto:"])
+async def test_unusable_redirect_fails_over(servers: list[Server], location: str) -> None:
+    servers[0].redirect_to = location
+    async with AsyncClient([server.url for server in servers]) as client:
+        assert (await client.send("PUT", "/x")).server == servers[1].url
+
+
+async def test_unreachable_error_names_every_server(servers: list[Server]) -> None:
+    servers[0].status, servers[0].body = 503, {"detail": "no leader"}
+    async with AsyncClient([CLOSED_PORT, servers[0].url]) as client:
+        with pytest.raises(Unreachable) as caught:
+            await client.send("GET", "/x")
+        assert not client.reachable
+    assert CLOSED_PORT in str(caught.value)
+    assert f"{servers[0].url}: 503 no leader" in str(caught.value)
+
+
+async def test_list_follows_pagination(servers: list[Server]) -> None:
+    first, second = {"instances": [{"id": "a"}], "next": "default/web/a"}, {"instances": [{"id": "b"}]}
+    servers[0].body = [first, second]
+    async with AsyncClient([servers[0].url]) as client:
+        assert [instance["id"] for instance in await client.list_instances("container.host=h1")] == ["a", "b"]
+    assert servers[0].requests[0] == "GET /api/v1/instances?meta=container.host%3Dh1&limit=1000"
+    assert servers[0].requests[1].endswith("&after=default%2Fweb%2Fa")
+
+
+async def test_rejected_list_raises_unreachable(servers: list[Server]) -> None:
+    servers[0].status = 400
+    async with AsyncClient([servers[0].url]) as client:
+        with pytest.raises(Unreachable):
+            await client.list_instances("container.host=h1")
+
+
+def test_names_are_encoded_in_paths() -> None:
+    assert instance_path(("default", "web", "a:b")) == "/api/v1/namespaces/default/services/web/instances/a%3Ab"
+
+
+def test_error_text_lists_violated_rules() -> None:
+    errors = {"errors": [{"field": "ttl", "rule": "must be 1 s to 24 h"}]}
+    assert Response(400, errors, "s").error_text() == "400 ttl must be 1 s to 24 h"
+    assert Response(500, None, "s").error_text() == "500"
+
+
+async def test_token_file_is_read_for_every_request(servers: list[Server], tmp_path: Path) -> None:
+    file = tmp_path / "operator-token"
+    async with AsyncClient([servers[0].url], token_file=str(file)) as client:
+        for text in (None, "first", "", "two\nlines", "\u00e9", "second"):
+            if text is not None:
+                file.write_text(f"{text}\n")
+            await client.send("GET", "/x")
+    assert servers[0].authorizations == [None, *["Bearer first"] * 4, "Bearer second"]
