@@ -91,7 +91,7 @@ class TargetCluster:
                         return response.status, dict(body)
                     reason = str(body.get("detail"))
             except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
-                reason = f"{url}: {error or type(error).__name__}"
+                reason = f"{url}: {str(error) or type(error).__name__}"
         raise ClusterError(reason)
 
     async def write(self, method: str, path: str, body: object = None) -> dict[str, object]:
@@ -138,7 +138,7 @@ class TargetCluster:
             async with dns_client(*address.dns) as client:
                 reply = await client.query(f"dns-version.{self.zone}", "TXT")
         except _API_ERRORS as error:
-            return f"{node} at {address.url}: {error or type(error).__name__}"
+            return f"{node} at {address.url}: {str(error) or type(error).__name__}"
         if reply.rcode in (NO_ANSWER, SERVFAIL):
             return f"{node}: the DNS server at {address.dns[0]}:{address.dns[1]} is not responding"
         return ""
@@ -172,7 +172,9 @@ class TargetCluster:
                     return values
                 after = f"&after={quote(page['next'], safe='')}"
         except _API_ERRORS as error:
-            raise ClusterError(f"cannot list the drill's keys at {node}: {error or type(error).__name__}") from error
+            raise ClusterError(
+                f"cannot list the drill's keys at {node}: {str(error) or type(error).__name__}"
+            ) from error
 
     async def expired(self, namespace: str, after: int) -> list[str]:
         """Return ``service/id`` of the instances evicted after a revision, within the retained events.
@@ -217,7 +219,7 @@ async def discover_cluster(http: aiohttp.ClientSession, servers: Sequence[str], 
             path = f"/api/v1/namespaces/{NAMESPACE}/services/{SERVICE}/instances"
             catalog = {instance["id"]: instance for instance in (await client.get(url, path))["instances"]}
         except _API_ERRORS as error:
-            reasons.append(f"{url}: {error or type(error).__name__}")
+            reasons.append(f"{url}: {str(error) or type(error).__name__}")
             continue
         if unknown := sorted(set(plan.nodes) - {member["id"] for member in members}):
             raise ClusterError(f"the cluster has no member {', '.join(unknown)}")

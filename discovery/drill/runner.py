@@ -199,7 +199,7 @@ async def _run_scenario(
         OSError,
         TimeoutError,
     ) as error:
-        failure = f"{error or type(error).__name__}"
+        failure = str(error) or type(error).__name__
         if isinstance(error, RequestDenied) and scenario.floods and scenario.name not in options.names:
             context.progress(f"  skipped: {failure}")
             return Result(scenario.name, scenario.title, "", skipped=failure)

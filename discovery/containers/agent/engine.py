@@ -195,7 +195,7 @@ async def _read_events(response: aiohttp.ClientResponse) -> AsyncIterator[Event]
             if event is not None:
                 yield event
     except (aiohttp.ClientError, OSError, ValueError) as error:  # ValueError: the line is too long
-        raise EngineUnavailable(f"event stream failed: {error or type(error).__name__}") from None
+        raise EngineUnavailable(f"event stream failed: {str(error) or type(error).__name__}") from None
 
 
 @asynccontextmanager

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import aiohttp
@@ -12,9 +15,11 @@ from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
 
 from discovery.cli.admin.drill import SCENARIO_NAMES, drill
+from discovery.drill import runner
 from discovery.drill.cluster import NodeAddress, TargetCluster
 from discovery.drill.plan import InvalidPlan, Plan, parse
 from discovery.drill.report.evaluation import WRITE_GAP_S_GOALS
+from discovery.drill.report.model import FAILED
 from discovery.drill.runner import DrillOptions, _remove_writes, select_scenarios
 from discovery.drill.scenarios import SCENARIOS
 
@@ -126,3 +131,21 @@ async def test_keys_are_deleted_in_batches_and_failure_is_reported(
         await _remove_writes(TargetCluster(http, [address]), lines.append)
     assert limits == expected_limits
     assert [line.rpartition(": ")[2] for line in lines] == expected_errors
+
+
+async def test_scenario_that_times_out_without_a_message_fails(monkeypatch) -> None:
+    """``str(TimeoutError())`` is empty, and an empty failure would mean that the scenario completed."""
+
+    async def nothing(*_):
+        return None
+
+    async def time_out(_):
+        raise TimeoutError
+
+    monkeypatch.setattr(runner, "evaluate", lambda *_: [])
+    monkeypatch.setattr(runner, "build_timeline", lambda *_: None)
+    context = SimpleNamespace(progress=print, log=SimpleNamespace(marks=[]), leader_terms=[])
+    context.start_scenario = context.restore = context.collect_observations = nothing
+    scenario = replace(SCENARIOS["leader-kill"], run=time_out)
+    result = await runner._run_scenario(scenario, context, DrillOptions((), []), asyncio.Event())
+    assert (result.verdict, result.failure) == (FAILED, "TimeoutError")
