@@ -106,7 +106,7 @@ class Reflector(threading.Thread):
 
     def _back_off(self, error: Exception) -> None:
         """Report the error unless it is the same as the last one, and wait with exponential backoff."""
-        text = f"{self._resource}: {error or type(error).__name__}; keeping the last known state and retrying"
+        text = f"{self._resource}: {str(error) or type(error).__name__}; keeping the last known state and retrying"
         if text != self._last_error:
             self._report(text)
         self._last_error = text
