@@ -54,7 +54,7 @@ def test_random_cookie_is_invalid(cookie: bytes, client: bytes) -> None:
     assert not Cookies(b"secret").is_valid(cookie, client, NOW)
 
 
-@pytest.mark.parametrize("index", range(FULL_BYTES))
+@pytest.mark.parametrize("offset", range(FULL_BYTES))
 def test_cookie_with_flipped_bit_is_invalid(offset: int) -> None:
     cookies = Cookies(b"secret")
     full_cookie = bytearray(cookies.issue(CLIENT_COOKIE, CLIENT, NOW))
