@@ -19,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final, NoReturn, Protocol
 
 from discovery.errors import CorruptData, DiskFull, InvalidInput
-from discovery.raft.protocol import messages as codec
+from discovery.raft.protocol import messages
 from discovery.raft.protocol.types import EngineAPI, Job, Machine, Output, SnapshotStore, run_job
 
 _log: Final = logging.getLogger(__name__)
@@ -170,7 +170,7 @@ class Driver:
         """Run a pass soon, because the engine has a new event."""
         self._wakeup.set()
 
-    def receive(self, peer: str, message: codec.RaftMessage) -> None:
+    def receive(self, peer: str, message: messages.RaftMessage) -> None:
         """Pass a Raft message to the engine."""
         self._engine.receive(peer, message)
         self._wakeup.set()
@@ -255,18 +255,18 @@ class Driver:
         if timer is not None:
             timer.cancel()
 
-    def _send(self, messages: Iterable[tuple[str, codec.RaftMessage]], epochs: dict[str, int]) -> None:
+    def _send(self, outgoing: Iterable[tuple[str, messages.RaftMessage]], epochs: dict[str, int]) -> None:
         """Send messages with one write per peer. Drop those whose connection ended after the pass started."""
-        if not messages:
+        if not outgoing:
             return
         encoded: dict[int, bytes] = {}
         frames: dict[str, list[bytes]] = {}
-        for peer, message in messages:
+        for peer, message in outgoing:
             if self._epochs.get(peer) != epochs.get(peer):
                 continue
             frame = encoded.get(id(message))
             if frame is None:
-                frame = encoded[id(message)] = codec.frame(codec.encode(message))
+                frame = encoded[id(message)] = messages.frame(messages.encode(message))
             frames.setdefault(peer, []).append(frame)
         for peer, group in frames.items():
             self._transport.send(peer, group)

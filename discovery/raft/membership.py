@@ -65,8 +65,8 @@ class Membership:
         self._http, self.version, self.level = http, version, level
         self.announcements: dict[str, Announcement] = {}
         """The latest announcement of each connected peer."""
-        self._rejection_reasons: dict[str, str] = {}
-        self._rejected_reason = ""
+        self._rejection_reasons: dict[str, str] = {}  # why each peer is not counted as a member
+        self._rejected_reason = ""  # why a peer rejected this node
         self._http_addresses: dict[str, str] = {}
         self.peer_versions: dict[str, tuple[int, str]] = {}
         """The feature level and version that each peer last announced, whether or not it is still connected."""

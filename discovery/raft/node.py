@@ -106,8 +106,9 @@ class Raft:
             raise CorruptData(f"{self._disk.path}: the log of this member is missing. {REPLACE_MEMBER}")
         self._snapshots = SnapshotStore(self._disk)
         configured = {**config.peers, config.node: config.raft}
-        announced_fields = {"http": config.http, "version": config.version}
-        self._members = Membership(self._directory, identity, configured, **announced_fields, level=config.level)
+        self._members = Membership(
+            self._directory, identity, configured, http=config.http, version=config.version, level=config.level
+        )
         self._members.check_size()
         self._members.warn_about_peer_options()
         self._peers = PeerManager(
@@ -175,7 +176,7 @@ class Raft:
         """
         engine, driver = self._require_engine()
         future = self._calls.create(
-            timeout_s, OutcomeUnknown, "timed out writing to the Raft log; the write may still apply"
+            timeout_s, OutcomeUnknown, "timed out writing to the Raft log; the write may still be applied"
         )
         engine.propose(future, command, time.monotonic() + timeout_s, term)
         driver.wake()

@@ -1,6 +1,6 @@
 """Offline recovery from a lost quorum: rewrite one member's data directory as a new cluster of one.
 
-The whole log is applied, committed or not, because the lost majority may have acknowledged any entry. The result is
+The entire log is applied, committed or not, because the lost majority may have acknowledged any entry. The result is
 stored as a snapshot with a single voter, under a new cluster id. The identity is marked ``recovering`` while the files
 disagree with it: no node starts on such a directory, and the recovery can be repeated from any point.
 """
@@ -43,7 +43,7 @@ _NO_STATE: Final = "holds no cluster state; recover another node, or restore a b
 
 
 class Survivor:
-    """A stopped member's data directory with its whole log applied in memory. Use :func:`open_survivor`.
+    """A stopped member's data directory with its entire log applied in memory. Use :func:`open_survivor`.
 
     Attributes:
         store: the state after the last log entry.
@@ -69,13 +69,13 @@ class Survivor:
         reconcile(self._wal, snapshot)
         applied = 0 if snapshot is None else snapshot.index
         base, chunks = (None, None) if snapshot is None else split_snapshot(snapshot.chunks())
-        electorate = ConfigurationHistory(seed, feature_levels.supported())
-        electorate.rebuild(base, self._wal, applied)
+        configurations = ConfigurationHistory(seed, feature_levels.supported())
+        configurations.rebuild(base, self._wal, applied)
         store = Store() if chunks is None else Store.load(chunks)
         for entry in self._wal[:]:
             if entry[1] > applied:
-                entries.apply_entry(entry, electorate.at(entry[1]).level, store.apply, lambda wire, result: None)
-        return store, electorate.active if electorate.active.index >= seed.index else seed
+                entries.apply_entry(entry, configurations.at(entry[1]).level, store.apply, lambda wire, result: None)
+        return store, configurations.active if configurations.active.index >= seed.index else seed
 
     @property
     def is_voter(self) -> bool:

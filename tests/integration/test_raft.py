@@ -147,10 +147,10 @@ async def test_stopping_leader_transfers_leadership(cluster):
     await cluster.rafts[leader].propose(b"before", 30.0)
     rest = [node for node in IDS if node != leader]
     term = cluster.rafts[leader].status().term
-    begin = time.monotonic()
+    start = time.monotonic()
     await cluster.stop(leader)
     assert await cluster.rafts[rest[0]].propose(b"after", 30.0) == 2
-    assert time.monotonic() - begin < 15.0
+    assert time.monotonic() - start < 15.0
     assert cluster.rafts[rest[0]].status().term == term + 1
 
 
@@ -185,9 +185,9 @@ async def test_bootstrap_waits_for_a_missing_peer_and_names_it(cluster):
 async def test_single_node_bootstraps_and_leads_at_once(tmp_path):
     cluster = Cluster(tmp_path, ("n1",))
     await cluster.start()
-    begin = time.monotonic()
+    start = time.monotonic()
     await cluster.elected()
-    assert time.monotonic() - begin < 15.0
+    assert time.monotonic() - start < 15.0
     assert await cluster.rafts["n1"].propose(b"x", 30.0) == 1
     assert await cluster.rafts["n1"].confirm() >= 1
     await cluster.rafts["n1"].read_barrier(30.0)
@@ -374,9 +374,9 @@ async def test_exception_in_a_pass_ends_the_process(cluster):
 async def test_idle_cluster_uses_little_cpu(cluster):
     await cluster.start()
     await cluster.elected()
-    begin, used = time.monotonic(), time.process_time()
+    start, used = time.monotonic(), time.process_time()
     await asyncio.sleep(1.0)
-    share = (time.process_time() - used) / (time.monotonic() - begin)
+    share = (time.process_time() - used) / (time.monotonic() - start)
     print(f"\nthree idle members: {share:.2%} of a core together")
     assert share < 0.06
 

@@ -70,7 +70,7 @@ class Fakes:
             raise self.broken_log
         self.order.append("sync ends")
 
-    # the stream
+    # the transport
     def send(self, peer, frames):
         kinds = messages.FrameDecoder().feed(b"".join(frames))
         self.order += [f"{type(messages.decode(payload)).__name__} to {peer}" for payload in kinds]

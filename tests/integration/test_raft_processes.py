@@ -29,7 +29,7 @@ class Member:
         self.options["fd"] = sock.fileno()
         self.numbers = itertools.count()
         self.process = None
-        self.answers = {}
+        self.responses = {}
         self.acked = []
         self.acked_at = []
 
@@ -54,14 +54,14 @@ class Member:
             if "ack" in message:
                 self.acked.append(message["ack"])
                 self.acked_at.append(time.monotonic())
-            elif "id" in message and (waiter := self.answers.pop(message["id"], None)) and not waiter.done():
+            elif "id" in message and (waiter := self.responses.pop(message["id"], None)) and not waiter.done():
                 waiter.set_result(message)
 
     def send(self, command, **arguments):
         number = next(self.numbers)
-        self.answers[number] = asyncio.get_running_loop().create_future()
+        self.responses[number] = asyncio.get_running_loop().create_future()
         self.process.stdin.write(json.dumps({"id": number, "do": command, **arguments}).encode() + b"\n")
-        return self.answers[number]
+        return self.responses[number]
 
     async def status(self):
         return (await asyncio.wait_for(self.send("status"), 5.0))["status"]
@@ -70,7 +70,7 @@ class Member:
         self.process.send_signal(signal.SIGKILL)
         await self.process.wait()
         await self.reader
-        self.answers.clear()
+        self.responses.clear()
 
     def cpu_s(self):
         with open(f"/proc/{self.process.pid}/stat") as file:

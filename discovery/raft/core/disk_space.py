@@ -20,7 +20,7 @@ RECEIVE_POLL_S: Final = 0.2
 RECEIVE_RETRY_S_MAX: Final = 4.0
 """A transfer costs the leader too, so it is requested only when space seems available, with backoff after failures."""
 RECEIVE_EXPIRY_S: Final = 12.0
-"""How long a failed transfer blocks this node. A leader that no longer needs the transfer does not report that."""
+"""The time for which a failed transfer blocks this node. A leader abandons a transfer silently."""
 
 
 class WriteRetry:

@@ -51,9 +51,9 @@ class Proposal(msgspec.Struct, eq=False):
 class Proposals:
     """The commands proposed on this node that have no outcome yet. Results collect in :attr:`resolved`."""
 
-    def __init__(self, incarnation: bytes, settings: Settings) -> None:
-        """``incarnation`` is 8 random bytes per process, so that a previous process's entries match no caller."""
-        self._incarnation = incarnation
+    def __init__(self, process_id: bytes, settings: Settings) -> None:
+        """Prefix wire ids with ``process_id``, 8 random bytes, so that a previous process's entries match no caller."""
+        self._process_id = process_id
         self._settings = settings
         self._counter = 0
         self._queue: deque[Proposal] = deque()
@@ -108,7 +108,7 @@ class Proposals:
             if proposal.done:
                 continue
             self._counter += 1
-            wire_id = self._incarnation + self._counter.to_bytes(8, "big")
+            wire_id = self._process_id + self._counter.to_bytes(8, "big")
             proposal.wire_id, proposal.sent_term, proposal.copies = wire_id, term, 1
             in_flight[wire_id] = proposal
             items.append((wire_id, proposal.command))
@@ -190,7 +190,7 @@ class Proposals:
             for proposal in self._slots.pop(heapq.heappop(self._slot_heap), ()):
                 if proposal.sent_term:
                     self._resolve(
-                        proposal, OutcomeUnknown("timed out waiting for the commit; the write may still apply")
+                        proposal, OutcomeUnknown("timed out waiting for the commit; the write may still be applied")
                     )
                 else:
                     self._resolve(proposal, NotApplied(f"{no_leader_reason()}; nothing was written"))
@@ -264,13 +264,13 @@ class ForwardedProposals:
         highest_ids = self._highest_ids
         for item in items:
             wire_id = item[0]
-            incarnation = wire_id[:8]
-            if len(wire_id) != 16 or wire_id <= highest_ids.get(incarnation, b""):
+            process_id = wire_id[:8]
+            if len(wire_id) != 16 or wire_id <= highest_ids.get(process_id, b""):
                 continue
             if self._bytes > self._settings.waiting_bytes_max or len(item[1]) + ITEM_BYTES > self._settings.entry_bytes:
                 refused.append(wire_id)
                 continue
-            highest_ids[incarnation] = wire_id
+            highest_ids[process_id] = wire_id
             self._queue.append((peer, item))
             self._bytes += len(item[1]) + ITEM_BYTES
         return refused

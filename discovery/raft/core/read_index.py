@@ -97,7 +97,7 @@ class PendingReads:
     """A node's linearizable reads. Each gets a read index from the leader and waits until it is applied here."""
 
     def __init__(self, counter: int) -> None:
-        """``counter`` must be random, so that a reply to a previous process matches no request of this one."""
+        """Number requests from a random ``counter``, so that a reply to a previous process matches none of them."""
         self._pending: list[tuple[Hashable, float]] = []
         self._requested: list[tuple[Hashable, float]] = []
         self._requested_from: str | None = None

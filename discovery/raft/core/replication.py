@@ -146,8 +146,7 @@ class Replication:
         core = self._core
         if core.next[node] <= core.first_index:
             self._send_snapshot(node, progress)
-            # Heartbeats continue during a transfer. They keep the follower from campaigning and carry rounds (hazard
-            # 25).
+            # Heartbeats continue during a transfer. They carry rounds and prevent an election (hazard 25).
             if due or progress.round != self.round:
                 self._send_append(node, progress, self._build_append(core.last_index + 1, {}, empty=True))
             return

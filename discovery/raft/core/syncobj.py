@@ -192,8 +192,7 @@ class Core(SyncObj):  # type: ignore[misc]
         if not self._initialized or term == self.wal.term:
             return
         assert term > self.wal.term, "the term must not decrease"
-        # A vote is valid for one term. Both are written in one batch, so a crash cannot pair a new term with an old
-        # vote.
+        # A vote is valid for one term. Both go in one batch, so a crash cannot pair a new term with an old vote.
         self.wal.term, self.wal.voted_for = term, None
         self._votes = set()
         self.hard_state_changed = True
@@ -459,10 +458,10 @@ class Core(SyncObj):  # type: ignore[misc]
     def on_append(self, peer: str, message: AppendEntries) -> None:
         """Handle AppendEntries as in figure 2 of the Raft paper, replacing the handler of the base class.
 
-        Committed and matching entries are never removed, so a late or duplicate message cannot shorten the log (hazard
-        9). A proven conflict is truncated at once. Every probe thus shortens a divergent tail, and the leader cannot
-        alternate forever between the conflict and the end of the log (hazard 12). Only entries verified against *this*
-        leader are acknowledged or committed (hazard 21).
+        Committed and matching entries are never removed, so a late or duplicate message cannot shorten the log
+        (hazard 9). A proven conflict is truncated at once. Every probe thus shortens a divergent tail, and the leader
+        cannot alternate forever between the conflict and the end of the log (hazard 12). Only entries verified against
+        *this* leader are acknowledged or committed (hazard 21).
         """
         if message.term < self.term:
             self.send_next_index(peer, message.round, self.commit + 1, success=False)

@@ -270,7 +270,20 @@ class Output(msgspec.Struct, eq=False):
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """Raft timeouts in seconds and sizes in bytes. Double the timeouts for slow disks or loaded hosts."""
+    """Raft timeouts in seconds and sizes in bytes. Double the timeouts for slow disks or loaded hosts.
+
+    Args:
+        append_period_s: the leader's heartbeat interval.
+        fallback_s: a leader steps down after this long without responses from a majority.
+        hint_min_s, hint_max_s: the delay before a pre-vote when the leader's connection closes.
+        retry_min_s, retry_max_s: the delay between pre-vote attempts.
+        stall_s: a pass that is this late counts as a local stall, not as silence of the peers.
+        transfer_s: the timeout of a leadership transfer.
+        commit_flush_s: the longest time for which a new commit index stays unwritten.
+        batch_bytes, window_bytes: the size of one append, and of all appends in flight to one follower.
+        snapshot_bytes: the minimum amount of log between two snapshots.
+        waiting_max, waiting_bytes_max: the limits on pending proposals.
+    """
 
     election_min_s: float = 0.5
     election_max_s: float = 1.0

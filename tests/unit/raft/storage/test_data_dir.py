@@ -85,3 +85,12 @@ def test_directory_that_cannot_be_created_is_a_configuration_error(tmp_path):
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigError, match="--data-dir"):
         DataDirectory(tmp_path / "file" / "data")
+
+
+def test_removed_at_keeps_its_stored_key(tmp_path):
+    """Other versions read and write this field as ``told``."""
+    directory = DataDirectory(tmp_path)
+    directory.store(Identity(FORMAT, "n1", "cluster.local", "first-n1", removed_at=7))
+    assert json.loads((tmp_path / "identity.json").read_text())["told"] == 7
+    assert directory.stored_identity().removed_at == 7
+    directory.close()
