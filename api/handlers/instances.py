@@ -293,7 +293,7 @@ def _full_name(record: InstanceRecord) -> str:
 
 
 def _all_after(call: Call, store: Store, after: str | None) -> Iterator[InstanceRecord | None]:
-    """Yield the instances after ``namespace/service/id`` in order, and ``None`` for each service or removed instance."""
+    """Yield the instances after ``namespace/service/id`` in order; ``None`` for a service or removed instance."""
     parts = [*(after or "").split("/", 2), "", ""]
     start = (parts[0], parts[1], parts[2])
     for namespace in store.namespaces():

@@ -90,12 +90,11 @@ class Connection(web.RequestHandler):
         local: the IP address that the client connected to; still known after it disconnects.
         queued: its request is a read that waits for the read budget.
         in_transfer: its response is counted by :mod:`discovery.api.http.chunked`.
-        unchecked: packets whose effect on the parser is not known yet.
     """
 
     __slots__ = (
-        "_framing", "_head", "_head_bytes", "_open_body", "_phase", "_requests_paused",
-        "in_transfer", "local", "long_poll", "peer", "queued", "server", "stream", "unchecked",
+        "_framing", "_head", "_head_bytes", "_open_body", "_pending_checks", "_phase", "_requests_paused",
+        "in_transfer", "local", "long_poll", "peer", "queued", "server", "stream",
     )  # fmt: skip
 
     def __init__(self, server: Server) -> None:
@@ -113,12 +112,12 @@ class Connection(web.RequestHandler):
         self.local = ""
         self.queued = False
         self.in_transfer = False
-        self.unchecked = 0
         self.long_poll: LongPoll | None = None
         self.stream: Stream | None = None
-        self._phase: Literal["head", "handler", "response"] = "head"
+        self._phase: Literal["head", "parsed", "handler", "response"] = "head"
         self._head: Final[list[bytes]] = []  # packets since the last response, until the next request starts
         self._head_bytes = 0
+        self._pending_checks = 0
         self._open_body: StreamReader | None = None  # a chunked body that is still arriving
         self._framing: ChunkFraming | None = None
         self._requests_paused = False
@@ -162,18 +161,21 @@ class Connection(web.RequestHandler):
         if self.transport is None:
             return  # lingering
         super().data_received(data)
-        if self._phase == "head":
+        if self._phase == "head" or self._phase == "parsed":
             self._head.append(data)
             self._head_bytes += len(data)
-            self.unchecked += 1
-            self.server.loop.call_soon(self._check_head)  # runs after aiohttp's task, if the parser woke it
+            if data[:1].isalpha() and b"\r\n\r\n" in data:  # the common case: certainly a request or a parse error
+                self._phase = "parsed"
+            else:
+                self._pending_checks += 1
+                self.server.loop.call_soon(self._check_head)  # runs after aiohttp's task, if the parser woke it
         elif self._open_body is not None:
             self._check_chunks(data)
 
     def _check_head(self) -> None:
         """Apply the time and size limits to a head that is still incomplete."""
-        self.unchecked -= 1
-        if self.unchecked or not self._head or self.transport is None:
+        self._pending_checks -= 1
+        if self.is_starting() or not self._head or self.transport is None:
             return
         self.server.expect_head(self)
         if self._head_bytes > limits.HTTP_HEADER_BYTES_MAX:
@@ -214,9 +216,13 @@ class Connection(web.RequestHandler):
             self.transport.resume_reading()
         self._requests_paused = False
 
+    def is_starting(self) -> bool:
+        """Return whether data has just arrived that may start a request in the next loop iteration."""
+        return self._phase == "parsed" or self._pending_checks > 0
+
     def is_idle(self) -> bool:
         """Return whether no handler is running or about to run."""
-        return self._phase != "handler" and not self.unchecked and not self.is_held()
+        return self._phase != "handler" and not self.is_starting() and not self.is_held()
 
     # Responses
 
@@ -399,7 +405,7 @@ class Server(web.Server):
             reader.reject(Overloaded("too many connections are waiting for reads; retry later or use another node"))
             return True
         victims = itertools.chain(
-            (c for c in candidates if c in self.awaiting_head and not c.unchecked),
+            (c for c in candidates if c in self.awaiting_head and not c.is_starting()),
             (c for c in candidates if c in self.receiving),
             (c for c in candidates if c.is_idle()),
         )

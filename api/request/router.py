@@ -6,7 +6,6 @@ never becomes a separator. ``{name}`` matches one segment and ``{name*}`` the re
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, Literal
 
@@ -19,10 +18,8 @@ from discovery.core.acl import Permission
 Kind = Literal["read", "write", "stream", "plain"]
 Scope = Literal["path", "query", "each", "all", "default", "consul key", "consul keys"]
 
-_PREFIX_WORDS: Final = frozenset({"api", "v1", "v3"})  # too common to suggest a path on their own
-_SUGGEST_CHARS_MAX: Final = 128
-_SUGGEST_SEGMENTS_MAX: Final = 10
-_SIMILARITY_MIN: Final = 0.8
+_STEM_CHARS: Final = 5  # segments that agree this far count as similar: health and healthz, service and services
+_PREFIX_STEMS: Final = frozenset({"api", "v1", "v3"})  # too common to suggest a path on their own
 
 
 class AccessRule(msgspec.Struct, frozen=True, kw_only=True):
@@ -108,11 +105,7 @@ class Router:
 
     def __init__(self, routes: Iterable[Route]) -> None:
         self.routes: Final = tuple(routes)
-        self._literals: Final = {
-            route.name: frozenset(part for part in route.pattern.split("/") if part and not part.startswith("{"))
-            for route in self.routes
-        }
-        self._words: Final = frozenset[str]().union(*self._literals.values())
+        self._stems: Final = {route.pattern: _stems(route.pattern) for route in self.routes}
         self._root = _Node()
         for route in self.routes:
             self._add(route)
@@ -157,26 +150,21 @@ class Router:
     def nearest(self, path: str) -> str | None:
         """Return the pattern that is most similar to an unmatched path, or ``None`` if none is similar.
 
-        The cost is bounded, because any client can cause a 404.
+        Any client can cause a 404, so this compares sets instead of computing edit distances.
         """
-        segments = [segment for segment in path[:_SUGGEST_CHARS_MAX].lower().split("/") if segment]
-        matches = {word: _closest(word, self._words) for word in set(segments[:_SUGGEST_SEGMENTS_MAX])}
-        words = {match for match in matches.values() if match}
-        if words <= _PREFIX_WORDS:
-            return None
+        stems, depth = _stems(path), path.rstrip("/").count("/")
+        distinctive = stems - _PREFIX_STEMS
 
-        def rank(route: Route) -> tuple[int, int, int]:
-            literals = self._literals[route.name]
-            return -len(literals & words), len(literals - words), abs(route.pattern.count("/") - len(segments))
+        def rank(pattern: str) -> tuple[int, int, int]:
+            own = self._stems[pattern]
+            return -len(own & stems), len(own - stems), abs(pattern.count("/") - depth)
 
-        candidates = (route for route in self.routes if self._literals[route.name] & words - _PREFIX_WORDS)
-        return min(candidates, key=rank).pattern
+        return min((pattern for pattern, own in self._stems.items() if own & distinctive), key=rank, default=None)
 
 
-def _closest(word: str, words: frozenset[str]) -> str | None:
-    if word in words:
-        return word
-    return next(iter(difflib.get_close_matches(word, words, 1, _SIMILARITY_MIN)), None)
+def _stems(path: str) -> frozenset[str]:
+    """Return the first characters of each literal segment."""
+    return frozenset(part[:_STEM_CHARS] for part in path.lower().split("/") if part and not part.startswith("{"))
 
 
 def _parameter_child(node: _Node, parameter: str) -> _Node:

@@ -1,27 +1,27 @@
-// One request to the node that served the page, with the token that was typed.
+// Requests to the node that served the web UI, with the token that the user entered.
 
-const ROOT = new URL("../", import.meta.url); // also behind a proxy that puts a path before ours
+const ROOT = new URL("../", import.meta.url); // also works behind a proxy that adds a path prefix
 const TOKEN = "discovery-token";
-const PATIENCE_MS = 12_000;
+const TIMEOUT_MS = 12_000;
 
-/** The node answered, and refused. `detail` says why and, for want of a right, which. */
-export class Refused extends Error {
+/** An error response from the node. The message is the problem's `detail`. */
+export class ApiError extends Error {
   constructor(status, problem) {
     const text = problem.detail || problem.title || `HTTP ${status}`;
     super(text[0].toUpperCase() + text.slice(1));
     this.status = status;
   }
 
-  /** It is about who asks: another token may help. */
-  get forRights() {
+  /** Whether it is an authentication or permission error, which another token may fix. */
+  get isAuthError() {
     return this.status === 401 || this.status === 403;
   }
 }
 
-/** What every answer tells of the node. */
+/** The node's state, from the headers of its latest response. */
 export const node = { id: "", history: "", revision: 0, staleMs: 0, clockMs: 0 };
 
-/** The cluster's time: of the browser, set right by the node's answers where they differ by more than their precision. */
+/** The cluster's time: the browser's clock, corrected by the `Date` header if they differ by more than 2 s. */
 export const now = () => Date.now() + node.clockMs;
 
 export const token = {
@@ -29,32 +29,35 @@ export const token = {
   set: (value) => (value ? sessionStorage.setItem(TOKEN, value) : sessionStorage.removeItem(TOKEN)),
 };
 
-function heard(headers) {
+function recordHeaders(headers) {
   node.id = headers.get("X-Registry-Node") ?? node.id;
   node.history = headers.get("X-Registry-History") ?? node.history;
   node.revision = Math.max(node.revision, Number(headers.get("X-Registry-Revision")));
   node.staleMs = Number(headers.get("X-Registry-Staleness-Ms") ?? node.staleMs);
-  const off = Date.parse(headers.get("Date")) + 500 - Date.now();
-  node.clockMs = Math.abs(off) > 2000 ? off : 0;
+  const offsetMs = Date.parse(headers.get("Date")) + 500 - Date.now();
+  node.clockMs = Math.abs(offsetMs) > 2000 ? offsetMs : 0;
 }
 
-/** The response to a request below the root; its body is still to be read. `known`: the ETag that one has. Throws Refused, or TypeError for no answer. */
-export async function open(path, { method = "GET", body, signal, known } = {}) {
+/**
+ * Send a request and return the response with its body unread. `etag` is sent as If-None-Match.
+ * Throws ApiError for an error response, and TypeError if there is no response.
+ */
+export async function open(path, { method = "GET", body, signal, etag } = {}) {
   const headers = token.get() ? { Authorization: `Bearer ${token.get()}` } : {};
-  if (known) headers["If-None-Match"] = known;
-  const sent = body === undefined ? undefined : JSON.stringify(body);
-  const response = await fetch(new URL(path, ROOT), { method, headers, body: sent, signal, cache: "no-store" });
-  heard(response.headers);
+  if (etag) headers["If-None-Match"] = etag;
+  const payload = body === undefined ? undefined : JSON.stringify(body);
+  const response = await fetch(new URL(path, ROOT), { method, headers, body: payload, signal, cache: "no-store" });
+  recordHeaders(response.headers);
   if (response.ok || response.status === 304) return response;
-  throw new Refused(response.status, await response.json().catch(() => ({})));
+  throw new ApiError(response.status, await response.json().catch(() => ({})));
 }
 
-/** The JSON that a request is answered with, `null` for none. */
-export async function ask(path, options = {}) {
-  const response = await open(path, { signal: AbortSignal.timeout(PATIENCE_MS), ...options });
+/** Send a request and return its JSON body, or `null` for 204. */
+export async function fetchJson(path, options = {}) {
+  const response = await open(path, { signal: AbortSignal.timeout(TIMEOUT_MS), ...options });
   return response.status === 204 ? null : response.json();
 }
 
-export const pathOf = (one) =>
-  `api/v1/namespaces/${encodeURIComponent(one.namespace)}/services/${encodeURIComponent(one.service)}` +
-  `/instances/${encodeURIComponent(one.id)}`;
+export const pathOf = (instance) =>
+  `api/v1/namespaces/${encodeURIComponent(instance.namespace)}/services/${encodeURIComponent(instance.service)}` +
+  `/instances/${encodeURIComponent(instance.id)}`;

@@ -1,61 +1,61 @@
-// The three dialogs: an instance with all that is known of it, a question before anything changes, and the token.
+// The dialogs: instance details, confirmation of an action, and token entry.
 
-import { Refused, ask, now, pathOf, token } from "./api.js";
-import { did, why } from "./events.js";
+import { ApiError, fetchJson, now, pathOf, token } from "./api.js";
+import { labelOf, reasonOf } from "./events.js";
 import { nameOf, remaining } from "./list.js";
-import { clock, element, say, shown, shownLines, span } from "./text.js";
+import { clock, element, setText, printable, printableLines, span } from "./text.js";
 
 const EVENTS = 8;
 
-const CHANGED = "It has changed meanwhile, and nothing was done: look at it again.";
+const CHANGED = "The instance has changed in the meantime, so nothing was done. Review it and try again.";
 
-/** What can be done to an instance; `act` sees to it that who took its place meanwhile is left alone. */
+/** The actions on an instance. `act` makes sure that they do not affect a replacement with the same ID. */
 const ACTIONS = {
   drain: {
     label: "Drain",
-    when: (one) => one.status === "ready",
-    text: "DNS stops answering it at once. It stays registered, and connections that are open go on.",
-    done: "is draining: DNS answers it no more",
-    send: (one) => ["PUT", `${pathOf(one)}/status`, { status: "draining" }],
+    when: (item) => item.status === "ready",
+    text: "The instance is removed from DNS immediately. It stays registered, and open connections are not affected.",
+    done: "is draining and no longer in DNS",
+    send: (item) => ["PUT", `${pathOf(item)}/status`, { status: "draining" }],
   },
   restore: {
     label: "Return to service",
-    when: (one) => one.status !== "ready",
-    text: "DNS answers it again.",
+    when: (item) => item.status !== "ready",
+    text: "The instance is added to DNS again.",
     done: "is back in service",
-    send: (one) => ["PUT", `${pathOf(one)}/status`, { status: "ready" }],
+    send: (item) => ["PUT", `${pathOf(item)}/status`, { status: "ready" }],
   },
   remove: {
     label: "Deregister",
-    grave: true,
+    danger: true,
     when: () => true,
-    text: "It leaves the registry and DNS at once. If its program still runs, it will register again: drain it instead, or stop it first.",
+    text: "The instance is removed from the registry and DNS immediately. If its process is still running, it will register again; drain it instead, or stop it first.",
     done: "is deregistered",
-    send: (one) => ["DELETE", pathOf(one)],
+    send: (item) => ["DELETE", pathOf(item)],
   },
 };
 
-/** Do it to the instance that was shown: known by its lease or, where it has none, by its revision. */
-async function act(action, one) {
-  const [method, path, body] = action.send(one);
-  if (one.lease) return ask(`${path}?lease=${one.lease.id}`, { method, body });
-  if (method === "DELETE") return ask(`${path}?if_revision=${one.revision}`, { method });
-  // A status takes no such condition: what changes within these milliseconds can be undone by another click.
-  const { revision } = await ask(pathOf(one));
-  if (revision !== one.revision) throw new Refused(412, {});
-  return ask(path, { method, body });
+/** Apply the action to the displayed instance, identified by its lease or, if it has none, by its revision. */
+async function act(action, item) {
+  const [method, path, body] = action.send(item);
+  if (item.lease) return fetchJson(`${path}?lease=${item.lease.id}`, { method, body });
+  if (method === "DELETE") return fetchJson(`${path}?if_revision=${item.revision}`, { method });
+  // A status change has no if_revision. A wrong one in this short window can be undone with another click.
+  const { revision } = await fetchJson(pathOf(item));
+  if (revision !== item.revision) throw new ApiError(412, {});
+  return fetchJson(path, { method, body });
 }
 
 const $ = (id) => document.getElementById(id);
 
-function button(label, run, grave = false) {
-  const made = element(grave ? "button.grave" : "button", label);
-  made.type = "button";
-  made.addEventListener("click", run);
-  return made;
+function button(label, run, danger = false) {
+  const control = element(danger ? "button.danger" : "button", label);
+  control.type = "button";
+  control.addEventListener("click", run);
+  return control;
 }
 
-/** The token: asked for when the registry wants one, kept until the tab is closed, sent to this node alone. */
+/** The token dialog. The token is stored until the tab is closed, and sent only to this node. */
 export class TokenDialog {
   constructor(changed) {
     const dialog = $("token-dialog");
@@ -74,128 +74,128 @@ export class TokenDialog {
     $("token-cancel").addEventListener("click", () => dialog.close());
   }
 
-  /** `reason`: why the last request was refused, or "". */
+  /** `reason`: the error of the last request, or "". */
   open(reason = "") {
-    say($("token-reason"), reason);
+    setText($("token-reason"), reason);
     $("token-field").value = token.get();
     $("token-forget").hidden = !token.get();
     $("token-dialog").showModal();
   }
 }
 
-/** An instance, as it is while the dialog is open; of one that is gone what was known last, and what happened to it. */
+/** The live details of an instance. For a removed instance, its last known details and its events. */
 export class InstanceDialog {
   #dialog = $("instance-dialog");
-  #one = null;
+  #item = null;
   #events;
   #token;
-  #told;
+  #notify;
 
-  constructor({ events, token: dialog, told }) {
+  constructor({ events, token: dialog, notify }) {
     this.#events = events;
     this.#token = dialog;
-    this.#told = told;
+    this.#notify = notify;
     $("instance-close").addEventListener("click", () => this.#dialog.close());
     $("confirm-cancel").addEventListener("click", () => $("confirm").close());
   }
 
-  /** `one`: an instance, or the event of its death. */
-  open(one) {
-    this.#one = one;
-    this.draw(one.addresses ? one : undefined);
+  /** `item`: an instance, or the event of its failure. */
+  open(item) {
+    this.#item = item;
+    this.draw(item.addresses ? item : undefined);
     this.#dialog.showModal();
   }
 
-  /** The registry changed: `find` gives the instance as it is now. */
+  /** Redraw after a registry change. `find` returns the current version of the instance. */
   update(find) {
-    if (this.#dialog.open) this.draw(find(this.#one));
+    if (this.#dialog.open) this.draw(find(this.#item));
   }
 
   draw(instance) {
-    const one = instance ?? this.#one;
+    const item = instance ?? this.#item;
     const gone = !instance;
-    this.#one = one;
-    say($("instance-name"), shown(one.id));
-    say($("instance-where"), `${one.service} in ${one.namespace}`);
-    say($("instance-state"), gone ? "is not registered" : stateOf(one));
-    $("instance-state").dataset.status = gone ? "gone" : one.status;
-    this.#facts(one);
-    const actions = gone ? [] : Object.values(ACTIONS).filter((action) => action.when(one));
+    this.#item = item;
+    setText($("instance-name"), printable(item.id));
+    setText($("instance-where"), `${item.service} in ${item.namespace}`);
+    setText($("instance-state"), gone ? "is not registered" : stateOf(item));
+    $("instance-state").dataset.status = gone ? "gone" : item.status;
+    this.#facts(item);
+    const actions = gone ? [] : Object.values(ACTIONS).filter((action) => action.when(item));
     const labels = actions.map((action) => action.label).join();
     if ($("instance-actions").dataset.labels !== labels) {
       $("instance-actions").dataset.labels = labels;
-      $("instance-actions").replaceChildren(...actions.map((it) => button(`${it.label}…`, () => this.#confirm(it), it.grave)));
+      $("instance-actions").replaceChildren(...actions.map((action) => button(`${action.label}…`, () => this.#confirm(action), action.danger)));
     }
   }
 
-  #facts(one) {
-    const events = this.#events.of(one.namespace, one.service, one.id, EVENTS);
-    const stamp = `${one.namespace}/${one.service}/${one.id} ${one.revision} ${events[0]?.revision}`;
+  #facts(item) {
+    const events = this.#events.of(item.namespace, item.service, item.id, EVENTS);
+    const stamp = `${item.namespace}/${item.service}/${item.id} ${item.revision} ${events[0]?.revision}`;
     if ($("instance-facts").dataset.stamp === stamp) return;
     $("instance-facts").dataset.stamp = stamp;
-    $("instance-facts").replaceChildren(...factsOf(one).flatMap(([name, values]) =>
-      [element("dt", name), ...values.map((value) => element("dd", shownLines(value, 4000)))]));
+    $("instance-facts").replaceChildren(...factsOf(item).flatMap(([name, values]) =>
+      [element("dt", name), ...values.map((value) => element("dd", printableLines(value, 4000)))]));
     $("instance-events").replaceChildren(...events.map((event) =>
-      element("li", element("time", clock(Date.parse(event.time), now())), ` ${[did(event), shown(why(event))].filter(Boolean).join(": ")}`)));
+      element("li", element("time", clock(Date.parse(event.time), now())), ` ${[labelOf(event), printable(reasonOf(event))].filter(Boolean).join(": ")}`)));
   }
 
   #confirm(action) {
-    const one = this.#one;
-    say($("confirm-title"), `${action.label} ${shown(one.id)}?`);
-    say($("confirm-text"), action.text);
-    say($("confirm-error"), "");
-    const sure = button(action.label, () => this.#act(action, one, sure), action.grave);
-    $("confirm-actions").replaceChildren($("confirm-cancel"), sure);
+    const item = this.#item;
+    setText($("confirm-title"), `${action.label} ${printable(item.id)}?`);
+    setText($("confirm-text"), action.text);
+    setText($("confirm-error"), "");
+    const confirmButton = button(action.label, () => this.#act(action, item, confirmButton), action.danger);
+    $("confirm-actions").replaceChildren($("confirm-cancel"), confirmButton);
     $("confirm").showModal();
     $("confirm-cancel").focus();
   }
 
-  async #act(action, one, sure) {
-    sure.disabled = true;
+  async #act(action, item, confirmButton) {
+    confirmButton.disabled = true;
     try {
-      await act(action, one);
+      await act(action, item);
       $("confirm").close();
       if (action === ACTIONS.remove) this.#dialog.close();
-      this.#told(`${shown(one.id)} ${action.done}.`);
+      this.#notify(`${printable(item.id)} ${action.done}.`);
     } catch (error) {
       this.#failed(error);
     } finally {
-      sure.disabled = false;
+      confirmButton.disabled = false;
     }
   }
 
   #failed(error) {
-    const known = error instanceof Refused;
-    const text = known ? (error.status === 412 ? CHANGED : error.message) : "No answer: it may or may not have happened. The list shows what is.";
-    $("confirm-error").replaceChildren(shown(text, 600));
-    if (known && error.forRights) {
+    const hasResponse = error instanceof ApiError;
+    const text = hasResponse ? (error.status === 412 ? CHANGED : error.message) : "No response, so the change may or may not have been applied. The list shows the current state.";
+    $("confirm-error").replaceChildren(printable(text, 600));
+    if (hasResponse && error.isAuthError) {
       $("confirm-error").append(" ", button("Use another token…", () => this.#token.open(error.message)));
     }
   }
 }
 
-function stateOf(one) {
-  const seconds = remaining(one);
-  if (!one.lease) return `${nameOf(one.status)}, registered for good`;
+function stateOf(item) {
+  const seconds = remaining(item);
+  if (!item.lease) return `${nameOf(item.status)}, no expiry`;
   const left = seconds === null ? "" : `; ${span(Math.ceil(seconds))} left`;
-  return `${nameOf(one.status)}, on a lease of ${span(one.lease.ttl)}${left}`;
+  return `${nameOf(item.status)}, lease TTL ${span(item.lease.ttl)}${left}`;
 }
 
 const checkOf = ({ type, address, port, path, service, interval }) =>
   `${type} ${address.includes(":") ? `[${address}]` : address}:${port}${path ?? ""}${service ? ` ${service}` : ""} every ${span(interval)}`;
 
-function factsOf(one) {
-  if (!one.addresses) return [];
+function factsOf(item) {
+  if (!item.addresses) return [];
   const port = (each) => `${each.port}/${each.protocol}${each.name ? ` ${each.name}` : ""}`;
-  const network = (place) => (one.networks?.[place] ? ` on ${one.networks[place]}` : "");
+  const network = (place) => (item.networks?.[place] ? ` on ${item.networks[place]}` : "");
   return [
-    ["DNS", one.dns],
-    ["Address", one.addresses.map((address, place) => address + network(place))],
-    ["Ports", one.ports.map(port)],
-    ["Checks", (one.checks ?? []).map(checkOf)],
-    ["Weight", one.weight === 1 && one.priority === 0 ? [] : [`${one.weight}, priority ${one.priority}`]],
-    ["Tags", one.tags],
-    ...Object.entries(one.meta).map(([name, value]) => [shown(name), [value]]),
-    ["Revision", [`${one.revision}, created at ${one.created_revision}`]],
+    ["DNS", item.dns],
+    ["Address", item.addresses.map((address, place) => address + network(place))],
+    ["Ports", item.ports.map(port)],
+    ["Checks", (item.checks ?? []).map(checkOf)],
+    ["Weight", item.weight === 1 && item.priority === 0 ? [] : [`${item.weight}, priority ${item.priority}`]],
+    ["Tags", item.tags],
+    ...Object.entries(item.meta).map(([name, value]) => [printable(name), [value]]),
+    ["Revision", [`${item.revision}, created at ${item.created_revision}`]],
   ].filter(([, values]) => values.length);
 }

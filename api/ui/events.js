@@ -1,35 +1,35 @@
-// What happened, in words, the newest first. What one change did to many instances of a service is one line.
+// The event log, newest first. Events of one revision, kind and service are merged into one line.
 
-import { clock, element, many, say, shown, span } from "./text.js";
-import { DEATHS } from "./registry.js";
+import { clock, element, many, setText, printable, span } from "./text.js";
+import { FAILURES } from "./registry.js";
 
-const KEPT = 10_000; // as many as a node keeps
+const EVENTS_MAX = 10_000; // as many as a node stores
 const LINES = 200;
 
-const DID = {
+const LABELS = {
   registered: "registered",
-  updated: "changed",
-  deregistered: "left",
-  drained: "left, drained",
-  expired: "died",
-  container_died: "died",
+  updated: "updated",
+  deregistered: "deregistered",
+  drained: "drained",
+  expired: "expired",
+  container_died: "container died",
   check_failed: "failed its check",
-  revoked: "left",
-  braked: "is silent, but kept",
+  revoked: "revoked",
+  braked: "held by the brake",
 };
 
-/** Why an instance died, or what changed. */
-export function why(event) {
+/** Describe why an instance failed, or what changed. */
+export function reasonOf(event) {
   const silence = event.last_heartbeat && (Date.parse(event.time) - Date.parse(event.last_heartbeat)) / 1000;
-  if (event.kind === "expired") return silence ? `no heartbeat for ${span(silence)}` : "not one heartbeat came";
-  if (event.kind === "braked") return "so many went silent that its service would be nearly empty";
+  if (event.kind === "expired") return silence ? `no heartbeat for ${span(silence)}` : "no heartbeat received";
+  if (event.kind === "braked") return "too many instances of its service missed their heartbeats";
   if (event.kind === "revoked") return event.detail || "its lease was revoked";
   return event.detail.replace(/^status (\S+) -> (\S+)$/, "$1 → $2").replace("not_ready", "not ready");
 }
 
-export const did = (event) => DID[event.kind] ?? event.kind;
+export const labelOf = (event) => LABELS[event.kind] ?? event.kind;
 
-/** Events as they come, oldest first, and the element that shows them. */
+/** The received events, oldest first, and the element that displays them. */
 export class Events {
   all = [];
   #list;
@@ -41,20 +41,20 @@ export class Events {
 
   add(events) {
     this.all.push(...events);
-    if (this.all.length > KEPT) this.all.splice(0, this.all.length - KEPT);
+    if (this.all.length > EVENTS_MAX) this.all.splice(0, this.all.length - EVENTS_MAX);
   }
 
-  /** Of one instance, newest first. */
-  of(namespace, service, id, most) {
+  /** Return the events of one instance, newest first. */
+  of(namespace, service, id, limit) {
     const found = [];
-    for (let place = this.all.length; place-- && found.length < most; ) {
-      const one = this.all[place];
-      if (one.id === id && one.service === service && one.namespace === namespace) found.push(one);
+    for (let place = this.all.length; place-- && found.length < limit; ) {
+      const event = this.all[place];
+      if (event.id === id && event.service === service && event.namespace === namespace) found.push(event);
     }
     return found;
   }
 
-  /** Show those of the selected service, or of all. */
+  /** Display the events of the selected service, or of all services. */
   draw(selected, now) {
     const groups = this.#groups(selected);
     const keys = new Set(groups.map((group) => group.key));
@@ -91,11 +91,11 @@ export class Events {
 }
 
 function lineOf(event) {
-  const link = element("a.who");
+  const link = element("a.subject");
   link.href = `#${event.namespace}/${event.service}`;
-  const line = element("li.event", element("time"), element("p", link, " ", element("span.did")), element("p.why"));
-  line.classList.toggle("death", DEATHS.has(event.kind));
-  line.classList.toggle("birth", event.kind === "registered");
+  const line = element("li.event", element("time"), element("p", link, " ", element("span.kind")), element("p.reason"));
+  line.classList.toggle("failure", FAILURES.has(event.kind));
+  line.classList.toggle("registration", event.kind === "registered");
   return line;
 }
 
@@ -104,10 +104,10 @@ function fill(line, events, now) {
   const time = Date.parse(event.time);
   const [when, what, reason] = line.children;
   when.dateTime = event.time;
-  say(when, clock(time, now));
-  say(what.firstChild, events.length > 1 ? many(events.length, "instance") : shown(event.id));
-  say(what.lastChild, did(event));
-  const told = events.length === 1 && event.id.startsWith(event.service); // web-0 says that it is of web
-  const where = event.namespace === "default" ? (told ? "" : event.service) : `${event.namespace}/${event.service}`;
-  say(reason, [where, shown(why(event))].filter(Boolean).join(" · "));
+  setText(when, clock(time, now));
+  setText(what.firstChild, events.length > 1 ? many(events.length, "instance") : printable(event.id));
+  setText(what.lastChild, labelOf(event));
+  const implied = events.length === 1 && event.id.startsWith(event.service); // the ID web-0 already names the service web
+  const where = event.namespace === "default" ? (implied ? "" : event.service) : `${event.namespace}/${event.service}`;
+  setText(reason, [where, printable(reasonOf(event))].filter(Boolean).join(" · "));
 }

@@ -1,22 +1,22 @@
-// The rows of the list of instances: a service, one that lives with its lease running down, one that died and why.
+// The rows of the instance table: a service, a live instance with its remaining lease, or a failed one with the reason.
 
 import { now } from "./api.js";
-import { did, why } from "./events.js";
-import { count, element, say, shown, span } from "./text.js";
+import { labelOf, reasonOf } from "./events.js";
+import { count, element, setText, printable, span } from "./text.js";
 
-const LATE = 0.5; // of a lease: by then a client that renews in time has done so twice
+const LATE = 0.5; // fraction of the TTL; a healthy client has sent two heartbeats by then
 const LAST = 0.2;
 
 const cell = (name, ...children) => {
-  const made = element(`span.${name}`, ...children);
-  made.role = name === "name" ? "rowheader" : "gridcell";
-  return made;
+  const node = element(`span.${name}`, ...children);
+  node.role = name === "name" ? "rowheader" : "gridcell";
+  return node;
 };
 
 const rowOf = (kind, ...cells) => {
-  const made = element(`div.row.${kind}`, ...cells);
-  made.role = "row";
-  return made;
+  const node = element(`div.row.${kind}`, ...cells);
+  node.role = "row";
+  return node;
 };
 
 export function make(row) {
@@ -36,8 +36,8 @@ export function fill(target, row) {
 
 export const nameOf = (status) => (status === "not_ready" ? "not ready" : status);
 
-/** Address and ports as one would type them. */
-export function reach(instance) {
+/** Format the first address and port, followed by the number of other ports. */
+export function formatEndpoint(instance) {
   const [address] = instance.addresses;
   const host = address.includes(":") ? `[${address}]` : address;
   const ports = instance.ports.map((port) => port.port);
@@ -45,7 +45,7 @@ export function reach(instance) {
   return `${host}:${ports[0]}${ports.length > 1 ? ` +${ports.length - 1}` : ""}`;
 }
 
-/** What remains of a lease now, in seconds; `null` while the leader has not said it. */
+/** Return the remaining lease time in seconds, or `null` until the leader has reported it. */
 export function remaining(instance) {
   if (!instance.left) return null;
   return Math.max(0, instance.left.seconds - (performance.now() - instance.left.at) / 1000);
@@ -53,15 +53,15 @@ export function remaining(instance) {
 
 function fillInstance(target, instance) {
   const [name, address, status, lease, about] = target.children;
-  say(name, shown(instance.id));
-  say(address, reach(instance));
-  say(status, nameOf(instance.status));
-  say(about, shown(instance.tags.join(" · "), 120));
+  setText(name, printable(instance.id));
+  setText(address, formatEndpoint(instance));
+  setText(status, nameOf(instance.status));
+  setText(about, printable(instance.tags.join(" · "), 120));
   target.dataset.status = instance.status;
   fillLease(lease, instance);
 }
 
-/** The bar stands where the lease will be in a second, and takes that second to get there. */
+/** Animate the bar over one second to the value that the lease will have then. */
 function fillLease(target, instance) {
   const [bar, left] = target.children;
   const seconds = remaining(instance);
@@ -70,22 +70,22 @@ function fillLease(target, instance) {
   bar.hidden = !ttl;
   target.dataset.state = part === null ? "unknown" : part < LAST ? "last" : part < LATE ? "late" : "good";
   bar.firstChild.style.transform = `scaleX(${part === null ? 1 : Math.max(0, seconds - 1) / ttl})`;
-  say(left, !instance.lease ? "for good" : part === null ? "…" : span(Math.ceil(seconds)));
+  setText(left, !instance.lease ? "no expiry" : part === null ? "…" : span(Math.ceil(seconds)));
 }
 
 function fillDead(target, event) {
   const [name, when, cause] = target.children;
-  say(name, shown(event.id));
-  say(when, `${did(event)} ${span((now() - Date.parse(event.time)) / 1000)} ago`);
-  say(cause, shown(why(event)));
+  setText(name, printable(event.id));
+  setText(when, `${labelOf(event)} ${span((now() - Date.parse(event.time)) / 1000)} ago`);
+  setText(cause, printable(reasonOf(event)));
 }
 
 function fillService(target, service) {
   const [name, address, status] = target.children;
-  say(name.firstChild, service.name);
-  say(name.lastChild, service.namespace === "default" ? "" : service.namespace);
-  say(address, dnsOf(service));
-  say(status, health(service));
+  setText(name.firstChild, service.name);
+  setText(name.lastChild, service.namespace === "default" ? "" : service.namespace);
+  setText(address, dnsOf(service));
+  setText(status, health(service));
   target.dataset.health = service.ready < service.size || (!service.size && service.missing) ? "some" : "all";
 }
 
@@ -95,9 +95,9 @@ function dnsOf(service) {
   return first ? first.dns[0] : "";
 }
 
-/** How a service is, in words. */
+/** Summarize the health of a service. */
 export function health(service) {
   const size = service.size;
-  if (!size) return service.missing ? "nobody is left" : service.settings?.type === "external" ? "external" : "no instances";
+  if (!size) return service.missing ? "all failed" : service.settings?.type === "external" ? "external" : "no instances";
   return service.ready === size ? `${count(size)} ready` : `${service.ready} of ${size} ready`;
 }

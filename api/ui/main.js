@@ -1,38 +1,38 @@
-// The page: what is known, what is asked for, and when what is drawn. Changes are drawn once a frame, however many came.
+// The entry point: state, requests and rendering. Changes are rendered at most once per animation frame.
 
-import { Refused, ask, node, now, open, token } from "./api.js";
+import { ApiError, fetchJson, node, now, open } from "./api.js";
 import { Cluster } from "./cluster.js";
 import { InstanceDialog, TokenDialog } from "./dialogs.js";
 import { Events } from "./events.js";
-import { Watch } from "./follow.js";
+import { Watch } from "./watch.js";
 import { Keys } from "./keys.js";
 import * as list from "./list.js";
 import { Registry, rowsOf } from "./registry.js";
 import { Rows } from "./rows.js";
 import * as services from "./services.js";
 import * as status from "./status.js";
-import { element, say } from "./text.js";
+import { element, setText } from "./text.js";
 
 const TICK_MS = 1000;
-const SILENT_MS = 40_000; // the node says something every 15 s: a connection that says nothing for so long is none
+const SILENT_MS = 40_000; // the node sends a line at least every 15 s, so a connection this quiet is dead
 const KEYS = "#/keys";
-const TOLD_MS = 6000;
-const LEASES_MAX = 30; // asked for at once: their names stand in the URL
+const TOAST_MS = 6000;
+const LEASES_MAX = 30; // per request, because the names go in the URL
 
 const $ = (id) => document.getElementById(id);
 const view = { selected: "", find: "", show: "all" };
-const link = { live: false, error: null, heard: performance.now(), at: 0, away: false };
+const link = { live: false, error: null, lastLineAt: performance.now(), at: 0, unreachable: false };
 
 let registry = new Registry();
-let coming = null; // the state that is read anew, while the old one is still shown
-let since = null; // events up to here are known
+let reloading = null; // the state being reloaded, while the old one is still displayed
+let since = null; // events are loaded up to this revision
 let drawing = false;
 
 const cluster = new Cluster($("cluster"));
 const events = new Events($("events").querySelector("ol"));
 const tokens = new TokenDialog(restart);
 const keys = new Keys();
-const dialog = new InstanceDialog({ events, token: tokens, told: tell });
+const dialog = new InstanceDialog({ events, token: tokens, notify: showToast });
 
 const table = new Rows($("table").querySelector(".scroll"), $("table").querySelector(".space"), {
   make: list.make,
@@ -45,38 +45,38 @@ const index = new Rows($("services").querySelector(".scroll"), $("services").que
   open: (row) => select(row.service?.key ?? ""),
 });
 
-// What is known
+// State
 
 let watch = watchOf({});
 
 function watchOf(scope) {
   return new Watch(scope, {
-    begun: () => {
-      coming = new Registry();
-      if (!registry.synced) registry = coming;
+    reset: () => {
+      reloading = new Registry();
+      if (!registry.synced) registry = reloading;
     },
     changed: (lines) => {
-      link.heard = performance.now();
-      for (const line of lines) (coming ?? registry).take(line);
-      if (coming?.synced) [registry, coming, since] = [coming, null, null];
-      if (registry.synced && lines.some((line) => line.kind !== "progress")) follow();
+      link.lastLineAt = performance.now();
+      for (const line of lines) (reloading ?? registry).applyLine(line);
+      if (reloading?.synced) [registry, reloading, since] = [reloading, null, null];
+      if (registry.synced && lines.some((line) => line.kind !== "progress")) loadEvents();
       draw();
     },
     live: (live, error) => {
-      link.heard = performance.now();
+      link.lastLineAt = performance.now();
       [link.live, link.error] = [live, error ?? null];
-      if (error instanceof Refused && error.status === 403 && !scope.service) narrow(scope, error).catch(() => {});
+      if (error instanceof ApiError && error.status === 403 && !scope.service) narrow(scope, error).catch(() => {});
       draw();
     },
   });
 }
 
-/** The token is not for all of the scope: show a namespace that it is for, or a service. */
+/** The token cannot read the entire scope, so switch to a namespace or service that it can read. */
 async function narrow(scope, error) {
   const { namespace } = scope;
   const found = namespace
-    ? (await ask(`api/v1/namespaces/${namespace}/services`)).services.map((service) => `${namespace}/${service.name}`)
-    : (await ask("api/v1/namespaces")).namespaces;
+    ? (await fetchJson(`api/v1/namespaces/${namespace}/services`)).services.map((service) => `${namespace}/${service.name}`)
+    : (await fetchJson("api/v1/namespaces")).namespaces;
   if (!found.length) return;
   const options = found.map((name) => element("option", name));
   if (namespace) [...$("scope").options].find((option) => option.value === namespace).replaceWith(...options);
@@ -90,7 +90,7 @@ function scopeOf(name) {
   return service ? { namespace, service } : { namespace };
 }
 
-/** Begin anew: with another token, or another part of the registry. */
+/** Start again with another token or scope. */
 function restart(scope = {}) {
   watch.stop();
   if (!scope.namespace) $("scope").hidden = true;
@@ -100,11 +100,11 @@ function restart(scope = {}) {
   watch = watchOf(scope);
   watch.start();
   draw();
-  askCluster();
+  loadCluster();
 }
 
-/** One request at a time; what is asked for meanwhile is one more after it. */
-function one(run) {
+/** Wrap `run` so that calls never overlap. Calls made meanwhile result in one more run. */
+function serialized(run) {
   let running = false;
   let again = false;
   return async function next() {
@@ -117,45 +117,45 @@ function one(run) {
   };
 }
 
-const follow = one(async () => {
-  const known = registry;
+const loadEvents = serialized(async () => {
+  const current = registry;
   try {
     const response = await open(since === null ? "api/v1/events" : `api/v1/events?since=${since}`);
-    const happened = (await response.json()).events;
-    if (known !== registry) return follow(); // the state was read anew: it needs to hear of all who died
+    const newEvents = (await response.json()).events;
+    if (current !== registry) return loadEvents(); // the state was reloaded and needs all failure events
     if (since === null) events.all = [];
     since = Number(response.headers.get("X-Registry-Revision"));
-    events.add(happened);
-    for (const event of happened) registry.happened(event, now());
+    events.add(newEvents);
+    for (const event of newEvents) registry.applyEvent(event, now());
     draw();
   } catch (error) {
-    if (error instanceof Refused && error.status === 410) since = null;
+    if (error instanceof ApiError && error.status === 410) since = null;
     throw error;
   }
 });
 
-const askCluster = one(async () => {
+const loadCluster = serialized(async () => {
   try {
-    cluster.draw(await ask("api/v1/cluster"));
-    [link.away, link.at] = [false, now()];
-    if (since !== null && node.revision > since) follow();
+    cluster.draw(await fetchJson("api/v1/cluster"));
+    [link.unreachable, link.at] = [false, now()];
+    if (since !== null && node.revision > since) loadEvents();
   } catch (error) {
-    link.away = !(error instanceof Refused);
+    link.unreachable = !(error instanceof ApiError);
   }
   draw();
 });
 
-const readKeys = one(() => keys.read($("find").value));
+const readKeys = serialized(() => keys.read($("find").value));
 
-/** Ask what remains of the leases that are seen. */
-const askLeases = one(async () => {
+/** Refresh the remaining lease times of the visible instances. */
+const loadLeases = serialized(async () => {
   const seen = table.seen.filter((row) => row.instance?.lease).map((row) => row.instance);
   const batches = [...Map.groupBy(seen, (instance) => instance.namespace)].flatMap(([namespace, all]) =>
     Array.from({ length: Math.ceil(all.length / LEASES_MAX) }, (_, part) =>
       [namespace, all.slice(part * LEASES_MAX, (part + 1) * LEASES_MAX)]));
   for (const [namespace, instances] of batches) {
     const names = instances.map((each) => `${each.service}/${each.id}`).join();
-    const { leases } = await ask(`api/v1/namespaces/${namespace}/leases?instances=${names}`);
+    const { leases } = await fetchJson(`api/v1/namespaces/${namespace}/leases?instances=${names}`);
     const at = performance.now();
     for (const { service, id, remaining } of leases) {
       const instance = registry.services.get(`${namespace}/${service}`)?.live.get(id);
@@ -164,7 +164,7 @@ const askLeases = one(async () => {
   }
 });
 
-// What is asked for
+// User input
 
 function select(key) {
   location.hash = key;
@@ -184,7 +184,7 @@ function selectedNow() {
   document.body.dataset.page = page;
   for (const section of document.querySelectorAll("main > section")) section.hidden = (section.id === "keys") !== atKeys();
   for (const each of $("pages").children) each.ariaCurrent = (each.hash === KEYS) === atKeys() ? "page" : null;
-  $("find").placeholder = atKeys() ? "Keys that begin with …" : "Search by name, address, tag …";
+  $("find").placeholder = atKeys() ? "Key prefix …" : "Search by name, address, tag …";
   if (atKeys()) return readKeys();
   view.selected = location.hash.slice(1);
   showView("instances");
@@ -192,13 +192,13 @@ function selectedNow() {
   draw();
 }
 
-function tell(text) {
-  say($("told"), text);
-  clearTimeout(tell.timer);
-  tell.timer = setTimeout(() => say($("told"), ""), TOLD_MS);
+function showToast(text) {
+  setText($("toast"), text);
+  clearTimeout(showToast.timer);
+  showToast.timer = setTimeout(() => setText($("toast"), ""), TOAST_MS);
 }
 
-// What is drawn
+// Rendering
 
 function draw() {
   if (drawing) return;
@@ -219,14 +219,14 @@ function drawNow() {
   status.drawNotice(state, { link, registry, cluster, tokens });
   status.drawEmpty(rows.length, registry, view);
   events.draw(view.selected, now());
-  dialog.update((one) => registry.services.get(`${one.namespace}/${one.service}`)?.live.get(one.id));
+  dialog.update((item) => registry.services.get(`${item.namespace}/${item.service}`)?.live.get(item.id));
 }
 
-// When
+// Timers and event listeners
 
 function tick() {
   if (document.hidden) return;
-  const silent = performance.now() - link.heard > SILENT_MS;
+  const silent = performance.now() - link.lastLineAt > SILENT_MS;
   if (silent && link.live) {
     watch.stop();
     watch.start();
@@ -235,12 +235,12 @@ function tick() {
   if (!link.live) return;
   if (atKeys()) return readKeys();
   table.refresh();
-  askLeases();
+  loadLeases();
 }
 
 function listen() {
   addEventListener("hashchange", selectedNow);
-  document.addEventListener("visibilitychange", () => (document.hidden ? watch.stop() : (watch.start(), askCluster())));
+  document.addEventListener("visibilitychange", () => (document.hidden ? watch.stop() : (watch.start(), loadCluster())));
   $("find").addEventListener("input", () => {
     if (atKeys()) return readKeys();
     view.find = $("find").value.toLowerCase();
@@ -267,6 +267,6 @@ function listen() {
 listen();
 selectedNow();
 watch.start();
-askCluster();
+loadCluster();
 setInterval(tick, TICK_MS);
-setInterval(() => document.hidden || document.body.dataset.link === "refused" || askCluster(), 2 * TICK_MS);
+setInterval(() => document.hidden || document.body.dataset.link === "refused" || loadCluster(), 2 * TICK_MS);

@@ -1,11 +1,11 @@
-// What the page knows of the registry: services with who lives, from the watch, and who died, from the events.
+// The client's copy of the registry: live instances from the watch, and failed instances from the events.
 
-export const DEATHS = new Set(["expired", "container_died", "check_failed"]);
-const RETURNS = new Set(["registered", "deregistered", "drained", "revoked"]); // whoever left in good order was there again
+export const FAILURES = new Set(["expired", "container_died", "check_failed"]);
+const RETURNS = new Set(["registered", "deregistered", "drained", "revoked"]); // these events show that a failed instance had come back
 const REMEMBERED_MS = 15 * 60_000;
-const VALUE_CHARS = 200; // of a value that can be searched for
+const VALUE_CHARS = 200; // searchable characters of a metadata value
 
-/** A service: `live` and `dead` by instance id. */
+/** A service, with its `live` and `dead` (recently failed) instances by ID. */
 class Service {
   live = new Map();
   dead = new Map();
@@ -34,14 +34,14 @@ class Service {
     this.live.delete(id);
   }
 
-  /** Who lives, by id: web-2 before web-10. */
+  /** The live instances in natural order: web-2 before web-10. */
   get sorted() {
     return (this.#order ??= [...this.live.keys()].sort(ORDER.compare)).map((id) => this.live.get(id));
   }
 
-  /** Who died lately and did not come back, the last one first. */
+  /** The events of recently failed instances that have not come back, newest first. */
   get missed() {
-    return [...this.dead.values()].filter((one) => !this.live.has(one.id)).reverse();
+    return [...this.dead.values()].filter((event) => !this.live.has(event.id)).reverse();
   }
 
   get missing() {
@@ -59,7 +59,7 @@ class Service {
 
 export const ORDER = new Intl.Collator("en", { numeric: true });
 
-/** All services of the scope, and the revision that they are of. */
+/** All services in the watched scope. */
 export class Registry {
   services = new Map();
   size = 0;
@@ -78,8 +78,8 @@ export class Registry {
     return found;
   }
 
-  /** Take a line of the watch. */
-  take(line) {
+  /** Apply a line of the watch. */
+  applyLine(line) {
     if (line.kind === "synced") this.synced = true;
     if (!line.service) return;
     const service = this.service(line.namespace, line.service);
@@ -89,21 +89,21 @@ export class Registry {
     else service.remove(line.id);
     this.size += service.live.size - size;
     this.ready += service.ready - ready;
-    this.#tidy(service);
+    this.#removeIfEmpty(service);
   }
 
-  /** Take an event, in their order: who died is remembered for a while. */
-  happened(event, now) {
+  /** Apply the next event. Failed instances are remembered for a while. */
+  applyEvent(event, now) {
     if (RETURNS.has(event.kind)) this.services.get(`${event.namespace}/${event.service}`)?.dead.delete(event.id);
-    if (!DEATHS.has(event.kind) || now - Date.parse(event.time) > REMEMBERED_MS) return;
+    if (!FAILURES.has(event.kind) || now - Date.parse(event.time) > REMEMBERED_MS) return;
     const service = this.service(event.namespace, event.service);
     if (!(service.live.get(event.id)?.created_revision > event.revision)) {
-      service.dead.delete(event.id); // the last one stands last
+      service.dead.delete(event.id); // keeps the map in time order
       service.dead.set(event.id, event);
     }
   }
 
-  /** Forget who died long ago. Returns whether anybody was. */
+  /** Forget old failures, and return whether there were any. */
   forget(now) {
     let changed = false;
     for (const service of this.services.values()) {
@@ -111,12 +111,12 @@ export class Registry {
         if (now - Date.parse(event.time) <= REMEMBERED_MS) break;
         changed = service.dead.delete(event.id);
       }
-      this.#tidy(service);
+      this.#removeIfEmpty(service);
     }
     return changed;
   }
 
-  #tidy(service) {
+  #removeIfEmpty(service) {
     if (service.empty && this.services.delete(service.key)) this.#order = null;
   }
 
@@ -124,48 +124,48 @@ export class Registry {
     return (this.#order ??= [...this.services.values()].sort((a, b) => ORDER.compare(a.key, b.key)));
   }
 
-  /** Services by name, but first those of which somebody died lately: nobody should have to look for them. */
+  /** The services by name, with those that have recent failures first. */
   get urgent() {
-    const troubled = this.sorted.filter((service) => service.missing);
-    return troubled.length ? [...troubled, ...this.sorted.filter((service) => !service.missing)] : this.sorted;
+    const failing = this.sorted.filter((service) => service.missing);
+    return failing.length ? [...failing, ...this.sorted.filter((service) => !service.missing)] : this.sorted;
   }
 
-  /** How many died lately and did not come back. */
+  /** The number of recently failed instances that have not come back. */
   get missing() {
-    let found = 0;
-    for (const service of this.services.values()) found += service.missing;
-    return found;
+    let total = 0;
+    for (const service of this.services.values()) total += service.missing;
+    return total;
   }
 }
 
-/** What an instance can be found by, in lower case; made when it is first searched for. */
-export function words(one) {
-  return (one.words ??= [
-    one.namespace, one.service, one.id, one.status ?? "", one.hostname ?? "", one.detail ?? "",
-    ...(one.addresses ?? []), ...(one.ports ?? []).map((port) => `${port.name ?? ""}:${port.port}`), ...(one.tags ?? []),
-    ...Object.entries(one.meta ?? {}).map(([name, value]) => `${name}=${value.slice(0, VALUE_CHARS)}`),
+/** Return the searchable text of an instance or event in lower case. It is built on first use. */
+export function words(item) {
+  return (item.words ??= [
+    item.namespace, item.service, item.id, item.status ?? "", item.hostname ?? "", item.detail ?? "",
+    ...(item.addresses ?? []), ...(item.ports ?? []).map((port) => `${port.name ?? ""}:${port.port}`), ...(item.tags ?? []),
+    ...Object.entries(item.meta ?? {}).map(([name, value]) => `${name}=${value.slice(0, VALUE_CHARS)}`),
   ].join(" ").toLowerCase());
 }
 
-const SHOWN = {
+const FILTERS = {
   all: { live: () => true, dead: true },
-  unready: { live: (one) => one.status !== "ready", dead: false },
+  unready: { live: (item) => item.status !== "ready", dead: false },
   dead: { live: () => false, dead: true },
 };
 
 /**
- * The rows of the list: a service, then those of its instances that are asked for.
+ * Return the table rows: each service followed by its matching instances.
  *
- * `selected`: the key of one service, or ""; `find`: text in lower case; `show`: a key of SHOWN.
+ * `selected`: the key of one service, or ""; `find`: text in lower case; `show`: a key of FILTERS.
  */
 export function rowsOf(registry, { selected, find, show }) {
-  const wanted = find.split(/\s+/).filter(Boolean);
-  const fits = (one) => wanted.every((word) => words(one).includes(word));
+  const terms = find.split(/\s+/).filter(Boolean);
+  const fits = (item) => terms.every((word) => words(item).includes(word));
   const rows = [];
   for (const service of selected ? [registry.services.get(selected)].filter(Boolean) : registry.urgent) {
-    const live = service.sorted.filter((one) => SHOWN[show].live(one) && fits(one));
-    const dead = SHOWN[show].dead && service.dead.size ? service.missed.filter(fits) : [];
-    const bare = !service.live.size && !service.dead.size && show === "all" && wanted.every((word) => service.key.includes(word));
+    const live = service.sorted.filter((item) => FILTERS[show].live(item) && fits(item));
+    const dead = FILTERS[show].dead && service.dead.size ? service.missed.filter(fits) : [];
+    const bare = !service.live.size && !service.dead.size && show === "all" && terms.every((word) => service.key.includes(word));
     if (!live.length && !dead.length && !bare) continue;
     rows.push({ key: service.key, service });
     for (const event of dead) rows.push({ key: `${service.key}/${event.id} ${event.revision}`, service, event });

@@ -1,9 +1,9 @@
-// A long list of which only what is seen is in the document: ten thousand rows cost as much as forty.
+// A virtualized list: only the visible rows are in the document, so 10,000 rows cost as much as 40.
 //
-// Rows are as high as the style says (`--row`). One row is the current one: it takes the focus, arrow keys move it, and
-// it stays in the document while it is out of sight, so that the focus is never lost.
+// The row height comes from the CSS variable `--row`. The current row has the focus and moves with the arrow keys. It
+// stays in the document while it is scrolled out of view, so that the focus is never lost.
 
-const BEYOND = 6; // rows above and below what is seen
+const OVERSCAN = 6; // extra rows above and below the visible ones
 
 export class Rows {
   #scroller;
@@ -12,13 +12,13 @@ export class Rows {
   #fill;
   #rows = [];
   #places = new Map();
-  #shown = new Map();
+  #elements = new Map();
   #current = "";
   #height = 32;
 
   /**
-   * `scroller` scrolls, `space` within it holds the rows. `make(row)` gives an element, `fill(element, row)` its content, as
-   * often as it may have changed; `open(row)` is called for a click, Enter or the space bar.
+   * `scroller` scrolls, and `space` inside it contains the rows. `make(row)` creates an element and `fill(element, row)`
+   * updates its content. `open(row)` is called on a click, Enter or Space.
    */
   constructor(scroller, space, { make, fill, open }) {
     this.#scroller = scroller;
@@ -34,7 +34,7 @@ export class Rows {
     space.addEventListener("keydown", (event) => this.#key(event, open));
   }
 
-  /** Show these rows, each with a `key` of its own. */
+  /** Display these rows. Each needs a unique `key`. */
   set(rows) {
     this.#rows = rows;
     this.#places = new Map(rows.map((row, place) => [row.key, place]));
@@ -44,52 +44,52 @@ export class Rows {
 
   /** The rows that are in the document. */
   get seen() {
-    return [...this.#shown.keys()].map((key) => this.#rows[this.#places.get(key)]);
+    return [...this.#elements.keys()].map((key) => this.#rows[this.#places.get(key)]);
   }
 
-  /** Fill what is seen again. */
+  /** Update the content of the visible rows. */
   refresh() {
-    for (const [key, element] of this.#shown) this.#fill(element, this.#rows[this.#places.get(key)]);
+    for (const [key, element] of this.#elements) this.#fill(element, this.#rows[this.#places.get(key)]);
   }
 
   toTop() {
     this.#scroller.scrollTop = 0;
   }
 
-  #wanted() {
-    const first = Math.max(0, Math.floor(this.#scroller.scrollTop / this.#height) - BEYOND);
-    const last = Math.min(this.#rows.length, first + Math.ceil(this.#scroller.clientHeight / this.#height) + 2 * BEYOND);
+  #visiblePlaces() {
+    const first = Math.max(0, Math.floor(this.#scroller.scrollTop / this.#height) - OVERSCAN);
+    const last = Math.min(this.#rows.length, first + Math.ceil(this.#scroller.clientHeight / this.#height) + 2 * OVERSCAN);
     const places = Array.from({ length: Math.max(0, last - first) }, (_, offset) => first + offset);
     const current = this.#places.get(this.#current);
     if (current !== undefined && (current < first || current >= last)) places.push(current);
     return places;
   }
 
-  #draw(anew) {
-    if (anew) {
+  #draw(refill) {
+    if (refill) {
       this.#height = parseFloat(getComputedStyle(this.#space).getPropertyValue("--row"));
       this.#space.style.height = `${this.#rows.length * this.#height}px`;
     }
-    const places = this.#wanted();
+    const places = this.#visiblePlaces();
     const keys = new Set(places.map((place) => this.#rows[place].key));
-    for (const [key, element] of this.#shown) {
+    for (const [key, element] of this.#elements) {
       if (keys.has(key)) continue;
       element.remove();
-      this.#shown.delete(key);
+      this.#elements.delete(key);
     }
     let before = null;
-    for (const place of places) before = this.#place(place, anew, before);
+    for (const place of places) before = this.#place(place, refill, before);
   }
 
-  /** New elements come after `before`, so that they are read in the order in which they are seen. */
-  #place(place, anew, before) {
+  /** Insert new elements after `before`, so that screen readers read them in visual order. */
+  #place(place, refill, before) {
     const row = this.#rows[place];
-    let element = this.#shown.get(row.key);
-    if (element && !anew) return element;
+    let element = this.#elements.get(row.key);
+    if (element && !refill) return element;
     if (!element) {
       element = this.#make(row);
       element.dataset.key = row.key;
-      this.#shown.set(row.key, element);
+      this.#elements.set(row.key, element);
       if (before) before.after(element);
       else this.#space.prepend(element);
     }
@@ -106,11 +106,11 @@ export class Rows {
   }
 
   #focus(row) {
-    const before = this.#shown.get(this.#current);
+    const before = this.#elements.get(this.#current);
     if (before) before.tabIndex = -1;
     this.#current = row.key;
     this.#draw(false);
-    const element = this.#shown.get(row.key);
+    const element = this.#elements.get(row.key);
     element.tabIndex = 0;
     element.focus({ preventScroll: true });
     return row;

@@ -1,17 +1,17 @@
-// The services by name, with how each is: the way through a registry that is longer than the screen.
+// The sidebar: each service with its health, for navigating a large registry.
 
-import { element, say } from "./text.js";
+import { element, setText } from "./text.js";
 
-/** All services, or those that a search found. */
+/** Return the rows for all services, or for those that match the search. */
 export function rowsOf(registry, view, found) {
   const some = view.find && !view.selected ? found.filter((row) => !row.instance && !row.event).map((row) => row.service) : registry.urgent;
   return [{ key: "", registry }, ...some.map((service) => ({ key: service.key, service }))];
 }
 
 export function make() {
-  const made = element("div.entry", element("span.name"), element("span.place"), element("span.died"), element("span.size"));
-  made.role = "option";
-  return made;
+  const entry = element("div.entry", element("span.name"), element("span.place"), element("span.failed"), element("span.size"));
+  entry.role = "option";
+  return entry;
 }
 
 export function fill(target, row, selected) {
@@ -21,9 +21,9 @@ export function fill(target, row, selected) {
   const missing = (service ?? registry).missing;
   target.ariaSelected = String(row.key === selected);
   target.dataset.state = missing ? "bad" : ready < all ? "late" : all ? "good" : "none";
-  say(name, service?.name ?? "All services");
-  say(place, service && service.namespace !== "default" ? service.namespace : "");
-  say(died, service && missing ? `${missing} died` : "");
-  say(size, ready === all ? `${all}` : `${ready}/${all}`);
+  setText(name, service?.name ?? "All services");
+  setText(place, service && service.namespace !== "default" ? service.namespace : "");
+  setText(died, service && missing ? `${missing} failed` : "");
+  setText(size, ready === all ? `${all}` : `${ready}/${all}`);
   target.title = service ? `${row.key}: ${ready} of ${all} ready` : "";
 }

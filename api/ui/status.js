@@ -1,93 +1,93 @@
-// How the registry and the connection are, in words: the sentence at the top, what is wrong, and why a list is empty.
+// Status texts: the summary line, the alert, and the explanation of an empty table.
 
-import { Refused, node } from "./api.js";
-import { clock, count, element, say, shown } from "./text.js";
+import { ApiError, node } from "./api.js";
+import { clock, count, element, setText, printable } from "./text.js";
 
 const $ = (id) => document.getElementById(id);
-const NOBODY = { size: 0, ready: 0, missing: 0 };
-const WORDS = { refused: "refused", lost: "disconnected", wait: "connecting", stale: "stale", live: "live" };
+const EMPTY = { size: 0, ready: 0, missing: 0 };
+const STATE_LABELS = { refused: "access denied", lost: "disconnected", wait: "connecting", stale: "stale", live: "live" };
 
-const UNKNOWN = { refused: "You may not see this registry yet", lost: "The registry cannot be read" };
+const UNAVAILABLE = { refused: "A token is required to view this registry", lost: "The registry cannot be read" };
 
-/** A key of WORDS. */
+/** A key of STATE_LABELS. */
 export function stateOf(link, registry, cluster) {
-  if (link.error instanceof Refused && link.error.forRights) return "refused";
-  if (!link.live || link.away) return registry.synced || link.error ? "lost" : "wait";
+  if (link.error instanceof ApiError && link.error.isAuthError) return "refused";
+  if (!link.live || link.unreachable) return registry.synced || link.error ? "lost" : "wait";
   return cluster.leaderless ? "stale" : "live";
 }
 
-/** Whether only the nodes themselves are registered. */
-const alone = (registry) => registry.synced && registry.sorted.every((service) => service.namespace === "system");
+/** Return whether only the nodes themselves are registered. */
+const onlyNodes = (registry) => registry.synced && registry.sorted.every((service) => service.namespace === "system");
 
-/** `asOf`: when the node was last heard, if it is no more. */
+/** `asOf`: the time of the last contact, if the node is unreachable. */
 export function drawSummary(state, registry, view, asOf) {
-  const text = registry.synced ? summary(registry) : UNKNOWN[state] ?? "Reading the registry …";
-  say($("summary"), asOf && registry.synced ? `At ${clock(asOf, asOf)}: ${text}` : text);
-  const { size, ready, missing } = view.selected ? registry.services.get(view.selected) ?? NOBODY : registry;
+  const text = registry.synced ? summary(registry) : UNAVAILABLE[state] ?? "Loading the registry …";
+  setText($("summary"), asOf && registry.synced ? `At ${clock(asOf, asOf)}: ${text}` : text);
+  const { size, ready, missing } = view.selected ? registry.services.get(view.selected) ?? EMPTY : registry;
   const [all, unready, dead] = $("show").children;
-  say(all, `All ${count(size)}`);
-  say(unready, `Not ready ${count(size - ready)}`);
-  say(dead, `Died ${count(missing)}`);
+  setText(all, `All ${count(size)}`);
+  setText(unready, `Not ready ${count(size - ready)}`);
+  setText(dead, `Failed ${count(missing)}`);
   dead.dataset.some = String(missing > 0);
-  say($("instances-title"), view.selected.replace(/^default\//, "") || "All services");
+  setText($("instances-title"), view.selected.replace(/^default\//, "") || "All services");
 }
 
 function summary(registry) {
   const { size, ready, missing } = registry;
-  if (alone(registry) && !missing) return size ? "Only the nodes themselves are registered" : "Nobody is registered";
+  if (onlyNodes(registry) && !missing) return size ? "Only the nodes themselves are registered" : "No instances are registered";
   const all = size === 1 ? "1 instance is ready" : `All ${count(size)} instances are ready`;
-  const lives = !size ? "No instance is left" : ready === size ? all : `${count(ready)} of ${count(size)} instances are ready`;
-  return missing ? `${lives}, ${count(missing)} died in the last 15 minutes${vacant(registry)}` : lives;
+  const text = !size ? "No instance is left" : ready === size ? all : `${count(ready)} of ${count(size)} instances are ready`;
+  return missing ? `${text}, ${count(missing)} failed in the last 15 minutes${emptiedServices(registry)}` : text;
 }
 
-/** The services of which nobody is left: nothing is more urgent. */
-function vacant(registry) {
+/** Name the services that have lost all their instances, which is the most urgent problem. */
+function emptiedServices(registry) {
   const names = registry.sorted.filter((service) => !service.size && service.missing).map((service) => service.name);
   const more = names.length > 3 ? ` and ${count(names.length - 3)} more services` : "";
-  return names.length ? `: nobody is left of ${names.slice(0, 3).join(", ")}${more}` : "";
+  return names.length ? `: no instances left in ${names.slice(0, 3).join(", ")}${more}` : "";
 }
 
 export function drawNotice(state, { link, registry, cluster, tokens }) {
-  say($("live"), WORDS[state]);
+  setText($("live"), STATE_LABELS[state]);
   $("live").dataset.state = document.body.dataset.link = state;
   const parts =
-    state === "refused" ? refusal(link.error, tokens) : state === "lost" ? loss(registry, cluster) : [cluster.trouble];
+    state === "refused" ? deniedNotice(link.error, tokens) : state === "lost" ? disconnectedNotice(registry, cluster) : [cluster.warning];
   const text = parts.map((part) => part.textContent ?? part).join("");
   if ($("notice").textContent !== text) $("notice").replaceChildren(...parts);
   $("notice").hidden = !text;
 }
 
-function refusal(error, tokens) {
+function deniedNotice(error, tokens) {
   const button = element("button", "Enter a token …");
   button.type = "button";
   button.addEventListener("click", () => tokens.open(error.message));
-  return [`${shown(error.message, 600)} `, button];
+  return [`${printable(error.message, 600)} `, button];
 }
 
-function loss(registry, cluster) {
+function disconnectedNotice(registry, cluster) {
   const others = cluster.others.flatMap((member) => {
     const other = element("a", member.id);
     other.href = `${member.http}/ui${location.hash}`;
     return [" ", other];
   });
-  const known = registry.synced ? " What you see is as it was then; it is tried again all the time." : "";
-  return [`${node.id || "The node"} does not answer.${known}`, ...(others.length ? [" Other nodes:", ...others] : [])];
+  const hint = registry.synced ? " Showing the last known state and retrying." : "";
+  return [`${node.id || "The node"} is not responding.${hint}`, ...(others.length ? [" Other nodes:", ...others] : [])];
 }
 
-/** Why there are no rows, or how to register the first service. */
+/** Explain why there are no rows, or how to register the first service. */
 export function drawEmpty(rows, registry, view) {
-  const first = alone(registry) && !registry.missing && !view.find && !view.selected && view.show === "all";
+  const first = onlyNodes(registry) && !registry.missing && !view.find && !view.selected && view.show === "all";
   $("empty").hidden = !registry.synced || Boolean(rows && !first);
   $("table").hidden = registry.synced && !rows;
   if ($("empty").hidden) return;
-  if (first) return invite();
-  const none = { all: "Nothing", unready: "Everybody is ready: nothing", dead: "Nobody died in the last 15 minutes: nothing" };
-  say($("empty"), `${none[view.show]} to show${view.find ? ` for “${shown(view.find)}”` : " here"}.`);
+  if (first) return drawFirstSteps();
+  const none = { all: "Nothing", unready: "All instances are ready: nothing", dead: "No instance failed in the last 15 minutes: nothing" };
+  setText($("empty"), `${none[view.show]} to show${view.find ? ` for “${printable(view.find)}”` : " here"}.`);
 }
 
-function invite() {
+function drawFirstSteps() {
   if ($("empty").querySelector("code")) return;
   const place = `${location.origin}/api/v1/namespaces/default/services/web/instances/web-0`;
   const sample = `curl -X PUT ${place} -d '{"address": "10.0.0.7", "ports": {"http": 8080}}'`;
-  $("empty").replaceChildren(element("p", "No service has registered yet. To see one live for 15 seconds:"), element("code", sample));
+  $("empty").replaceChildren(element("p", "No service has registered yet. This registers an instance for 15 seconds:"), element("code", sample));
 }

@@ -1,49 +1,49 @@
-// Text and times. What comes from the registry goes into the page as text alone, never as HTML.
+// Text and time formatting. Registry data is always inserted as text, never as HTML.
 
-// Control, format and private characters hide or reorder what stands around them; joiners belong to scripts and emoji.
-const UNSEEN = /[\p{Cc}\p{Cf}\p{Co}\p{Cs}\u2028\u2029]/gu;
+// Control, format and private-use characters can hide or reorder text. Joiners are needed by some scripts and emoji.
+const INVISIBLE = /[\p{Cc}\p{Cf}\p{Co}\p{Cs}\u2028\u2029]/gu;
 const JOINERS = "\u200c\u200d";
 
-/** The text with what nobody can see written out, cut after `most` characters. */
-export function shown(text, most = 300) {
-  const short = text.length > most ? `${text.slice(0, most)}… (${text.length.toLocaleString("en")} characters)` : text;
-  return short.replace(UNSEEN, (one) => (JOINERS.includes(one) ? one : `\\u{${one.codePointAt(0).toString(16)}}`));
+/** Return the text with invisible characters escaped, truncated to `maxChars` characters. */
+export function printable(text, maxChars = 300) {
+  const short = text.length > maxChars ? `${text.slice(0, maxChars)}… (${text.length.toLocaleString("en")} characters)` : text;
+  return short.replace(INVISIBLE, (char) => (JOINERS.includes(char) ? char : `\\u{${char.codePointAt(0).toString(16)}}`));
 }
 
-/** As `shown`, but lines and tabs stay what they are: for places that keep them. */
-export function shownLines(text, most) {
-  return text.split("\n").map((line) => line.split("\t").map((part) => shown(part, most)).join("\t")).join("\n");
+/** Like `printable`, but keep line breaks and tabs. */
+export function printableLines(text, maxChars) {
+  return text.split("\n").map((line) => line.split("\t").map((part) => printable(part, maxChars)).join("\t")).join("\n");
 }
 
-/** An element: `element("li.event", "text", child, …)`. Text is text. */
+/** Create an element: `element("li.event", "text", child, …)`. Strings become text nodes. */
 export function element(name, ...children) {
   const [tag, ...classes] = name.split(".");
-  const made = document.createElement(tag);
-  if (classes.length) made.className = classes.join(" ");
-  made.append(...children);
-  return made;
+  const node = document.createElement(tag);
+  if (classes.length) node.className = classes.join(" ");
+  node.append(...children);
+  return node;
 }
 
-/** Set the text of an element if it is another: a layout saved. */
-export function say(target, text) {
+/** Set the text of an element only if it differs, which saves a layout. */
+export function setText(target, text) {
   if (target.textContent !== text) target.textContent = text;
 }
 
 export const count = (number) => number.toLocaleString("en");
-export const many = (number, one, several = `${one}s`) => `${count(number)} ${number === 1 ? one : several}`;
+export const many = (number, singular, plural = `${singular}s`) => `${count(number)} ${number === 1 ? singular : plural}`;
 
-/** Seconds as people say them: 8 s, 5 min, 3 h, 2 d. */
+/** Format a duration: 8 s, 5 min, 3 h, 2 d. */
 export function span(seconds) {
-  const whole = Math.max(0, Math.round(seconds));
-  if (whole < 120) return `${whole} s`;
-  if (whole < 7200) return `${Math.round(whole / 60)} min`;
-  return whole < 172_800 ? `${Math.round(whole / 3600)} h` : `${Math.round(whole / 86_400)} d`;
+  const rounded = Math.max(0, Math.round(seconds));
+  if (rounded < 120) return `${rounded} s`;
+  if (rounded < 7200) return `${Math.round(rounded / 60)} min`;
+  return rounded < 172_800 ? `${Math.round(rounded / 3600)} h` : `${Math.round(rounded / 86_400)} d`;
 }
 
 const TIME = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-digit", second: "2-digit" });
 const DAY = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit" });
 
-/** The time of day, with the date when that is another one. */
+/** Format the time of day, with the date if it is at least 12 hours ago. */
 export function clock(time, now) {
   const date = new Date(time);
   return (now - time < 43_200_000 ? TIME : DAY).format(date);

@@ -1,5 +1,7 @@
-"""More than two hundred malformed requests to a real node, in the words of every API it speaks: each is refused in the
-manner of the API that was asked, nothing changes, and the memory does not grow."""
+"""Hundreds of malformed requests to every API of a real node.
+
+Each is rejected in the error format of its API, the state is unchanged, and memory does not grow.
+"""
 
 from __future__ import annotations
 
@@ -30,19 +32,19 @@ def nested(depth: int) -> bytes:
     return b'{"a":' * depth + b"1" + b"}" * depth
 
 
-NO_JSON: list[bytes] = [
+INVALID_JSON: list[bytes] = [
     b"{", b"[]", b"5", b'"a"', b"\xff", b'{"a":}', b'{"Name":"\xff"}', b'{"Name":"\\ud800"}', b'{"ttl":NaN}',
     nested(450), nested(950), nested(100_000), b"[" * 100_000, b'{"ttl":1e999}', b"%PDF", b"a=b&c=d", b"\x00",
 ]  # fmt: skip
 UNREADABLE: list[bytes] = [b"{", b"[]", b"5", b"\xff", b'{"a":}', nested(100_000), b"%PDF"]
-"""Also for Envoy's requests, of which most is passed over."""
+"""Invalid for Envoy requests too, although most of their content is ignored."""
 TARGETS: list[tuple[str, str]] = [
     ("PUT", ONE), ("PUT", WEB), ("PUT", f"{ONE}/status"), ("POST", "/api/v1/heartbeats"), ("POST", "/api/v1/leases"),
     ("POST", "/api/v1/txn"), ("POST", EDS), ("PUT", REGISTER), ("PUT", CHECK), ("PUT", UPDATE), ("PUT", CATALOG),
     ("PUT", "/v1/catalog/deregister"),
 ]  # fmt: skip
 
-OUR_FIELDS: dict[str, list[Any]] = {
+NATIVE_FIELDS: dict[str, list[Any]] = {
     "address": [5, "", "name", "0.0.0.0", "10.0.0.1%eth0", "10.0.0.07", None, ["10.0.0.7"]],
     "ports": [5, [5], [{"port": 0}], [{"port": 65536}], {"http": "80"}, [{"port": 1, "name": "a" * 16}], [{"x": 1}]],
     "ttl": [0, -1, "soon", True, 10**400, "1y", [], {}],
@@ -52,9 +54,9 @@ OUR_FIELDS: dict[str, list[Any]] = {
     "meta": [5, {"a": 1}, {"": ""}, {"a": "x" * 2000}],
     "status": ["up", 5, None],
     "hostname": ["a.b", "-a", 5],
-    "unheard_of": [1],
+    "unknown_field": [1],
 }
-THEIR_FIELDS: dict[str, list[Any]] = {
+CONSUL_FIELDS: dict[str, list[Any]] = {
     "ID": [5, "x" * 129, "a\u0000", "\u202e"],
     "Address": [5, "name.example.org", "0.0.0.0", "10.0.0.1%eth0", {}],
     "Port": [-1, 65536, "80", 1.5, True, [], 10**30],
@@ -75,7 +77,7 @@ CATALOG_FIELDS: dict[str, list[Any]] = {
     "Node": [5, "", "discovery", "x" * 200],
     "Address": [5, ""],
     "Service": [5, [1], {"Service": 5}, {"Service": ""}, {"Service": "a", "Port": "x"}],
-    "Check": [5, [1], {"Name": 5}, {"Name": "a", "Status": "fine"}, {"Name": "a", "ServiceID": "unheard-of"}],
+    "Check": [5, [1], {"Name": 5}, {"Name": "a", "Status": "fine"}, {"Name": "a", "ServiceID": "unknown-of"}],
     "Checks": [5, {"a": 1}, [5], [{"Name": "a"}] * 33],
     "NodeMeta": [5, {"a": 1}],
     "TaggedAddresses": [5],
@@ -85,20 +87,20 @@ QUERIES: list[str] = [
     "/v1/agent/checks?filter=", "/v1/catalog/nodes?filter=",
 ]  # fmt: skip
 EXPRESSIONS: list[str] = [
-    "((", "Unheard==1", "not", "%22a%22", "ID", "ID==", "a%20in", "ID%20matches%20%22a%22", "%22%ff",
+    "((", "Unknown==1", "not", "%22a%22", "ID", "ID==", "a%20in", "ID%20matches%20%22a%22", "%22%ff",
     "not%20" * 500 + "a", "(" * 999, "x" * 8000,
 ]  # fmt: skip
 GETS: list[str] = [
     f"{WEB}/instances?limit=0", f"{WEB}/instances?limit=x", f"{WEB}/instances?status=up", f"{WEB}/instances?index=-1",
     f"{WEB}/instances?wait=1s", f"{WEB}/instances?index=1&wait=soon", f"{WEB}/instances?consistency=some",
-    f"{WEB}/instances?unheard=1", f"{WEB}/instances?limit=1&limit=2", "/api/v1/namespaces/-/services", f"{WEB}%ff",
+    f"{WEB}/instances?unknown=1", f"{WEB}/instances?limit=1&limit=2", "/api/v1/namespaces/-/services", f"{WEB}%ff",
     "/api/v1/kv/a/../b", "/api/v1/kv/%00", "/api/v1/kv/%ff", "/api/v1/kv/" + "x" * 513, "/api/v1/watch?since=x",
-    "/api/v1/watch?since=1&unheard=1", "/api/v1/resolve?name=..&type=A", "/api/v1/resolve", "/api/v1/events?since=x",
-    "/api/v1/sd/prometheus?unheard=1", "/api/v1/sd/prometheus?namespace=-", "/api/v1/unheard", "/api/v1/leases/zz",
-    "/v1/unheard", "/v1/agent/service/unheard", "/v1/health/state/fine", "/v1/catalog/service/web?index=x",
+    "/api/v1/watch?since=1&unknown=1", "/api/v1/resolve?name=..&type=A", "/api/v1/resolve", "/api/v1/events?since=x",
+    "/api/v1/sd/prometheus?unknown=1", "/api/v1/sd/prometheus?namespace=-", "/api/v1/unknown", "/api/v1/leases/zz",
+    "/v1/unknown", "/v1/agent/service/unknown", "/v1/health/state/fine", "/v1/catalog/service/web?index=x",
     "/v1/catalog/service/web?index=1&wait=soon", "/v1/catalog/service/web?index=1&wait=-1s",
     "/v1/health/service/web?passing=maybe", "/v1/agent/service/%ff", "/v1/catalog/nodes?consistent=perhaps",
-    "/v1/agent/check/pass/unheard", "/v1/catalog/services?" + "&".join(f"a{n}=1" for n in range(200)),
+    "/v1/agent/check/pass/unknown", "/v1/catalog/services?" + "&".join(f"a{n}=1" for n in range(200)),
     "/v1/acl/tokens",
 ]  # fmt: skip
 
@@ -110,10 +112,10 @@ def fields(target: str, good: dict[str, Any], wrong: dict[str, list[Any]]) -> It
 
 
 REQUESTS: list[Request] = [
-    *((method, path, body) for (method, path), body in itertools.product(TARGETS, NO_JSON)
+    *((method, path, body) for (method, path), body in itertools.product(TARGETS, INVALID_JSON)
       if path != EDS or body in UNREADABLE),
-    *fields(ONE, {"address": "10.0.0.7"}, OUR_FIELDS),
-    *fields(REGISTER, {"Name": "web", "Address": "10.0.0.7"}, THEIR_FIELDS),
+    *fields(ONE, {"address": "10.0.0.7"}, NATIVE_FIELDS),
+    *fields(REGISTER, {"Name": "web", "Address": "10.0.0.7"}, CONSUL_FIELDS),
     *fields(CATALOG, {"Node": "n", "Address": "10.0.0.8"}, CATALOG_FIELDS),
     *(("GET", query + expression, b"") for query, expression in itertools.product(QUERIES, EXPRESSIONS)),
     *(("GET", path, b"") for path in GETS),
@@ -139,8 +141,8 @@ def memory_kib(node: Node) -> int:
     return int(next(line for line in status.splitlines() if line.startswith("VmRSS")).split()[1])
 
 
-def refused(node: Node, requests: list[Request], **headers: str) -> list[tuple[Any, ...]]:
-    """Those that were not refused as they should be."""
+def not_rejected(node: Node, requests: list[Request], **headers: str) -> list[tuple[Any, ...]]:
+    """Return the requests that were not rejected properly."""
     failed: list[tuple[Any, ...]] = []
     for method, path, body in requests:
         connection = http.client.HTTPConnection(HOST, int(node.url.rpartition(":")[2]), timeout=60)
@@ -148,32 +150,32 @@ def refused(node: Node, requests: list[Request], **headers: str) -> list[tuple[A
         for name, value in {"Content-Length": str(len(body)), **headers}.items():
             connection.putheader(name.replace("_", "-"), value)
         connection.endheaders(body)
-        answer = connection.getresponse()
-        told, kind = answer.read(), answer.headers.get("Content-Type")
-        named = kind == TEXT and told.strip() if path.startswith("/v1/") else kind == PROBLEM and _named(told)
-        if not 400 <= answer.status < 500 or not named:
-            failed.append((answer.status, kind, method, path[:80], body[:80], told[:160]))
+        response = connection.getresponse()
+        data, kind = response.read(), response.headers.get("Content-Type")
+        named = kind == TEXT and data.strip() if path.startswith("/v1/") else kind == PROBLEM and _is_descriptive(data)
+        if not 400 <= response.status < 500 or not named:
+            failed.append((response.status, kind, method, path[:80], body[:80], data[:160]))
         connection.close()
     return failed
 
 
-def _named(told: bytes) -> bool:
-    """Whether a problem says what is wrong, and bad input in which field."""
-    shown = json.loads(told)
-    by_field = shown["status"] != 400 or shown["type"] == "/problems/bad_request" or shown.get("errors")
-    return bool(shown["detail"] and by_field)
+def _is_descriptive(data: bytes) -> bool:
+    """Return whether a problem has a detail and, for invalid input, names the field."""
+    problem = json.loads(data)
+    by_field = problem["status"] != 400 or problem["type"] == "/problems/bad_request" or problem.get("errors")
+    return bool(problem["detail"] and by_field)
 
 
 def revision(node: Node) -> int:
     return int(node.request("GET", "namespaces").headers["x-registry-revision"])
 
 
-def test_malformed_requests_are_refused_in_the_manner_of_the_api_and_change_nothing(node: Node) -> None:
+def test_malformed_requests_are_rejected_and_change_nothing(node: Node) -> None:
     assert len(REQUESTS) >= 400
-    for n in range(2):  # the first round warms what is kept for good
+    for n in range(2):  # the first round fills the long-lived caches
         assert node.request("PUT", REGISTER, {"Name": "w", "Check": {"CheckID": "c", "TTL": "1h"}}).status == 200
         before, memory = revision(node), memory_kib(node)
-        assert refused(node, REQUESTS) == []
+        assert not_rejected(node, REQUESTS) == []
         assert revision(node) == before
         assert n == 0 or memory_kib(node) - memory < GROWTH_KIB_MAX
 
@@ -187,12 +189,12 @@ def test_malformed_requests_are_refused_in_the_manner_of_the_api_and_change_noth
         {"Sec_Fetch_Site": "cross-site"},
     ],
 )
-def test_what_its_headers_forbid_is_refused_in_the_manner_of_the_api(node: Node, headers: dict[str, str]) -> None:
+def test_forbidden_headers_are_rejected_in_the_format_of_each_api(node: Node, headers: dict[str, str]) -> None:
     before = revision(node)
     good: list[Request] = [
         ("PUT", ONE, b'{"address": "10.0.0.7"}'),
         ("PUT", REGISTER, b'{"Name": "new"}'),
         ("POST", EDS, b'{"resource_names": ["web.default"]}'),
     ]
-    assert refused(node, good, **headers) == []
+    assert not_rejected(node, good, **headers) == []
     assert revision(node) == before

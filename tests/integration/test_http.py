@@ -1,4 +1,4 @@
-"""The HTTP API of a real node, asked by curl and by bare sockets, as programs and attackers ask."""
+"""The HTTP API of a real node, called with curl and with raw sockets."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 
 
 def curl(*arguments: str) -> tuple[int, str]:
-    """curl's (status, body)."""
-    done = subprocess.run(
+    """Run curl and return (status, body)."""
+    result = subprocess.run(
         ["curl", "-sS", "-m", "20", "-w", "\n%{http_code}", *arguments], capture_output=True, text=True, check=True
     )
-    body, _, status = done.stdout.rpartition("\n")
+    body, _, status = result.stdout.rpartition("\n")
     return int(status), body
 
 
@@ -56,7 +56,7 @@ def memory_kib(node: Node) -> int:
 
 
 @needs_curl
-def test_curl_registers_without_any_option_about_types(node: Node) -> None:
+def test_curl_registers_without_a_content_type(node: Node) -> None:
     url = f"{node.url}/api/v1/{WEB}"
     status, body = curl("-X", "PUT", url, "-d", json.dumps(GOOD))
     assert (status, json.loads(body)["addresses"]) == (201, ["10.0.0.7"])
@@ -66,9 +66,10 @@ def test_curl_registers_without_any_option_about_types(node: Node) -> None:
 
 
 @needs_curl
-def test_a_node_may_be_asked_by_the_names_that_its_dns_gives_it(node: Node) -> None:
+def test_host_header_accepts_the_nodes_own_dns_names(node: Node) -> None:
+    """Prometheus with DNS discovery, for example, connects by these names."""
     own = "resolve?type=SRV&name=_http._tcp.discovery.system.svc.cluster.local"
-    [srv] = eventually(lambda: node.request("GET", own).json()["answers"], what="the node's place in the catalogue")
+    [srv] = eventually(lambda: node.request("GET", own).json()["answers"], what="the node's own registration")
     port, name = srv["data"].split()[-2:]
     for host in (name, name.rstrip("."), "discovery.system"):
         reached = ("--resolve", f"{host}:{port}:{HOST}", "--resolve", f"{host.rstrip('.')}:{port}:{HOST}")
@@ -76,7 +77,7 @@ def test_a_node_may_be_asked_by_the_names_that_its_dns_gives_it(node: Node) -> N
 
 
 @needs_curl
-def test_curl_uploads_values_and_huge_ones_are_refused_early(node: Node, tmp_path: Path) -> None:
+def test_curl_upload_works_and_oversized_body_is_rejected_early(node: Node, tmp_path: Path) -> None:
     small, huge = tmp_path / "small", tmp_path / "huge"
     small.write_bytes(bytes(range(256)) * 2048)
     with huge.open("wb") as file:
@@ -90,14 +91,16 @@ def test_curl_uploads_values_and_huge_ones_are_refused_early(node: Node, tmp_pat
             method = "POST" if path.endswith("txn") else "PUT"
             upload = ["curl", "-sS", "-m", "20", "-w", "%{http_code}", "-o", "/dev/null", "-X", method]
             # curl may complain that the server closed while it was sending
-            done = subprocess.run([*upload, "-T", str(huge), *more, path], capture_output=True, text=True, check=False)
-            assert done.stdout == "413", done.stderr
+            result = subprocess.run(
+                [*upload, "-T", str(huge), *more, path], capture_output=True, text=True, check=False
+            )
+            assert result.stdout == "413", result.stderr
     assert revision(node) == before
     assert memory_kib(node) - used < 64 * 1024
 
 
-def bad(node: Node) -> list[tuple[str, HttpResponse, int, str]]:
-    """Every line of bad input: (what, answer, status, field)."""
+def invalid_requests(node: Node) -> list[tuple[str, HttpResponse, int, str]]:
+    """Send invalid requests and return (description, response, expected status, expected field) for each."""
 
     def put(body: Any, path: str = WEB, **headers: str) -> HttpResponse:
         return node.request("PUT", path, body, headers={name.replace("_", "-"): text for name, text in headers.items()})
@@ -120,19 +123,19 @@ def bad(node: Node) -> list[tuple[str, HttpResponse, int, str]]:
     ]
 
 
-def test_bad_input_is_a_named_problem_and_moves_nothing(node: Node) -> None:
+def test_invalid_input_names_the_field_and_changes_nothing(node: Node) -> None:
     before = revision(node)
-    for what, answer, status, field in bad(node):
-        problem = answer.json()
-        assert (answer.status, answer.headers["content-type"]) == (status, PROBLEM), what
+    for case, response, status, field in invalid_requests(node):
+        problem = response.json()
+        assert (response.status, response.headers["content-type"]) == (status, PROBLEM), case
         assert problem["status"] == status
         if field:
-            assert problem["errors"][0]["field"] == field, what
-            assert problem["errors"][0]["rule"], what
+            assert problem["errors"][0]["field"] == field, case
+            assert problem["errors"][0]["rule"], case
     assert revision(node) == before
 
 
-def test_a_repeated_request_is_answered_as_the_first_even_after_the_node_died(tmp_path: Path) -> None:
+def test_idempotency_key_survives_a_node_crash(tmp_path: Path) -> None:
     node = Node("n1", tmp_path)
     try:
         node.start().wait_ready()
@@ -149,12 +152,12 @@ def test_a_repeated_request_is_answered_as_the_first_even_after_the_node_died(tm
         node.close()
 
 
-def test_reads_may_be_strong(node: Node) -> None:
-    answer = node.request("GET", "instances?consistency=strong")
-    assert (answer.status, answer.headers["x-registry-staleness-ms"]) == (200, "0")
+def test_strong_read_has_zero_staleness(node: Node) -> None:
+    response = node.request("GET", "instances?consistency=strong")
+    assert (response.status, response.headers["x-registry-staleness-ms"]) == (200, "0")
 
 
-def test_health_readiness_and_metrics_answer(node: Node) -> None:
+def test_health_readiness_and_metrics_endpoints(node: Node) -> None:
     assert node.request("GET", "/healthz").status == 200
     for part in ("", "?for=dns", "?for=reads", "?for=writes"):
         assert node.request("GET", f"/readyz{part}").status == 200
@@ -163,7 +166,7 @@ def test_health_readiness_and_metrics_answer(node: Node) -> None:
     assert "discovery_raft_leader 1.0" in text
 
 
-def test_readiness_turns_red_while_a_dns_worker_stands_still(tmp_path: Path) -> None:
+def test_readiness_recovers_after_a_dns_worker_hangs(tmp_path: Path) -> None:
     node = Node("n1", tmp_path)
     try:
         node.start().wait_ready()
@@ -171,8 +174,8 @@ def test_readiness_turns_red_while_a_dns_worker_stands_still(tmp_path: Path) -> 
         eventually(lambda: node.request("GET", "/readyz").status == 200, what="a ready node")
         with contextlib.suppress(ProcessLookupError):
             subprocess.run(["kill", f"-{signal.SIGSTOP}", str(worker)], check=True)
-            answer = node.register("web", "web-0", "10.0.0.7")
-        assert answer.headers["x-registry-visible"] in ("true", "false")
+            response = node.register("web", "web-0", "10.0.0.7")
+        assert response.headers["x-registry-visible"] in ("true", "false")
         eventually(lambda: node.worker_processes() != [worker], what="another worker")
         eventually(lambda: node.request("GET", "/readyz").status == 200, what="a ready node again")
     finally:
@@ -192,30 +195,30 @@ SLOW = (
     b"PUT /api/v1/kv/slow HTTP/1.1\r\nHost: localhost\r\nContent-Length: 400000\r\n\r\n" + b"x" * 10_000,
     b"",
 )
-ASKED = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
+HEALTHZ = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 
-def crowd(node: Node, opened: contextlib.ExitStack) -> None:
-    """2,000 clients that do not finish their request, and 2,000 that keep a connection they do not use."""
+def open_slow_connections(node: Node, opened: contextlib.ExitStack) -> None:
+    """Open 2,000 connections with an incomplete request and 2,000 idle ones."""
     for number in range(4000):
         source = (f"127.0.3.{number % 20 + 1}", 0)
-        one = opened.enter_context(socket.create_connection((HOST, node.http_port), 30, source))
+        sock = opened.enter_context(socket.create_connection((HOST, node.http_port), 30, source))
         with contextlib.suppress(ConnectionError):
-            one.sendall(ASKED if number % 2 else SLOW[number // 2 % 3])
+            sock.sendall(HEALTHZ if number % 2 else SLOW[number // 2 % 3])
 
 
 @pytest.mark.usefixtures("_many_files")
-def test_two_thousand_slow_and_as_many_idle_clients_hold_up_neither_a_good_one_nor_dns(node: Node) -> None:
+def test_slow_and_idle_clients_delay_neither_http_nor_dns(node: Node) -> None:
     assert node.request("PUT", WEB, GOOD | {"ttl": None}).status < 300
     questions = [query_packet("web.default.svc.cluster.local")]
     calm, _ = measure_latencies(node.dns_port, questions, 1.0, probes_per_s=500)
     used = memory_kib(node)
     with contextlib.ExitStack() as opened:
-        crowd(node, opened)
+        open_slow_connections(node, opened)
         for _ in range(20):
-            begun = time.monotonic()
+            started = time.monotonic()
             assert node.request("GET", "/healthz").status == 200
-            assert time.monotonic() - begun < 10  # the goal is 1 s
+            assert time.monotonic() - started < 10  # the goal is 1 s
         crowded, lost = median_round_latencies(node.dns_port, questions)
         assert (lost, len(crowded) > 100) == (0, True)
         assert quantile(crowded, 0.99) < max(30 * quantile(calm, 0.99), 0.1)
@@ -225,4 +228,4 @@ def test_two_thousand_slow_and_as_many_idle_clients_hold_up_neither_a_good_one_n
         text = node.request("GET", "/metrics").body.decode()
         return next(line for line in text.splitlines() if line.startswith("discovery_http_connections "))
 
-    eventually(lambda: connections() == "discovery_http_connections 1.0", what="the end of the slow ones")
+    eventually(lambda: connections() == "discovery_http_connections 1.0", what="the slow connections to close")

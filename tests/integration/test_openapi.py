@@ -1,4 +1,4 @@
-"""The description of the API, held against a real node by schemathesis; and the page that shows it."""
+"""The OpenAPI document, checked against a real node by schemathesis, and the page that displays it."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 
 
 @pytest.mark.parametrize("examples", [3, pytest.param(60, marks=[pytest.mark.long, pytest.mark.timeout(1800)])])
-def test_no_answer_differs_from_its_description(node: Node, examples: int, tmp_path: Path) -> None:
-    """Thousands of requests, right and wrong: no 5xx, no status, header or body that the description does not name."""
+def test_responses_conform_to_openapi(node: Node, examples: int, tmp_path: Path) -> None:
+    """Valid and invalid requests cause no 5xx and no undocumented status, header or body."""
     line = [require_client("schemathesis"), "--config-file", str(Path(__file__).with_name("schemathesis.toml"))]
     line += ["run", f"{node.url}/openapi.json", "--mode", "all", "--phases", "coverage,fuzzing", "--seed", "1"]
     line += [
@@ -47,12 +47,12 @@ def test_no_answer_differs_from_its_description(node: Node, examples: int, tmp_p
     ]
     for path in ENDLESS:
         line += ["--exclude-path", path]
-    done = subprocess.run(line, capture_output=True, text=True, cwd=tmp_path, check=False, timeout=1700)
-    assert done.returncode == 0, done.stdout[-6000:] + done.stderr[-2000:]
+    result = subprocess.run(line, capture_output=True, text=True, cwd=tmp_path, check=False, timeout=1700)
+    assert result.returncode == 0, result.stdout[-6000:] + result.stderr[-2000:]
     assert node.request("GET", "/readyz").status == 200
 
 
-def test_the_page_comes_from_the_node_alone(node: Node) -> None:
+def test_docs_page_uses_only_local_resources(node: Node) -> None:
     page = node.request("GET", "/docs")
     assert page.headers["content-type"] == "text/html; charset=utf-8"
     assert "script-src 'self'" in page.headers["content-security-policy"]

@@ -1,4 +1,4 @@
-"""The API over the real state machine, without Raft: a stand-in registry applies commands directly."""
+"""Fixtures that serve the API from the real state machine, without Raft: a fake registry applies commands directly."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class ReadinessProblem(msgspec.Struct):
 
 
 class FakeRegistry:
-    """A registry of one node that is always its own leader, until a test says otherwise."""
+    """A single-node registry that is always the leader. Tests set its attributes to simulate failures."""
 
     def __init__(self) -> None:
         self.store = Store()
@@ -177,7 +177,7 @@ class FakeRegistry:
 
 
 class EchoResolver:
-    """A resolver that repeats the question."""
+    """A resolver that echoes the query."""
 
     def query(self, name: str, type: str, client: str = "") -> Mapping[str, Any]:
         self.client = client
@@ -185,7 +185,7 @@ class EchoResolver:
 
 
 class Response(msgspec.Struct):
-    """An HTTP answer, read whole."""
+    """An HTTP response with its complete body."""
 
     status: int
     headers: Any
@@ -201,39 +201,41 @@ class Response(msgspec.Struct):
 
     @property
     def errors(self) -> list[tuple[str, str]]:
-        """(field, rule) of each error of a problem."""
+        """The (field, rule) of each error in a problem document."""
         return [(fault["field"], fault["rule"]) for fault in self.json.get("errors", [])]
 
     faults = errors  # TEMPORARY
 
 
 class Client:
-    """Speaks to a node as a program would."""
+    """An HTTP client of one node, with access to its server object."""
 
     def __init__(self, session: aiohttp.ClientSession, port: int, server: Server) -> None:
         self.session = session
         self.port = port
         self.server = server
 
-    async def request(self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None) -> Response:
-        """Send one request; ``body`` is bytes, or anything else as JSON. The path goes out as it stands."""
+    async def request(
+        self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None
+    ) -> Response:
+        """Send one request with the path unmodified. A ``body`` other than bytes is sent as JSON."""
         data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
         url = aiohttp.client.URL(f"http://127.0.0.1:{self.port}{path}", encoded=True)
-        sent = io.BytesIO(data) if data is not None and len(data) > 2**20 else data
-        async with self.session.request(method, url, data=sent, headers=headers, allow_redirects=False) as answer:
-            return Response(answer.status, answer.headers, await answer.read())
+        payload = io.BytesIO(data) if data is not None and len(data) > 2**20 else data
+        async with self.session.request(method, url, data=payload, headers=headers, allow_redirects=False) as response:
+            return Response(response.status, response.headers, await response.read())
 
     ask = request  # TEMPORARY
 
     @contextlib.asynccontextmanager
     async def watch(self, query: str = "", headers: dict[str, str] | None = None) -> AsyncIterator[Watch]:
-        """A watch for the time of the block."""
+        """Open a watch for the duration of the block."""
         url = aiohttp.client.URL(f"http://127.0.0.1:{self.port}/api/v1/watch{query}", encoded=True)
         async with self.session.get(url, headers=headers, read_bufsize=2**22) as response:
             yield Watch(response, response.content_type == "text/event-stream")
 
     async def raw(self, data: bytes) -> bytes:
-        """Send bytes on a connection of their own; everything that comes back until the server closes."""
+        """Send bytes on a new connection and return everything received until the server closes it."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
         writer.write(data)
         try:
@@ -242,7 +244,7 @@ class Client:
             writer.close()
 
     async def raw_first_response(self, data: bytes) -> bytes:
-        """Send bytes on a connection of their own; the first that comes back, whether the server closes or not."""
+        """Send bytes on a new connection and return the first data received."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
         writer.write(data)
         try:
@@ -252,42 +254,42 @@ class Client:
 
 
 class Watch:
-    """A watch as a program reads it: one object after the other."""
+    """A reader of the objects in a watch response."""
 
     def __init__(self, response: aiohttp.ClientResponse, sse: bool) -> None:
         self.response = response
         self._sse = sse
 
     async def next(self) -> Any:
-        """The next object; ``None`` at the end. Of Server-Sent Events the id comes as ``"#"``."""
-        found: dict[str, Any] = {}
+        """Return the next object, or ``None`` at the end. An SSE ID is returned under the key ``"#"``."""
+        event: dict[str, Any] = {}
         while line := await asyncio.wait_for(self.response.content.readline(), 30):
             if not self._sse:
                 return json.loads(line)
             name, _, text = line.decode().rstrip("\n").partition(": ")
             if name == "id":
-                found["#"] = int(text)
+                event["#"] = int(text)
             elif name == "data":
-                found.update(json.loads(text))
+                event.update(json.loads(text))
             else:
                 assert line == b"\n"
-                return found
+                return event
         return None
 
     async def take(self, count: int) -> list[Any]:
-        """The next so many objects."""
+        """Return the next ``count`` objects."""
         return [await self.next() for _ in range(count)]
 
     async def until(self, kind: str) -> list[Any]:
-        """All objects up to the first of that kind, with it."""
-        found = [await self.next()]
-        while found[-1]["kind"] != kind:
-            found.append(await self.next())
-        return found
+        """Return all objects up to and including the first one of ``kind``."""
+        objects = [await self.next()]
+        while objects[-1]["kind"] != kind:
+            objects.append(await self.next())
+        return objects
 
 
 def bound_socket() -> socket.socket:
-    """A listening socket on a free port of loopback."""
+    """Return a listening socket on a free loopback port."""
     bound = socket.create_server(("127.0.0.1", 0))
     bound.setblocking(False)
     return bound
@@ -312,7 +314,7 @@ def level(request: pytest.FixtureRequest, registry: FakeRegistry, monkeypatch: p
 async def serving(
     registry: Any, anonymous: str = "operate", own: Token | None = None, rate_limit: int = 0, **more: Any
 ) -> AsyncIterator[Client]:
-    """A node that serves ``registry``, and a client of it; who shows no token may do ``anonymous``."""
+    """Serve ``registry`` and yield a client. ``anonymous`` is the permission of requests without a token."""
     bound = bound_socket()
     server = make_app(
         registry,
@@ -330,22 +332,22 @@ async def serving(
 @pytest.fixture
 async def client(registry: FakeRegistry) -> AsyncIterator[Client]:
     """A client of a node that serves ``registry``."""
-    async with serving(registry) as made:
-        yield made
+    async with serving(registry) as connected:
+        yield connected
 
 
 @pytest.fixture
 def node() -> Callable[..., AbstractAsyncContextManager[Client]]:
-    """Serves a registry within an asynchronous context."""
+    """A context manager that serves a registry with custom settings."""
     return serving
 
 
 @pytest.fixture
 def missing() -> type[ReadinessProblem]:
-    """What a node may lack to be ready."""
+    """The type of the entries in ``registry.unready``."""
     return ReadinessProblem
 
 
 def pytest_asyncio_loop_factories(config: pytest.Config, item: pytest.Item) -> Mapping[str, Callable[[], Any]]:
-    """The loop that the node process runs on."""
+    """Run the tests on uvloop, like the node process."""
     return {"uvloop": uvloop.new_event_loop}

@@ -1,4 +1,4 @@
-"""SECURITY.md says which right every route takes; what it says is what the API does."""
+"""The API enforces the permissions that SECURITY.md lists for each route."""
 
 from __future__ import annotations
 
@@ -23,44 +23,47 @@ Row = tuple[str, str, str, str]
 
 
 def endpoints() -> Iterator[tuple[Route, str, Endpoint]]:
-    return ((route, method, one) for route in (*ROUTES, *CONSUL) for method, one in route.methods.items())
+    return ((route, method, endpoint) for route in (*ROUTES, *CONSUL) for method, endpoint in route.methods.items())
 
 
 def table() -> set[Row]:
-    """Path, method, right, over what: a row for each method."""
+    """Return (path, method, permission, scope) for each method in the table of SECURITY.md."""
     return {
-        (path, method.strip(), right, over)
-        for path, methods, right, over in _ROW.findall(PAGE.read_text(encoding="utf-8"))
+        (path, method.strip(), permission, scope)
+        for path, methods, permission, scope in _ROW.findall(PAGE.read_text(encoding="utf-8"))
         for method in methods.split(",")
     }
 
 
-def test_the_table_of_the_page_is_that_of_the_routes() -> None:
+def test_security_md_lists_the_permission_of_every_route() -> None:
     served = {
-        (route.pattern, method, one.permission, "—" if one.permission == "open" else one.scope)
-        for route, method, one in endpoints()
+        (route.pattern, method, endpoint.permission, "—" if endpoint.permission == "open" else endpoint.scope)
+        for route, method, endpoint in endpoints()
     }
-    lines = [f"| `{path}` | {method} | {right} | {over} |" for path, method, right, over in sorted(served - table())]
+    lines = [
+        f"| `{path}` | {method} | {permission} | {scope} |"
+        for path, method, permission, scope in sorted(served - table())
+    ]
     assert not lines, "SECURITY.md lacks\n" + "\n".join(lines)
-    assert table() == served, "SECURITY.md has rows that are no more"
+    assert table() == served, "SECURITY.md lists routes that do not exist"
 
 
 def requested(path: str) -> str:
-    """A path of the table with something in place of each parameter."""
-    return re.sub(r"\{(\w+)\*?\}", lambda found: "0000000000000001" if found[1] == "lease" else "web", path)
+    """Return the path with a sample value for each parameter."""
+    return re.sub(r"\{(\w+)\*?\}", lambda match: "0000000000000001" if match[1] == "lease" else "web", path)
 
 
-def allowed(right: str, over: str, rules: Sequence[str]) -> bool:
-    """What the page promises a token, or nobody's, on a path whose every name is ``web``."""
-    if right == "open":
+def allowed(permission: str, scope: str, rules: Sequence[str]) -> bool:
+    """Return whether SECURITY.md allows a token with ``rules`` a request in which every name is ``web``."""
+    if permission == "open":
         return True
-    everywhere = max((LEVEL[one] for one in rules if ":" not in one), default=0)
-    somewhere = max((LEVEL[one.partition(":")[0]] for one in rules), default=0)
-    return LEVEL[right] <= (somewhere if over == "each" else everywhere)
+    everywhere = max((LEVEL[rule] for rule in rules if ":" not in rule), default=0)
+    somewhere = max((LEVEL[rule.partition(":")[0]] for rule in rules), default=0)
+    return LEVEL[permission] <= (somewhere if scope == "each" else everywhere)
 
 
-WHO: Final[dict[str, Sequence[str]]] = {
-    "nobody": (),
+CALLERS: Final[dict[str, Sequence[str]]] = {
+    "anonymous": (),
     "wrong": (),
     "reader": ("read",),
     "registrar": ("register",),
@@ -69,28 +72,30 @@ WHO: Final[dict[str, Sequence[str]]] = {
 }
 
 
-@pytest.mark.parametrize("who", WHO)
-async def test_every_route_lets_in_whom_the_page_says_and_nobody_else(
-    who: str, registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]
+@pytest.mark.parametrize("caller", CALLERS)
+async def test_routes_enforce_the_documented_permissions(
+    caller: str, registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]
 ) -> None:
-    """Both APIs, without a body: who is let through is answered, or found wanting later."""
-    text, token = tokens.generate("one", WHO[who] or ("read",))
+    """Call both APIs without a body. An authorized request either succeeds or fails for another reason."""
+    text, token = tokens.generate("one", CALLERS[caller] or ("read",))
     await registry.write(PutToken(token))
-    shown = {"nobody": {}, "wrong": {"Authorization": f"Bearer {text}x"}}.get(who, {"Authorization": f"Bearer {text}"})
+    headers = {"anonymous": {}, "wrong": {"Authorization": f"Bearer {text}x"}}.get(
+        caller, {"Authorization": f"Bearer {text}"}
+    )
     wrong = []
     async with node(registry, "none") as client:
-        for path, method, right, over in sorted(table()):
-            may = allowed(right, over, WHO[who])
-            if path == "/api/v1/watch" and may:
-                continue  # it has no end
-            answer = await client.request(method, requested(path), headers=shown)
-            refused = answer.status in (401, 403) and b"token" in answer.body
-            if refused == may:
-                wrong.append((method, path, answer.status, answer.body))
+        for path, method, permission, scope in sorted(table()):
+            expected = allowed(permission, scope, CALLERS[caller])
+            if path == "/api/v1/watch" and expected:
+                continue  # a watch never ends
+            response = await client.request(method, requested(path), headers=headers)
+            denied = response.status in (401, 403) and b"token" in response.body
+            if denied == expected:
+                wrong.append((method, path, response.status, response.body))
     assert wrong == []
 
 
-async def test_who_shows_no_token_may_do_what_was_configured(
+async def test_anonymous_requests_get_the_configured_permission(
     registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]
 ) -> None:
     async with node(registry, "register") as client:
@@ -98,22 +103,23 @@ async def test_who_shows_no_token_may_do_what_was_configured(
         assert (await client.request("GET", "/api/v1/tokens")).status == 401
 
 
-async def test_a_refusal_says_which_right_is_missing_and_not_what_there_is(
+async def test_denial_names_the_permission_but_hides_existence(
     registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]
 ) -> None:
     async with node(registry, "register") as client:
         await client.request("PUT", "/api/v1/kv/there", b"1")
     async with node(registry, "none") as client:
-        there, absent = [await client.request("GET", f"/api/v1/kv/{name}") for name in ("there", "other")]
-        assert (there.status, absent.status) == (401, 401)
-        assert there.headers["WWW-Authenticate"] == 'Bearer realm="discovery"'
-        assert "right to read key there" in there.json["detail"]
-        assert there.json["detail"].replace("there", "other") == absent.json["detail"]
+        existing, absent = [await client.request("GET", f"/api/v1/kv/{name}") for name in ("there", "other")]
+        assert (existing.status, absent.status) == (401, 401)
+        assert existing.headers["WWW-Authenticate"] == 'Bearer realm="discovery"'
+        assert "permission to read key there" in existing.json["detail"]
+        assert "--token-file" in existing.json["detail"]
+        assert existing.json["detail"].replace("there", "other") == absent.json["detail"]
         consul = await client.request("GET", "/v1/kv/there")
         assert (consul.status, consul.headers["Content-Type"]) == (403, "text/plain; charset=utf-8")
 
 
-async def test_what_consuls_api_keeps_for_itself_is_no_key_of_a_client(
+async def test_internal_consul_keys_are_not_writable_by_clients(
     registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]
 ) -> None:
     async with node(registry, "register") as client:
@@ -124,9 +130,7 @@ async def test_what_consuls_api_keeps_for_itself_is_no_key_of_a_client(
         assert (await client.request("POST", "/api/v1/txn", put)).status == 401
 
 
-async def test_requests_beyond_the_rate_are_429(
-    registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]
-) -> None:
+async def test_rate_limit_returns_429(registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]) -> None:
     async with node(registry, rate_limit=1) as client:
         statuses = {(await client.request("GET", "/healthz")).status for _ in range(20)}
         assert statuses == {200, 429}

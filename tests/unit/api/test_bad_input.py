@@ -1,4 +1,4 @@
-"""Bad input changes nothing and gets a 4xx problem that names field and rule."""
+"""Invalid input changes nothing and gets a 4xx problem that names the field and the rule."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ TCP = {"type": "tcp", "port": 80}
 PROBLEM = "application/problem+json"
 
 
-def assert_problem(answer: Any, status: int) -> None:
-    assert answer.status == status
-    assert answer.headers["Content-Type"] == PROBLEM
-    assert {"type", "title", "status", "detail"} <= answer.json.keys()
-    assert answer.json["status"] == status
-    assert answer.headers["X-Registry-Node"] == "n1"
+def assert_problem(response: Any, status: int) -> None:
+    assert response.status == status
+    assert response.headers["Content-Type"] == PROBLEM
+    assert {"type", "title", "status", "detail"} <= response.json.keys()
+    assert response.json["status"] == status
+    assert response.headers["X-Registry-Node"] == "n1"
 
 
 @pytest.mark.parametrize(
@@ -38,19 +38,19 @@ def assert_problem(answer: Any, status: int) -> None:
         (b"\xff", "body", "must be UTF-8"),
         (b"[]", "body", "must be a JSON object"),
         (b"null", "body", "must be a JSON object"),
-        (b'{"address": "10.0.0.7", "weight": NaN}', "body", "NaN is no JSON number"),
+        (b'{"address": "10.0.0.7", "weight": NaN}', "body", "NaN is not a JSON number"),
         (b'{"address": "10.0.0.7", "weight": 1e999}', "weight", "must be a whole number"),
-        (b'{"address": "10.0.0.7", "address": "10.0.0.8"}', "address", "stands twice"),
-        (b'{"address": "10.0.0.7", "meta": {"a": "1", "a": "2"}}', "a", "stands twice"),
+        (b'{"address": "10.0.0.7", "address": "10.0.0.8"}', "address", "appears twice"),
+        (b'{"address": "10.0.0.7", "meta": {"a": "1", "a": "2"}}', "a", "appears twice"),
         ({}, "address", "is required"),
-        ({**GOOD, "adress": "10.0.0.8"}, "adress", "is not known here"),
-        ({**GOOD, "": 1}, "", "is not known here"),
+        ({**GOOD, "adress": "10.0.0.8"}, "adress", "is unknown"),
+        ({**GOOD, "": 1}, "", "is unknown"),
         ({**GOOD, "checks": {}}, "checks", "must be an array"),
         ({**GOOD, "checks": [{"type": "tcp"}]}, "checks[0].port", "is required: the instance has no TCP port"),
         ({**GOOD, "checks": [{"port": 80}]}, "checks[0].type", "is required"),
         ({**GOOD, "checks": [TCP, {**TCP, "type": "script"}]}, "checks[1].type", "must be one of http, tcp, grpc"),
         ({**GOOD, "checks": [TCP] * 9}, "checks", "at most 8"),
-        ({**GOOD, "checks": [{**TCP, "url": "http://x/"}]}, "checks[0].url", "is not known here"),
+        ({**GOOD, "checks": [{**TCP, "url": "http://x/"}]}, "checks[0].url", "is unknown"),
         ({**GOOD, "checks": [{**TCP, "port": 0}]}, "checks[0].port", "must be 1..65535"),
         ({**GOOD, "checks": [{**TCP, "port": "admin"}]}, "checks[0].port", "the name of a TCP port of the instance"),
         ({**GOOD, "checks": [{**TCP, "address": "web"}]}, "checks[0].address", "must be one of the addresses"),
@@ -67,12 +67,16 @@ def assert_problem(answer: Any, status: int) -> None:
         ({**GOOD, "checks": [{**TCP, "failure_threshold": 0}]}, "checks[0].failure_threshold", "must be 1..100"),
         ({**GOOD, "checks": [{**TCP, "on_failure": "reboot"}]}, "checks[0].on_failure", "must be one of not_ready"),
         ({"address": "8.8.8.8", "checks": [TCP]}, "checks[0].address", "in none of the networks of checks.allow"),
-        ({"address": "127.0.0.1", "checks": [TCP]}, "checks[0].address", "must not be checked on loopback"),
+        (
+            {"address": "127.0.0.1", "checks": [TCP]},
+            "checks[0].address",
+            "must not be checked: loopback is allowed only",
+        ),
         ({"address": "169.254.169.254", "checks": [TCP]}, "checks[0].address", "link-local"),
-        ({**GOOD, "addresses": []}, "addresses", "must not stand beside address"),
+        ({**GOOD, "addresses": []}, "addresses", "cannot be combined with address"),
         ({"addresses": []}, "addresses", "must name at least one address"),
         ({"addresses": "10.0.0.7"}, "addresses", "must be an array"),
-        ({"addresses": [{"address": "10.0.0.7", "net": "x"}]}, "addresses[0].net", "is not known here"),
+        ({"addresses": [{"address": "10.0.0.7", "net": "x"}]}, "addresses[0].net", "is unknown"),
         ({"addresses": [{"network": "x"}]}, "addresses[0].address", "is required"),
         ({"addresses": ["10.0.0.7", {"address": "10.1.0.7", "network": "-"}]}, "addresses[1].network", "RFC 1123"),
         ({"addresses": [{"address": "10.1.0.7", "network": 5}]}, "addresses[0].network", "must be a string"),
@@ -104,7 +108,7 @@ def assert_problem(answer: Any, status: int) -> None:
         ({**GOOD, "ports": [{"port": 1, "name": "80"}]}, "ports[0].name", "RFC 6335"),
         ({**GOOD, "ports": [{"port": 1, "name": "_http"}]}, "ports[0].name", "RFC 6335"),
         ({**GOOD, "ports": [{"port": 1, "name": "a"}, {"port": 2, "name": "a"}]}, "ports[1].name", "unique for tcp"),
-        ({**GOOD, "ports": [{"port": 1, "tls": True}]}, "ports[0].tls", "is not known here"),
+        ({**GOOD, "ports": [{"port": 1, "tls": True}]}, "ports[0].tls", "is unknown"),
         ({**GOOD, "ports": [{"port": 1}] * 65}, "ports", "at most 64"),
         ({**GOOD, "ttl": 0}, "ttl", "must be 1s..24h"),
         ({**GOOD, "ttl": "0s"}, "ttl", "must be 1s..24h"),
@@ -114,7 +118,7 @@ def assert_problem(answer: Any, status: int) -> None:
         ({**GOOD, "ttl": 10**400}, "ttl", "must be a duration"),
         (b'{"address": "10.0.0.7", "ttl": 1e306}', "ttl", "must be a duration"),
         (b'{"address": "10.0.0.7", "ttl": 1e999}', "ttl", "must be a duration"),
-        ({**GOOD, "ttl": 10, "lease": "ff"}, "lease", "must not stand beside ttl"),
+        ({**GOOD, "ttl": 10, "lease": "ff"}, "lease", "cannot be combined with ttl"),
         ({**GOOD, "lease": 255}, "lease", "must be a lease id"),
         ({**GOOD, "hostname": "a.b"}, "hostname", "label"),
         ({**GOOD, "hostname": "-a"}, "hostname", "label"),
@@ -140,26 +144,26 @@ def assert_problem(answer: Any, status: int) -> None:
         ({**GOOD, "status": None}, "status", "must be one of"),
     ],
 )
-async def test_a_bad_registration_names_the_field_and_moves_nothing(
+async def test_invalid_registration_names_the_field_and_changes_nothing(
     client: Any, body: Any, field: str, rule: str
 ) -> None:
     before = await client.request("PUT", FIRST, GOOD)
-    answer = await client.request("PUT", FIRST, body)
-    assert_problem(answer, 400)
-    assert answer.errors[0][0] == field
-    assert rule in answer.errors[0][1]
-    assert answer.revision == before.revision
+    response = await client.request("PUT", FIRST, body)
+    assert_problem(response, 400)
+    assert response.errors[0][0] == field
+    assert rule in response.errors[0][1]
+    assert response.revision == before.revision
     assert (await client.request("GET", FIRST)).json["revision"] == before.revision
 
 
-async def test_a_fault_repeats_the_value(client: Any) -> None:
-    answer = await client.request("PUT", FIRST, {**GOOD, "ports": [{"port": 70000}]})
-    assert answer.json["errors"] == [{"field": "ports[0].port", "rule": "must be 1..65535", "value": 70000}]
+async def test_field_error_includes_the_value(client: Any) -> None:
+    response = await client.request("PUT", FIRST, {**GOOD, "ports": [{"port": 70000}]})
+    assert response.json["errors"] == [{"field": "ports[0].port", "rule": "must be 1..65535", "value": 70000}]
 
 
-async def test_all_faults_of_the_rules_are_named_at_once(client: Any) -> None:
-    answer = await client.request("PUT", FIRST, {"address": "::", "tags": [""], "hostname": "-"})
-    assert {field for field, _ in answer.errors} == {"address", "hostname", "tags[0]"}
+async def test_all_field_errors_are_reported_together(client: Any) -> None:
+    response = await client.request("PUT", FIRST, {"address": "::", "tags": [""], "hostname": "-"})
+    assert {field for field, _ in response.errors} == {"address", "hostname", "tags[0]"}
 
 
 @pytest.mark.parametrize(
@@ -178,11 +182,11 @@ async def test_all_faults_of_the_rules_are_named_at_once(client: Any) -> None:
         (f"/api/v1/namespaces/default/services/web/instances/{'x' * 129}", "id"),
     ],
 )
-async def test_a_name_that_is_no_label_is_refused(client: Any, path: str, field: str) -> None:
+async def test_invalid_name_in_path_is_rejected(client: Any, path: str, field: str) -> None:
     for method, target in (("PUT", path), ("GET", path), ("DELETE", path), ("PUT", f"{path}/heartbeat")):
-        answer = await client.request(method, target, GOOD if method == "PUT" and target == path else None)
-        assert_problem(answer, 400)
-        assert (answer.errors[0][0], answer.revision) == (field, 0)
+        response = await client.request(method, target, GOOD if method == "PUT" and target == path else None)
+        assert_problem(response, 400)
+        assert (response.errors[0][0], response.revision) == (field, 0)
 
 
 @pytest.mark.parametrize(
@@ -208,17 +212,17 @@ async def test_a_name_that_is_no_label_is_refused(client: Any, path: str, field:
         (b'{"instances": [["\xff", "b", "c"]]}', "body"),
     ],
 )
-async def test_a_bad_batch_of_heartbeats_names_the_item(client: Any, body: Any, field: str) -> None:
-    answer = await client.request("POST", "/api/v1/heartbeats", body)
-    assert_problem(answer, 400)
-    assert answer.errors[0][0] == field
+async def test_invalid_heartbeat_batch_names_the_item(client: Any, body: Any, field: str) -> None:
+    response = await client.request("POST", "/api/v1/heartbeats", body)
+    assert_problem(response, 400)
+    assert response.errors[0][0] == field
 
 
 @pytest.mark.parametrize(
     ("method", "path", "field", "rule"),
     [
         ("GET", f"{WEB}/instances?index=-1", "index", "must be a whole number"),
-        ("GET", f"{WEB}/instances?wait=30s", "wait", "is only for ?index=N"),
+        ("GET", f"{WEB}/instances?wait=30s", "wait", "requires ?index=N"),
         ("GET", f"{WEB}/instances?index=0&wait=soon", "wait", "must be a duration"),
         ("GET", f"{WEB}/instances?index=0&wait=601s", "wait", "must be at most 600 s"),
         ("GET", f"{WEB}/instances?index=0&limit=0", "limit", "1..10000"),
@@ -230,11 +234,11 @@ async def test_a_bad_batch_of_heartbeats_names_the_item(client: Any, body: Any, 
         ("GET", f"{WEB}/instances?limit=10001", "limit", "1..10000"),
         ("GET", f"{WEB}/instances?limit=ten", "limit", "1..10000"),
         ("GET", f"{WEB}/instances?status=up", "status", "must be one of"),
-        ("GET", f"{WEB}/instances?limt=5", "limt", "is not known here"),
-        ("GET", f"{WEB}/instances?limit=1&limit=2", "limit", "stands twice"),
-        ("GET", f"{FIRST}?visible=cluster", "visible", "is not known here"),
+        ("GET", f"{WEB}/instances?limt=5", "limt", "is unknown"),
+        ("GET", f"{WEB}/instances?limit=1&limit=2", "limit", "appears twice"),
+        ("GET", f"{FIRST}?visible=cluster", "visible", "is unknown"),
         ("PUT", f"{FIRST}?visible=all", "visible", "must be cluster"),
-        ("PUT", f"{FIRST}?consistency=strong", "consistency", "is not known here"),
+        ("PUT", f"{FIRST}?consistency=strong", "consistency", "is unknown"),
         ("PUT", f"{FIRST}?if_revision=-1", "if_revision", "must be a whole number"),
         ("PUT", f"{FIRST}?if_revision=x", "if_revision", "must be a whole number"),
         ("PUT", f"{FIRST}?lease=", "lease", "must be a lease id"),
@@ -248,12 +252,12 @@ async def test_a_bad_batch_of_heartbeats_names_the_item(client: Any, body: Any, 
         ("GET", "/api/v1/events?namespace=_", "namespace", "label"),
     ],
 )
-async def test_a_bad_query_names_the_parameter(client: Any, method: str, path: str, field: str, rule: str) -> None:
-    answer = await client.request(method, path, GOOD if method == "PUT" and "heartbeat" not in path else None)
-    assert_problem(answer, 400)
-    assert answer.errors[0][0] == field
-    assert rule in answer.errors[0][1]
-    assert answer.revision == 0
+async def test_invalid_query_names_the_parameter(client: Any, method: str, path: str, field: str, rule: str) -> None:
+    response = await client.request(method, path, GOOD if method == "PUT" and "heartbeat" not in path else None)
+    assert_problem(response, 400)
+    assert response.errors[0][0] == field
+    assert rule in response.errors[0][1]
+    assert response.revision == 0
 
 
 @pytest.mark.parametrize(
@@ -268,87 +272,100 @@ async def test_a_bad_query_names_the_parameter(client: Any, method: str, path: s
         ({"Host": "evil.example"}, 403),
     ],
 )
-async def test_headers_that_no_honest_client_sends_are_refused(
-    client: Any, headers: dict[str, str], status: int
-) -> None:
-    answer = await client.request("PUT", FIRST, GOOD, headers)
-    assert_problem(answer, status)
-    assert answer.revision == 0
+async def test_cross_site_and_encoded_requests_are_rejected(client: Any, headers: dict[str, str], status: int) -> None:
+    response = await client.request("PUT", FIRST, GOOD, headers)
+    assert_problem(response, status)
+    assert response.revision == 0
 
 
 @pytest.mark.parametrize(
     "kind", ["application/x-www-form-urlencoded", "text/plain", "application/octet-stream", "application/json", "?"]
 )
-async def test_the_content_type_of_a_body_is_ignored(client: Any, kind: str) -> None:
+async def test_request_content_type_is_ignored(client: Any, kind: str) -> None:
     assert (await client.request("PUT", FIRST, GOOD, {"Content-Type": kind})).status == 201
 
 
-async def test_a_body_where_none_belongs_is_refused(client: Any) -> None:
+async def test_unexpected_body_is_rejected(client: Any) -> None:
     await client.request("PUT", FIRST, GOOD)
-    answer = await client.request("PUT", f"{FIRST}/heartbeat", {"ttl": 5})
-    assert_problem(answer, 400)
-    assert answer.errors == [("body", "must be empty here")]
+    response = await client.request("PUT", f"{FIRST}/heartbeat", {"ttl": 5})
+    assert_problem(response, 400)
+    assert response.errors == [("body", "must be empty for this endpoint")]
     assert (await client.request("PUT", f"{FIRST}/heartbeat", {})).status == 200
 
 
+@pytest.mark.parametrize(
+    ("path", "hint"),
+    [
+        ("/api/v1/services", "did you mean /api/v1/namespaces/{namespace}/services?"),
+        ("/api/v1/namespace", "did you mean /api/v1/namespaces?"),
+        ("/health", "did you mean /healthz?"),
+        ("/api/v1/nothing", "the API is under /api/v1."),
+    ],
+)
+async def test_unknown_path_suggests_the_nearest_one_and_docs(client: Any, path: str, hint: str) -> None:
+    response = await client.request("GET", path)
+    assert_problem(response, 404)
+    assert response.json["detail"] == f"no such path; {hint} See /docs for all paths"
+
+
 @pytest.mark.parametrize("method", ["POST", "PATCH", "TRACE", "PROPFIND"])
-async def test_other_methods_are_405_and_say_which_are_allowed(client: Any, method: str) -> None:
-    answer = await client.request(method, FIRST)
-    assert_problem(answer, 405)
-    assert answer.headers["Allow"] == "DELETE, GET, HEAD, OPTIONS, PUT"
+async def test_unsupported_method_is_405_with_allow(client: Any, method: str) -> None:
+    response = await client.request(method, FIRST)
+    assert_problem(response, 405)
+    assert response.headers["Allow"] == "DELETE, GET, HEAD, OPTIONS, PUT"
 
 
-async def test_options_says_what_is_allowed_and_nothing_of_other_origins(client: Any) -> None:
-    answer = await client.request("OPTIONS", FIRST)
-    assert (answer.status, answer.headers["Allow"]) == (204, "DELETE, GET, HEAD, OPTIONS, PUT")
-    assert not [name for name in answer.headers if name.lower().startswith("access-control")]
-    whole = await client.raw(b"OPTIONS * HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
-    assert whole.startswith(b"HTTP/1.1 204 ")
+async def test_options_returns_allow_and_no_cors_headers(client: Any) -> None:
+    response = await client.request("OPTIONS", FIRST)
+    assert (response.status, response.headers["Allow"]) == (204, "DELETE, GET, HEAD, OPTIONS, PUT")
+    assert not [name for name in response.headers if name.lower().startswith("access-control")]
+    asterisk = await client.raw(b"OPTIONS * HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+    assert asterisk.startswith(b"HTTP/1.1 204 ")
 
 
-async def test_head_is_get_without_its_body(client: Any) -> None:
+async def test_head_is_get_without_a_body(client: Any) -> None:
     await client.request("PUT", FIRST, GOOD)
     for path in (FIRST, "/healthz", f"{WEB}/instances", "/api/v1/namespaces/default/services/none"):
-        got, head = await client.request("GET", path), await client.request("HEAD", path)
-        assert (head.status, head.body) == (got.status, b"")
-        assert head.headers["Content-Length"] == got.headers["Content-Length"]
-        assert head.headers["Content-Type"] == got.headers["Content-Type"]
+        get_response, head = await client.request("GET", path), await client.request("HEAD", path)
+        assert (head.status, head.body) == (get_response.status, b"")
+        assert head.headers["Content-Length"] == get_response.headers["Content-Length"]
+        assert head.headers["Content-Type"] == get_response.headers["Content-Type"]
 
 
-async def test_a_body_of_100_megabytes_is_refused_before_it_is_read(client: Any) -> None:
+async def test_oversized_body_is_rejected_before_it_is_read(client: Any) -> None:
     head = b"PUT %s HTTP/1.1\r\nHost: localhost\r\nContent-Length: 104857600\r\n\r\n" % FIRST.encode()
-    answer = await client.raw_first_response(head + b"x" * 1000)
-    assert answer.startswith(b"HTTP/1.1 413 ")
-    assert PROBLEM.encode() in answer
+    response = await client.raw_first_response(head + b"x" * 1000)
+    assert response.startswith(b"HTTP/1.1 413 ")
+    assert PROBLEM.encode() in response
     assert (await client.request("GET", "/healthz")).revision == 0
 
 
-async def test_a_chunked_body_is_refused_while_it_streams_in(client: Any) -> None:
+async def test_oversized_chunked_body_is_rejected_while_it_arrives(client: Any) -> None:
     async def endless() -> Any:
         for _ in range(limits.COMMAND_BYTES_MAX // 65_536 + 2):
             yield b" " * 65_536
 
     url = f"http://127.0.0.1:{client.port}{FIRST}"
-    async with client.session.put(url, data=endless()) as answer:
-        assert (answer.status, answer.content_type) == (413, PROBLEM)
+    async with client.session.put(url, data=endless()) as response:
+        assert (response.status, response.content_type) == (413, PROBLEM)
     assert client.server.app.bodies.bytes == 0
 
 
-async def test_the_limit_itself_is_accepted(client: Any) -> None:
+async def test_body_at_the_size_limit_is_accepted(client: Any) -> None:
     padded = json.dumps(GOOD).encode().ljust(limits.COMMAND_BYTES_MAX)
     assert (await client.request("PUT", FIRST, padded)).status == 201
     assert_problem(await client.request("PUT", FIRST, padded + b" "), 413)
 
 
-async def test_a_defect_is_a_500_problem_that_tells_no_secret(client: Any, registry: Any, caplog: Any) -> None:
+async def test_internal_error_is_a_500_problem_without_details(client: Any, registry: Any, caplog: Any) -> None:
     def broken() -> int:
         raise RuntimeError("secret path")
 
     registry.staleness_ms = broken
-    answer = await client.request("GET", f"{WEB}/instances")
-    assert_problem(answer, 500)
-    assert b"secret" not in answer.body
-    assert "defect in a handler" in caplog.text
+    response = await client.request("GET", f"{WEB}/instances")
+    assert_problem(response, 500)
+    assert b"secret" not in response.body
+    assert "internal error in a request handler" in caplog.text
 
 
 # Properties
@@ -377,52 +394,52 @@ TARGETS = st.sampled_from(
         ("DELETE", FIRST),
     ]
 )
-Ask = Callable[..., Any]
+Send = Callable[..., Any]
 
 
 @pytest.fixture
-def ask(registry: Any, node: Any) -> Iterator[Ask]:
-    """Asks a node from a test that is not a coroutine."""
+def send(registry: Any, node: Any) -> Iterator[Send]:
+    """A function that sends a request from a synchronous test."""
     with asyncio.Runner() as runner:
         context = node(registry)
-        made = runner.run(context.__aenter__())
-        yield lambda *request: runner.run(made.request(*request))
+        client = runner.run(context.__aenter__())
+        yield lambda *request: runner.run(client.request(*request))
         runner.run(context.__aexit__(None, None, None))
 
 
-PATIENT = settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+SLOW_PROPERTY = settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 
 
-@PATIENT
+@SLOW_PROPERTY
 @given(target=TARGETS, body=BODIES)
-def test_any_json_gives_2xx_or_a_4xx_problem(ask: Ask, registry: Any, target: tuple[str, str], body: Any) -> None:
+def test_any_json_gives_2xx_or_a_4xx_problem(send: Send, registry: Any, target: tuple[str, str], body: Any) -> None:
     before = registry.store.revision
-    answer = ask(*target, json.dumps(body).encode())
-    if answer.status >= 300:
-        assert 400 <= answer.status < 500
-        assert_problem(answer, answer.status)
-        assert answer.revision == before
+    response = send(*target, json.dumps(body).encode())
+    if response.status >= 300:
+        assert 400 <= response.status < 500
+        assert_problem(response, response.status)
+        assert response.revision == before
     else:
-        assert answer.status in (200, 201, 204)
+        assert response.status in (200, 201, 204)
 
 
-@PATIENT
+@SLOW_PROPERTY
 @given(target=TARGETS, body=st.binary(max_size=60))
-def test_any_bytes_give_2xx_or_a_4xx_problem(ask: Ask, target: tuple[str, str], body: bytes) -> None:
-    answer = ask(*target, body)
-    assert answer.status < 500
-    if answer.status >= 300:
-        assert_problem(answer, answer.status)
+def test_any_bytes_give_2xx_or_a_4xx_problem(send: Send, target: tuple[str, str], body: bytes) -> None:
+    response = send(*target, body)
+    assert response.status < 500
+    if response.status >= 300:
+        assert_problem(response, response.status)
 
 
 RAW = st.text(st.sampled_from("abAZ09-_.~%/?&=+:@!$'()*,;"), max_size=40)
 
 
-@PATIENT
+@SLOW_PROPERTY
 @given(method=st.sampled_from(["GET", "PUT", "DELETE", "HEAD"]), rest=RAW)
-def test_any_path_gives_an_answer_that_is_no_defect(ask: Ask, method: str, rest: str) -> None:
+def test_any_path_gives_no_internal_error(send: Send, method: str, rest: str) -> None:
     for path in (f"/{rest}", f"/api/v1/kv/{rest}", f"{WEB}/instances/{rest}", f"{WEB}/instances?{rest}"):
-        answer = ask(method, path)
-        assert answer.status < 500 or answer.status == 503
-        if answer.status >= 400 and method != "HEAD":
-            assert_problem(answer, answer.status)
+        response = send(method, path)
+        assert response.status < 500 or response.status == 503
+        if response.status >= 400 and method != "HEAD":
+            assert_problem(response, response.status)

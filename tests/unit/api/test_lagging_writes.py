@@ -52,8 +52,8 @@ async def test_query_update_does_not_undo_a_concurrent_delete(client, registry) 
 
 async def test_repeated_query_creation_returns_an_id_that_exists(client) -> None:
     for _ in range(2):
-        answer = await client.request("POST", "/v1/query", {**QUERY, "Name": ""}, {"Idempotency-Key": "k"})
-        assert [query["ID"] for query in (await client.request("GET", "/v1/query")).json] == [answer.json["ID"]]
+        response = await client.request("POST", "/v1/query", {**QUERY, "Name": ""}, {"Idempotency-Key": "k"})
+        assert [query["ID"] for query in (await client.request("GET", "/v1/query")).json] == [response.json["ID"]]
 
 
 async def test_repeated_query_creation_does_not_undo_an_update(client) -> None:

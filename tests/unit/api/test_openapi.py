@@ -1,4 +1,4 @@
-"""The description is made of the table of routes: nothing that it names is missing there, nor the other way round."""
+"""The OpenAPI document matches the route table and the request parsers."""
 
 from __future__ import annotations
 
@@ -21,40 +21,45 @@ DOCUMENT: Any = json.loads(json.dumps(document(ROUTES)))
 
 def operations() -> list[tuple[str, str, Any]]:
     return [
-        (path, method, one)
+        (path, method, operation)
         for path, item in DOCUMENT["paths"].items()
-        for method, one in item.items()
+        for method, operation in item.items()
         if method != "parameters"
     ]
 
 
-def test_every_route_is_described_with_an_answer_of_its_own() -> None:
+def test_every_route_is_documented_with_a_success_response() -> None:
     described = {(path, method) for path, method, _ in operations()}
     assert described == {
         (route.pattern.replace("*}", "}"), method.lower()) for route in ROUTES for method in route.methods
     }
-    silent = [
-        (path, method) for path, method, one in operations() if not any(code < "400" for code in one["responses"])
+    without_success = [
+        (path, method)
+        for path, method, operation in operations()
+        if not any(code < "400" for code in operation["responses"])
     ]
-    assert silent == []
+    assert without_success == []
 
 
-def test_every_parameter_has_a_line_and_every_line_a_parameter() -> None:
+def test_parameter_descriptions_match_the_routes() -> None:
     queries = {
-        name for route in ROUTES for one in route.methods.values() for name in (*one.query, *QUERY_BY_KIND[one.kind])
+        name
+        for route in ROUTES
+        for endpoint in route.methods.values()
+        for name in (*endpoint.query, *QUERY_BY_KIND[endpoint.kind])
     }
     paths = {part.strip("{*}") for route in ROUTES for part in route.pattern.split("/") if part.startswith("{")}
     assert queries | {"client"} == QUERY.keys() | {"client"}
     assert paths == PATH.keys()
 
 
-def test_operation_ids_are_unique_and_every_operation_says_what_it_is() -> None:
-    ids = [one["operationId"] for _, _, one in operations()]
+def test_operations_have_unique_ids_and_summaries() -> None:
+    ids = [operation["operationId"] for _, _, operation in operations()]
     assert len(set(ids)) == len(ids)
-    assert [path for path, _, one in operations() if not one["summary"]] == []
+    assert [path for path, _, operation in operations() if not operation["summary"]] == []
 
 
-def test_what_a_body_says_is_what_it_reads() -> None:
+def test_body_schema_matches_the_parser() -> None:
     schema = DOCUMENT["paths"]["/api/v1/namespaces/{namespace}/services/{service}/instances/{id}"]["put"]
     fields = schema["requestBody"]["content"]["application/json"]["schema"]["properties"]
     assert fields.keys() == requests.INSTANCE.fields.keys()
@@ -67,14 +72,14 @@ def test_what_a_body_says_is_what_it_reads() -> None:
 @example("http-metrics")
 @example("9pfs")
 @example("a" * 16)
-def test_the_names_of_ports_are_described_as_they_are_judged(name: str) -> None:
+def test_port_name_pattern_matches_the_validator(name: str) -> None:
     schema = requests.PORT_NAME.schema
     described = len(name) <= schema["maxLength"] and re.search(schema["pattern"], name) is not None
     assert described == model.is_port_name(requests.PORT_NAME.read("name", name))
 
 
 @pytest.mark.parametrize(("path", "method"), [(path, method) for path, method, _ in operations()])
-def test_references_lead_somewhere(path: str, method: str) -> None:
+def test_schema_references_resolve(path: str, method: str) -> None:
     text = json.dumps(DOCUMENT["paths"][path][method])
     for part in text.split('"$ref": "#/components/schemas/')[1:]:
         assert part.partition('"')[0] in DOCUMENT["components"]["schemas"]

@@ -1,4 +1,4 @@
-"""Many readers at once: bounded work per loop turn, shared responses, load shedding and large bodies."""
+"""Many readers at once: bounded work per loop iteration, shared responses, load shedding and large bodies."""
 
 from __future__ import annotations
 
@@ -75,12 +75,12 @@ async def connect() -> AsyncIterator[Any]:
         return opened[-count:]
 
     yield readers
-    for one in opened:
-        one.writer.transport.abort()
+    for reader in opened:
+        reader.writer.transport.abort()
 
 
 @pytest.fixture(autouse=True)
-def _one_step_per_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def _one_step_per_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "READ_TURN_S_MAX", 0.0)
     monkeypatch.setattr(limits, "READ_QUEUE_S_MAX", 600.0)
 
@@ -104,25 +104,25 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 async def responses(readers: list[Reader]) -> list[tuple[int, bytes]]:
-    return await asyncio.gather(*(one.response() for one in readers))
+    return await asyncio.gather(*(reader.response() for reader in readers))
 
 
 @contextlib.contextmanager
-def calls_per_turn(*names: str) -> Iterator[Counter[int]]:
-    """Count the calls of functions below ``discovery.api`` in each turn of the loop."""
+def calls_per_iteration(*names: str) -> Iterator[Counter[int]]:
+    """Count the calls of functions in ``discovery.api`` in each iteration of the event loop."""
     calls: Counter[int] = Counter()
-    turn = 0
+    iteration = 0
 
-    async def count_turns() -> None:
-        nonlocal turn
+    async def count_iterations() -> None:
+        nonlocal iteration
         while True:
-            turn += 1
+            iteration += 1
             await asyncio.sleep(0)
 
     def counted(function: Any) -> Any:
-        return lambda *arguments: calls.update([turn]) or function(*arguments)
+        return lambda *arguments: calls.update([iteration]) or function(*arguments)
 
-    counting = asyncio.create_task(count_turns())
+    counting = asyncio.create_task(count_iterations())
     with pytest.MonkeyPatch.context() as patch:
         for name in {f"discovery.api.{name}" for name in names}:
             patch.setattr(name, counted(pkgutil.resolve_name(name)))
@@ -139,9 +139,11 @@ def saturated() -> Iterator[None]:
 
 
 @pytest.mark.parametrize("path", FORMATTERS)
-async def test_work_per_turn_does_not_grow_with_distinct_reads(client: Any, web: None, connect: Any, path: str) -> None:
+async def test_work_per_iteration_does_not_grow_with_distinct_reads(
+    client: Any, web: None, connect: Any, path: str
+) -> None:
     readers = await connect(client, 10)
-    with calls_per_turn(FORMATTERS[path]) as calls:
+    with calls_per_iteration(FORMATTERS[path]) as calls:
         for number, reader in enumerate(readers):
             reader.send(path.format(number))
         assert {status for status, _ in await responses(readers)} == {200}
@@ -149,10 +151,12 @@ async def test_work_per_turn_does_not_grow_with_distinct_reads(client: Any, web:
 
 
 @pytest.mark.parametrize("path", [NATIVE, HEALTH, ENVOY])
-async def test_burst_of_reads_is_parsed_over_several_turns(client: Any, registry: Any, connect: Any, path: str) -> None:
+async def test_burst_of_reads_is_parsed_over_several_iterations(
+    client: Any, registry: Any, connect: Any, path: str
+) -> None:
     await register(registry, 0)
     readers = await connect(client, 200)
-    with calls_per_turn("app.App._target") as calls:
+    with calls_per_iteration("app.App._target") as calls:
         for reader in readers:
             reader.send(path)
         assert {status for status, _ in await responses(readers)} == {200}
@@ -176,14 +180,14 @@ async def test_held_requests_keep_their_byte_order(client: Any, connect: Any, mo
 
 @pytest.mark.parametrize("path", ["/v1/agent/services", "/v1/agent/checks"])
 async def test_scan_that_skips_every_instance_still_pauses(client: Any, web: None, path: str) -> None:
-    with calls_per_turn("consul.backend.catalog_reader.CatalogReader._entry") as calls:
+    with calls_per_iteration("consul.backend.catalog_reader.CatalogReader._entry") as calls:
         assert (await client.request("GET", path)).json == {}
     assert max(calls.values()) < INSTANCES / 2
 
 
 async def test_all_apis_share_one_budget(client: Any, web: None, connect: Any) -> None:
     watcher, *readers = await connect(client, 1 + len(FORMATTERS))
-    with calls_per_turn(*FORMATTERS.values()) as calls:
+    with calls_per_iteration(*FORMATTERS.values()) as calls:
         watcher.send("/api/v1/watch")
         for path, reader in zip(FORMATTERS, readers, strict=True):
             reader.send(path.format(0))
@@ -200,7 +204,7 @@ async def test_woken_blocking_queries_stay_within_the_budget(
     for number, reader in enumerate(readers):
         reader.send(f"{path.format(number)}&index=1")
     await until(lambda: client.server.app.waiting_count == 30)
-    with calls_per_turn(*FORMATTERS.values()) as calls:
+    with calls_per_iteration(*FORMATTERS.values()) as calls:
         await register(registry, 1)
         assert {status for status, _ in await responses(readers)} == {200}
     assert list(calls.values()) == [2] * 30
@@ -209,7 +213,7 @@ async def test_woken_blocking_queries_stay_within_the_budget(
 @pytest.mark.parametrize("path", FORMATTERS)
 async def test_identical_reads_share_a_response(client: Any, web: None, connect: Any, path: str) -> None:
     readers = await connect(client, 12)
-    with calls_per_turn(FORMATTERS[path]) as calls:
+    with calls_per_iteration(FORMATTERS[path]) as calls:
         for number, reader in enumerate(readers):
             reader.send(path.format(0), f"Connection: {'close' if number % 2 else 'keep-alive'}")
         [(status, _)] = set(await responses(readers))
@@ -226,9 +230,9 @@ async def test_read_never_shares_a_response_that_started_before_it(
     release, builds, remaining_ms = asyncio.Event(), [], 1_000
 
     async def remaining(ids: list[int]) -> dict[int, int]:
-        builds.append(found := dict.fromkeys(ids, remaining_ms))
+        builds.append(result := dict.fromkeys(ids, remaining_ms))
         await release.wait()
-        return found
+        return result
 
     registry.remaining = remaining
     with saturated():
@@ -242,8 +246,8 @@ async def test_read_never_shares_a_response_that_started_before_it(
         late.send(NATIVE)
         await until(lambda: client.server.app.reads.queued == 3)
     release.set()
-    found = json.loads((await late.response())[1])["instances"]
-    assert [one["lease"]["remaining"] for one in found] == [9] * (2 if write == "registration" else 1)
+    result = json.loads((await late.response())[1])["instances"]
+    assert [item["lease"]["remaining"] for item in result] == [9] * (2 if write == "registration" else 1)
 
 
 @pytest.mark.parametrize("path", [f"{NATIVE}?consistency=strong", f"{HEALTH}?consistent"])
@@ -380,20 +384,20 @@ async def test_client_that_disconnects_while_queued_does_not_start_blocking(clie
 
 
 @pytest.mark.parametrize("path", ["/v1/catalog/nodes", "/v1/health/state/any?node-meta=a:b"])
-async def test_node_list_is_decoded_over_several_turns(client: Any, path: str) -> None:
+async def test_node_list_is_decoded_over_several_iterations(client: Any, path: str) -> None:
     for number in range(100):
         await client.request("PUT", "/v1/catalog/register", {"Node": f"host-{number}", "Address": "10.0.0.7"})
-    with calls_per_turn("consul.backend.catalog_reader.read") as calls:
+    with calls_per_iteration("consul.backend.catalog_reader.read") as calls:
         assert (await client.request("GET", path)).status == 200
     assert max(calls.values()) < 50
 
 
 @pytest.mark.parametrize("query", ["keys", "keys&separator=/", "keys&separator=-", "recurse", "txn"])
-async def test_key_list_is_built_over_several_turns_from_one_state(client: Any, registry: Any, query: str) -> None:
+async def test_key_list_is_built_over_several_iterations_from_one_state(client: Any, registry: Any, query: str) -> None:
     for number in range(300):
         await registry.write(Put(f"consul/kv/{number}/a-%25", b""))
     request = ("PUT", "/v1/txn", [{"KV": {"Verb": "get-tree"}}]) if query == "txn" else ("GET", f"/v1/kv/?{query}")
-    with calls_per_turn("consul.protocol.names.kv_name") as calls:
+    with calls_per_iteration("consul.protocol.names.kv_name") as calls:
         reading = asyncio.create_task(client.request(*request))
         while not (calls or reading.done()):
             await asyncio.sleep(0)

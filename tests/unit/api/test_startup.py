@@ -1,4 +1,4 @@
-"""A node without the cluster's state never answers from its empty store."""
+"""A node without the cluster's state never responds from its empty store."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ from typing import Any
 from discovery.store import Store
 
 
-async def test_requests_are_refused_until_the_state_arrives(client: Any, registry: Any) -> None:
+async def test_requests_are_rejected_until_the_state_arrives(client: Any, registry: Any) -> None:
     registry.store = Store()
     paths = ["/api/v1/kv/a", "/api/v1/namespaces", "/api/v1/snapshot", "/v1/health/service/web", "/v1/kv/a"]
-    answers = await asyncio.gather(client.request("PUT", paths[0], b"1"), *(client.request("GET", path) for path in paths))
-    assert {answer.status for answer in answers} == {503}
+    responses = await asyncio.gather(
+        client.request("PUT", paths[0], b"1"), *(client.request("GET", path) for path in paths)
+    )
+    assert {response.status for response in responses} == {503}
     assert registry.store.revision == 0
     for path in ("/healthz", "/api/v1/cluster", "/v1/status/leader"):
         assert (await client.request("GET", path)).status == 200

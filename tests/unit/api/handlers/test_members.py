@@ -1,4 +1,4 @@
-"""Members and leader changed over HTTP: what is asked of Raft, and what is refused before."""
+"""Membership changes and leadership transfer over HTTP: input validation and the calls to Raft."""
 
 from __future__ import annotations
 
@@ -14,50 +14,50 @@ N4 = {"id": "n4", "raft": "10.0.0.4:8300", "http": "http://10.0.0.4:8500"}
 
 
 class Admin:
-    """Remembers what it was asked."""
+    """A fake Raft admin that records its calls."""
 
     def __init__(self) -> None:
-        self.asked: list[tuple[str, ...]] = []
+        self.calls: list[tuple[str, ...]] = []
         self.failure: Exception | None = None
 
-    async def _ask(self, *what: str) -> None:
-        self.asked.append(what)
+    async def _record(self, *arguments: str) -> None:
+        self.calls.append(arguments)
         if self.failure is not None:
             raise self.failure
 
     async def add(self, node: str, raft: str, http: str) -> None:
-        await self._ask("add", node, raft, http)
+        await self._record("add", node, raft, http)
 
     async def remove(self, node: str) -> None:
-        await self._ask("remove", node)
+        await self._record("remove", node)
 
-    async def lead(self, node: str) -> None:
-        await self._ask("lead", node)
+    async def transfer_leadership(self, node: str) -> None:
+        await self._record("lead", node)
 
 
 @pytest.fixture
 def admin(registry: Any) -> Admin:
-    made = Admin()
-    registry.consensus = lambda: SimpleNamespace(admin=made)
-    return made
+    fake = Admin()
+    registry.consensus = lambda: SimpleNamespace(admin=fake)
+    return fake
 
 
-async def test_a_member_is_added_and_the_cluster_shown(client: Any, admin: Admin) -> None:
-    answer = await client.request("POST", MEMBERS, N4)
-    assert (answer.status, answer.json["leader"], answer.headers["X-Registry-Visible"]) == (200, "n1", "true")
+async def test_add_member_returns_the_cluster(client: Any, admin: Admin) -> None:
+    response = await client.request("POST", MEMBERS, N4)
+    assert (response.status, response.json["leader"], response.headers["X-Registry-Visible"]) == (200, "n1", "true")
     assert (await client.request("POST", MEMBERS, {"id": "N5", "raft": "[fd00::5]:1"})).status == 200
-    assert admin.asked == [("add", "n4", N4["raft"], N4["http"]), ("add", "n5", "[fd00::5]:1", "")]
+    assert admin.calls == [("add", "n4", N4["raft"], N4["http"]), ("add", "n5", "[fd00::5]:1", "")]
 
 
-async def test_a_member_is_removed(client: Any, admin: Admin) -> None:
-    answer = await client.request("DELETE", f"{MEMBERS}/n4")
-    assert (answer.status, answer.body, answer.headers["X-Registry-Visible"]) == (204, b"", "true")
-    assert admin.asked == [("remove", "n4")]
+async def test_remove_member(client: Any, admin: Admin) -> None:
+    response = await client.request("DELETE", f"{MEMBERS}/n4")
+    assert (response.status, response.body, response.headers["X-Registry-Visible"]) == (204, b"", "true")
+    assert admin.calls == [("remove", "n4")]
 
 
-async def test_leadership_is_handed_over(client: Any, admin: Admin) -> None:
+async def test_leadership_transfer(client: Any, admin: Admin) -> None:
     assert (await client.request("POST", "/api/v1/cluster/leader", {"to": "n2"})).status == 200
-    assert admin.asked == [("lead", "n2")]
+    assert admin.calls == [("lead", "n2")]
 
 
 @pytest.mark.parametrize(
@@ -83,20 +83,20 @@ async def test_leadership_is_handed_over(client: Any, admin: Admin) -> None:
         ("POST", "/api/v1/cluster/leader", {}, "to"),
     ],
 )
-async def test_bad_input_is_named_and_asks_nothing(
+async def test_invalid_input_names_the_field_and_does_not_reach_raft(
     client: Any, admin: Admin, method: str, path: str, body: Any, field: str
 ) -> None:
-    answer = await client.request(method, path, body)
-    assert answer.status == 400
-    assert [name for name, _ in answer.errors] == [field]
-    assert admin.asked == []
+    response = await client.request(method, path, body)
+    assert response.status == 400
+    assert [name for name, _ in response.errors] == [field]
+    assert admin.calls == []
 
 
 @pytest.mark.parametrize(
     ("failure", "status"),
     [(Conflict("taken"), 409), (NotFound("none"), 404), (Unavailable("no leader"), 503), (OutcomeUnknown("?"), 504)],
 )
-async def test_a_refusal_is_told(client: Any, admin: Admin, failure: Exception, status: int) -> None:
+async def test_raft_errors_map_to_http_statuses(client: Any, admin: Admin, failure: Exception, status: int) -> None:
     admin.failure = failure
     assert (await client.request("POST", MEMBERS, N4)).status == status
     assert (await client.request("DELETE", f"{MEMBERS}/n4")).status == status

@@ -1,4 +1,4 @@
-"""Events, cluster, health, readiness, metrics and DNS answers over HTTP."""
+"""Events, cluster status, health, readiness, metrics and DNS lookups over HTTP."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def fill(client: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("query", "found"),
+    ("query", "expected"),
     [
         ("", [("registered", "0"), ("registered", "1"), ("registered", "2"), ("deregistered", "0")]),
         ("?namespace=Default", [("registered", "0"), ("registered", "1"), ("deregistered", "0")]),
@@ -31,25 +31,23 @@ async def fill(client: Any) -> None:
         ("?limit=1", [("deregistered", "0")]),
     ],
 )
-async def test_events_tell_what_happened(client: Any, query: str, found: list[tuple[str, str]]) -> None:
+async def test_events_are_filtered(client: Any, query: str, expected: list[tuple[str, str]]) -> None:
     await fill(client)
-    answer = await client.request("GET", f"/api/v1/events{query}")
-    assert answer.status == 200
-    assert [(event["kind"], event["id"]) for event in answer.json["events"]] == found
+    response = await client.request("GET", f"/api/v1/events{query}")
+    assert response.status == 200
+    assert [(event["kind"], event["id"]) for event in response.json["events"]] == expected
 
 
-async def test_of_all_events_only_those_are_made_ready_that_are_asked_for(
-    client: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_events_limit_formats_only_the_returned_events(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     await fill(client)
-    made, make = [], views.event
-    monkeypatch.setattr(views, "event", lambda event: made.append(event.id) or make(event))
-    answer = await client.request("GET", "/api/v1/events?limit=2")
-    assert [event["id"] for event in answer.json["events"]] == ["2", "0"]
-    assert sorted(made) == ["0", "2"]
+    formatted, format_event = [], views.event
+    monkeypatch.setattr(views, "event", lambda event: formatted.append(event.id) or format_event(event))
+    response = await client.request("GET", "/api/v1/events?limit=2")
+    assert [event["id"] for event in response.json["events"]] == ["2", "0"]
+    assert sorted(formatted) == ["0", "2"]
 
 
-async def test_an_event_has_the_fields_of_the_contract(client: Any) -> None:
+async def test_event_has_the_documented_fields(client: Any) -> None:
     await fill(client)
     event = (await client.request("GET", "/api/v1/events")).json["events"][0]
     assert event == {
@@ -65,15 +63,15 @@ async def test_an_event_has_the_fields_of_the_contract(client: Any) -> None:
     }
 
 
-async def test_events_after_a_revision_not_reached_are_503(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_events_since_a_future_revision_is_503(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "AHEAD_S_MAX", 0.01)
-    answer = await client.request("GET", "/api/v1/events?since=9")
-    assert (answer.status, answer.headers["Retry-After"]) == (503, "1")
+    response = await client.request("GET", "/api/v1/events?since=9")
+    assert (response.status, response.headers["Retry-After"]) == (503, "1")
 
 
-async def test_the_cluster_is_shown_as_this_node_sees_it(client: Any) -> None:
-    answer = await client.request("GET", "/api/v1/cluster")
-    assert answer.json == {
+async def test_cluster_status_is_this_nodes_view(client: Any) -> None:
+    response = await client.request("GET", "/api/v1/cluster")
+    assert response.json == {
         "node": "n1",
         "leader": "n1",
         "term": 1,
@@ -104,61 +102,59 @@ async def test_the_cluster_is_shown_as_this_node_sees_it(client: Any) -> None:
     }
 
 
-async def test_dns_answers_come_from_the_resolver(client: Any) -> None:
-    answer = await client.request("GET", "/api/v1/resolve?name=web.default.svc.cluster.local&type=srv")
-    found = {"name": "web.default.svc.cluster.local", "type": "SRV"}
-    assert answer.json == {"rcode": "NOERROR", "answers": [found], "stale": False}
+async def test_resolve_uses_the_resolver(client: Any) -> None:
+    response = await client.request("GET", "/api/v1/resolve?name=web.default.svc.cluster.local&type=srv")
+    record = {"name": "web.default.svc.cluster.local", "type": "SRV"}
+    assert response.json == {"rcode": "NOERROR", "answers": [record], "stale": False}
     assert (await client.request("GET", "/api/v1/resolve?name=x")).json["answers"][0]["type"] == "A"
     for query, field in (("", "name"), ("?name=x&type=%20", "type"), (f"?name={'x' * 1025}", "name")):
-        refused = await client.request("GET", f"/api/v1/resolve{query}")
-        assert (refused.status, refused.errors[0][0]) == (400, field)
+        rejected = await client.request("GET", f"/api/v1/resolve{query}")
+        assert (rejected.status, rejected.errors[0][0]) == (400, field)
 
 
 @pytest.mark.parametrize(
     ("query", "client_ip"),
     [("", "127.0.0.1"), ("&client=10.1.0.20", "10.1.0.20"), ("&client=FD01::20", "fd01::20"), ("&client=x", None)],
 )
-async def test_a_dns_answer_is_for_the_requester_or_whom_he_names(
+async def test_resolve_uses_the_requester_or_the_client_parameter(
     client: Any, query: str, client_ip: str | None
 ) -> None:
-    answer = await client.request("GET", f"/api/v1/resolve?name=web{query}")
+    response = await client.request("GET", f"/api/v1/resolve?name=web{query}")
     if client_ip is None:
-        assert (answer.status, answer.errors[0][0]) == (400, "client")
+        assert (response.status, response.errors[0][0]) == (400, "client")
     else:
         assert client.server.app.resolver.client == client_ip
 
 
-async def test_health_is_that_the_process_answers(client: Any, registry: Any, missing: Any) -> None:
+async def test_healthz_succeeds_while_not_ready(client: Any, registry: Any, missing: Any) -> None:
     registry.unready = [missing("leader", "no leader is known", ("writes",))]
-    answer = await client.request("GET", "/healthz?from=docker")
-    assert (answer.status, answer.json) == (200, {"status": "ok"})
+    response = await client.request("GET", "/healthz?from=docker")
+    assert (response.status, response.json) == (200, {"status": "ok"})
 
 
 @pytest.mark.parametrize(("query", "status"), [("", 503), ("?for=writes", 503), ("?for=dns", 200), ("?for=reads", 200)])
-async def test_readiness_names_what_is_missing(
-    client: Any, registry: Any, missing: Any, query: str, status: int
-) -> None:
+async def test_readyz_names_the_problems(client: Any, registry: Any, missing: Any, query: str, status: int) -> None:
     assert (await client.request("GET", f"/readyz{query}")).status == 200
     registry.unready = [missing("leader", "no leader is known", ("writes",))]
-    answer = await client.request("GET", f"/readyz{query}")
-    assert answer.status == status
+    response = await client.request("GET", f"/readyz{query}")
+    assert response.status == status
     if status == 503:
-        assert answer.errors == [("leader", "no leader is known")]
-        assert "no leader is known" in answer.json["detail"]
+        assert response.errors == [("leader", "no leader is known")]
+        assert "no leader is known" in response.json["detail"]
 
 
-async def test_readiness_for_something_else_is_refused(client: Any) -> None:
-    answer = await client.request("GET", "/readyz?for=tea")
-    assert (answer.status, answer.errors) == (400, [("for", "must be one of dns, reads, writes")])
+async def test_readyz_rejects_an_unknown_function(client: Any) -> None:
+    response = await client.request("GET", "/readyz?for=tea")
+    assert (response.status, response.errors) == (400, [("for", "must be one of dns, reads, writes")])
 
 
 async def test_metrics_are_prometheus_text_with_bounded_labels(client: Any) -> None:
     await fill(client)
     await client.request("GET", "/evil/name")
     await client.request("PROPFIND", "/healthz")
-    answer = await client.request("GET", "/metrics")
-    assert answer.headers["Content-Type"].startswith("text/plain; version=0.0.4")
-    families = {family.name: family for family in text_string_to_metric_families(answer.body.decode())}
+    response = await client.request("GET", "/metrics")
+    assert response.headers["Content-Type"].startswith("text/plain; version=0.0.4")
+    families = {family.name: family for family in text_string_to_metric_families(response.body.decode())}
     assert families["discovery_registry_revision"].samples[0].value == 4
     assert all(name.startswith(("discovery_", "process_", "python_")) for name in families)
     requests = {
@@ -170,4 +166,4 @@ async def test_metrics_are_prometheus_text_with_bounded_labels(client: Any) -> N
     assert requests[("healthz", "other", "405")] == 1
     durations = families["discovery_http_request_duration_seconds"].samples
     assert {sample.labels["route"] for sample in durations} >= {"instance", "unmatched"}
-    assert b"evil" not in answer.body
+    assert b"evil" not in response.body

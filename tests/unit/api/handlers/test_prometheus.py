@@ -1,4 +1,4 @@
-"""Targets for Prometheus: what its HTTP service discovery takes, and 503 rather than an empty list by mistake."""
+"""Prometheus HTTP service discovery: the target format, filters, and 503 instead of a misleading empty list."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ FULL = {
 
 async def test_every_tcp_port_is_a_group_and_every_label_a_string(client: Any) -> None:
     await client.request("PUT", f"{WEB}/web-0", FULL)
-    answer = await client.request("GET", PATH)
-    assert answer.status == 200
-    assert answer.headers["Content-Type"] == "application/json"
-    assert [group["targets"] for group in answer.json] == [
+    response = await client.request("GET", PATH)
+    assert response.status == 200
+    assert response.headers["Content-Type"] == "application/json"
+    assert [group["targets"] for group in response.json] == [
         ["10.0.0.7:8080", "[2001:db8::7]:8080"],
         ["10.0.0.7:9100", "[2001:db8::7]:9100"],
     ]
-    assert answer.json[0]["labels"] == {
+    assert response.json[0]["labels"] == {
         "__meta_discovery_namespace": "default",
         "__meta_discovery_service": "web",
         "__meta_discovery_instance": "web-0",
@@ -55,31 +55,31 @@ async def test_every_tcp_port_is_a_group_and_every_label_a_string(client: Any) -
         ("status=ready&service=db", []),
     ],
 )
-async def test_targets_are_chosen(client: Any, query: str, ports: list[str]) -> None:
+async def test_targets_are_filtered(client: Any, query: str, ports: list[str]) -> None:
     await client.request("PUT", f"{WEB}/web-0", FULL)
     other = {"address": "10.0.0.9", "ports": {"pg": 5432}, "status": "draining"}
     await client.request("PUT", "/api/v1/namespaces/other/services/db/instances/db-0", other)
-    found = (await client.request("GET", f"{PATH}?{query}")).json
-    assert [group["labels"]["__meta_discovery_port"] for group in found] == ports
+    groups = (await client.request("GET", f"{PATH}?{query}")).json
+    assert [group["labels"]["__meta_discovery_port"] for group in groups] == ports
 
 
-async def test_a_node_that_knows_nothing_yet_answers_503(client: Any, registry: Any) -> None:
+async def test_node_without_state_returns_503(client: Any, registry: Any) -> None:
     registry.store = Store()
-    answer = await client.request("GET", PATH)
-    assert (answer.status, "not received its state" in answer.json["detail"]) == (503, True)
+    response = await client.request("GET", PATH)
+    assert (response.status, "not received its state" in response.json["detail"]) == (503, True)
 
 
 @pytest.mark.parametrize("query", ["service=No_Label", "status=fine", "since=1", "namespace="])
-async def test_a_question_that_makes_no_sense_is_refused(client: Any, query: str) -> None:
+async def test_invalid_query_is_rejected(client: Any, query: str) -> None:
     assert (await client.request("GET", f"{PATH}?{query}")).status == 400
 
 
-async def test_its_index_is_that_of_what_was_asked(client: Any) -> None:
+async def test_index_is_that_of_the_requested_service(client: Any) -> None:
     first = await client.request("PUT", f"{WEB}/web-0", FULL)
     await client.request("PUT", "/api/v1/namespaces/other/services/db/instances/db-0", {"address": "10.0.0.9"})
-    answer = await client.request("GET", f"{PATH}?namespace=default&service=web")
-    assert answer.headers["X-Registry-Index"] == str(first.json["revision"])
+    response = await client.request("GET", f"{PATH}?namespace=default&service=web")
+    assert response.headers["X-Registry-Index"] == str(first.json["revision"])
 
 
-def test_an_ipv6_address_stands_in_brackets() -> None:
+def test_ipv6_target_has_brackets() -> None:
     assert (target("10.0.0.7", 80), target("2001:db8::7", 80)) == ("10.0.0.7:80", "[2001:db8::7]:80")

@@ -1,4 +1,4 @@
-"""Backups over HTTP: a stream out, a stream into an empty cluster, and nothing half-way."""
+"""Backup and restore over HTTP. Both are streamed, and a failed restore changes nothing."""
 
 from __future__ import annotations
 
@@ -48,85 +48,83 @@ async def saved(client: Any, registry: Any) -> bytes:
     return data
 
 
-async def test_a_backup_is_a_whole_file_of_the_state_as_it_was(client: Any, registry: Any) -> None:
+async def test_backup_is_a_complete_file_of_the_current_state(client: Any, registry: Any) -> None:
     await fill(client)
-    answer = await client.request("GET", f"{PATH}?consistency=strong")
-    assert (answer.status, answer.headers["Content-Type"]) == (200, "application/octet-stream")
-    assert answer.headers["Content-Disposition"] == 'attachment; filename="discovery-31.snapshot"'
-    assert (answer.revision, answer.headers["X-Registry-Index"]) == (31, "31")
+    response = await client.request("GET", f"{PATH}?consistency=strong")
+    assert (response.status, response.headers["Content-Type"]) == (200, "application/octet-stream")
+    assert response.headers["Content-Disposition"] == 'attachment; filename="discovery-31.snapshot"'
+    assert (response.revision, response.headers["X-Registry-Index"]) == (31, "31")
     reader = backup.Reader()
-    reader.push(answer.body)
+    reader.push(response.body)
     head = reader.finish()
     assert (head.node, head.zone, head.history, head.revision) == ("n1", "cluster.local", "h1", 31)
     assert head.counts["keys"] == 30
     assert registry.barriers == 1
 
 
-async def test_head_says_what_get_would_without_a_copy(client: Any) -> None:
+async def test_head_returns_the_headers_without_a_backup(client: Any) -> None:
     await fill(client, 1)
-    answer = await client.request("HEAD", PATH)
-    assert (answer.status, answer.body, answer.headers["Content-Type"]) == (200, b"", "application/octet-stream")
+    response = await client.request("HEAD", PATH)
+    assert (response.status, response.body, response.headers["Content-Type"]) == (200, b"", "application/octet-stream")
 
 
-async def test_chunks_are_made_in_a_thread_and_only_as_fast_as_the_client_takes_them(
-    client: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    made: list[str] = []
+async def test_backup_is_encoded_in_a_thread_at_the_clients_pace(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    threads: list[str] = []
     write = backup.write
 
     def watched(*arguments: Any) -> Any:
         for chunk in write(*arguments):
-            made.append(threading.current_thread().name)
+            threads.append(threading.current_thread().name)
             yield chunk
 
     monkeypatch.setattr(backup, "write", watched)
     await fill(client, 200, 200_000)
-    async with client.session.get(f"http://127.0.0.1:{client.port}{PATH}") as answer:
+    async with client.session.get(f"http://127.0.0.1:{client.port}{PATH}") as response:
         await asyncio.sleep(0.2)
-        assert 0 < len(made) < 100
-        assert threading.main_thread().name not in made
-        assert len(await answer.read()) > 40_000_000
+        assert 0 < len(threads) < 100
+        assert threading.main_thread().name not in threads
+        assert len(await response.read()) > 40_000_000
 
 
-async def test_a_client_that_leaves_frees_its_place(client: Any) -> None:
+async def test_disconnect_frees_the_backup_slot(client: Any) -> None:
     await fill(client, 200, 200_000)
     for _ in range(limits.HTTP_BACKUPS_MAX + 1):
-        async with client.session.get(f"http://127.0.0.1:{client.port}{PATH}") as answer:
-            assert answer.status == 200
-            answer.close()
+        async with client.session.get(f"http://127.0.0.1:{client.port}{PATH}") as response:
+            assert response.status == 200
+            response.close()
         async with asyncio.timeout(5):
             while client.server.is_busy():
                 await asyncio.sleep(0.01)
 
 
-async def test_a_node_writes_few_backups_at_once(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_backups_are_limited(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP_BACKUPS_MAX", 0)
-    answer = await client.request("GET", PATH)
-    assert (answer.status, answer.headers["Retry-After"]) == (503, "1")
+    response = await client.request("GET", PATH)
+    assert (response.status, response.headers["Retry-After"]) == (503, "1")
 
 
-async def test_a_defect_half_way_cuts_the_connection_instead_of_looking_whole(
+async def test_internal_error_during_a_backup_aborts_the_connection(
     client: Any, monkeypatch: pytest.MonkeyPatch, caplog: Any
 ) -> None:
     def broken(*_: Any) -> Any:
         yield b"discovery-snapshot 1\n"
-        raise RuntimeError("a defect")
+        raise RuntimeError("injected")
 
     monkeypatch.setattr(backup, "write", broken)
     with pytest.raises(Exception, match=r"payload|closed|[Dd]isconnected"):
         await client.request("GET", PATH)
-    assert "defect in a handler" in caplog.text
+    assert "internal error in a request handler" in caplog.text
 
 
-async def test_a_restore_brings_everything_back_under_a_new_history(
+async def test_restore_brings_everything_back_under_a_new_history(
     client: Any, registry: Any, saved: bytes, proposed: list[Any]
 ) -> None:
-    answer = await client.request("PUT", PATH, saved)
-    assert answer.status == 200
-    body = answer.json
+    response = await client.request("PUT", PATH, saved)
+    assert response.status == 200
+    body = response.json
     assert (body["revision"], body["from"]["revision"], body["from"]["history"]) == (31 + STEP, 31, "h1")
     assert body["history"] == registry.store.history != "h1"
-    assert answer.headers["X-Registry-Visible"] == "true"
+    assert response.headers["X-Registry-Visible"] == "true"
     assert (await client.request("GET", f"{WEB}/instances/0")).json["addresses"] == ["10.0.0.1"]
     assert (await client.request("GET", "/api/v1/kv/k7")).body == bytes([7]) * 20_000
     stages = [command for command in proposed if isinstance(command, Stage)]
@@ -135,10 +133,10 @@ async def test_a_restore_brings_everything_back_under_a_new_history(
     assert [type(command) for command in proposed[len(stages) :]] == [Switch]
 
 
-async def test_the_same_backup_restored_again_has_a_higher_serial(
+async def test_repeated_restore_has_a_higher_dns_serial(
     client: Any, registry: Any, saved: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Or a secondary that has the zone of the first restore would never fetch that of the second."""
+    """Otherwise a secondary with the zone of the first restore would never fetch that of the second."""
     serials = []
     for now_s in (1_800_000_000, 1_800_000_060):
         monkeypatch.setattr(time, "time_ns", lambda now_s=now_s: now_s * 10**9)
@@ -148,13 +146,13 @@ async def test_the_same_backup_restored_again_has_a_higher_serial(
     assert serials[1] == serials[0] + 60 * backup.SERIALS_PER_S
 
 
-async def test_a_cluster_that_holds_something_refuses_with_409_before_the_body(client: Any, saved: bytes) -> None:
+async def test_restore_into_a_non_empty_cluster_is_409_before_the_body(client: Any, saved: bytes) -> None:
     await client.request("PUT", "/api/v1/kv/mine", b"1")
-    answer = await client.raw(
+    response = await client.raw(
         f"PUT {PATH} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(saved)}\r\n\r\n".encode() + saved[:1000]
     )
-    assert answer.startswith(b"HTTP/1.1 409 ")
-    assert b"not empty, it holds 1 key(s)" in answer
+    assert response.startswith(b"HTTP/1.1 409 ")
+    assert b"not empty, it holds 1 key(s)" in response
     assert (await client.request("GET", "/api/v1/kv/mine")).body == b"1"
 
 
@@ -164,18 +162,18 @@ async def test_a_cluster_that_holds_something_refuses_with_409_before_the_body(c
         (lambda data: data[:-1], "ends after"),
         (lambda data: data[: len(data) // 2], "ends after"),
         (lambda data: data[:-40] + b"x" + data[-39:], "checksum"),
-        (lambda data: data + b"x", "after its end"),
-        (lambda data: b"PK" + data, "no snapshot of discovery"),
+        (lambda data: data + b"x", "unexpected data after the checksum"),
+        (lambda data: b"PK" + data, "not a discovery snapshot"),
         (lambda data: b"", "ends after 0 bytes"),
     ],
 )
-async def test_a_damaged_truncated_or_foreign_file_is_400_and_leaves_the_cluster_empty(
+async def test_invalid_backup_is_400_and_leaves_the_cluster_empty(
     client: Any, registry: Any, saved: bytes, damage: Any, text: str
 ) -> None:
     before = registry.store.digest()
-    answer = await client.request("PUT", PATH, damage(saved))
-    assert (answer.status, answer.json["type"]) == (400, "/problems/invalid-input")
-    assert text in answer.json["detail"]
+    response = await client.request("PUT", PATH, damage(saved))
+    assert (response.status, response.json["type"]) == (400, "/problems/invalid-input")
+    assert text in response.json["detail"]
     assert registry.store.digest() == before
     assert (await client.request("PUT", PATH, saved)).status == 200
 
@@ -184,7 +182,7 @@ async def test_a_damaged_truncated_or_foreign_file_is_400_and_leaves_the_cluster
     ("error", "status"),
     [(errors.NotApplied("no leader"), 503), (errors.OutcomeUnknown("lost"), 503), (errors.Overloaded("full"), 503)],
 )
-async def test_a_failure_half_way_is_surely_not_applied_and_leaves_the_cluster_empty(
+async def test_failure_while_staging_is_503_and_leaves_the_cluster_empty(
     client: Any, registry: Any, saved: bytes, proposed: list[Any], error: Exception, status: int
 ) -> None:
     before = registry.store.digest()
@@ -195,15 +193,15 @@ async def test_a_failure_half_way_is_surely_not_applied_and_leaves_the_cluster_e
         return await write(command, **more)
 
     write, registry.write = registry.write, fail_late
-    answer = await client.request("PUT", PATH, saved)
-    assert answer.status == status
+    response = await client.request("PUT", PATH, saved)
+    assert response.status == status
     assert isinstance(proposed[-1], Unstage)
     assert registry.store.digest() == before
     registry.write = write
     assert (await client.request("PUT", PATH, saved)).status == 200
 
 
-async def test_a_switch_whose_outcome_is_unknown_is_504_and_its_key_finds_out(
+async def test_unknown_restore_outcome_is_504_and_resolved_by_idempotency_key(
     client: Any, registry: Any, saved: bytes
 ) -> None:
     write = registry.write
@@ -225,7 +223,7 @@ async def test_a_switch_whose_outcome_is_unknown_is_504_and_its_key_finds_out(
     assert other_key.status == 409
 
 
-async def test_a_client_that_leaves_half_way_leaves_the_cluster_empty(
+async def test_disconnect_during_a_restore_leaves_the_cluster_empty(
     client: Any, registry: Any, saved: bytes, proposed: list[Any]
 ) -> None:
     before = registry.store.digest()
@@ -241,7 +239,7 @@ async def test_a_client_that_leaves_half_way_leaves_the_cluster_empty(
     assert registry.store.digest() == before
 
 
-async def test_one_restore_at_a_time(client: Any, saved: bytes) -> None:
+async def test_concurrent_restore_is_rejected(client: Any, saved: bytes) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", client.port)
     head = f"PUT {PATH} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(saved)}\r\nExpect: 100-continue\r\n\r\n"
     writer.write(head.encode())
@@ -250,13 +248,13 @@ async def test_one_restore_at_a_time(client: Any, saved: bytes) -> None:
     writer.close()
 
 
-async def test_a_body_that_does_not_come_is_408(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_restore_without_a_body_is_408(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP_BODY_S_MAX", 0.1)
     head = f"PUT {PATH} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n".encode()
     assert (await client.raw_first_response(head)).startswith(b"HTTP/1.1 408 ")
 
 
-async def test_a_restore_that_takes_for_ever_is_ended(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_restore_has_an_overall_timeout(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP_RESTORE_S_MAX", 0.1)
     head = f"PUT {PATH} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n".encode()
     assert (await client.raw_first_response(head)).startswith(b"HTTP/1.1 408 ")
@@ -264,8 +262,8 @@ async def test_a_restore_that_takes_for_ever_is_ended(client: Any, monkeypatch: 
 
 async def test_conflict_names_the_force_flag(client: Any, registry: Any, saved: bytes) -> None:
     await client.request("PUT", "/api/v1/kv/mine", b"1")
-    refused = await client.request("PUT", f"{PATH}?force=false", saved, headers={"Idempotency-Key": "k"})
-    assert (refused.status, b"--force" in refused.body) == (409, True)
+    rejected = await client.request("PUT", f"{PATH}?force=false", saved, headers={"Idempotency-Key": "k"})
+    assert (rejected.status, b"--force" in rejected.body) == (409, True)
     assert (await client.request("PUT", f"{PATH}?force=true", saved[:-1])).status == 400
     assert registry.store.key("mine") is not None
     assert (await client.request("PUT", f"{PATH}?force=true", saved)).status == 200
@@ -276,7 +274,9 @@ async def test_repeated_forced_restore_keeps_later_writes(
     client: Any, registry: Any, saved: bytes, proposed: list[Any]
 ) -> None:
     for key in ("first", "second"):
-        assert (await client.request("PUT", f"{PATH}?force=true", saved, headers={"Idempotency-Key": "k"})).status == 200
+        assert (
+            await client.request("PUT", f"{PATH}?force=true", saved, headers={"Idempotency-Key": "k"})
+        ).status == 200
         await client.request("PUT", f"/api/v1/kv/{key}", b"1")
     assert registry.store.key("first") is not None
     assert isinstance(proposed[-1], Unstage)

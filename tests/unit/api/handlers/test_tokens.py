@@ -1,4 +1,4 @@
-"""Tokens by HTTP: shown once, judged on every request, worth nothing once they expired or were revoked."""
+"""Tokens over HTTP: the secret is returned once, every request is checked, and expiry and revocation take effect."""
 
 from __future__ import annotations
 
@@ -30,99 +30,99 @@ def bearer(token: str) -> dict[str, str]:
 
 @pytest.fixture
 async def closed(registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]) -> AsyncIterator[Any]:
-    """A client of a node that lets nobody do anything without a token."""
+    """A client of a node that allows nothing without a token."""
     async with node(registry, "none", OWN) as client:
         yield client
 
 
-async def made(client: Any, name: str, *rules: str, **fields: Any) -> str:
-    answer = await client.request("POST", "/api/v1/tokens", {"name": name, "allow": rules, **fields}, bearer(OPERATOR))
-    assert answer.status == 201, answer.body
-    assert answer.json["token"].startswith(f"{name}.")
-    token: str = answer.json["token"]
+async def create_token(client: Any, name: str, *rules: str, **fields: Any) -> str:
+    response = await client.request(
+        "POST", "/api/v1/tokens", {"name": name, "allow": rules, **fields}, bearer(OPERATOR)
+    )
+    assert response.status == 201, response.body
+    assert response.json["token"].startswith(f"{name}.")
+    token: str = response.json["token"]
     return token
 
 
-async def test_a_token_opens_what_it_allows_and_a_list_shows_no_secret(closed: Any) -> None:
-    web = bearer(await made(closed, "web", "register:default/web"))
+async def test_token_grants_its_rules_and_the_list_has_no_secrets(closed: Any) -> None:
+    web = bearer(await create_token(closed, "web", "register:default/web"))
     path = "/api/v1/namespaces/default/services/{}/instances/a"
     assert (await closed.request("PUT", path.format("web"), {"address": "10.0.0.1"}, web)).status == 201
     foreign = await closed.request("PUT", path.format("db"), {"address": "10.0.0.1"}, web)
     assert (foreign.status, foreign.json["detail"]) == (
         403,
-        "this token lacks the right to register service default/db",
+        "this token does not have permission to register service default/db",
     )
     listed = await closed.request("GET", "/api/v1/tokens", headers=bearer(OPERATOR))
-    assert [one["name"] for one in listed.json["tokens"]] == ["web"]
+    assert [item["name"] for item in listed.json["tokens"]] == ["web"]
     assert web["Authorization"].rpartition(".")[2].encode() not in listed.body
 
 
-async def test_a_token_that_would_outlive_the_calendar_is_refused_before_it_is_made(closed: Any) -> None:
+async def test_excessive_token_ttl_is_rejected_before_the_write(closed: Any) -> None:
     for ttl in ("99999999h", "876001h", 0):
         body = {"name": "long", "allow": ["read"], "ttl": ttl}
-        answer = await closed.request("POST", "/api/v1/tokens", body, bearer(OPERATOR))
-        assert (answer.status, answer.json["errors"][0]["field"]) == (400, "ttl"), answer.body
-    await made(closed, "century", "read", ttl="876000h")
+        response = await closed.request("POST", "/api/v1/tokens", body, bearer(OPERATOR))
+        assert (response.status, response.json["errors"][0]["field"]) == (400, "ttl"), response.body
+    await create_token(closed, "century", "read", ttl="876000h")
     listed = await closed.request("GET", "/api/v1/tokens", headers=bearer(OPERATOR))
-    assert [one["name"] for one in listed.json["tokens"]] == ["century"]
+    assert [item["name"] for item in listed.json["tokens"]] == ["century"]
 
 
-async def test_lists_show_what_may_be_read(closed: Any) -> None:
+async def test_lists_contain_only_readable_items(closed: Any) -> None:
     operator = bearer(OPERATOR)
-    for where in ("a/services/web", "a/services/db", "b/services/web"):
+    for service in ("a/services/web", "a/services/db", "b/services/web"):
         body = {"address": "10.0.0.1", "ports": {"http": 80}}
-        assert (await closed.request("PUT", f"/api/v1/namespaces/{where}/instances/x", body, operator)).status == 201
-    reader = bearer(await made(closed, "reader", "read:a/web"))
+        assert (await closed.request("PUT", f"/api/v1/namespaces/{service}/instances/x", body, operator)).status == 201
+    reader = bearer(await create_token(closed, "reader", "read:a/web"))
 
-    async def seen(path: str) -> Any:
+    async def get(path: str) -> Any:
         return (await closed.request("GET", path, headers=reader)).json
 
-    assert (await seen("/api/v1/namespaces"))["namespaces"] == ["a"]
-    assert [one["name"] for one in (await seen("/api/v1/namespaces/a/services"))["services"]] == ["web"]
-    assert (await seen("/api/v1/namespaces/b/services"))["services"] == []
-    assert [(one["namespace"], one["service"]) for one in (await seen("/api/v1/instances"))["instances"]] == [
+    assert (await get("/api/v1/namespaces"))["namespaces"] == ["a"]
+    assert [item["name"] for item in (await get("/api/v1/namespaces/a/services"))["services"]] == ["web"]
+    assert (await get("/api/v1/namespaces/b/services"))["services"] == []
+    assert [(item["namespace"], item["service"]) for item in (await get("/api/v1/instances"))["instances"]] == [
         ("a", "web")
     ]
-    assert [(one["namespace"], one["service"]) for one in (await seen("/api/v1/events"))["events"]] == [("a", "web")]
-    assert len(await seen("/api/v1/sd/prometheus")) == 1
+    assert [(item["namespace"], item["service"]) for item in (await get("/api/v1/events"))["events"]] == [("a", "web")]
+    assert len(await get("/api/v1/sd/prometheus")) == 1
     envoy = {"resource_names": ["web.a", "web.b"]}
     assert (await closed.request("POST", "/v3/discovery:endpoints", envoy, reader)).status == 403
 
 
-async def test_who_sees_little_of_much_lets_others_have_their_turn(
-    closed: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_scan_with_a_narrow_token_yields_to_the_event_loop(closed: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(100):
         path = f"/api/v1/namespaces/a/services/s{number:02}/instances/x"
         body = {"address": "10.0.0.1", "ports": {"http": 80}}
         assert (await closed.request("PUT", path, body, bearer(OPERATOR))).status == 201
-    reader = bearer(await made(closed, "reader", "read:a/s50", "read:b"))
+    reader = bearer(await create_token(closed, "reader", "read:a/s50", "read:b"))
     monkeypatch.setattr(pagination, "SCAN_STEP", 10)
     monkeypatch.setattr(instances, "SCAN_STEP", 10)
-    turns = []
+    checkpoints = []
 
-    async def turn() -> None:
-        turns.append(1)
+    async def checkpoint() -> None:
+        checkpoints.append(1)
         await asyncio.sleep(0)
 
-    monkeypatch.setattr(pagination.read_budget, "checkpoint", turn)
+    monkeypatch.setattr(pagination.read_budget, "checkpoint", checkpoint)
     for path in ("sd/prometheus", "namespaces/a/services", "instances"):
-        turns.clear()
-        answer = await closed.request("GET", f"/api/v1/{path}", headers=reader)
-        assert answer.status == 200
-        assert b"s50" in answer.body
-        assert b"s51" not in answer.body
-        assert len(turns) >= 9, path
+        checkpoints.clear()
+        response = await closed.request("GET", f"/api/v1/{path}", headers=reader)
+        assert response.status == 200
+        assert b"s50" in response.body
+        assert b"s51" not in response.body
+        assert len(checkpoints) >= 9, path
 
 
-async def test_a_lease_is_renewed_and_revoked_by_who_may_register_what_hangs_on_it(closed: Any) -> None:
-    operator, other = bearer(OPERATOR), bearer(await made(closed, "other", "register:b"))
+async def test_lease_renewal_and_revocation_need_permission_on_its_attachments(closed: Any) -> None:
+    operator, other = bearer(OPERATOR), bearer(await create_token(closed, "other", "register:b"))
     path = "/api/v1/namespaces/a/services/web/instances/x"
     lease = (await closed.request("PUT", path, {"address": "10.0.0.1"}, operator)).json["lease"]["id"]
     for method in ("PUT", "DELETE"):
-        answer = await closed.request(method, f"/api/v1/leases/{lease}", headers=other)
-        assert answer.status == 403
-        assert b"web" not in answer.body
+        response = await closed.request(method, f"/api/v1/leases/{lease}", headers=other)
+        assert response.status == 403
+        assert b"web" not in response.body
     assert (await closed.request("GET", f"/api/v1/leases/{lease}", headers=other)).json["instances"] == []
     beats = {"instances": [["b", "web", "x"], ["a", "web", "x"]]}
     assert (await closed.request("POST", "/api/v1/heartbeats", beats, other)).status == 403
@@ -130,29 +130,32 @@ async def test_a_lease_is_renewed_and_revoked_by_who_may_register_what_hangs_on_
 
 
 @pytest.mark.parametrize("wrong", ["web", "web.", "web.no", "nobody.secret", "operator@n1.no", "é.ü", ".", "x" * 4000])
-async def test_a_wrong_token_is_401_and_says_nothing(wrong: str, closed: Any) -> None:
-    await made(closed, "web", "read")
-    answer = await closed.request("GET", "/api/v1/namespaces", headers=bearer(wrong))
-    assert (answer.status, answer.json["detail"]) == (401, "this token is not known here: it is wrong, or was revoked")
+async def test_invalid_token_is_401_without_details(wrong: str, closed: Any) -> None:
+    await create_token(closed, "web", "read")
+    response = await closed.request("GET", "/api/v1/namespaces", headers=bearer(wrong))
+    assert (response.status, response.json["detail"]) == (
+        401,
+        "invalid token: it is unknown to this node or was revoked",
+    )
 
 
-async def test_one_that_expired_or_was_revoked_is_worth_nothing(closed: Any, registry: Any) -> None:
+async def test_expired_or_revoked_token_is_401(closed: Any, registry: Any) -> None:
     text, old = tokens.generate("old", ("read",), expires_ms=1)
     await registry.write(PutToken(old))
-    answer = await closed.request("GET", "/api/v1/namespaces", headers=bearer(text))
-    assert answer.status == 401
-    assert "has expired" in answer.json["detail"]
-    web = bearer(await made(closed, "web", "read", ttl="8760h"))
+    response = await closed.request("GET", "/api/v1/namespaces", headers=bearer(text))
+    assert response.status == 401
+    assert "has expired" in response.json["detail"]
+    web = bearer(await create_token(closed, "web", "read", ttl="8760h"))
     assert (await closed.request("GET", "/api/v1/namespaces", headers=web)).status == 200
     assert (await closed.request("DELETE", "/api/v1/tokens/web", headers=bearer(OPERATOR))).status == 204
     assert (await closed.request("GET", "/api/v1/namespaces", headers=web)).status == 401
     assert (await closed.request("DELETE", "/api/v1/tokens/web", headers=bearer(OPERATOR))).status == 404
     assert (
-        await closed.request("GET", "/api/v1/namespaces", headers=bearer(await made(closed, "web", "read")))
+        await closed.request("GET", "/api/v1/namespaces", headers=bearer(await create_token(closed, "web", "read")))
     ).status == 200
 
 
-async def test_a_token_that_another_node_has_just_made_is_known_after_a_look(closed: Any, registry: Any) -> None:
+async def test_token_created_on_another_node_is_accepted_after_catch_up(closed: Any, registry: Any) -> None:
     text, token = tokens.generate("late", ("read",))
 
     async def barrier() -> None:
@@ -163,9 +166,9 @@ async def test_a_token_that_another_node_has_just_made_is_known_after_a_look(clo
     assert (await closed.request("GET", "/api/v1/namespaces", headers=bearer(text))).status == 200
 
 
-async def test_a_token_made_anew_under_its_old_name_is_known_after_a_look(closed: Any, registry: Any) -> None:
-    """The node still has the former one, whose secret is another."""
-    await made(closed, "web", "read")
+async def test_recreated_token_is_accepted_after_catch_up(closed: Any, registry: Any) -> None:
+    """The node still has the previous token of that name, with a different secret."""
+    await create_token(closed, "web", "read")
     text, token = tokens.generate("web", ("read",))
 
     async def barrier() -> None:
@@ -176,81 +179,86 @@ async def test_a_token_made_anew_under_its_old_name_is_known_after_a_look(closed
     assert (await closed.request("GET", "/api/v1/namespaces", headers=bearer(text))).status == 200
 
 
-async def test_strangers_cost_the_leader_next_to_nothing_and_do_not_learn_which_names_there_are(
+async def test_invalid_tokens_share_read_barriers_and_hide_which_names_exist(
     closed: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each had a round of the leader; and who named a token that there is was refused without one, so sooner."""
+    """A barrier per request would load the leader, and skipping it for existing names would leak them by timing."""
     monkeypatch.setattr(auth, "CATCH_UP_INTERVAL_S", 0.5)
-    await made(closed, "web", "read")
+    await create_token(closed, "web", "read")
     for name in ("web", "nobody"):
         before = registry.barriers
-        asked = [closed.request("GET", "/api/v1/namespaces", headers=bearer(f"{name}.{n}")) for n in range(40)]
-        assert {answer.status for answer in await asyncio.gather(*asked)} == {401}
+        requests = [closed.request("GET", "/api/v1/namespaces", headers=bearer(f"{name}.{n}")) for n in range(40)]
+        assert {response.status for response in await asyncio.gather(*requests)} == {401}
         assert 1 <= registry.barriers - before <= 10
 
 
-async def test_a_token_takes_nothing_away_from_what_anybody_may(
+async def test_token_adds_to_the_anonymous_permissions(
     registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]
 ) -> None:
     async with node(registry, "read", OWN) as client:
         path = "/api/v1/namespaces/a/services/db/instances/x"
         assert (await client.request("PUT", path, {"address": "10.0.0.1"}, bearer(OPERATOR))).status == 201
-        web = bearer(await made(client, "web", "register:a/web"))
-        for shown in ({}, web):
-            assert (await client.request("GET", path, headers=shown)).status == 200
-            assert len((await client.request("GET", "/api/v1/instances", headers=shown)).json["instances"]) == 1
+        web = bearer(await create_token(client, "web", "register:a/web"))
+        for headers in ({}, web):
+            assert (await client.request("GET", path, headers=headers)).status == 200
+            assert len((await client.request("GET", "/api/v1/instances", headers=headers)).json["instances"]) == 1
         assert (await client.request("DELETE", path, headers=web)).status == 403
 
 
-async def test_consuls_clients_show_it_in_their_three_ways(closed: Any) -> None:
-    token = await made(closed, "consul", "register:default", "register:key:consul/kv/app/*")
+async def test_consul_token_is_accepted_in_all_three_places(closed: Any) -> None:
+    token = await create_token(closed, "consul", "register:default", "register:key:consul/kv/app/*")
     for headers, query in ((bearer(token), ""), ({"X-Consul-Token": token}, ""), ({}, f"?token={token}")):
         assert (await closed.request("GET", f"/v1/catalog/services{query}", headers=headers)).status == 200
         assert (await closed.request("PUT", f"/v1/kv/app/x{query}", b"1", headers)).status == 200
         assert (await closed.request("GET", f"/v1/kv/app/{query or '?'}&recurse", headers=headers)).status == 200
         assert (await closed.request("GET", f"/v1/kv/ap{query or '?'}&recurse", headers=headers)).status == 403
-        assert (await closed.request("GET", f"/api/v1/namespaces/default/services{query}", headers={})).status in (400, 401)
+        assert (await closed.request("GET", f"/api/v1/namespaces/default/services{query}", headers={})).status in (
+            400,
+            401,
+        )
 
 
-async def test_who_operates_and_who_is_refused_stands_in_the_log_and_no_secret(
+async def test_audit_log_has_operator_requests_and_denials_but_no_secrets(
     closed: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.INFO, "discovery.audit"):
-        secret = (await made(closed, "web", "read")).rpartition(".")[2]
+        secret = (await create_token(closed, "web", "read")).rpartition(".")[2]
         await closed.request("GET", f"/v1/kv/x?token=web.{secret}x")
         await closed.request("DELETE", "/api/v1/cluster/members/n9", headers=bearer(f"web.{secret}"))
-    assert "operating: 127.0.0.1 operator@n1 asked POST /api/v1/tokens: 201" in caplog.messages
-    assert "refused: 127.0.0.1 web asked DELETE /api/v1/cluster/members/n9, 2 so far: this token lacks" in caplog.text
-    assert "refused: 127.0.0.1 asked GET /v1/kv/x, 1 so far: this token is not known" in caplog.text
+    assert "operator request: 127.0.0.1 operator@n1 POST /api/v1/tokens: 201" in caplog.messages
+    assert "access denied: 127.0.0.1 web DELETE /api/v1/cluster/members/n9 (2 so far): this token does" in caplog.text
+    assert "access denied: 127.0.0.1 GET /v1/kv/x (1 so far): invalid token" in caplog.text
     assert secret not in caplog.text
 
 
-async def test_an_answer_with_a_secret_is_not_repeated_and_bad_input_is_named(closed: Any) -> None:
+async def test_token_creation_rejects_invalid_input_and_idempotency_keys(closed: Any) -> None:
     for body, field in (
         ({"name": "A b", "allow": ["read"]}, "name"),
         ({"name": "a", "allow": []}, "allow"),
         ({"name": "a", "allow": ["read", "write"]}, "allow[1]"),
         ({"name": "a", "allow": ["read"], "ttl": 0}, "ttl"),
     ):
-        answer = await closed.request("POST", "/api/v1/tokens", body, bearer(OPERATOR))
-        assert (answer.status, answer.errors[0][0]) == (400, field)
+        response = await closed.request("POST", "/api/v1/tokens", body, bearer(OPERATOR))
+        assert (response.status, response.errors[0][0]) == (400, field)
     keyed = {**bearer(OPERATOR), "Idempotency-Key": "k"}
     assert (await closed.request("POST", "/api/v1/tokens", {"name": "a", "allow": ["read"]}, keyed)).status == 400
 
 
-async def test_who_waits_for_a_change_gets_no_answer_made_for_another(closed: Any) -> None:
-    """Answers to those whom one change wakes are shared between equals only."""
-    operator, reader = bearer(OPERATOR), bearer(await made(closed, "reader", "read:b"))
+async def test_blocking_query_never_gets_the_response_of_another_token(closed: Any) -> None:
+    """Responses are shared only between requests with the same permissions."""
+    operator, reader = bearer(OPERATOR), bearer(await create_token(closed, "reader", "read:b"))
     index = (await closed.request("GET", "/api/v1/instances", headers=operator)).headers["X-Registry-Index"]
     path = f"/api/v1/instances?index={index}&wait=20s"
-    waiting = [asyncio.create_task(closed.request("GET", path, headers=who)) for who in (operator, reader)]
+    waiting = [
+        asyncio.create_task(closed.request("GET", path, headers=auth_headers)) for auth_headers in (operator, reader)
+    ]
     while closed.server.app.waiting_count < len(waiting):
         await asyncio.sleep(0)
     await closed.request("PUT", "/api/v1/namespaces/a/services/web/instances/x", {"address": "10.0.0.1"}, operator)
-    assert [len((await one).json["instances"]) for one in waiting] == [1, 0]
+    assert [len((await task).json["instances"]) for task in waiting] == [1, 0]
 
 
-def test_the_nodes_own_token_is_for_its_user_alone_and_new_at_every_start(tmp_path: Any) -> None:
+def test_operator_token_file_is_private_and_new_at_every_start(tmp_path: Any) -> None:
     first = tokens.write_local_token(tmp_path, "n1")
     path = tmp_path / tokens.FILE
     text = path.read_text().strip()
@@ -259,43 +267,45 @@ def test_the_nodes_own_token_is_for_its_user_alone_and_new_at_every_start(tmp_pa
     assert limits.TOKEN_RULES_MAX > 0
 
 
-async def test_consuls_clients_register_their_service_and_do_not_see_the_others(closed: Any) -> None:
-    """Agent, catalog, health: each looks through the same eyes, and each write is judged by what it changes."""
-    operator, web = bearer(OPERATOR), bearer(await made(closed, "web", "register:default/web"))
+async def test_consul_client_registers_its_service_and_sees_no_others(closed: Any) -> None:
+    """Agent, catalog and health apply the same filter, and each write is authorized by what it changes."""
+    operator, web = bearer(OPERATOR), bearer(await create_token(closed, "web", "register:default/web"))
 
-    async def ask(method: str, path: str, body: Any = None, who: Any = web) -> Any:
-        return await closed.request(method, f"/v1/{path}", body, who)
+    async def send(method: str, path: str, body: Any = None, auth_headers: Any = web) -> Any:
+        return await closed.request(method, f"/v1/{path}", body, auth_headers)
 
     check = {"CheckID": "alive", "TTL": "30s"}
-    assert (await ask("PUT", "agent/service/register", {"Name": "db", "Check": check}, operator)).status == 200
-    assert (await ask("PUT", "agent/service/register", {"Name": "web", "ID": "w"})).status == 200
-    assert (await ask("PUT", "agent/service/register", {"Name": "db", "ID": "mine"})).status == 403
-    assert (await ask("PUT", "agent/service/register", {"Name": "web", "ID": "db"})).status == 403, "the id is db's"
-    assert (await ask("GET", "agent/services")).json.keys() == {"w"}
-    assert "db" not in (await ask("GET", "catalog/services")).json
-    assert (await ask("GET", "health/service/db")).json == []
-    assert {one["ServiceName"] for one in (await ask("GET", "health/state/any")).json} <= {"", "web"}
+    assert (await send("PUT", "agent/service/register", {"Name": "db", "Check": check}, operator)).status == 200
+    assert (await send("PUT", "agent/service/register", {"Name": "web", "ID": "w"})).status == 200
+    assert (await send("PUT", "agent/service/register", {"Name": "db", "ID": "mine"})).status == 403
+    assert (await send("PUT", "agent/service/register", {"Name": "web", "ID": "db"})).status == 403, "the id is db's"
+    assert (await send("GET", "agent/services")).json.keys() == {"w"}
+    assert "db" not in (await send("GET", "catalog/services")).json
+    assert (await send("GET", "health/service/db")).json == []
+    assert {item["ServiceName"] for item in (await send("GET", "health/state/any")).json} <= {"", "web"}
     for path in ("agent/service/deregister/{}", "agent/check/deregister/{}", "agent/check/pass/{}"):
-        there, absent = [await ask("PUT", path.format(one)) for one in ("db" if "service" in path else "alive", "none")]
-        assert (there.status, absent.status) == (404, 404), "nobody is told what there is"
-    both = bearer(await made(closed, "both", "read", "register:default/web"))
-    assert (await ask("PUT", "agent/check/pass/alive", who=both)).status == 403
-    assert (await ask("PUT", "agent/service/deregister/db", who=both)).status == 403
-    assert (await ask("PUT", "catalog/register", {"Node": "n", "Address": "10.0.0.1"}, both)).status == 403
-    assert (await ask("PUT", "agent/service/deregister/w")).status == 200
-    assert (await ask("GET", "health/service/db", who=operator)).json != []
+        existing, absent = [
+            await send("PUT", path.format(item)) for item in ("db" if "service" in path else "alive", "none")
+        ]
+        assert (existing.status, absent.status) == (404, 404), "existence must not be revealed"
+    both = bearer(await create_token(closed, "both", "read", "register:default/web"))
+    assert (await send("PUT", "agent/check/pass/alive", auth_headers=both)).status == 403
+    assert (await send("PUT", "agent/service/deregister/db", auth_headers=both)).status == 403
+    assert (await send("PUT", "catalog/register", {"Node": "n", "Address": "10.0.0.1"}, both)).status == 403
+    assert (await send("PUT", "agent/service/deregister/w")).status == 200
+    assert (await send("GET", "health/service/db", auth_headers=operator)).json != []
 
 
-async def test_who_watches_or_waits_by_a_token_that_is_revoked_hears_no_more(
-    closed: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_revoked_token_ends_watches_and_blocking_queries(closed: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auth, "RECHECK_INTERVAL_S", 0.01)
-    operator, reader = bearer(OPERATOR), bearer(await made(closed, "reader", "read"))
+    operator, reader = bearer(OPERATOR), bearer(await create_token(closed, "reader", "read"))
     index = (await closed.request("GET", "/api/v1/instances", headers=operator)).headers["X-Registry-Index"]
     async with closed.watch(headers=reader) as watch, closed.watch(headers=operator) as other:
         await watch.until("synced")
         await other.until("synced")
-        waiting = asyncio.create_task(closed.request("GET", f"/api/v1/instances?index={index}&wait=20s", headers=reader))
+        waiting = asyncio.create_task(
+            closed.request("GET", f"/api/v1/instances?index={index}&wait=20s", headers=reader)
+        )
         while closed.server.app.waiting_count < 3:
             await asyncio.sleep(0)
         await closed.request("DELETE", "/api/v1/tokens/reader", headers=operator)
@@ -305,45 +315,45 @@ async def test_who_watches_or_waits_by_a_token_that_is_revoked_hears_no_more(
         assert (await other.next())["kind"] == "put"
 
 
-async def test_nobody_hangs_anything_on_a_lease_of_others(closed: Any) -> None:
-    """He would keep them alive when they are dead, or keep them from renewing it."""
+async def test_attaching_to_another_clients_lease_is_forbidden(closed: Any) -> None:
+    """The client could keep dead instances alive, or prevent their owner from renewing the lease."""
     operator = bearer(OPERATOR)
-    other = bearer(await made(closed, "other", "read", "register:b", "register:key:*"))
+    other = bearer(await create_token(closed, "other", "read", "register:b", "register:key:*"))
     path = "/api/v1/namespaces/{}/services/web/instances/x"
     lease = (await closed.request("PUT", path.format("a"), {"address": "10.0.0.1"}, operator)).json["lease"]["id"]
     put = {"put": {"key": "x", "value_base64": "", "lease": lease}}
-    for method, where, body in (
+    for method, target, body in (
         ("PUT", path.format("b"), {"address": "10.0.0.2", "lease": lease}),
         ("PUT", f"/api/v1/kv/x?lease={lease}", b"1"),
         ("POST", "/api/v1/txn", {"then": [put]}),
         ("POST", "/api/v1/txn", {"else": [put]}),
     ):
-        assert (await closed.request(method, where, body, other)).status == 403, where
+        assert (await closed.request(method, target, body, other)).status == 403, target
     own = (await closed.request("POST", "/api/v1/leases", {"ttl": "9s"}, other)).json["id"]
     assert (await closed.request("PUT", path.format("b"), {"address": "10.0.0.2", "lease": own}, other)).status == 201
     assert (await closed.request("PUT", f"/api/v1/kv/x?lease={own}", b"1", other)).status == 200
 
 
-async def test_who_writes_all_keys_ends_no_check_of_a_service(closed: Any, registry: Any) -> None:
+async def test_key_permission_cannot_revoke_the_lease_of_a_check(closed: Any, registry: Any) -> None:
     check = {"Name": "web", "Check": {"CheckID": "alive", "TTL": "30s", "Status": "passing"}}
     assert (await closed.request("PUT", "/v1/agent/service/register", check, bearer(OPERATOR))).status == 200
     [lease] = {f"{record.lease:016x}" for _, record in registry.store.keys("consul/alive/")}
-    keys = bearer(await made(closed, "keys", "register:key:*"))
+    keys = bearer(await create_token(closed, "keys", "register:key:*"))
     assert (await closed.request("DELETE", f"/api/v1/leases/{lease}", headers=keys)).status == 403
 
 
-async def test_what_one_may_read_is_not_unchanged_to_who_may_read_other_things(closed: Any) -> None:
-    operator, reader = bearer(OPERATOR), bearer(await made(closed, "reader", "read:b"))
+async def test_etag_depends_on_read_permissions(closed: Any) -> None:
+    operator, reader = bearer(OPERATOR), bearer(await create_token(closed, "reader", "read:b"))
     path = "/api/v1/namespaces/a/services/web/instances/x"
     await closed.request("PUT", path, {"address": "10.0.0.1"}, operator)
-    known = (await closed.request("GET", "/api/v1/instances", headers=operator)).headers["ETag"]
-    for who, status in ((operator, 304), (reader, 200)):
-        answer = await closed.request("GET", "/api/v1/instances", headers={**who, "If-None-Match": known})
-        assert answer.status == status
+    etag = (await closed.request("GET", "/api/v1/instances", headers=operator)).headers["ETag"]
+    for auth_headers, status in ((operator, 304), (reader, 200)):
+        response = await closed.request("GET", "/api/v1/instances", headers={**auth_headers, "If-None-Match": etag})
+        assert response.status == status
 
 
-async def test_a_token_is_not_called_wrong_by_a_node_that_cannot_know(closed: Any, registry: Any) -> None:
-    """Whoever hears 401 gives up; a node that has just started without a quorum may not have all tokens yet."""
+async def test_unverifiable_token_is_503_not_401(closed: Any, registry: Any) -> None:
+    """Clients give up after 401. A node that has just started without a quorum may not have all tokens yet."""
 
     async def barrier() -> None:
         raise NotApplied("there is no leader")
@@ -351,63 +361,65 @@ async def test_a_token_is_not_called_wrong_by_a_node_that_cannot_know(closed: An
     registry.barrier = barrier
     text, _ = tokens.generate("late", ("read",))
     assert (await closed.request("GET", "/api/v1/namespaces", headers=bearer(text))).status == 503
-    await made(closed, "web", "read")
-    assert (await closed.request("GET", "/api/v1/namespaces", headers=bearer("web.no"))).status == 503, "made anew?"
+    await create_token(closed, "web", "read")
+    assert (await closed.request("GET", "/api/v1/namespaces", headers=bearer("web.no"))).status == 503, (
+        "may be recreated"
+    )
     assert (await closed.request("GET", "/api/v1/namespaces", headers=bearer("operator@n1.no"))).status == 401
 
 
-async def test_watches_that_come_and_go_leave_one_look_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_short_watches_share_one_recheck_timer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auth, "RECHECK_INTERVAL_S", 0.01)
     _, token = tokens.generate("reader", ("read",))
-    looks = 0
+    lookups = 0
 
     def find(_: str) -> Token:
-        nonlocal looks
-        looks += 1
+        nonlocal lookups
+        lookups += 1
         return token
 
     registry: Any = SimpleNamespace(store=SimpleNamespace(token=find))
-    gate = auth.Authorizer(registry, acl.global_access("none"), None)
+    authorizer = auth.Authorizer(registry, acl.global_access("none"), None)
     for _ in range(50):
-        with gate.on_token_invalid(auth.TokenAccess(token, acl.global_access("none")), lambda: None):
+        with authorizer.on_token_invalid(auth.TokenAccess(token, acl.global_access("none")), lambda: None):
             pass
-    with gate.on_token_invalid(auth.TokenAccess(token, acl.global_access("none")), lambda: None):
-        while not looks:
+    with authorizer.on_token_invalid(auth.TokenAccess(token, acl.global_access("none")), lambda: None):
+        while not lookups:
             await asyncio.sleep(0)
-        assert looks == 1
+        assert lookups == 1
 
 
-async def test_a_name_is_resolved_for_who_may_read_what_it_is_of(closed: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It took the right to read everything; an alias must not lead to what one may not read."""
-    a, web = bearer(await made(closed, "a", "read:a")), bearer(await made(closed, "web", "read:a/web"))
+async def test_resolve_needs_read_permission_on_the_name(closed: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A CNAME must not lead to a service that the token may not read."""
+    a, web = bearer(await create_token(closed, "a", "read:a")), bearer(await create_token(closed, "web", "read:a/web"))
 
-    async def ask(name: str, who: dict[str, str]) -> int:
-        status: int = (await closed.request("GET", f"/api/v1/resolve?name={name}", headers=who)).status
+    async def resolve(name: str, auth_headers: dict[str, str]) -> int:
+        status: int = (await closed.request("GET", f"/api/v1/resolve?name={name}", headers=auth_headers)).status
         return status
 
     svc = "svc.cluster.local"
-    for name, of_a, of_web in (
+    for name, status_a, status_web in (
         (f"web.a.{svc}", 200, 200), (f"_http._tcp.Web.A.{svc}.", 200, 200), (f"x.web.a.{svc}", 200, 200),
         (f"db.a.{svc}", 200, 403), (f"_http._tcp.a.{svc}", 200, 403), (f"a.{svc}", 200, 403),
         (f"web.b.{svc}", 403, 403), (f"web%5C.a.{svc}", 403, 403), (svc, 403, 403), ("1.0.0.10.in-addr.arpa", 403, 403),
     ):  # fmt: skip
-        assert (await ask(name, a), await ask(name, web)) == (of_a, of_web), name
+        assert (await resolve(name, a), await resolve(name, web)) == (status_a, status_web), name
     alias = {"rcode": "NOERROR", "answers": [{"name": f"web.a.{svc}."}, {"name": f"db.b.{svc}."}], "stale": False}
     monkeypatch.setattr(closed.server.app.resolver, "query", lambda *_: alias)
-    assert (await ask(f"web.a.{svc}", web), await ask(f"web.a.{svc}", bearer(OPERATOR))) == (403, 200)
+    assert (await resolve(f"web.a.{svc}", web), await resolve(f"web.a.{svc}", bearer(OPERATOR))) == (403, 200)
 
 
-async def test_who_may_write_one_key_hangs_it_on_no_session_of_others(closed: Any) -> None:
-    operator, narrow = bearer(OPERATOR), bearer(await made(closed, "narrow", "register:key:consul/kv/mine/*"))
+async def test_key_permission_cannot_lock_with_another_clients_session(closed: Any) -> None:
+    operator, narrow = bearer(OPERATOR), bearer(await create_token(closed, "narrow", "register:key:consul/kv/mine/*"))
     session = (await closed.request("PUT", "/v1/session/create", {"TTL": "30s"}, operator)).json["ID"]
     assert (await closed.request("PUT", f"/v1/kv/mine/x?acquire={session}", b"1", narrow)).status == 403
     assert (await closed.request("PUT", "/v1/kv/mine/x", b"1", narrow)).status == 200
     assert (await closed.request("PUT", f"/v1/kv/mine/x?acquire={session}", b"1", operator)).json is True
 
 
-async def test_nodes_and_queries_of_consuls_api_are_not_told_to_who_may_read_nothing_there(closed: Any) -> None:
-    operator, key = bearer(OPERATOR), bearer(await made(closed, "key", "read:key:x", "read:elsewhere"))
-    web = bearer(await made(closed, "web", "read:default/web"))
+async def test_consul_nodes_and_queries_are_hidden_from_unrelated_tokens(closed: Any) -> None:
+    operator, key = bearer(OPERATOR), bearer(await create_token(closed, "key", "read:key:x", "read:elsewhere"))
+    web = bearer(await create_token(closed, "web", "read:default/web"))
     check = {"Name": "disk", "Status": "critical", "Output": "secret"}
     node = {"Node": "host", "Address": "10.0.0.9", "NodeMeta": {"rack": "secret"}, "Check": check}
     assert (await closed.request("PUT", "/v1/catalog/register", node, operator)).status == 200
@@ -418,16 +430,16 @@ async def test_nodes_and_queries_of_consuls_api_are_not_told_to_who_may_read_not
         "catalog/nodes", "catalog/node/host", "catalog/node-services/host", "health/node/host", "health/state/any",
         "agent/checks", "query/find/execute",
     ):  # fmt: skip
-        told = await closed.request("GET", f"/v1/{path}", headers=key)
-        assert b"secret" not in told.body, path
+        hidden = await closed.request("GET", f"/v1/{path}", headers=key)
+        assert b"secret" not in hidden.body, path
         assert b"secret" in (await closed.request("GET", f"/v1/{path}", headers=operator)).body, path
         seen = b"secret" in (await closed.request("GET", f"/v1/{path}", headers=web)).body
         assert seen == (not path.startswith("query")), path
 
 
-async def test_a_node_that_is_behind_does_not_give_away_a_lease(closed: Any, registry: Any) -> None:
-    """Whoever saw the id in one node's answer asked another one, to which nothing hung on it yet."""
-    operator, other = bearer(OPERATOR), bearer(await made(closed, "other", "read", "register:b"))
+async def test_lagging_node_catches_up_before_authorizing_a_lease(closed: Any, registry: Any) -> None:
+    """A client could learn a lease ID from one node and revoke it on another that has not applied its attachments."""
+    operator, other = bearer(OPERATOR), bearer(await create_token(closed, "other", "read", "register:b"))
     lease = (await closed.request("POST", "/api/v1/leases", {"ttl": "9s"}, operator)).json["id"]
 
     async def barrier() -> None:
@@ -439,9 +451,14 @@ async def test_a_node_that_is_behind_does_not_give_away_a_lease(closed: Any, reg
     assert registry.store.key("theirs") is not None
 
 
-async def test_an_idempotency_key_is_its_users(closed: Any) -> None:
-    """Who guessed that of another was told his lease, or kept him from writing for ten minutes."""
-    one, other = [{**bearer(await made(closed, name, f"register:{name}")), "Idempotency-Key": "1"} for name in "ab"]
-    leases = [(await closed.request("POST", "/api/v1/leases", {"ttl": 10}, who)).json["id"] for who in (one, one, other)]
+async def test_idempotency_key_is_scoped_to_the_token(closed: Any) -> None:
+    """A client that guessed another's key could read its lease ID, or block its write for ten minutes."""
+    first, other = [
+        {**bearer(await create_token(closed, name, f"register:{name}")), "Idempotency-Key": "1"} for name in "ab"
+    ]
+    leases = [
+        (await closed.request("POST", "/api/v1/leases", {"ttl": 10}, auth_headers)).json["id"]
+        for auth_headers in (first, first, other)
+    ]
     assert (leases[0] == leases[1], leases[0] == leases[2]) == (True, False)
-    assert (await closed.request("POST", "/api/v1/leases", {"ttl": 11}, one)).status == 422
+    assert (await closed.request("POST", "/api/v1/leases", {"ttl": 11}, first)).status == 422

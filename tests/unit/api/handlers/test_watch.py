@@ -1,4 +1,4 @@
-"""``GET /api/v1/watch`` over HTTP: what comes, in which order, and how it goes on."""
+"""``GET /api/v1/watch`` over HTTP: content, order and resumption."""
 
 from __future__ import annotations
 
@@ -15,28 +15,28 @@ from discovery.command import Delete, Meta, Put, StartHistory, Txn, TxnOp, encod
 from discovery.store import Store
 
 WEB = "/api/v1/namespaces/default/services/web"
-OF_WEB = "?namespace=default&service=web"
+WEB_QUERY = "?namespace=default&service=web"
 SSE = {"Accept": "text/event-stream"}
 
 
 async def register(client: Any, id: str, service: str = "web") -> int:
     path = f"/api/v1/namespaces/default/services/{service}/instances/{id}"
-    answer = await client.request("PUT", path, {"address": "10.0.0.7"})
-    return int(answer.json["revision"])
+    response = await client.request("PUT", path, {"address": "10.0.0.7"})
+    return int(response.json["revision"])
 
 
 async def put(client: Any, key: str, value: bytes = b"1") -> int:
-    answer = await client.request("PUT", f"/api/v1/kv/{key}", value)
-    return int(answer.json["revision"])
+    response = await client.request("PUT", f"/api/v1/kv/{key}", value)
+    return int(response.json["revision"])
 
 
-async def test_the_present_state_comes_first_then_synced_then_every_change(client: Any) -> None:
+async def test_watch_sends_the_state_then_synced_then_changes(client: Any) -> None:
     await register(client, "web-1")
     await register(client, "web-0")
     await register(client, "db-0", "db")
-    async with client.watch(OF_WEB) as watch:
+    async with client.watch(WEB_QUERY) as watch:
         state = await watch.take(3)
-        assert [(one["kind"], one["revision"], one.get("id")) for one in state] == [
+        assert [(line["kind"], line["revision"], line.get("id")) for line in state] == [
             ("put", 1, "web-1"),
             ("put", 2, "web-0"),
             ("synced", 3, None),
@@ -46,8 +46,8 @@ async def test_the_present_state_comes_first_then_synced_then_every_change(clien
         await client.request("DELETE", f"{WEB}/instances/web-1")
         put, delete = await watch.take(2)
     assert (put["kind"], put["revision"], put["id"]) == ("put", 5, "web-2")
-    shown = (await client.request("GET", f"{WEB}/instances/web-2")).json
-    assert put["instance"] == {**shown, "lease": {**shown["lease"], "remaining": None}}
+    view = (await client.request("GET", f"{WEB}/instances/web-2")).json
+    assert put["instance"] == {**view, "lease": {**view["lease"], "remaining": None}}
     assert delete == {
         "kind": "delete",
         "revision": 6,
@@ -80,20 +80,20 @@ async def test_keys_are_watched_by_prefix(client: Any) -> None:
     assert (gone["kind"], gone["revision"], gone["key"], gone["reason"]) == ("delete", 3, "config/a", "deleted")
 
 
-async def test_changes_of_one_revision_stand_together_and_only_the_last_has_an_id(client: Any, registry: Any) -> None:
+async def test_changes_of_one_revision_are_adjacent_and_only_the_last_has_an_id(client: Any, registry: Any) -> None:
     async with client.watch("?key_prefix=", SSE) as watch:
         assert await watch.next() == {"kind": "synced", "revision": 0, "#": 0}
         await registry.write(Txn((), (Put("a", b""), Put("b", b""), Put("c", b"")), ()))
-        found = await watch.take(3)
-    assert [(one["key"], one["revision"], one.get("more"), one.get("#")) for one in found] == [
+        lines = await watch.take(3)
+    assert [(line["key"], line["revision"], line.get("more"), line.get("#")) for line in lines] == [
         ("a", 1, True, None),
         ("b", 1, True, None),
         ("c", 1, None, 1),
     ]
 
 
-async def test_settings_of_a_service_are_changes_of_it(client: Any) -> None:
-    async with client.watch(OF_WEB) as watch:
+async def test_service_settings_are_watched_with_the_service(client: Any) -> None:
+    async with client.watch(WEB_QUERY) as watch:
         await watch.next()
         await client.request("PUT", WEB, {"dns_ttl": 7})
         await client.request("DELETE", WEB)
@@ -102,8 +102,8 @@ async def test_settings_of_a_service_are_changes_of_it(client: Any) -> None:
     assert (delete["kind"], delete["resource"], "id" in delete) == ("delete", "service", False)
 
 
-@pytest.mark.parametrize("query", ["", "?namespace=default", OF_WEB])
-async def test_a_watch_may_be_of_a_service_of_a_namespace_or_of_all(client: Any, query: str) -> None:
+@pytest.mark.parametrize("query", ["", "?namespace=default", WEB_QUERY])
+async def test_watch_covers_a_service_a_namespace_or_everything(client: Any, query: str) -> None:
     async with client.watch(query) as watch:
         await watch.next()
         await put(client, "key")
@@ -111,64 +111,62 @@ async def test_a_watch_may_be_of_a_service_of_a_namespace_or_of_all(client: Any,
         assert (await watch.next())["id"] == "web-0"
 
 
-async def test_since_brings_what_came_after_it_and_no_state(client: Any) -> None:
+async def test_since_sends_later_changes_without_the_state(client: Any) -> None:
     for number in range(3):
         await register(client, f"web-{number}")
         await register(client, f"db-{number}", "db")
-    async with client.watch(f"{OF_WEB}&since=2") as watch:
-        assert [(one["kind"], one["revision"]) for one in await watch.take(3)] == [
+    async with client.watch(f"{WEB_QUERY}&since=2") as watch:
+        assert [(line["kind"], line["revision"]) for line in await watch.take(3)] == [
             ("put", 3),
             ("put", 5),
             ("synced", 6),
         ]
 
 
-async def test_a_browser_that_reconnects_resumes_by_its_header(client: Any) -> None:
+async def test_last_event_id_overrides_since(client: Any) -> None:
     for number in range(3):
         await register(client, f"web-{number}")
-    async with client.watch(f"{OF_WEB}&since=0", {**SSE, "Last-Event-ID": "2"}) as watch:
-        assert [one["revision"] for one in await watch.until("synced")] == [3, 3]
+    async with client.watch(f"{WEB_QUERY}&since=0", {**SSE, "Last-Event-ID": "2"}) as watch:
+        assert [line["revision"] for line in await watch.until("synced")] == [3, 3]
 
 
-async def test_who_has_part_of_the_state_goes_on_from_it(client: Any) -> None:
-    """The state comes in the order of revisions: each revision that was whole is one to resume after."""
+async def test_watch_resumes_from_a_partial_initial_state(client: Any) -> None:
+    """The state is sent in revision order, so a client can resume after any complete revision."""
     for number in (1, 0, 2):
         await register(client, f"web-{number}")
     await client.request("PUT", f"{WEB}/instances/web-1/status", {"status": "draining"})
-    async with client.watch(OF_WEB) as watch:
+    async with client.watch(WEB_QUERY) as watch:
         first = await watch.next()
     assert (first["id"], first["revision"]) == ("web-0", 2)
-    async with client.watch(f"{OF_WEB}&since=2") as watch:
+    async with client.watch(f"{WEB_QUERY}&since=2") as watch:
         rest = await watch.until("synced")
-    assert [one.get("id") for one in rest] == ["web-2", "web-1", None]
+    assert [line.get("id") for line in rest] == ["web-2", "web-1", None]
 
 
-async def test_a_compacted_revision_is_410(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_compacted_revision_is_410(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 8)
     for number in range(12):
         await put(client, f"k{number}")
-    answer = await client.request("GET", f"/api/v1/watch{OF_WEB}&since=1")
-    assert (answer.status, answer.json["type"]) == (410, "/problems/compacted")
-    assert "was compacted" in answer.json["detail"]
+    response = await client.request("GET", f"/api/v1/watch{WEB_QUERY}&since=1")
+    assert (response.status, response.json["type"]) == (410, "/problems/compacted")
+    assert "was compacted" in response.json["detail"]
 
 
-async def test_another_history_is_410_and_the_same_is_not(client: Any) -> None:
-    answer = await client.request("GET", "/api/v1/watch?since=0&history=h0")
-    assert (answer.status, answer.json["type"]) == (410, "/problems/compacted")
+async def test_other_history_is_410(client: Any) -> None:
+    response = await client.request("GET", "/api/v1/watch?since=0&history=h0")
+    assert (response.status, response.json["type"]) == (410, "/problems/compacted")
     async with client.watch("?since=0&history=h1") as watch:
         assert (await watch.next())["kind"] == "synced"
-    async with asyncio.timeout(limits.AHEAD_S_MAX / 2):  # it would be waited for, for nothing
+    async with asyncio.timeout(limits.AHEAD_S_MAX / 2):  # the history must be checked before waiting for the revision
         assert (await client.request("GET", "/api/v1/watch?since=5000&history=h0")).status == 410
 
 
-async def test_a_revision_that_this_node_has_not_reached_is_waited_for(
-    client: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_future_revision_is_waited_for(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     async def first_change() -> Any:
         async with client.watch("?key_prefix=&since=2") as watch:
-            found = await watch.until("put")
-            assert all(one["kind"] == "synced" for one in found[:-1])
-            return found[-1]
+            lines = await watch.until("put")
+            assert all(line["kind"] == "synced" for line in lines[:-1])
+            return lines[-1]
 
     task = asyncio.ensure_future(first_change())
     async with asyncio.timeout(30):
@@ -199,19 +197,19 @@ async def test_a_revision_that_this_node_has_not_reached_is_waited_for(
         ("", {"Last-Event-ID": ""}, "Last-Event-ID"),
     ],
 )
-async def test_a_bad_watch_names_the_parameter(client: Any, query: str, headers: dict[str, str], field: str) -> None:
-    answer = await client.request("GET", f"/api/v1/watch{query}", headers=headers)
-    assert answer.status == 400
-    assert answer.errors[0][0] == field
+async def test_invalid_watch_names_the_parameter(client: Any, query: str, headers: dict[str, str], field: str) -> None:
+    response = await client.request("GET", f"/api/v1/watch{query}", headers=headers)
+    assert response.status == 400
+    assert response.errors[0][0] == field
 
 
-async def test_a_watch_has_no_head(client: Any) -> None:
-    answer = await client.request("HEAD", "/api/v1/watch")
-    assert (answer.status, answer.headers["Allow"]) == (405, "GET, OPTIONS")
+async def test_watch_does_not_support_head(client: Any) -> None:
+    response = await client.request("HEAD", "/api/v1/watch")
+    assert (response.status, response.headers["Allow"]) == (405, "GET, OPTIONS")
     assert (await client.request("OPTIONS", "/api/v1/watch")).headers["Allow"] == "GET, OPTIONS"
 
 
-async def test_a_client_of_http_1_0_gets_lines_without_chunks(client: Any) -> None:
+async def test_http_1_0_watch_is_not_chunked(client: Any) -> None:
     await put(client, "a")
     reader, writer = await asyncio.open_connection("127.0.0.1", client.port)
     writer.write(b"GET /api/v1/watch?key_prefix= HTTP/1.0\r\n\r\n")
@@ -222,20 +220,20 @@ async def test_a_client_of_http_1_0_gets_lines_without_chunks(client: Any) -> No
     writer.close()
 
 
-async def test_after_some_quiet_the_revision_is_told(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_quiet_watch_gets_progress(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "WATCH_PROGRESS_S", 0.0)
-    async with client.watch(OF_WEB, SSE) as watch:
+    async with client.watch(WEB_QUERY, SSE) as watch:
         await watch.next()
         await put(client, "a")
-        told = await watch.next()
-        if told["revision"] == 0:  # the clock struck before the change
-            told = await watch.next()
-    assert told == {"kind": "progress", "revision": 1, "#": 1}
+        line = await watch.next()
+        if line["revision"] == 0:  # the timer fired before the change
+            line = await watch.next()
+    assert line == {"kind": "progress", "revision": 1, "#": 1}
 
 
-async def test_when_the_node_ends_a_watch_says_so_and_where_to_resume(client: Any, registry: Any) -> None:
+async def test_shutdown_ends_a_watch_with_the_revision_to_resume(client: Any, registry: Any) -> None:
     await register(client, "web-0")
-    async with client.watch(OF_WEB) as watch:
+    async with client.watch(WEB_QUERY) as watch:
         await watch.until("synced")
         registry.waiting.close()
         last = await watch.next()
@@ -244,38 +242,38 @@ async def test_when_the_node_ends_a_watch_says_so_and_where_to_resume(client: An
     assert (await client.request("GET", "/api/v1/watch")).status == 503
 
 
-async def test_another_state_of_the_same_history_goes_on_without_a_gap(client: Any, registry: Any) -> None:
-    """As after a snapshot from the leader: groups that did not come by are read from its change log."""
+async def test_snapshot_install_continues_a_watch_without_a_gap(client: Any, registry: Any) -> None:
+    """The revisions that the node skipped are read from the snapshot's change log."""
     async with client.watch("?key_prefix=") as watch:
         await put(client, "a")
-        assert [one["revision"] for one in await watch.take(2)] == [0, 1]
-        registry.store = Store.load(jumped(registry.store, 5).snapshot().chunks())
+        assert [line["revision"] for line in await watch.take(2)] == [0, 1]
+        registry.store = Store.load(advanced(registry.store, 5).snapshot().chunks())
         registry.waiting.replaced()
         await put(client, "b")
-        assert [one["revision"] for one in await watch.take(6)] == [2, 3, 4, 5, 6, 7]
+        assert [line["revision"] for line in await watch.take(6)] == [2, 3, 4, 5, 6, 7]
 
 
-def jumped(store: Store, count: int) -> Store:
-    """The state that came by so many more writes."""
+def advanced(store: Store, count: int) -> Store:
+    """Return a copy of the store after ``count`` more writes."""
     later = Store.load(store.snapshot().chunks())
     for number in range(count):
         later.apply(encode(Put("a", b"%d" % number)), Meta(100 + number, 1, 1_000))
     return later
 
 
-async def test_a_state_beyond_what_the_log_remembers_ends_a_watch(
+async def test_snapshot_beyond_the_change_log_ends_a_watch(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 8)
     async with client.watch("?key_prefix=") as watch:
         await watch.next()
-        registry.store = Store.load(jumped(registry.store, 20).snapshot().chunks())
+        registry.store = Store.load(advanced(registry.store, 20).snapshot().chunks())
         registry.waiting.replaced()
         last = await watch.next()
     assert (last["kind"], last["revision"], last["reason"]) == ("end", 0, "compacted")
 
 
-async def test_another_history_ends_a_watch(client: Any, registry: Any) -> None:
+async def test_new_history_ends_a_watch(client: Any, registry: Any) -> None:
     async with client.watch() as watch:
         await watch.next()
         registry.store = Store()
@@ -285,7 +283,7 @@ async def test_another_history_ends_a_watch(client: Any, registry: Any) -> None:
     assert (last["kind"], last["reason"]) == ("end", "history")
 
 
-async def test_a_deletion_of_thousands_is_one_group(client: Any, registry: Any) -> None:
+async def test_large_deletion_is_one_revision(client: Any, registry: Any) -> None:
     ops: list[TxnOp] = []
     for number in range(3_000):
         ops.append(Put(f"k{number:04}", b""))
@@ -297,26 +295,26 @@ async def test_a_deletion_of_thousands_is_one_group(client: Any, registry: Any) 
         assert len(state) == 3_001
         await registry.write(Delete("k", True))
         group = await watch.take(3_000)
-    assert {one["revision"] for one in group} == {31}
-    assert [one.get("more", False) for one in group] == [True] * 2_999 + [False]
+    assert {line["revision"] for line in group} == {31}
+    assert [line.get("more", False) for line in group] == [True] * 2_999 + [False]
 
 
-async def test_a_watcher_is_handed_only_what_he_watches(
+async def test_watch_group_receives_only_its_own_changes(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """When thousands die at once, nobody looks through all of them for each service that is watched."""
-    handed, add = [], WatchGroup.add
-    monkeypatch.setattr(WatchGroup, "add", lambda self, group: (handed.append(len(group.changes)), add(self, group)))
+    """When thousands of instances expire at once, each watched service must not scan all of their deletions."""
+    sizes, add = [], WatchGroup.add
+    monkeypatch.setattr(WatchGroup, "add", lambda self, group: (sizes.append(len(group.changes)), add(self, group)))
     async with client.watch("?key_prefix=a/") as watch:
         await watch.next()
         await registry.write(Txn((), tuple(Put(f"{name}/{n}", b"") for name in "abc" for n in range(9)), ()))
-        assert [one["key"] for one in await watch.take(9)] == [f"a/{n}" for n in range(9)]
-    assert handed == [9]
+        assert [line["key"] for line in await watch.take(9)] == [f"a/{n}" for n in range(9)]
+    assert sizes == [9]
 
 
-async def test_a_client_that_goes_is_forgotten(client: Any) -> None:
+async def test_disconnected_watcher_is_removed(client: Any) -> None:
     app = client.server.app
-    async with client.watch(OF_WEB) as watch:
+    async with client.watch(WEB_QUERY) as watch:
         await watch.next()
         assert (app.watches.count, app.long_polls.count) == (1, 1)
     async with asyncio.timeout(30):
@@ -326,7 +324,7 @@ async def test_a_client_that_goes_is_forgotten(client: Any) -> None:
     assert not app.watches._topics
 
 
-async def test_a_client_that_goes_before_it_begins_is_no_defect(
+async def test_disconnect_before_the_watch_starts_is_not_an_internal_error(
     client: Any, registry: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     waiting, gone = asyncio.Event(), asyncio.Event()
@@ -351,29 +349,27 @@ async def test_a_client_that_goes_before_it_begins_is_no_defect(
     assert not caplog.records
 
 
-async def test_a_defect_while_a_change_is_sent_loses_none(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    failures = [ValueError("a defect")]
+async def test_transient_internal_error_loses_no_change(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    failures = [ValueError("injected")]
 
     def line(self: Any, *arguments: Any) -> bytes:
         if failures:
             raise failures.pop()
-        return shown(self, *arguments)
+        return original(self, *arguments)
 
-    shown = ChangeEncoder.line
+    original = ChangeEncoder.line
     async with client.watch("?key_prefix=") as watch:
         await watch.next()
         monkeypatch.setattr(ChangeEncoder, "line", line)
         await put(client, "a")
         await put(client, "b")
-        assert [(one["key"], one["revision"]) for one in await watch.take(2)] == [("a", 1), ("b", 2)]
+        assert [(item["key"], item["revision"]) for item in await watch.take(2)] == [("a", 1), ("b", 2)]
     assert not failures
 
 
-async def test_a_defect_that_stays_ends_the_connection_and_not_as_if_all_were_said(
-    client: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_persistent_internal_error_aborts_the_connection(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     def line(self: Any, *arguments: Any) -> bytes:
-        raise ValueError("a defect")
+        raise ValueError("injected")
 
     async with client.watch("?key_prefix=") as watch:
         await watch.next()

@@ -29,15 +29,15 @@ class Work:
 
 
 @pytest.mark.parametrize("seed", range(10))
-async def test_turn_exceeds_the_budget_by_at_most_one_step(seed: int) -> None:
-    chance, work, step_s = random.Random(seed), Work(), 0.001
+async def test_iteration_exceeds_the_budget_by_at_most_one_step(seed: int) -> None:
+    rng, work, step_s = random.Random(seed), Work(), 0.001
     tasks: list[asyncio.Task[None]] = []
     for _ in range(5_000):
-        for _ in range(chance.randrange(30) if len(tasks) < 300 else 0):
-            costs_s = [chance.uniform(0, step_s) for _ in range(chance.randrange(10))]
-            tasks.append(asyncio.create_task(work.read(str(chance.randrange(1 + 20 * seed)), "", costs_s)))
-        if tasks and chance.random() < 0.02:
-            chance.choice(tasks).cancel()
+        for _ in range(rng.randrange(30) if len(tasks) < 300 else 0):
+            costs_s = [rng.uniform(0, step_s) for _ in range(rng.randrange(10))]
+            tasks.append(asyncio.create_task(work.read(str(rng.randrange(1 + 20 * seed)), "", costs_s)))
+        if tasks and rng.random() < 0.02:
+            rng.choice(tasks).cancel()
         before_s = work.elapsed_s
         await asyncio.sleep(0)
         assert work.elapsed_s - before_s <= limits.READ_TURN_S_MAX + step_s
@@ -51,7 +51,7 @@ async def test_oldest_read_of_a_lane_finishes_first() -> None:
     assert "".join(work.steps) == "aaabbbccc"
 
 
-async def test_other_work_gets_several_turns_between_read_steps() -> None:
+async def test_other_work_gets_several_iterations_between_read_steps() -> None:
     work = Work()
     reading = asyncio.create_task(work.read("big", "big", [1.0] * 2))
     while not work.steps:

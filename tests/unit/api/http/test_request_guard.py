@@ -1,4 +1,4 @@
-"""What a browser was made to send by a foreign page is refused."""
+"""The request guard rejects cross-site requests and encoded bodies. The rate limiter counts per client."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ GUARD = RequestGuard(frozenset({"n1.example.org"}), frozenset({"n1.discovery.sys
 
 
 def check(**headers: str) -> None:
-    """The headers, ``_`` for ``-``."""
+    """Check the headers, with ``_`` in their names standing for ``-``."""
     GUARD.check(CIMultiDict({name.replace("_", "-"): value for name, value in headers.items()}))
 
 
@@ -41,7 +41,7 @@ def check(**headers: str) -> None:
         {"Host": "127.0.0.1:8500", "Transfer_Encoding": "Chunked"},
     ],
 )
-def test_our_own_requests_pass(headers: dict[str, str]) -> None:
+def test_same_site_requests_pass(headers: dict[str, str]) -> None:
     check(**headers)
 
 
@@ -73,7 +73,7 @@ def test_our_own_requests_pass(headers: dict[str, str]) -> None:
         ({"Host": "127.0.0.1", "Transfer_Encoding": "gzip, chunked"}, 415),
     ],
 )
-def test_foreign_and_encoded_requests_are_refused(headers: dict[str, str], status: int) -> None:
+def test_cross_site_and_encoded_requests_are_rejected(headers: dict[str, str], status: int) -> None:
     with pytest.raises(ClientError) as caught:
         check(**headers)
     assert caught.value.status == status
@@ -88,26 +88,26 @@ def test_foreign_and_encoded_requests_are_refused(headers: dict[str, str], statu
         ("Transfer-Encoding", "chunked", "gzip", 415),
     ],
 )
-def test_a_good_header_does_not_hide_a_bad_one_of_its_name(name: str, good: str, bad: str, status: int) -> None:
+def test_every_value_of_a_repeated_header_is_checked(name: str, good: str, bad: str, status: int) -> None:
     for pair in ((good, bad), (bad, good)):
         with pytest.raises(ClientError) as caught:
             GUARD.check(CIMultiDict([("Host", "127.0.0.1:8500"), *((name, value) for value in pair)]))
         assert caught.value.status == status
 
 
-def test_hosts_are_remembered_within_a_bound() -> None:
+def test_host_cache_is_bounded() -> None:
     guard = RequestGuard(frozenset())
     for port in range(2 * HOST_CACHE_MAX):
         guard.check(CIMultiDict({"Host": f"127.0.0.1:{port}"}))
     assert len(guard._accepted_hosts) <= HOST_CACHE_MAX
 
 
-def test_who_asks_too_often_waits_for_the_next_second_and_nobody_else_does() -> None:
+def test_rate_limit_is_per_client_and_second() -> None:
     rate = RateLimiter(2)
     for _ in range(2):
         rate.check("a", 5.1)
-    with pytest.raises(TooManyRequests) as refused:
+    with pytest.raises(TooManyRequests) as caught:
         rate.check("a", 5.9)
-    assert refused.value.retry_after_s == 1
+    assert caught.value.retry_after_s == 1
     rate.check("b", 5.9)
     rate.check("a", 6.0)

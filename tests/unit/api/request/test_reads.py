@@ -1,4 +1,4 @@
-"""What reads have in common: not sent again when the client has it, compressed when large, made once for many."""
+"""Features of all reads: ETags, compression, and shared responses for blocking queries."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def fill(registry: Any, count: int = 1) -> None:
 
 
 @pytest.mark.parametrize("path", TAGGED)
-async def test_what_the_client_has_is_not_sent_again(client: Any, registry: Any, path: str) -> None:
+async def test_matching_etag_is_304(client: Any, registry: Any, path: str) -> None:
     await fill(registry)
     first = await client.request("GET", path)
     tag = first.headers["ETag"]
@@ -50,7 +50,7 @@ async def test_what_the_client_has_is_not_sent_again(client: Any, registry: Any,
 
 
 @pytest.mark.parametrize("path", TAGGED)
-async def test_what_has_changed_is_sent(client: Any, registry: Any, path: str) -> None:
+async def test_changed_resource_has_a_new_etag(client: Any, registry: Any, path: str) -> None:
     await fill(registry)
     tag = (await client.request("GET", path)).headers["ETag"]
     await client.request("PUT", f"{WEB}/instances/web-0/status", {"status": "draining"})
@@ -60,14 +60,14 @@ async def test_what_has_changed_is_sent(client: Any, registry: Any, path: str) -
     assert again.headers["ETag"] != tag
 
 
-async def test_a_change_elsewhere_leaves_the_tag_as_it_is(client: Any, registry: Any) -> None:
+async def test_unrelated_change_keeps_the_etag(client: Any, registry: Any) -> None:
     await fill(registry)
     tag = (await client.request("GET", f"{WEB}/instances")).headers["ETag"]
     await registry.write(Put("b", b"2"))
     assert (await client.request("GET", f"{WEB}/instances", headers={"If-None-Match": tag})).status == 304
 
 
-async def test_what_is_gone_is_404_whatever_the_client_has(client: Any, registry: Any) -> None:
+async def test_deleted_resource_is_404_despite_if_none_match(client: Any, registry: Any) -> None:
     await fill(registry)
     tag = (await client.request("GET", "/api/v1/kv/a")).headers["ETag"]
     await client.request("DELETE", "/api/v1/kv/a")
@@ -75,24 +75,24 @@ async def test_what_is_gone_is_404_whatever_the_client_has(client: Any, registry
     assert (gone.status, "ETag" in gone.headers) == (404, False)
 
 
-async def test_what_shows_more_than_its_index_tells_has_no_tag(client: Any, registry: Any) -> None:
+async def test_resources_that_change_without_their_index_have_no_etag(client: Any, registry: Any) -> None:
     await fill(registry)
     for path in ("/api/v1/cluster", "/api/v1/events", "/api/v1/leases/0000000000000001"):
         assert "ETag" not in (await client.request("GET", path)).headers
 
 
-async def ask_raw(client: Any, path: str, accept: str) -> Any:
-    """An answer whose body stays as it came."""
+async def get_raw(client: Any, path: str, accept: str) -> Any:
+    """Return status, headers and the body without decompressing it."""
     url = f"http://127.0.0.1:{client.port}{path}"
-    async with client.session.get(url, headers={"Accept-Encoding": accept}, auto_decompress=False) as answer:
-        return answer.status, answer.headers, await answer.read()
+    async with client.session.get(url, headers={"Accept-Encoding": accept}, auto_decompress=False) as response:
+        return response.status, response.headers, await response.read()
 
 
-async def test_a_large_answer_is_compressed_for_a_client_that_takes_it(client: Any, registry: Any) -> None:
+async def test_large_response_is_compressed(client: Any, registry: Any) -> None:
     await fill(registry, 60)
-    _, plain, body = await ask_raw(client, f"{WEB}/instances", "identity")
+    _, plain, body = await get_raw(client, f"{WEB}/instances", "identity")
     assert ("Content-Encoding" in plain, plain["Vary"]) == (False, "Accept-Encoding")
-    _, headers, small = await ask_raw(client, f"{WEB}/instances", "br, gzip;q=0.5")
+    _, headers, small = await get_raw(client, f"{WEB}/instances", "br, gzip;q=0.5")
     assert (headers["Content-Encoding"], headers["Vary"]) == ("gzip", "Accept-Encoding")
     assert headers["ETag"] == plain["ETag"]
     assert len(small) < len(body) / 4
@@ -100,29 +100,29 @@ async def test_a_large_answer_is_compressed_for_a_client_that_takes_it(client: A
 
 
 @pytest.mark.parametrize("accept", ["", "identity", "br", "gzip;q=0", "gzip; q=0.000"])
-async def test_nobody_gets_gzip_who_did_not_ask_for_it(client: Any, registry: Any, accept: str) -> None:
+async def test_no_gzip_unless_accepted(client: Any, registry: Any, accept: str) -> None:
     await fill(registry, 60)
-    _, headers, _ = await ask_raw(client, f"{WEB}/instances", accept)
+    _, headers, _ = await get_raw(client, f"{WEB}/instances", accept)
     assert "Content-Encoding" not in headers
 
 
-async def test_a_small_answer_is_sent_as_it_is(client: Any, registry: Any) -> None:
+async def test_small_response_is_not_compressed(client: Any, registry: Any) -> None:
     await fill(registry)
-    _, headers, _ = await ask_raw(client, f"{WEB}/instances", "gzip")
+    _, headers, _ = await get_raw(client, f"{WEB}/instances", "gzip")
     assert ("Content-Encoding" in headers, "Vary" in headers) == (False, False)
 
 
-async def test_when_the_thread_has_enough_to_do_answers_are_sent_as_they_are(
+async def test_compression_is_skipped_when_the_thread_is_busy(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "GZIP_WAITING_MAX", 0)
     await fill(registry, 60)
-    _, headers, _ = await ask_raw(client, f"{WEB}/instances", "gzip")
+    _, headers, _ = await get_raw(client, f"{WEB}/instances", "gzip")
     assert "Content-Encoding" not in headers
 
 
 async def waiting(client: Any, count: int, path: str, index: int) -> list[asyncio.Task[Any]]:
-    """So many more who wait for a path to change."""
+    """Start ``count`` more blocking queries and wait until they block."""
     before = client.server.app.long_polls.count
     tasks = [asyncio.ensure_future(client.request("GET", f"{path}index={index}&wait=60s")) for _ in range(count)]
     async with asyncio.timeout(30):
@@ -131,27 +131,27 @@ async def waiting(client: Any, count: int, path: str, index: int) -> list[asynci
     return tasks
 
 
-async def test_those_who_waited_for_one_thing_get_one_answer(
+async def test_identical_blocking_queries_share_a_response(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made = []
+    builds = []
 
     async def counted(*arguments: Any) -> Any:
-        made.append(arguments)
-        return await shown(*arguments)
+        builds.append(arguments)
+        return await original(*arguments)
 
-    shown = handlers._instance_views
+    original = handlers._instance_views
     monkeypatch.setattr(handlers, "_instance_views", counted)
     await fill(registry)
-    alike = await waiting(client, 30, f"{WEB}/instances?", 1)
+    identical = await waiting(client, 30, f"{WEB}/instances?", 1)
     other = await waiting(client, 31, f"{WEB}/instances?tag=v2&", 1)
     await registry.write(Register(Instance("default", "web", "web-9", ("10.0.0.9",)), True, None, True, 0, 0, 9))
-    answers = await asyncio.gather(*alike)
-    assert len({answer.body for answer in answers}) == 1
-    assert {len(answer.json["instances"]) for answer in answers} == {2}
-    assert {answer.headers["X-Registry-Index"] for answer in answers} == {"3"}
-    assert [answer.json["instances"] for answer in await asyncio.gather(*other)] == [[]] * 31
-    assert len(made) <= 6, "a revision, and what is asked for, makes an answer"
+    responses = await asyncio.gather(*identical)
+    assert len({response.body for response in responses}) == 1
+    assert {len(response.json["instances"]) for response in responses} == {2}
+    assert {response.headers["X-Registry-Index"] for response in responses} == {"3"}
+    assert [response.json["instances"] for response in await asyncio.gather(*other)] == [[]] * 31
+    assert len(builds) <= 6, "responses are built per revision and query"
 
 
 class ByClient:
@@ -161,52 +161,52 @@ class ByClient:
         return {"rcode": "NOERROR", "answers": [{"name": name, "data": client}], "stale": False}
 
 
-async def test_who_waits_for_what_dns_answers_is_told_what_is_for_his_address(client: Any, registry: Any) -> None:
+async def test_blocking_resolve_is_not_shared_across_client_addresses(client: Any, registry: Any) -> None:
     client.server.app.resolver = ByClient()
     path = f"/api/v1/resolve?name=web.default.svc.cluster.local&index={registry.store.revision}&wait=30s"
     head = f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()
 
-    async def ask(source: str) -> bytes:
+    async def resolve(source: str) -> bytes:
         reader, writer = await asyncio.open_connection("127.0.0.1", client.port, local_addr=(source, 0))
         writer.write(head)
-        told = await reader.readuntil(b"}]")
+        data = await reader.readuntil(b"}]")
         writer.close()
-        return told
+        return data
 
     sources = ["127.0.0.1", "127.0.0.2", "127.0.0.2", "127.0.0.3"]
-    asked = [asyncio.create_task(ask(source)) for source in sources]
+    tasks = [asyncio.create_task(resolve(source)) for source in sources]
     while client.server.app.long_polls.count < len(sources):
         await asyncio.sleep(0.01)
     await fill(registry)
-    told = await asyncio.gather(*asked)
-    assert [json.loads(one.partition(b'"data":')[2][:-2]) for one in told] == sources
+    data = await asyncio.gather(*tasks)
+    assert [json.loads(response.partition(b'"data":')[2][:-2]) for response in data] == sources
 
 
-async def test_who_was_told_and_is_not_woken_can_go_on_soon(client: Any, registry: Any) -> None:
+async def test_served_subscriber_is_released_without_a_wakeup(client: Any, registry: Any) -> None:
     await registry.write(Put("a", b"0"))
-    [one] = await waiting(client, 1, "/api/v1/kv/a?", 1)
+    [first] = await waiting(client, 1, "/api/v1/kv/a?", 1)
     [other] = await waiting(client, 1, "/api/v1/kv/b?", 1)
     server = client.server.app
-    key, at = list(server.coalescer._subscribers)
-    [seat] = server.coalescer._subscribers[at]
-    request = seat.connection._current_request
-    made = await server.coalescer.admit(request, lambda: key, woken=True)
+    key, other_key = list(server.coalescer._subscribers)
+    [subscriber] = server.coalescer._subscribers[other_key]
+    request = subscriber.connection._current_request  # private in aiohttp; only this test needs it
+    flight = await server.coalescer.admit(request, lambda: key, woken=True)
     with pytest.raises(ResponseReady):
-        await server.coalescer.publish(made, server.respond(200, b"told", "text/plain"), 99, request)
-    assert [(await task).body for task in (one, other)] == [b"told"] * 2
+        await server.coalescer.publish(flight, server.respond(200, b"shared", "text/plain"), 99, request)
+    assert [(await task).body for task in (first, other)] == [b"shared"] * 2
     async with asyncio.timeout(30):
         while key in server.coalescer._subscribers:
             await asyncio.sleep(0.05)
 
 
-async def test_an_answer_is_shared_only_while_nothing_changes(client: Any, registry: Any) -> None:
+async def test_response_is_shared_only_within_one_revision(client: Any, registry: Any) -> None:
     for number in range(1, 6):
         tasks = await waiting(client, 5, "/api/v1/kv/a?", number - 1)
         await registry.write(Put("a", b"%d" % number))
-        assert {answer.body for answer in await asyncio.gather(*tasks)} == {b"%d" % number}
+        assert {response.body for response in await asyncio.gather(*tasks)} == {b"%d" % number}
 
 
-async def test_a_connection_goes_on_after_a_shared_answer(client: Any, registry: Any) -> None:
+async def test_connection_is_reusable_after_a_shared_response(client: Any, registry: Any) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", client.port)
     for number in range(3):
         writer.write(b"GET /api/v1/kv/a?index=%d HTTP/1.1\r\nHost: localhost\r\n\r\n" % number)
@@ -221,32 +221,32 @@ async def test_a_connection_goes_on_after_a_shared_answer(client: Any, registry:
     writer.close()
 
 
-async def test_answers_kept_for_others_are_bounded(client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cached_shared_responses_are_bounded(client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SHARED_ANSWERS_BYTES_MAX", 3_000)
-    reading = client.server.app.coalescer
+    coalescer = client.server.app.coalescer
     for number in range(8):
         tasks = await waiting(client, 1, f"/api/v1/kv/k{number}?", number)
         await registry.write(Put(f"k{number}", bytes(1_000)))
         await asyncio.gather(*tasks)
-        assert reading._bytes == sum(made.size for made in reading._flights.values()) <= 3_000
+        assert coalescer._bytes == sum(flight.size for flight in coalescer._flights.values()) <= 3_000
     async with asyncio.timeout(30):
-        while reading._flights:
+        while coalescer._flights:
             await asyncio.sleep(0.02)
-    assert reading._bytes == 0
+    assert coalescer._bytes == 0
 
 
-async def test_one_clock_forgets_them_however_often_the_same_is_asked(
+async def test_shared_responses_use_one_expiry_timer(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each change of a thing that others waited for began one more, and none ended while it went on."""
+    """A timer per change would pile up as long as the key keeps changing."""
     monkeypatch.setattr(coalescing, "REUSE_S", 0.05)
-    reading = client.server.app.coalescer
-    cleared, clear = [], reading._expire
-    monkeypatch.setattr(reading, "_expire", lambda: (cleared.append(1), clear()))
+    coalescer = client.server.app.coalescer
+    cleared, clear = [], coalescer._expire
+    monkeypatch.setattr(coalescer, "_expire", lambda: (cleared.append(1), clear()))
     loop = asyncio.get_running_loop()
-    began = loop.time()
+    started = loop.time()
     for number in range(60):
         tasks = await waiting(client, 2, "/api/v1/kv/a?", number)
         await registry.write(Put("a", b"%d" % number))
         await asyncio.gather(*tasks)
-    assert len(cleared) <= (loop.time() - began) / 0.05
+    assert len(cleared) <= (loop.time() - started) / 0.05

@@ -1,4 +1,4 @@
-"""Raw paths find their endpoint; parameters are decoded after the path was split, the rest of a path never."""
+"""The router matches raw paths. It decodes parameters after splitting, and never the rest of a path."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ ROUTER = Router(ROUTES)
         ("/api/v1/kv/instances", "kv", {"key": "instances"}),
     ],
 )
-def test_paths_find_their_route(path: str, name: str, parameters: dict[str, str]) -> None:
-    found = ROUTER.match(path)
-    assert found is not None
-    assert (found[0].name, found[1]) == (name, parameters)
+def test_path_matches_its_route(path: str, name: str, parameters: dict[str, str]) -> None:
+    match = ROUTER.match(path)
+    assert match is not None
+    assert (match[0].name, match[1]) == (name, parameters)
 
 
 @pytest.mark.parametrize(
@@ -55,22 +55,40 @@ def test_paths_find_their_route(path: str, name: str, parameters: dict[str, str]
         "/api/v1%2Fnamespaces",
     ],
 )
-def test_other_paths_find_none(path: str) -> None:
+def test_other_paths_do_not_match(path: str) -> None:
     assert ROUTER.match(path) is None
 
 
-def test_a_parameter_must_be_well_encoded() -> None:
+def test_parameter_with_invalid_encoding_is_rejected() -> None:
     with pytest.raises(InvalidInput, match="namespace must be"):
         ROUTER.match("/api/v1/namespaces/%zz/services")
 
 
-def test_allow_names_head_with_get_and_always_options() -> None:
+@pytest.mark.parametrize(
+    ("path", "pattern"),
+    [
+        ("/api/v1/services", "/api/v1/namespaces/{namespace}/services"),
+        ("/api/v1/services/web", "/api/v1/namespaces/{namespace}/services"),
+        ("/api/v1/kv", "/api/v1/kv/{key*}"),
+        ("/api/v1/members", "/api/v1/cluster/members"),
+        ("/API/V2/instances/", "/api/v1/instances"),
+        ("/metric", "/metrics"),
+        ("/api/v1", None),
+        ("/favicon.ico", None),
+        pytest.param("/x" * 4_000, None, id="long"),
+    ],
+)
+def test_nearest_path(path: str, pattern: str | None) -> None:
+    assert ROUTER.nearest(path) == pattern
+
+
+def test_allow_includes_head_with_get_and_always_options() -> None:
     endpoint = Endpoint(None, "plain", permission="open")
     assert Route("x", "/x", {"GET": endpoint, "PUT": endpoint}).allow == "GET, HEAD, OPTIONS, PUT"
     assert Route("x", "/x", {"POST": endpoint}).allow == "OPTIONS, POST"
 
 
-def test_route_names_label_metrics_and_are_unique() -> None:
+def test_route_names_are_unique_metric_labels() -> None:
     names = [route.name for route in ROUTES]
     assert len(set(names)) == len(names)
     assert "unmatched" not in names

@@ -1,4 +1,4 @@
-"""Text from outside becomes a value, or a refusal that names field and rule."""
+"""The strict parsers return a value, or an error that names the field and the rule."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ def fault(error: InvalidInput) -> tuple[str, str]:
         (b"{} {}", "body", "must be JSON"),
         (b"\xff\xfe{}", "body", "must be UTF-8"),
         (b"\xef\xbb\xbf{}", "body", "must be JSON"),
-        (b'{"a": NaN}', "body", "NaN is no JSON number"),
-        (b'{"a": Infinity}', "body", "Infinity is no JSON number"),
-        (b'{"a": -Infinity}', "body", "-Infinity is no JSON number"),
-        (b'{"a": 1, "a": 2}', "a", "stands twice"),
-        (b'{"a": 1, "\\u0061": 2}', "a", "stands twice"),
-        (b'{"x": {"deep": 1, "deep": 2}}', "deep", "stands twice"),
+        (b'{"a": NaN}', "body", "NaN is not a JSON number"),
+        (b'{"a": Infinity}', "body", "Infinity is not a JSON number"),
+        (b'{"a": -Infinity}', "body", "-Infinity is not a JSON number"),
+        (b'{"a": 1, "a": 2}', "a", "appears twice"),
+        (b'{"a": 1, "\\u0061": 2}', "a", "appears twice"),
+        (b'{"x": {"deep": 1, "deep": 2}}', "deep", "appears twice"),
         (b'"\\ud800"', "body", "lone surrogate"),
         (b'{"\\udc00": 1}', "body", "lone surrogate"),
         (b"[" * 17 + b"]" * 17, "body", "nest deeper than 16"),
@@ -57,26 +57,27 @@ def fault(error: InvalidInput) -> tuple[str, str]:
         (b'{"a": ["\\u0041' + b'","' * 1_300_000 + b'"]}', "body", "at most 50000 values"),
     ],
 )
-def test_what_is_no_strict_json_is_refused_by_name(body: bytes, field: str, rule: str) -> None:
+def test_invalid_json_is_rejected(body: bytes, field: str, rule: str) -> None:
+    """Values are counted before decoding, because millions of them could block a leader until it loses its election."""
     with pytest.raises(InvalidInput) as caught:
         codec.decode_json(body)
     assert fault(caught.value)[0] == field
     assert rule in fault(caught.value)[1]
 
 
-def test_many_names_are_judged_in_proportion_and_few_faults_are_told() -> None:
+def test_many_fields_are_checked_in_linear_time_and_errors_are_truncated() -> None:
     names = ",".join(f'"{number:x}":0' for number in range(49_000))
-    began = time.perf_counter()
+    started = time.perf_counter()
     with pytest.raises(InvalidInput) as caught:
         codec.decode_json(f'{{{names},"last":1,"last":2}}'.encode())
     assert fault(caught.value)[0] == "last"
     with pytest.raises(InvalidInput) as caught:
         codec.decode_object(f"{{{names}}}".encode(), frozenset({"ttl"}))
     assert len(caught.value.errors) == limits.PROBLEM_ERRORS_MAX
-    assert time.perf_counter() - began < 20.0, "each name was compared with each other"
+    assert time.perf_counter() - started < 20.0, "the duplicate check is quadratic"
 
 
-def test_as_many_values_pass_as_the_largest_batch_holds_and_commas_of_a_text_are_none() -> None:
+def test_value_limit_fits_the_largest_batch_and_ignores_commas_in_strings() -> None:
     beats = [["default", 'web,\\,"', f"web-{number}", "00ff"] for number in range(limits.HEARTBEATS_PER_REQUEST_MAX)]
     for value in (beats, [',\\",\n' * 100_000, ","]):
         assert codec.decode_json(json.dumps(value).encode()) == value
@@ -89,7 +90,7 @@ def test_nesting_up_to_the_limit_passes() -> None:
 
 
 @given(VALUES)
-def test_any_json_that_is_not_too_deep_comes_out_as_it_went_in(value: Any) -> None:
+def test_json_round_trips_unless_too_deep(value: Any) -> None:
     try:
         assert codec.decode_json(json.dumps(value).encode()) == value
     except InvalidInput as error:
@@ -97,7 +98,7 @@ def test_any_json_that_is_not_too_deep_comes_out_as_it_went_in(value: Any) -> No
 
 
 @given(st.binary(max_size=80))
-def test_any_bytes_give_a_value_or_a_refusal(body: bytes) -> None:
+def test_any_bytes_give_a_value_or_invalid_input(body: bytes) -> None:
     try:
         codec.encode(codec.excerpt(codec.decode_json(body)))
     except InvalidInput as error:
@@ -105,7 +106,7 @@ def test_any_bytes_give_a_value_or_a_refusal(body: bytes) -> None:
 
 
 @given(VALUES | st.floats() | st.text())
-def test_whatever_is_shown_can_be_encoded_and_is_short(value: Any) -> None:
+def test_excerpt_is_encodable_and_short(value: Any) -> None:
     assert len(codec.encode(codec.excerpt(value))) < 1200
 
 
@@ -124,7 +125,7 @@ def test_whatever_is_shown_can_be_encoded_and_is_short(value: Any) -> None:
         (-1, -1_000),
     ],
 )
-def test_durations_are_seconds_or_text_with_a_unit(given_value: Any, milliseconds: int) -> None:
+def test_duration_is_seconds_or_a_string_with_a_unit(given_value: Any, milliseconds: int) -> None:
     assert codec.duration_ms("ttl", given_value) == milliseconds
 
 
@@ -132,54 +133,54 @@ NO_DURATIONS = ["", "s", "10 s", "10S", "-1s", "1d", "1e3s", "0x10", "\u0661s", 
 
 
 @pytest.mark.parametrize("value", [*NO_DURATIONS, "9" * 40, "9" * 19, 1e300, 10**320])
-def test_what_is_no_duration_is_refused(value: Any) -> None:
+def test_invalid_duration_is_rejected(value: Any) -> None:
     with pytest.raises(InvalidInput, match="ttl must be a duration"):
         codec.duration_ms("ttl", value)
 
 
 @pytest.mark.parametrize("value", [0, 0.999, "999ms", -5, 86_401, "25h", 31_536_000, 1e15])
-def test_a_lease_lives_a_second_to_a_day(value: Any) -> None:
+def test_lease_ttl_is_one_second_to_one_day(value: Any) -> None:
     with pytest.raises(InvalidInput, match=r"ttl must be 1s\.\.24h"):
         codec.lease_ttl_ms("ttl", value)
 
 
-@pytest.mark.parametrize(("milliseconds", "shown"), [(10_000, 10), (9_980, 9.98), (0, 0), (1, 0.001), (None, None)])
-def test_durations_are_shown_in_seconds(milliseconds: int | None, shown: float | None) -> None:
-    found = codec.seconds(milliseconds)
-    assert found == shown
-    assert type(found) is type(shown)
+@pytest.mark.parametrize(("milliseconds", "expected"), [(10_000, 10), (9_980, 9.98), (0, 0), (1, 0.001), (None, None)])
+def test_durations_are_formatted_as_seconds(milliseconds: int | None, expected: float | None) -> None:
+    actual = codec.seconds(milliseconds)
+    assert actual == expected
+    assert type(actual) is type(expected)
 
 
 @pytest.mark.parametrize("value", [True, "1", 1.5, None, [], 65_536, -1, 2**70])
-def test_what_is_no_whole_number_in_range_is_refused(value: Any) -> None:
+def test_invalid_integer_is_rejected(value: Any) -> None:
     with pytest.raises(InvalidInput, match="port must be"):
         codec.integer("port", value, 0, 65_535)
 
 
-def test_a_float_that_is_whole_is_a_whole_number() -> None:
+def test_integral_float_is_an_integer() -> None:
     assert codec.integer("port", 65_534.0, 0, 65_535) == 65_534
 
 
 @pytest.mark.parametrize("value", ["", "0", "g", "0" * 17, "8" + "0" * 15, 5, None, " 1", "0x1", "\u0661"])
-def test_what_is_no_lease_id_is_refused(value: Any) -> None:
+def test_invalid_lease_id_is_rejected(value: Any) -> None:
     with pytest.raises(InvalidInput, match="lease must be a lease id"):
         codec.lease_id("lease", value)
 
 
 @given(st.integers(1, 2**63 - 1))
-def test_a_lease_id_reads_back_from_its_text(number: int) -> None:
+def test_lease_id_round_trips(number: int) -> None:
     assert codec.lease_id("lease", f"{number:016x}") == number
     assert codec.lease_id("lease", f"{number:x}".upper()) == number
 
 
 @pytest.mark.parametrize("value", ["a", "====", "YQ", "Y Q==", "YQ==\n", "é", 5, None])
-def test_what_is_no_base64_is_refused(value: Any) -> None:
+def test_invalid_base64_is_rejected(value: Any) -> None:
     with pytest.raises(InvalidInput, match="value_base64 must be"):
         codec.decode_base64("value_base64", value)
 
 
 @given(st.binary())
-def test_base64_reads_back(value: bytes) -> None:
+def test_base64_round_trips(value: bytes) -> None:
     assert codec.decode_base64("value", codec.encode_base64(value)) == value
 
 
@@ -196,12 +197,12 @@ def test_base64_reads_back(value: bytes) -> None:
         ("%e2%82%ac", "€"),
     ],
 )
-def test_percent_encoding_is_undone_once(raw: str, decoded: str) -> None:
+def test_percent_encoding_is_decoded_once(raw: str, decoded: str) -> None:
     assert codec.percent_decode("key", raw) == decoded
 
 
 @pytest.mark.parametrize("raw", ["%", "%z1", "%1", "a%g0", "%ff", "%C3", "\udcff", "%ED%A0%80"])
-def test_bad_percent_encoding_is_refused(raw: str) -> None:
+def test_invalid_percent_encoding_is_rejected(raw: str) -> None:
     with pytest.raises(InvalidInput, match="key must be"):
         codec.percent_decode("key", raw)
 
@@ -234,8 +235,8 @@ def test_queries_are_parsed(raw: str, parameters: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("raw", "field", "rule"),
     [
-        ("limt=5", "limt", "is not known here; known are limit, status, tag"),
-        ("limit=1&limit=2", "limit", "stands twice in the query"),
+        ("limt=5", "limt", "is unknown; valid names are limit, status, tag"),
+        ("limit=1&limit=2", "limit", "appears twice in the query"),
         ("index=5", "index", "is reserved"),
         ("limit=%zz", "limit", "must be percent-encoded"),
         ("limit=%ff", "limit", "must be UTF-8"),
@@ -250,6 +251,6 @@ def test_queries_are_strict(raw: str, field: str, rule: str) -> None:
 
 
 @pytest.mark.parametrize("value", ["", "-1", "1.0", "1e3", " 1", "\u0661", "9" * 30, "0"])
-def test_a_number_of_a_query_is_decimal_and_in_range(value: str) -> None:
+def test_query_number_is_decimal_and_in_range(value: str) -> None:
     with pytest.raises(InvalidInput, match="limit must be a whole number 1"):
         codec.decimal("limit", value, 1, 10_000)

@@ -1,4 +1,4 @@
-"""Registrations are read in two ways; both must say the same."""
+"""The fast and the strict registration parser must agree."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ NAMES = st.sampled_from(["web", "Web", "-web", "w" * 64, "\N{KELVIN SIGN}"])
 @given(NAMES, NAMES, st.sampled_from(["web-0", "", "a b"]), PAIRS)
 @example("default", "web", "web-0", [("address", "10.0.0.7"), ("ttl", 5), ("ttl", 6)])
 @example("default", "web", "web-0", [("address", "10.0.0.7"), ("ports", {"http": 80}), ("ttl", 5)])
-def test_the_short_way_reads_as_the_strict_one_or_leaves_it_to_that(
+def test_fast_parser_agrees_with_the_strict_one_or_defers(
     namespace: str, service: str, id: str, pairs: list[tuple[str, object]]
 ) -> None:
     for colon in (":", " : "):
@@ -40,11 +40,11 @@ def test_the_short_way_reads_as_the_strict_one_or_leaves_it_to_that(
             expected = requests._parse_strict(namespace, service, id, body.encode(), "n1")
         except InvalidInput:
             expected = None
-        found = requests._parse_fast(namespace, service, id, body.encode())
-        assert found is None or found == expected
+        actual = requests._parse_fast(namespace, service, id, body.encode())
+        assert actual is None or actual == expected
 
 
-def test_the_usual_registration_takes_the_short_way() -> None:
+def test_typical_registration_takes_the_fast_path() -> None:
     body = b'{"address": "10.0.0.7", "ports": {"http": 8080}, "ttl": 10, "tags": ["v2"]}'
     assert requests._parse_fast("default", "web", "web-0", body) == requests._parse_strict(
         "default", "web", "web-0", body, "n1"
@@ -53,5 +53,5 @@ def test_the_usual_registration_takes_the_short_way() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"[]", b"{", b"\xff", b'{"address": "\\ud800"}'])
-def test_what_is_no_json_is_left_to_the_strict_way(body: bytes) -> None:
+def test_invalid_json_is_left_to_the_strict_parser(body: bytes) -> None:
     assert requests._parse_fast("default", "web", "web-0", body) is None

@@ -1,4 +1,4 @@
-"""Records as JSON: the shapes of the contract."""
+"""Records are converted to the JSON that ``docs/reference/api.md`` describes."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ SPEC = Instance(
 )
 
 
-def test_an_instance_looks_as_the_contract_says() -> None:
-    shown = views.instance(InstanceRecord(SPEC, 7, 41, 41, 1), Lease(7, 10_000), 9_980, "cluster.local")
-    assert json.loads(encode(shown)) == {
+def test_instance_view_has_the_documented_fields() -> None:
+    view = views.instance(InstanceRecord(SPEC, 7, 41, 41, 1), Lease(7, 10_000), 9_980, "cluster.local")
+    assert json.loads(encode(view)) == {
         "namespace": "default",
         "service": "web",
         "id": "web-0",
@@ -48,13 +48,13 @@ def test_an_instance_looks_as_the_contract_says() -> None:
     }
 
 
-def test_networks_stand_beside_the_addresses_and_only_where_one_is_named() -> None:
+def test_networks_are_listed_in_address_order() -> None:
     spec = msgspec.structs.replace(SPEC, addresses=("10.0.0.7", "10.1.0.7"), networks=(None, "blue"))
-    shown = json.loads(encode(views.instance(InstanceRecord(spec, 0, 1, 1, 1), None, None, "x")))
-    assert (shown["addresses"], shown["networks"]) == (["10.0.0.7", "10.1.0.7"], [None, "blue"])
+    view = json.loads(encode(views.instance(InstanceRecord(spec, 0, 1, 1, 1), None, None, "x")))
+    assert (view["addresses"], view["networks"]) == (["10.0.0.7", "10.1.0.7"], [None, "blue"])
 
 
-def test_a_permanent_instance_has_no_lease() -> None:
+def test_permanent_instance_has_no_lease() -> None:
     assert views.instance(InstanceRecord(SPEC, 0, 1, 1, 1), None, None, "x").lease is None
 
 
@@ -69,13 +69,13 @@ def test_a_permanent_instance_has_no_lease() -> None:
         (None, "-", "10.0.0.7", "10-0-0-7"),
     ],
 )
-def test_an_instance_has_a_label_below_its_service(hostname: str | None, id: str, address: str, label: str) -> None:
+def test_host_label_matches_dns(hostname: str | None, id: str, address: str, label: str) -> None:
     spec = Instance("default", "web", id, (address,), hostname=hostname)
     assert views.host_label(spec) == label
     assert name.hostname(spec) == label, "the API and DNS must derive the same name"
 
 
-def test_a_key_shows_its_value_in_base64_and_its_lease_as_text() -> None:
+def test_key_view_has_base64_value_and_hex_lease() -> None:
     assert views.key("a", KeyRecord(b"1", 0, 1, 2, 3)) == {
         "key": "a",
         "value_base64": "MQ==",
@@ -87,18 +87,18 @@ def test_a_key_shows_its_value_in_base64_and_its_lease_as_text() -> None:
     assert views.key("a", KeyRecord(b"", 255, 1, 2, 3))["lease"] == "00000000000000ff"
 
 
-def test_an_event_shows_moments_in_utc() -> None:
-    shown = views.event(Event("expired", "default", "web", "web-0", 9, 1_700_000_000_123, "n1", 1_699_999_990_000, "x"))
-    assert shown["time"] == "2023-11-14T22:13:20.123Z"
-    assert shown["last_heartbeat"] == "2023-11-14T22:13:10.000Z"
+def test_event_times_are_utc() -> None:
+    view = views.event(Event("expired", "default", "web", "web-0", 9, 1_700_000_000_123, "n1", 1_699_999_990_000, "x"))
+    assert view["time"] == "2023-11-14T22:13:20.123Z"
+    assert view["last_heartbeat"] == "2023-11-14T22:13:10.000Z"
     assert views.timestamp(None) is None
 
 
 @pytest.mark.parametrize(("milliseconds", "year"), [(0, "1970-"), (2**53, "9999-"), (-(2**80), "1970-")])
-def test_a_moment_that_no_calendar_has_is_the_nearest_one(milliseconds: int, year: str) -> None:
+def test_out_of_range_timestamp_is_clamped(milliseconds: int, year: str) -> None:
     assert str(views.timestamp(milliseconds)).startswith(year)
 
 
-def test_a_page_says_next_only_while_there_is_more() -> None:
+def test_page_has_next_only_if_there_is_more() -> None:
     assert views.page("items", [1], None, 5) == {"items": [1], "revision": 5}
     assert views.page("items", [1], "a", 5) == {"items": [1], "revision": 5, "next": "a"}

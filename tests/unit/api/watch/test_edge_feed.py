@@ -1,4 +1,4 @@
-"""An edge and the nodes that it follows, all in one process: what it takes from whom, and what it leaves to them."""
+"""An edge and its upstream nodes in one process: which states it accepts, and which requests it redirects."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ INSTANCE = "/api/v1/namespaces/default/services/web/instances/web-0"
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Return once it holds."""
+    """Wait until the condition holds."""
     async with asyncio.timeout(30):
         while not condition():
             await asyncio.sleep(0.005)
@@ -54,8 +54,8 @@ class Edge:
 async def following(
     *nodes: Any, zone: str = "", token_file: str = "", store: Store | None = None, accept_history: str = ""
 ) -> AsyncIterator[Edge]:
-    """An edge of nodes given by their clients."""
-    urls = [f"http://127.0.0.1:{one.port}" for one in nodes]
+    """Run an edge that follows the nodes of the given clients."""
+    urls = [f"http://127.0.0.1:{client.port}" for client in nodes]
     replica = Replica("e1", FeedHub())
     if store is not None:
         replica.install(store, 0.0)
@@ -70,11 +70,11 @@ async def following(
 
 
 def copy(registry: Any) -> Store:
-    """The state of a registry, as another node has it."""
+    """Return a copy of the registry's state, as another node would have it."""
     return Store.load(registry.store.snapshot().chunks())
 
 
-async def test_it_reads_the_state_once_and_then_every_change(registry, client) -> None:
+async def test_edge_reads_the_state_once_and_then_every_change(registry, client) -> None:
     await registry.write(Put("before", b""))
     async with following(client) as edge:
         await until(lambda: edge.knows("before"))
@@ -86,7 +86,7 @@ async def test_it_reads_the_state_once_and_then_every_change(registry, client) -
         assert edge.replica.store.brief_lease(record.lease).ttl_ms == 30_000
 
 
-async def test_it_hears_of_tokens_which_move_no_revision(registry, client) -> None:
+async def test_edge_receives_tokens_although_they_have_no_revision(registry, client) -> None:
     await registry.write(PutToken(Token("first", bytes(32), ("read",))))
     async with following(client) as edge:
         await until(lambda: edge.replica.store.token("first"))
@@ -94,7 +94,7 @@ async def test_it_hears_of_tokens_which_move_no_revision(registry, client) -> No
         await until(lambda: edge.replica.store.token("second"))
 
 
-async def test_it_resumes_at_another_node_and_never_takes_an_older_state(registry, node) -> None:
+async def test_edge_resumes_at_another_node_and_never_takes_an_older_state(registry, node) -> None:
     await registry.write(Put("old", b""))
     behind = type(registry)()
     behind.store = copy(registry)
@@ -108,7 +108,7 @@ async def test_it_resumes_at_another_node_and_never_takes_an_older_state(registr
 
 
 @pytest.mark.parametrize("stale", [False, True])
-async def test_another_history_counts_only_where_a_leader_is_known(registry, node, stale: bool) -> None:
+async def test_edge_accepts_a_new_history_only_from_a_node_with_a_leader(registry, node, stale: bool) -> None:
     other = type(registry)()
     other.store = Store()
     other._apply(encode(StartHistory("h2")))
@@ -123,7 +123,7 @@ async def test_another_history_counts_only_where_a_leader_is_known(registry, nod
 
 
 async def test_edge_does_not_take_the_previous_history_of_a_node_that_is_catching_up(registry, node) -> None:
-    """Taking it would mark the cluster's current history as replaced, and the edge would refuse that for good."""
+    """Taking it would mark the cluster's current history as replaced, and the edge would then always reject that."""
     lagging = type(registry)()
     lagging.store = with_new_history(copy(registry), "h0", 0)  # as after an earlier restore
 
@@ -160,7 +160,7 @@ async def test_closing_a_cluster_closes_a_chain_of_edges(registry, node) -> None
         await until(lambda: second.replica.token_required)
 
 
-async def test_what_is_compacted_is_read_anew(registry, client, monkeypatch) -> None:
+async def test_edge_reloads_the_state_after_compaction(registry, client, monkeypatch) -> None:
     monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 4)
     store = copy(registry)
     for number in range(20):
@@ -170,10 +170,10 @@ async def test_what_is_compacted_is_read_anew(registry, client, monkeypatch) -> 
         assert edge.follower.snapshots == 1
 
 
-async def test_it_leaves_a_node_without_a_leader_and_says_how_old_its_state_is(registry, node) -> None:
-    lonely = type(registry)()
-    lonely.store, lonely.stale_ms = copy(registry), 60_000
-    async with node(registry) as good, node(lonely) as bad:
+async def test_edge_leaves_a_leaderless_node_and_reports_its_staleness(registry, node) -> None:
+    leaderless = type(registry)()
+    leaderless.store, leaderless.stale_ms = copy(registry), 60_000
+    async with node(registry) as good, node(leaderless) as bad:
         async with following(bad, good) as edge:
             await until(lambda: edge.follower.following and edge.follower.url.endswith(str(good.port)))
             await until(lambda: not edge.replica.stale)
@@ -185,13 +185,13 @@ async def test_it_leaves_a_node_without_a_leader_and_says_how_old_its_state_is(r
             assert {"reads", "writes"} in [problem.areas for problem in edge.replica.readiness()]
 
 
-async def test_a_cluster_of_another_zone_is_refused(client) -> None:
+async def test_edge_rejects_a_cluster_with_another_zone(client) -> None:
     async with following(client, zone="corp.example") as edge:
-        with pytest.raises(ConfigError, match=r"give --zone cluster\.local"):
+        with pytest.raises(ConfigError, match=r"use --zone cluster\.local"):
             await asyncio.wait_for(edge.task, 30)
 
 
-async def test_it_shows_the_token_that_its_file_holds_now(registry, node, tmp_path) -> None:
+async def test_edge_rereads_its_token_file(registry, node, tmp_path) -> None:
     text, token = tokens.generate("edges", ("read",))
     await registry.write(PutToken(token))
     file = tmp_path / "token"
@@ -204,61 +204,61 @@ async def test_it_shows_the_token_that_its_file_holds_now(registry, node, tmp_pa
 
 
 @pytest.mark.parametrize("headers", [b"", b"X-Registry-Zone: cluster.local\r\n"])
-async def test_a_page_that_says_200_is_no_node(registry, client, headers: bytes) -> None:
-    """Such as that of a proxy while the nodes behind it are away."""
-    asked = asyncio.Event()
+async def test_edge_skips_a_server_that_is_not_a_node(registry, client, headers: bytes) -> None:
+    """A proxy may return its own page with status 200 while the nodes behind it are down."""
+    requested = asyncio.Event()
 
     async def page(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\n" + headers + b"\r\nback soon")
         writer.close()
-        asked.set()
+        requested.set()
 
     async with await asyncio.start_server(page, "127.0.0.1", 0) as server:
         [socket] = server.sockets
         async with following(SimpleNamespace(port=socket.getsockname()[1])) as edge:
-            await asyncio.wait_for(asked.wait(), 30)
+            await asyncio.wait_for(requested.wait(), 30)
             edge.follower._urls.append(f"http://127.0.0.1:{client.port}")
             await until(lambda: edge.follower.following)
 
 
-async def test_a_token_is_known_at_an_edge_once_it_was_made(registry, client, node) -> None:
+async def test_new_token_is_accepted_by_an_edge_at_once(registry, client, node) -> None:
     async with following(client) as edge:
         await until(lambda: edge.follower.following)
         async with node(edge.replica, "none") as own:
             for number in range(3):
                 text, token = tokens.generate(f"one{number}", ("read",))
                 await registry.write(PutToken(token))
-                answer = await own.request("GET", "/api/v1/namespaces", headers={"Authorization": f"Bearer {text}"})
-                assert answer.status == 200
+                response = await own.request("GET", "/api/v1/namespaces", headers={"Authorization": f"Bearer {text}"})
+                assert response.status == 200
 
 
-def test_what_an_edge_keeps_is_as_young_as_its_tokens(tmp_path) -> None:
-    """They move no revision: one that was revoked would be good again after a restart."""
+def test_edge_saves_token_changes_to_disk(tmp_path) -> None:
+    """Tokens have no revision. If they were not saved, a revoked token would be valid again after a restart."""
     config = SimpleNamespace(data_dir=str(tmp_path), edge=SimpleNamespace(token_file=""))
     replica = Replica("e1", FeedHub())
     replica.store.apply(encode(StartHistory("h1")), Meta(1, 1, 0))
-    kept = StateFile(config)
-    for known in ((Token("one", bytes(32), ("read",)),), ()):
-        replica.store.follow_tokens(known)
-        asyncio.run(kept.save(replica))
+    state_file = StateFile(config)
+    for current in ((Token("one", bytes(32), ("read",)),), ()):
+        replica.store.follow_tokens(current)
+        asyncio.run(state_file.save(replica))
         again = Replica("e1", FeedHub())
-        kept.load(again)
-        assert again.store.tokens() == list(known)
-    kept.close()
+        state_file.load(again)
+        assert again.store.tokens() == list(current)
+    state_file.close()
 
 
-# What a node sends
+# The node's side of the feed
 
 
-async def test_a_state_that_nobody_reads_any_more_is_let_go(registry, client, monkeypatch) -> None:
+async def test_unused_state_file_is_released(registry, client, monkeypatch) -> None:
     monkeypatch.setattr(edge_feed, "REUSE_S", 0.05)
     files = client.server.app.watches.files
     await client.request("GET", "/api/v1/feed")
     await until(lambda: not files._files)
 
 
-async def test_the_feed_refuses_what_it_cannot_go_on_from(registry, client) -> None:
+async def test_feed_rejects_requests_that_it_cannot_resume(registry, client) -> None:
     assert (await client.request("GET", "/api/v1/feed?since=0&history=other")).status == 410
     assert (
         await client.request("GET", "/api/v1/feed?since=9999999&history=other")
@@ -268,14 +268,14 @@ async def test_the_feed_refuses_what_it_cannot_go_on_from(registry, client) -> N
     assert (await client.request("GET", "/api/v1/feed")).status == 503
 
 
-async def test_many_who_come_at_once_share_one_state(client) -> None:
-    answers = await asyncio.gather(*(client.request("GET", "/api/v1/feed") for _ in range(20)))
-    assert len({answer.body for answer in answers}) == 1
-    assert edge_frames.unpack([answers[0].body]).history == "h1"
-    assert answers[0].headers["X-Registry-Zone"] == "cluster.local"
+async def test_concurrent_edges_share_one_state_file(client) -> None:
+    responses = await asyncio.gather(*(client.request("GET", "/api/v1/feed") for _ in range(20)))
+    assert len({response.body for response in responses}) == 1
+    assert edge_frames.unpack([responses[0].body]).history == "h1"
+    assert responses[0].headers["X-Registry-Zone"] == "cluster.local"
 
 
-async def test_the_last_frame_says_why(registry, client) -> None:
+async def test_last_frame_has_the_reason(registry, client) -> None:
     async with client.session.get(f"http://127.0.0.1:{client.port}/api/v1/feed?since=0") as response:
         splitter, frames = Splitter(), []
         registry.waiting.close()
@@ -283,13 +283,13 @@ async def test_the_last_frame_says_why(registry, client) -> None:
             frames += map(edge_frames.decode, splitter.push(data))
     assert isinstance(frames[0], edge_frames.State)
     assert frames[0].leader == "n1"
-    assert frames[-1] == edge_frames.End("shutdown", "this node is ending: go on at another")
+    assert frames[-1] == edge_frames.End("shutdown", "this node is shutting down; resume on another node")
 
 
-# What an edge leaves to a node
+# Redirects
 
 
-async def test_an_edge_serves_its_copy_and_sends_on_the_rest(registry, client, node) -> None:
+async def test_edge_serves_reads_and_redirects_writes(registry, client, node) -> None:
     await registry.write(Put("a", b"1"))
     async with following(client) as edge:
         await until(lambda: edge.follower.following)
@@ -302,8 +302,8 @@ async def test_an_edge_serves_its_copy_and_sends_on_the_rest(registry, client, n
                 for method, endpoint in route.methods.items():
                     if endpoint.permission in ("register", "operate"):
                         path = route.pattern.replace("{", "").replace("}", "").replace("*", "") + "?x=%2F"
-                        answer = await own.request(method, path, b"{}" if method in ("PUT", "POST") else None)
-                        assert answer.status == 307, (method, path)
-                        assert answer.headers["Location"] == edge.follower.url + path
+                        response = await own.request(method, path, b"{}" if method in ("PUT", "POST") else None)
+                        assert response.status == 307, (method, path)
+                        assert response.headers["Location"] == edge.follower.url + path
             async with following(own) as second:  # an edge of an edge
                 await until(lambda: second.knows("a"))

@@ -51,11 +51,11 @@ DEFAULTS = {
         ),
     ],
 )
-async def test_settings_are_put_and_shown(client: Any, body: dict[str, Any], changed: dict[str, Any]) -> None:
+async def test_service_settings_round_trip(client: Any, body: dict[str, Any], changed: dict[str, Any]) -> None:
     put = await client.request("PUT", WEB, body)
     assert (put.status, put.json) == (201, DEFAULTS | changed)
-    got = await client.request("GET", WEB)
-    assert (got.status, got.json) == (200, DEFAULTS | changed)
+    get_response = await client.request("GET", WEB)
+    assert (get_response.status, get_response.json) == (200, DEFAULTS | changed)
     again = await client.request("PUT", WEB, body)
     assert again.status == 200
 
@@ -82,18 +82,18 @@ async def test_settings_are_put_and_shown(client: Any, body: dict[str, Any], cha
         ({"brake_timeout": 0.5}, "brake_timeout", "must be 1 s to 1 h"),
         ({"brake_timeout": "61m"}, "brake_timeout", "must be 1 s to 1 h"),
         ({"brake_timeout": []}, "brake_timeout", "must be a duration"),
-        ({"typ": "virtual"}, "typ", "is not known here"),
+        ({"typ": "virtual"}, "typ", "is unknown"),
         ([], "body", "must be a JSON object"),
     ],
 )
-async def test_bad_settings_are_refused_by_field_and_rule(client: Any, body: Any, field: str, rule: str) -> None:
-    answer = await client.request("PUT", WEB, body)
-    assert (answer.status, answer.revision) == (400, 0)
-    assert answer.errors[0][0] == field
-    assert rule in answer.errors[0][1]
+async def test_invalid_settings_name_the_field_and_rule(client: Any, body: Any, field: str, rule: str) -> None:
+    response = await client.request("PUT", WEB, body)
+    assert (response.status, response.revision) == (400, 0)
+    assert response.errors[0][0] == field
+    assert rule in response.errors[0][1]
 
 
-async def test_an_external_name_must_not_lead_back_to_itself(client: Any) -> None:
+async def test_external_name_loop_is_rejected(client: Any) -> None:
     external = {"type": "external"}
     own = await client.request("PUT", WEB, {**external, "external_name": "web.default.svc.cluster.local"})
     assert own.errors == [("external_name", "must not lead back to the service itself")]
@@ -105,7 +105,7 @@ async def test_an_external_name_must_not_lead_back_to_itself(client: Any) -> Non
     assert outside.status == 201
 
 
-async def test_external_services_and_instances_exclude_each_other(client: Any) -> None:
+async def test_external_service_cannot_have_instances(client: Any) -> None:
     await client.request("PUT", f"{SERVICES}/db", {"type": "external", "external_name": "db.example.org"})
     into = await client.request("PUT", f"{SERVICES}/db/instances/db-0", {"address": "10.0.0.7"})
     assert (into.status, into.json["type"]) == (409, "/problems/conflict")
@@ -114,7 +114,7 @@ async def test_external_services_and_instances_exclude_each_other(client: Any) -
     assert (over.status, over.revision) == (409, 2)
 
 
-async def test_a_service_is_deleted_only_without_instances(client: Any) -> None:
+async def test_service_is_deleted_only_without_instances(client: Any) -> None:
     await client.request("PUT", f"{WEB}/instances/web-0", {"address": "10.0.0.7"})
     await client.request("PUT", WEB, {})
     assert (await client.request("DELETE", WEB)).status == 409
@@ -123,12 +123,12 @@ async def test_a_service_is_deleted_only_without_instances(client: Any) -> None:
     assert (await client.request("GET", WEB)).status == 404
 
 
-async def test_a_service_needs_no_settings_to_be_shown(client: Any) -> None:
+async def test_service_without_settings_has_defaults(client: Any) -> None:
     await client.request("PUT", f"{WEB}/instances/web-0", {"address": "10.0.0.7"})
     await client.request("PUT", f"{WEB}/instances/web-1", {"address": "10.0.0.8", "status": "draining"})
-    answer = await client.request("GET", WEB)
-    assert (answer.json["instances"], answer.json["ready"], answer.json["type"]) == (2, 1, "headless")
-    assert answer.headers["X-Registry-Index"] == "2"
+    response = await client.request("GET", WEB)
+    assert (response.json["instances"], response.json["ready"], response.json["type"]) == (2, 1, "headless")
+    assert response.headers["X-Registry-Index"] == "2"
 
 
 async def test_namespaces_and_services_are_listed(client: Any) -> None:

@@ -1,4 +1,4 @@
-"""The end of a node as its clients see it: who asks all the time is told to go elsewhere, and misses no answer."""
+"""A draining node tells busy clients to close their connection, so that no request is cut off."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from discovery.supervisor.launch import NodeSettings, dns_settings
 @pytest.mark.parametrize(
     "request_", [b"PUT /api/v1/kv/a HTTP/1.1\r\nContent-Length: 1\r\n", b"GET /api/v1/namespaces HTTP/1.1\r\n"]
 )
-async def test_the_last_answer_on_a_connection_says_so(registry: Any, request_: bytes) -> None:
+async def test_draining_node_responds_with_connection_close(registry: Any, request_: bytes) -> None:
     listener = socket.create_server(("127.0.0.1", 0))
     port, plain = listener.getsockname()[1], loader.load(None, {}, {})
     fds = (listener.detach(),)
@@ -25,24 +25,24 @@ async def test_the_last_answer_on_a_connection_says_so(registry: Any, request_: 
     )
     await front.start()
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    answered = asyncio.Event()
+    responded = asyncio.Event()
 
-    async def ask_on() -> bytes:
+    async def send_until_closed() -> bytes:
         head = b""
         while b"\r\nConnection: close\r\n" not in head:
             writer.write(request_ + b"Host: localhost\r\n\r\n" + b"x" * request_.count(b"PUT"))
             head = await reader.readuntil(b"\r\n\r\n")
             await reader.readuntil(b"}")
-            answered.set()
+            responded.set()
         return await reader.read()
 
-    asking = asyncio.create_task(ask_on())
+    sender = asyncio.create_task(send_until_closed())
     try:
         async with asyncio.timeout(10):
-            await answered.wait()
-            assert not asking.done()
+            await responded.wait()
+            assert not sender.done()
             await front.stop_accepting()
-            assert await asking == b""
+            assert await sender == b""
     finally:
         writer.close()
         await front.finish_requests()

@@ -1,12 +1,12 @@
-// Follows the changes of the registry for as long as the page is seen: from the last whole revision on, on every line
-// that breaks, and from the present state where the node no longer has what came since.
+// Watches the registry while the tab is visible. After a disconnect it resumes from the last complete revision, or
+// reloads the state if that revision was compacted.
 
-import { Refused, open } from "./api.js";
+import { ApiError, open } from "./api.js";
 
 const FIRST_PAUSE_MS = 250;
 const LONGEST_PAUSE_MS = 5000;
 
-/** The objects of a body of NDJSON, as many at a time as have come. */
+/** Yield the objects of an NDJSON body, in batches as they arrive. */
 async function* objects(body) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
@@ -26,21 +26,21 @@ const pause = (ms, signal) =>
   });
 
 /**
- * A watch that goes on until it is stopped.
+ * A watch that reconnects until it is stopped.
  *
- * `told.begun()`: the whole state follows; `told.changed(lines)`; `told.live(bool, error, ms)`: whether it is connected,
- * and if not why and in how many milliseconds it is tried again.
+ * It calls `listener.reset()` before a complete state, `listener.changed(lines)` for changes, and
+ * `listener.live(connected, error, retryMs)` when the connection state changes.
  */
 export class Watch {
   #scope;
-  #told;
+  #listener;
   #since = null;
   #history = "";
   #stop = null;
 
-  constructor(scope, told) {
+  constructor(scope, listener) {
     this.#scope = scope;
-    this.#told = told;
+    this.#listener = listener;
   }
 
   start() {
@@ -49,7 +49,7 @@ export class Watch {
     this.#run(this.#stop.signal);
   }
 
-  /** Let go of the connection; `start` goes on where it was. */
+  /** Close the connection. `start` resumes at the same revision. */
   stop() {
     this.#stop?.abort();
     this.#stop = null;
@@ -66,13 +66,13 @@ export class Watch {
         error = thrown;
       }
       if (signal.aborted) return;
-      if (error instanceof Refused && error.status === 410) {
+      if (error instanceof ApiError && error.status === 410) {
         this.#since = null;
         continue;
       }
       ms = this.#since !== before ? FIRST_PAUSE_MS : Math.min(ms * 2, LONGEST_PAUSE_MS);
-      this.#told.live(false, error, ms);
-      if (error instanceof Refused && error.forRights) return this.stop();
+      this.#listener.live(false, error, ms);
+      if (error instanceof ApiError && error.isAuthError) return this.stop();
       await pause(ms, signal);
     }
   }
@@ -84,13 +84,13 @@ export class Watch {
       query.set("history", this.#history);
     }
     const response = await open(`api/v1/watch?${query}`, { signal });
-    if (this.#since === null) this.#told.begun();
+    if (this.#since === null) this.#listener.reset();
     this.#history = response.headers.get("X-Registry-History");
-    this.#told.live(true);
+    this.#listener.live(true);
     for await (const lines of objects(response.body)) {
-      this.#told.changed(lines.filter((line) => line.kind !== "end"));
-      const whole = lines.findLast((line) => !line.more);
-      if (whole) this.#since = whole.revision;
+      this.#listener.changed(lines.filter((line) => line.kind !== "end"));
+      const complete = lines.findLast((line) => !line.more);
+      if (complete) this.#since = complete.revision;
     }
   }
 }

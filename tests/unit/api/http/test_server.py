@@ -1,4 +1,4 @@
-"""Slow, greedy and garbled clients: bounded in time, number and memory; the good ones are served beside them."""
+"""Slow, greedy and malformed clients are limited in time, number and memory, and other clients are still served."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _short(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 async def dial(client: Any) -> AsyncIterator[Dial]:
-    """Opens connections and sends bytes on them; they are closed in the end."""
+    """A function that opens a connection and sends bytes. The connections are closed after the test."""
     writers = []
 
     async def opened(data: bytes = b"", source: str = "127.0.0.1") -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
@@ -45,8 +45,8 @@ async def dial(client: Any) -> AsyncIterator[Dial]:
             await writer.wait_closed()
 
 
-async def ended(reader: asyncio.StreamReader) -> bytes:
-    """Everything that comes until the server closes."""
+async def read_until_closed(reader: asyncio.StreamReader) -> bytes:
+    """Return everything received until the server closes the connection."""
     try:
         return await asyncio.wait_for(reader.read(), 10)
     except ConnectionError:
@@ -89,43 +89,43 @@ async def until(condition: Any) -> None:
         (b"PUT /api/v1/kv/a HTTP/1.1\r\nHost: localhost\r\nExpect: tea\r\nContent-Length: 5\r\n\r\n", 417),
     ],
 )
-@pytest.mark.parametrize("good_ones", [0, 2])
-async def test_what_is_no_good_request_gets_a_problem_and_the_connection_ends(
-    client: Any, dial: Dial, sent: bytes, status: int, good_ones: int
+@pytest.mark.parametrize("earlier_requests", [0, 2])
+async def test_invalid_request_gets_a_problem_and_closes_the_connection(
+    client: Any, dial: Dial, sent: bytes, status: int, earlier_requests: int
 ) -> None:
-    first, *more = [GET.replace(b"Connection: close\r\n", b"")] * good_ones + [sent]
+    first, *more = [GET.replace(b"Connection: close\r\n", b"")] * earlier_requests + [sent]
     reader, writer = await dial(first)
     for request in more:
         await reader.readuntil(b'{"status":"ok"}')
         writer.write(request)
-    answer = await ended(reader)
-    assert answer.startswith((b"HTTP/1.1 %d " % status, b"HTTP/1.0 %d " % status)), answer
+    response = await read_until_closed(reader)
+    assert response.startswith((b"HTTP/1.1 %d " % status, b"HTTP/1.0 %d " % status)), response
     if status != 200:
-        assert PROBLEM in answer
-        assert b"X-Registry-Node: n1" in answer
-        assert b"nosniff" in answer
-    assert answer.count(b"HTTP/1.") == 1
+        assert PROBLEM in response
+        assert b"X-Registry-Node: n1" in response
+        assert b"nosniff" in response
+    assert response.count(b"HTTP/1.") == 1
     assert (await client.request("GET", "/healthz")).revision == 0
 
 
 @pytest.mark.parametrize("line", [b"GET /healthz", b"GET /healthz HTTP/0.9", b"PUT /api/v1/kv/a HTTP/2.0"])
-async def test_versions_of_http_that_the_parser_lets_pass_are_refused(client: Any, line: bytes) -> None:
-    answer = await client.raw(line + b"\r\nHost: localhost\r\nConnection: close\r\n\r\n")
-    assert b" 400 Bad Request" in answer.partition(b"\r\n")[0]
-    assert PROBLEM in answer
+async def test_unsupported_http_version_is_400(client: Any, line: bytes) -> None:
+    response = await client.raw(line + b"\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+    assert b" 400 Bad Request" in response.partition(b"\r\n")[0]
+    assert PROBLEM in response
     assert (await client.request("GET", "/healthz")).revision == 0
 
 
-async def test_a_head_that_does_not_end_is_408(client: Any, dial: Dial) -> None:
+async def test_incomplete_head_is_408(client: Any, dial: Dial) -> None:
     for sent in (b"", b"GET /healthz HT", b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nX-Slow: "):
         reader, writer = await dial(sent)
-        answer = await ended(reader)
-        assert answer.startswith(b"HTTP/1.1 408 ")
-        assert PROBLEM in answer
+        response = await read_until_closed(reader)
+        assert response.startswith(b"HTTP/1.1 408 ")
+        assert PROBLEM in response
         writer.close()
 
 
-async def test_trickling_does_not_extend_the_deadline(client: Any, dial: Dial) -> None:
+async def test_trickling_does_not_extend_the_head_timeout(client: Any, dial: Dial) -> None:
     reader, writer = await dial(b"GET /healthz HTTP/1.1\r\n")
 
     async def trickle() -> None:
@@ -133,45 +133,45 @@ async def test_trickling_does_not_extend_the_deadline(client: Any, dial: Dial) -
             writer.write(b"X: a\r\n")
             await asyncio.sleep(0.02)
 
-    begun = time.monotonic()
+    started = time.monotonic()
     trickling = asyncio.create_task(trickle())
-    assert (await ended(reader)).startswith(b"HTTP/1.1 408 ")
-    assert time.monotonic() - begun < 20
+    assert (await read_until_closed(reader)).startswith(b"HTTP/1.1 408 ")
+    assert time.monotonic() - started < 20
     trickling.cancel()
 
 
-async def test_the_deadline_is_for_heads_only_not_for_idle_connections(client: Any, dial: Dial) -> None:
+async def test_head_timeout_does_not_apply_to_idle_connections(client: Any, dial: Dial) -> None:
     reader, writer = await dial(GET.replace(b"Connection: close\r\n", b""))
     assert (await reader.readuntil(b'{"status":"ok"}')).startswith(b"HTTP/1.1 200 ")
     await asyncio.sleep(0.25)
     writer.write(GET)
-    assert (await ended(reader)).startswith(b"HTTP/1.1 200 ")
+    assert (await read_until_closed(reader)).startswith(b"HTTP/1.1 200 ")
 
 
-async def test_a_second_head_on_a_kept_connection_has_a_deadline_too(client: Any, dial: Dial) -> None:
+async def test_head_timeout_applies_to_later_requests(client: Any, dial: Dial) -> None:
     reader, writer = await dial(GET.replace(b"Connection: close\r\n", b""))
     await reader.readuntil(b'{"status":"ok"}')
     writer.write(b"GET /hea")
-    assert (await ended(reader)).startswith(b"HTTP/1.1 408 ")
+    assert (await read_until_closed(reader)).startswith(b"HTTP/1.1 408 ")
 
 
-async def test_a_head_that_grows_without_end_is_431(client: Any, dial: Dial, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_oversized_head_is_431(client: Any, dial: Dial, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP_HEADER_S_MAX", 60.0)
     reader, writer = await dial(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n")
     for number in range(17):
         writer.write(b"X-%d: %s\r\n" % (number, b"a" * 1000))
-    assert (await ended(reader)).startswith(b"HTTP/1.1 431 ")
+    assert (await read_until_closed(reader)).startswith(b"HTTP/1.1 431 ")
 
 
-async def test_a_body_that_does_not_end_is_408(client: Any, dial: Dial) -> None:
+async def test_incomplete_body_is_408(client: Any, dial: Dial) -> None:
     reader, _ = await dial(b"PUT /api/v1/kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 10\r\n\r\nabc")
-    answer = await asyncio.wait_for(reader.readuntil(b"}"), 10)
-    assert answer.startswith(b"HTTP/1.1 408 ")
-    assert PROBLEM in answer
+    response = await asyncio.wait_for(reader.readuntil(b"}"), 10)
+    assert response.startswith(b"HTTP/1.1 408 ")
+    assert PROBLEM in response
     await until(lambda: client.server.app.bodies.bytes == 0)
 
 
-async def test_a_large_body_is_asked_for_when_the_client_waits_to_be_asked(client: Any, dial: Dial) -> None:
+async def test_expect_100_continue(client: Any, dial: Dial) -> None:
     head = b"PUT /api/v1/kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\nExpect: 100-continue\r\n\r\n"
     reader, writer = await dial(head % 3)
     assert await reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -181,9 +181,10 @@ async def test_a_large_body_is_asked_for_when_the_client_waits_to_be_asked(clien
     assert (await reader.readuntil(b"}")).startswith(b"HTTP/1.1 413 ")
 
 
-async def test_unfinished_bodies_share_one_budget_and_who_holds_most_of_it_makes_room(
+async def test_upload_limit_evicts_the_client_with_the_most_bytes(
     client: Any, dial: Dial, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Otherwise a client with only read permission could block the writes of others with unfinished bodies."""
     monkeypatch.setattr(limits, "HTTP_BODIES_BYTES_MAX", 250_000)
     monkeypatch.setattr(limits, "HTTP_BODY_S_MAX", 60.0)
     head = b"PUT /api/v1/kv/%b HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n"
@@ -194,13 +195,13 @@ async def test_unfinished_bodies_share_one_budget_and_who_holds_most_of_it_makes
     for number in (1, 2, 3):
         greedy.append(await dial(head % (b"greedy", 200_000) + b"x" * 100_000, source="127.0.0.9"))
         await until(lambda: bodies.bytes == 49_999 + 100_000 * min(number, 2))  # noqa: B023
-    answer = await asyncio.wait_for(greedy[0][0].readuntil(b"}"), 10)
-    assert answer.startswith(b"HTTP/1.1 503 ")
-    assert b"Retry-After: 1" in answer
+    response = await asyncio.wait_for(greedy[0][0].readuntil(b"}"), 10)
+    assert response.startswith(b"HTTP/1.1 503 ")
+    assert b"Retry-After: 1" in response
     writer.write(b"x")
     assert (await mine.readuntil(b"}")).startswith(b"HTTP/1.1 200 ")
-    for _, one in greedy:
-        one.close()
+    for _, greedy_writer in greedy:
+        greedy_writer.close()
     await until(lambda: bodies.bytes == 0)
 
 
@@ -208,17 +209,17 @@ async def test_unfinished_bodies_share_one_budget_and_who_holds_most_of_it_makes
     "unfinished",
     [b"", b"GET /healthz HT", b"PUT /api/v1/kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 50000\r\n\r\nabc"],
 )
-async def test_unfinished_requests_at_the_limit_make_room_for_a_good_one(
+async def test_connection_limit_evicts_incomplete_requests(
     client: Any, dial: Dial, monkeypatch: pytest.MonkeyPatch, caplog: Any, unfinished: bytes
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_HEADER_S_MAX", 60.0)
     monkeypatch.setattr(limits, "HTTP_BODY_S_MAX", 60.0)
     monkeypatch.setattr(limits, "HTTP_CONNECTIONS_PER_CLIENT_MAX", 20)
     slow = [await dial(unfinished) for _ in range(60)]
-    begun = time.monotonic()
+    started = time.monotonic()
     for _ in range(5):
         assert (await client.raw(GET)).startswith(b"HTTP/1.1 200 ")
-    assert time.monotonic() - begun < 10
+    assert time.monotonic() - started < 10
     assert client.server.connection_count <= 20
     for _, writer in slow:
         writer.close()
@@ -229,19 +230,19 @@ async def test_unfinished_requests_at_the_limit_make_room_for_a_good_one(
     assert not caplog.records
 
 
-async def test_idle_connections_make_room_when_all_are_taken(
+async def test_connection_limit_evicts_idle_connections(
     client: Any, dial: Dial, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_CONNECTIONS_MAX", 3)
-    kept = []
+    idle = []
     for _ in range(3):
-        kept.append(await dial(GET.replace(b"Connection: close\r\n", b"")))
-        await kept[-1][0].readuntil(b'{"status":"ok"}')
+        idle.append(await dial(GET.replace(b"Connection: close\r\n", b"")))
+        await idle[-1][0].readuntil(b'{"status":"ok"}')
     assert (await client.raw(GET)).startswith(b"HTTP/1.1 200 ")
-    assert await ended(kept[0][0]) == b""
+    assert await read_until_closed(idle[0][0]) == b""
 
 
-async def test_busy_connections_at_the_limit_refuse_a_new_one(
+async def test_connection_limit_rejects_a_new_one_when_all_are_busy(
     client: Any, dial: Dial, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_CONNECTIONS_PER_CLIENT_MAX", 2)
@@ -250,12 +251,12 @@ async def test_busy_connections_at_the_limit_refuse_a_new_one(
     strong = b"GET /api/v1/namespaces?consistency=strong HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
     busy = [await dial(strong) for _ in range(2)]
     await until(lambda: not client.server.awaiting_head)
-    refused = await client.raw(b"")
-    assert refused.startswith(b"HTTP/1.1 503 ")
-    assert PROBLEM in refused
+    rejected = await client.raw(b"")
+    assert rejected.startswith(b"HTTP/1.1 503 ")
+    assert PROBLEM in rejected
     release.set()
     for reader, _ in busy:
-        assert (await ended(reader)).startswith(b"HTTP/1.1 200 ")
+        assert (await read_until_closed(reader)).startswith(b"HTTP/1.1 200 ")
 
 
 async def fill(client: Any) -> None:
@@ -266,7 +267,7 @@ async def fill(client: Any) -> None:
 LIST = b"GET /api/v1/kv/?prefix=true HTTP/1.1\r\nHost: localhost\r\n\r\n"  # 5.6 MB
 
 
-async def test_who_does_not_read_gets_no_further_answers(client: Any, dial: Dial, caplog: Any) -> None:
+async def test_client_that_does_not_read_gets_no_further_responses(client: Any, dial: Dial, caplog: Any) -> None:
     await fill(client)
     reader, writer = await dial(LIST * 20)
     await until(lambda: client.server.sending)
@@ -279,7 +280,7 @@ async def test_who_does_not_read_gets_no_further_answers(client: Any, dial: Dial
     assert not caplog.records
 
 
-async def test_answers_that_nobody_takes_are_dropped_in_time(
+async def test_unread_response_is_dropped_after_the_send_timeout(
     client: Any, dial: Dial, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await fill(client)
@@ -290,7 +291,7 @@ async def test_answers_that_nobody_takes_are_dropped_in_time(
     await until(lambda: client.server.app.transfers.size == 0)
 
 
-async def test_answers_that_nobody_takes_are_bounded_together(
+async def test_unread_responses_share_one_memory_limit(
     client: Any, dial: Dial, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "READ_BODIES_BYTES_MAX", 8_000_000)
@@ -314,24 +315,24 @@ async def test_answers_that_nobody_takes_are_bounded_together(
         ("::1", "::/64"),
     ],
 )
-def test_a_client_is_an_address_or_the_64_bits_before_it(address: str, client_name: str) -> None:
+def test_client_is_an_ipv4_address_or_an_ipv6_64(address: str, client_name: str) -> None:
     assert server_module.client_of(address) == client_name
 
 
-async def test_pipelined_requests_are_answered_in_order(client: Any) -> None:
-    kept = GET.replace(b"Connection: close\r\n", b"")
-    answer = await client.raw(kept * 3 + b"GET /nowhere HTTP/1.1\r\nHost: localhost\r\n\r\n" + GET)
-    found = [part[:3] for part in answer.split(b"HTTP/1.1 ")[1:]]
-    assert found == [b"200", b"200", b"200", b"404", b"200"]
+async def test_pipelined_responses_are_in_order(client: Any) -> None:
+    keep_alive = GET.replace(b"Connection: close\r\n", b"")
+    response = await client.raw(keep_alive * 3 + b"GET /nowhere HTTP/1.1\r\nHost: localhost\r\n\r\n" + GET)
+    statuses = [part[:3] for part in response.split(b"HTTP/1.1 ")[1:]]
+    assert statuses == [b"200", b"200", b"200", b"404", b"200"]
 
 
-async def test_many_who_come_at_once_get_in_within_a_few_turns_of_the_loop(client: Any) -> None:
-    """When a node dies its clients come to the others, whose loop takes long for a turn just then."""
-    newcomers, turns = 80, 0
+async def test_connection_burst_is_accepted_in_few_loop_iterations(client: Any) -> None:
+    """When a node fails, its clients connect to the others, whose loop iterations are long at that moment."""
+    clients, iterations = 80, 0
     with contextlib.ExitStack() as stack:
-        for _ in range(newcomers):  # the kernel takes them while the loop stands still
+        for _ in range(clients):  # the kernel accepts them while the loop is blocked
             stack.enter_context(socket.create_connection(("127.0.0.1", client.port)))
-        while client.server.connection_count < newcomers:
+        while client.server.connection_count < clients:
             await asyncio.sleep(0)
-            turns += 1
-        assert turns <= newcomers / 4
+            iterations += 1
+        assert iterations <= clients / 4

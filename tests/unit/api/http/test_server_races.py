@@ -127,4 +127,4 @@ async def test_closed_connection_leaves_no_reference_cycle(
     peer.sendall(last_request)
     await response(peer)
     peer.close()
-    await freed(lambda one: isinstance(one, server_module.Connection))
+    await freed(lambda item: isinstance(item, server_module.Connection))

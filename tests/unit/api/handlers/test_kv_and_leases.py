@@ -18,15 +18,15 @@ def b64(value: bytes) -> str:
     return base64.b64encode(value).decode()
 
 
-async def test_a_lease_is_granted_renewed_looked_at_and_revoked(client: Any) -> None:
+async def test_lease_grant_renew_get_and_revoke(client: Any) -> None:
     granted = await client.request("POST", "/api/v1/leases", {"ttl": "10s"})
     assert (granted.status, granted.json["ttl"], len(granted.json["id"])) == (201, 10, 16)
     path = f"/api/v1/leases/{granted.json['id']}"
     renewed = await client.request("PUT", path)
     assert (renewed.status, renewed.json) == (200, {"id": granted.json["id"], "ttl": 10, "remaining": 10})
     await client.request("PUT", f"{KV}/a?lease={granted.json['id']}", b"1")
-    looked = await client.request("GET", path)
-    assert looked.json == granted.json | {"remaining": 9.98, "instances": [], "keys": ["a"]}
+    details = await client.request("GET", path)
+    assert details.json == granted.json | {"remaining": 9.98, "instances": [], "keys": ["a"]}
     assert (await client.request("DELETE", path)).status == 204
     assert (await client.request("GET", f"{KV}/a")).status == 404
     for method in ("GET", "PUT"):
@@ -40,36 +40,36 @@ async def test_a_lease_is_granted_renewed_looked_at_and_revoked(client: Any) -> 
         ({"ttl": 0}, "ttl", "must be 1s..24h"),
         ({"ttl": 31_536_000}, "ttl", "must be 1s..24h"),
         ({"ttl": None}, "ttl", "must be a duration"),
-        ({"ttl": 10, "id": "x"}, "id", "is not known here"),
+        ({"ttl": 10, "id": "x"}, "id", "is unknown"),
     ],
 )
-async def test_bad_leases_are_refused(client: Any, body: Any, field: str, rule: str) -> None:
-    answer = await client.request("POST", "/api/v1/leases", body)
-    assert answer.status == 400
-    assert answer.errors[0][0] == field
-    assert rule in answer.errors[0][1]
+async def test_invalid_lease_is_rejected(client: Any, body: Any, field: str, rule: str) -> None:
+    response = await client.request("POST", "/api/v1/leases", body)
+    assert response.status == 400
+    assert response.errors[0][0] == field
+    assert rule in response.errors[0][1]
 
 
-async def test_a_value_comes_back_as_the_bytes_it_was(client: Any) -> None:
+async def test_value_round_trips_as_bytes(client: Any) -> None:
     value = bytes(range(256))
     put = await client.request("PUT", f"{KV}/config/a", value)
     assert (put.status, put.json) == (200, {"revision": 1})
     await client.request("PUT", f"{KV}/config/a", value)
-    got = await client.request("GET", f"{KV}/config/a")
-    assert (got.status, got.body) == (200, value)
-    assert got.headers["Content-Type"] == "application/octet-stream"
+    get_response = await client.request("GET", f"{KV}/config/a")
+    assert (get_response.status, get_response.body) == (200, value)
+    assert get_response.headers["Content-Type"] == "application/octet-stream"
     names = ("X-Key-Revision", "X-Key-Create-Revision", "X-Key-Version", "X-Registry-Index")
-    assert [got.headers[name] for name in names] == ["2", "1", "2", "2"]
-    assert "X-Key-Lease" not in got.headers
+    assert [get_response.headers[name] for name in names] == ["2", "1", "2", "2"]
+    assert "X-Key-Lease" not in get_response.headers
     missing = await client.request("GET", f"{KV}/config/b")
     assert (missing.status, missing.headers["Content-Type"]) == (404, "application/problem+json")
     assert "X-Registry-Index" in missing.headers
 
 
-async def test_an_empty_value_is_a_value(client: Any) -> None:
+async def test_empty_value_is_stored(client: Any) -> None:
     await client.request("PUT", f"{KV}/empty", b"")
-    got = await client.request("GET", f"{KV}/empty")
-    assert (got.status, got.body) == (200, b"")
+    get_response = await client.request("GET", f"{KV}/empty")
+    assert (get_response.status, get_response.body) == (200, b"")
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ async def test_an_empty_value_is_a_value(client: Any) -> None:
         ("x" * 512, "x" * 512),
     ],
 )
-async def test_the_key_is_the_rest_of_the_raw_path_decoded_once(client: Any, raw: str, key: str) -> None:
+async def test_key_is_the_rest_of_the_raw_path_decoded_once(client: Any, raw: str, key: str) -> None:
     assert (await client.request("PUT", f"{KV}/{raw}", b"1")).status == 200
     listed = (await client.request("GET", f"{KV}/?prefix=true")).json["items"]
     assert [item["key"] for item in listed] == [key]
@@ -118,14 +118,14 @@ async def test_the_key_is_the_rest_of_the_raw_path_decoded_once(client: Any, raw
     ],
 )
 @pytest.mark.parametrize("method", ["PUT", "GET", "DELETE"])
-async def test_bad_keys_are_refused(client: Any, method: str, raw: str, rule: str) -> None:
-    answer = await client.request(method, f"{KV}/{raw}", b"1" if method == "PUT" else None)
-    assert (answer.status, answer.revision) == (400, 0)
-    assert answer.errors[0][0] == "key"
-    assert rule in answer.errors[0][1]
+async def test_invalid_key_is_rejected(client: Any, method: str, raw: str, rule: str) -> None:
+    response = await client.request(method, f"{KV}/{raw}", b"1" if method == "PUT" else None)
+    assert (response.status, response.revision) == (400, 0)
+    assert response.errors[0][0] == "key"
+    assert rule in response.errors[0][1]
 
 
-async def test_conditions_guard_keys(client: Any) -> None:
+async def test_if_revision_guards_keys(client: Any) -> None:
     assert (await client.request("PUT", f"{KV}/a?if_revision=0", b"1")).status == 200
     assert (await client.request("PUT", f"{KV}/a?if_revision=0", b"2")).status == 412
     assert (await client.request("PUT", f"{KV}/a?if_revision=1", b"2")).json == {"revision": 2}
@@ -136,7 +136,8 @@ async def test_conditions_guard_keys(client: Any) -> None:
     assert (absent.status, absent.json) == (200, {"deleted": 0, "revision": 3})
 
 
-async def test_only_what_is_not_there_is_written_with_if_none_match(client: Any) -> None:
+async def test_if_none_match_star_only_creates(client: Any) -> None:
+    """If the header were ignored, two clients could both take a lock."""
     new = {"If-None-Match": "*"}
     instance = "/api/v1/namespaces/default/services/web/instances/a"
     for path, body in ((f"{KV}/a", b"1"), (instance, {"address": "10.0.0.7"}), (instance.rpartition("/inst")[0], {})):
@@ -157,25 +158,25 @@ async def test_only_what_is_not_there_is_written_with_if_none_match(client: Any)
         ("POST", "/txn", {"If-None-Match": "*"}),
     ],
 )
-async def test_conditions_that_are_not_understood_are_refused(
+async def test_unsupported_precondition_is_rejected(
     client: Any, method: str, path: str, headers: dict[str, str]
 ) -> None:
     await client.request("PUT", f"{KV}/a", b"1")
     body = b'{"then": [{"delete": {"key": "a"}}]}' if method == "POST" else b"2" if method == "PUT" else None
-    refused = await client.request(method, f"/api/v1{path}", body, headers)
-    assert (refused.status, refused.errors[0][0]) == (400, *headers)
-    assert "?if_revision=N" in refused.json["detail"]
+    rejected = await client.request(method, f"/api/v1{path}", body, headers)
+    assert (rejected.status, rejected.errors[0][0]) == (400, *headers)
+    assert "?if_revision=N" in rejected.json["detail"]
     assert (await client.request("GET", f"{KV}/a")).body == b"1"
 
 
-async def test_keys_hang_on_leases(client: Any) -> None:
+async def test_key_can_be_attached_to_a_lease(client: Any) -> None:
     lease = (await client.request("POST", "/api/v1/leases", {"ttl": 10})).json["id"]
     await client.request("PUT", f"{KV}/a?lease={lease}", b"1")
     assert (await client.request("GET", f"{KV}/a")).headers["X-Key-Lease"] == lease
     assert (await client.request("PUT", f"{KV}/b?lease=ff", b"1")).status == 404
 
 
-async def test_prefixes_are_listed_in_pages_and_deleted_at_once(client: Any) -> None:
+async def test_prefix_is_listed_in_pages_and_deleted_atomically(client: Any) -> None:
     for number in range(5):
         await client.request("PUT", f"{KV}/p/{number}", b"%d" % number)
     await client.request("PUT", f"{KV}/q", b"q")
@@ -194,42 +195,42 @@ async def test_prefixes_are_listed_in_pages_and_deleted_at_once(client: Any) -> 
     assert [item["key"] for item in (await client.request("GET", f"{KV}/?prefix=true")).json["items"]] == ["q"]
 
 
-async def test_a_prefix_of_very_many_keys_is_deleted_in_steps(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_prefix_is_deleted_in_steps(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "DELETIONS_PER_COMMAND_MAX", 3)
     for number in range(5):
         await client.request("PUT", f"{KV}/p/{number}", b"")
-    refused = await client.request("DELETE", f"{KV}/p/?prefix=true")
-    assert refused.status == 413
-    assert "repeat DELETE with ?prefix=true&limit=3" in refused.json["detail"]
+    rejected = await client.request("DELETE", f"{KV}/p/?prefix=true")
+    assert rejected.status == 413
+    assert "repeat DELETE with ?prefix=true&limit=3" in rejected.json["detail"]
     path = f"{KV}/p/?prefix=true&limit=3"
     assert (await client.request("DELETE", path)).json == {"deleted": 3, "revision": 6, "more": True}
     assert (await client.request("DELETE", path)).json == {"deleted": 2, "revision": 7, "more": False}
     for query, rule in (("prefix=true&limit=4", "must be 1..3"), ("limit=1", "is only for ?prefix=true")):
-        answer = await client.request("DELETE", f"{KV}/p/?{query}")
-        assert (answer.status, answer.json["errors"][0]["rule"]) == (400, rule)
+        response = await client.request("DELETE", f"{KV}/p/?{query}")
+        assert (response.status, response.json["errors"][0]["rule"]) == (400, rule)
 
 
-async def test_a_page_of_large_values_ends_early(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_page_of_large_values_ends_early(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "LIST_BYTES_MAX", 250_000)
     for number in range(5):
         await client.request("PUT", f"{KV}/{number}", b"x" * 100_000)
-    found, after = [], ""
+    keys, after = [], ""
     while after is not None:
         page = (await client.request("GET", f"{KV}/?prefix=true{after}")).json
         assert 1 <= len(page["items"]) <= 2
-        found += [item["key"] for item in page["items"]]
+        keys += [item["key"] for item in page["items"]]
         after = f"&after={page['next']}" if "next" in page else None
-    assert found == ["0", "1", "2", "3", "4"]
+    assert keys == ["0", "1", "2", "3", "4"]
 
 
-async def test_a_value_above_its_limit_is_413(client: Any) -> None:
-    whole = await client.request("PUT", f"{KV}/a", b"x" * limits.VALUE_BYTES_MAX)
-    assert whole.status == 200
-    answer = await client.request("PUT", f"{KV}/a", b"x" * (limits.VALUE_BYTES_MAX + 1))
-    assert (answer.status, answer.revision) == (413, 1)
+async def test_oversized_value_is_413(client: Any) -> None:
+    at_limit = await client.request("PUT", f"{KV}/a", b"x" * limits.VALUE_BYTES_MAX)
+    assert at_limit.status == 200
+    response = await client.request("PUT", f"{KV}/a", b"x" * (limits.VALUE_BYTES_MAX + 1))
+    assert (response.status, response.revision) == (413, 1)
 
 
-async def test_a_transaction_compares_and_swaps(client: Any) -> None:
+async def test_transaction_compare_and_swap(client: Any) -> None:
     lock = {
         "compare": [{"key": "lock", "target": "version", "op": "==", "value": 0}],
         "then": [{"put": {"key": "lock", "value_base64": b64(b"me")}}],
@@ -258,14 +259,14 @@ async def test_a_transaction_compares_and_swaps(client: Any) -> None:
         ({"target": "lease", "op": "==", "value": "00000000000000ff"}, False),
     ],
 )
-async def test_every_target_and_operator_compares(client: Any, compare: dict[str, Any], holds: bool) -> None:
+async def test_transaction_comparison_targets_and_operators(client: Any, compare: dict[str, Any], holds: bool) -> None:
     await client.request("PUT", f"{KV}/a", b"1")
     await client.request("PUT", f"{KV}/a", b"2")
-    answer = await client.request("POST", TXN, {"compare": [{"key": "a", **compare}]})
-    assert (answer.status, answer.json["succeeded"], answer.revision) == (200, holds, 2)
+    response = await client.request("POST", TXN, {"compare": [{"key": "a", **compare}]})
+    assert (response.status, response.json["succeeded"], response.revision) == (200, holds, 2)
 
 
-async def test_a_transaction_is_one_revision(client: Any) -> None:
+async def test_transaction_is_one_revision(client: Any) -> None:
     await client.request("PUT", f"{KV}/old/1", b"")
     await client.request("PUT", f"{KV}/old/2", b"")
     operations = [
@@ -274,8 +275,8 @@ async def test_a_transaction_is_one_revision(client: Any) -> None:
         {"delete": {"key": "old/", "prefix": True}},
         {"get": {"key": "old/", "prefix": True}},
     ]
-    answer = await client.request("POST", TXN, {"then": operations})
-    assert answer.json == {
+    response = await client.request("POST", TXN, {"then": operations})
+    assert response.json == {
         "succeeded": True,
         "results": [
             {"put": {"revision": 3}},
@@ -295,7 +296,7 @@ COMPARE = {"key": "a", "target": "version", "op": "==", "value": 0}
     ("body", "field", "rule"),
     [
         ({}, "body", "at least one"),
-        ({"when": []}, "when", "is not known here"),
+        ({"when": []}, "when", "is unknown"),
         ({"then": {}}, "then", "must be an array"),
         ({"then": [PUT] * 129}, "then", "at most 128"),
         ({"then": [PUT, PUT]}, "then", "must not put a key twice"),
@@ -303,7 +304,7 @@ COMPARE = {"key": "a", "target": "version", "op": "==", "value": 0}
         ({"then": [[]]}, "then[0]", "must be a JSON object"),
         ({"then": [{}]}, "then[0]", "must be one of put, delete, get"),
         ({"then": [{**PUT, "get": {"key": "a"}}]}, "then[0]", "must be one of"),
-        ({"then": [{"post": {}}]}, "then[0].post", "is not known here"),
+        ({"then": [{"post": {}}]}, "then[0].post", "is unknown"),
         ({"then": [{"put": {"key": "a"}}]}, "then[0].put.value_base64", "is required"),
         ({"then": [{"put": {"key": "a", "value_base64": "?"}}]}, "then[0].put.value_base64", "must be base64"),
         ({"then": [{"put": {"key": "../a", "value_base64": ""}}]}, "then[0].put.key", "segment"),
@@ -317,28 +318,28 @@ COMPARE = {"key": "a", "target": "version", "op": "==", "value": 0}
         ({"compare": [{"key": "a"}]}, "compare[0].target", "is required"),
     ],
 )
-async def test_bad_transactions_are_refused(client: Any, body: Any, field: str, rule: str) -> None:
-    answer = await client.request("POST", TXN, body)
-    assert (answer.status, answer.revision) == (400, 0)
-    assert answer.errors[0][0] == field
-    assert rule in answer.errors[0][1]
+async def test_invalid_transaction_is_rejected(client: Any, body: Any, field: str, rule: str) -> None:
+    response = await client.request("POST", TXN, body)
+    assert (response.status, response.revision) == (400, 0)
+    assert response.errors[0][0] == field
+    assert rule in response.errors[0][1]
 
 
-async def test_a_transaction_above_its_limit_is_413(client: Any) -> None:
+async def test_oversized_transaction_is_413(client: Any) -> None:
     half = {"put": {"key": "a", "value_base64": b64(b"x" * limits.VALUE_BYTES_MAX)}}
     assert (await client.request("POST", TXN, {"then": [half]})).status == 200
-    answer = await client.request("POST", TXN, {"then": [half, half]})
-    assert (answer.status, answer.revision) == (413, 1)
+    response = await client.request("POST", TXN, {"then": [half, half]})
+    assert (response.status, response.revision) == (413, 1)
     above = {"put": {"key": "a", "value_base64": b64(b"x" * (limits.VALUE_BYTES_MAX + 1))}}
     assert (await client.request("POST", TXN, {"then": [above]})).status == 413
 
 
-async def test_what_remains_of_many_leases_comes_in_one_small_answer(client: Any, registry: Any) -> None:
+async def test_remaining_times_of_several_leases_in_one_request(client: Any, registry: Any) -> None:
     web = "/api/v1/namespaces/default/services/web/instances"
     await client.request("PUT", f"{web}/web-0", {"address": "10.0.0.1", "ttl": 10})
     await client.request("PUT", f"{web}/web-1", {"address": "10.0.0.2", "ttl": None})
-    asked = "/api/v1/namespaces/default/leases?instances=Web/web-0,web/web-1,web/gone"
-    assert (await client.request("GET", asked)).json == {
+    path = "/api/v1/namespaces/default/leases?instances=Web/web-0,web/web-1,web/gone"
+    assert (await client.request("GET", path)).json == {
         "leases": [
             {"service": "web", "id": "web-0", "ttl": 10, "remaining": 9.98},
             {"service": "web", "id": "web-1", "ttl": None, "remaining": None},
@@ -346,12 +347,12 @@ async def test_what_remains_of_many_leases_comes_in_one_small_answer(client: Any
         "revision": 2,
     }
     registry.remaining_known = False
-    assert (await client.request("GET", asked)).json["leases"][0]["remaining"] is None
+    assert (await client.request("GET", path)).json["leases"][0]["remaining"] is None
 
 
 @pytest.mark.parametrize(
     "query", ["", "?instances=", "?instances=web", "?instances=web/%20", "?instances=" + ",".join(["web/a"] * 1001)]
 )
-async def test_leases_of_nobody_are_refused(client: Any, query: str) -> None:
-    refused = await client.request("GET", f"/api/v1/namespaces/default/leases{query}")
-    assert (refused.status, refused.errors[0][0]) in {(400, "instances"), (400, "id")}
+async def test_remaining_times_reject_an_invalid_instance_list(client: Any, query: str) -> None:
+    rejected = await client.request("GET", f"/api/v1/namespaces/default/leases{query}")
+    assert (rejected.status, rejected.errors[0][0]) in {(400, "instances"), (400, "id")}

@@ -1,6 +1,6 @@
-"""Watches against the judge, from seeds: nodes lag and take over snapshots, clients hop, stall and fall behind.
+"""Seeded simulation of watches: nodes lag and install snapshots, and clients switch nodes, stall and fall behind.
 
-No socket: a client is a buffer that is full when a little was written and that is emptied at random.
+There are no sockets. A client is a small buffer that fills quickly and is drained at random.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from harness.checkers.watches import ResourceId, WatchChecker, resource_id
 
 FULL = 500
 KEYS = ["a", "a/1", "a/2", "b", "b/1"]
-STYLE = Format(sse=False, chunked=False)
+FORMAT = Format(sse=False, chunked=False)
 TOPICS: list[Topic] = [
     topics.prefix(""),
     topics.prefix("a"),
@@ -57,37 +57,37 @@ def _small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Node:
-    """A state machine that has come to some place in the log, and those who watch it."""
+    """A state machine at some position in the log, and its watchers."""
 
     def __init__(self, log: list[bytes]) -> None:
         self.log = log
-        self.at = 0
+        self.applied = 0
         self.store = Store()
         self.waiting = ChangeNotifier(lambda: self.store)
         self.now = 0.0
-        self.watching = WatchManager(self, "cluster.local", lambda: self.now)
+        self.watches = WatchManager(self, "cluster.local", lambda: self.now)
         self.advance()
 
     def tick(self) -> None:
         """Advance virtual time, so that a seed gives the same run on every machine."""
         self.now += 0.001
-        self.watching._tick()
+        self.watches._tick()
 
     def advance(self) -> None:
-        if self.at < len(self.log):
-            self.at += 1
-            outcome = self.store.apply(self.log[self.at - 1], Meta(self.at, 1, 1_000))
+        if self.applied < len(self.log):
+            self.applied += 1
+            outcome = self.store.apply(self.log[self.applied - 1], Meta(self.applied, 1, 1_000))
             if outcome.group is not None:
                 self.waiting.applied(outcome.group)
 
     def install(self, other: Node) -> None:
-        self.at = other.at
+        self.applied = other.applied
         self.store = Store.load(other.store.snapshot().chunks())
         self.waiting.replaced()
 
 
 class Pipe:
-    """A connection as a watcher sees it: transport and protocol in one."""
+    """A fake connection that is both transport and protocol."""
 
     def __init__(self) -> None:
         self.data = bytearray()
@@ -105,46 +105,46 @@ class Pipe:
             self.writing_paused = True
             self.stream.on_paused()
 
-    def take(self, most: int) -> bytes:
-        taken = bytes(self.data[:most])
-        del self.data[:most]
+    def take(self, max_bytes: int) -> bytes:
+        data = bytes(self.data[:max_bytes])
+        del self.data[:max_bytes]
         if self.writing_paused and not self.data:
             self.writing_paused = False
             if self.stream is not None:
                 self.stream.on_resumed()
-        return taken
+        return data
 
 
 class Client:
-    """One who watches a topic, here and there."""
+    """A client that watches one topic and moves between nodes."""
 
-    def __init__(self, topic: Topic, chance: random.Random) -> None:
+    def __init__(self, topic: Topic, rng: random.Random) -> None:
         self.topic = topic
-        self.judge = WatchChecker(" ".join(topic))
-        self.chance = chance
+        self.checker = WatchChecker(" ".join(topic))
+        self.rng = rng
         self.pipe = Pipe()
         self.unread = b""
         self.task: asyncio.Task[None] | None = None
 
     def connect(self, node: Node) -> None:
-        """Begin at a node that has reached what the client has; anew when that is compacted there."""
-        since = self.judge.since
+        """Connect if the node has reached the client's revision. Start over if that revision is compacted there."""
+        since = self.checker.since
         if since is not None and since > node.store.revision:
             return
         if since is not None and since < node.store.floor:
             since = None
         self.pipe, self.unread = Pipe(), b""
-        self.judge.connected(since)
+        self.checker.connected(since)
         self.task = asyncio.get_running_loop().create_task(self._run(node, self.pipe, since))
 
     async def _run(self, node: Node, pipe: Any, since: int | None) -> None:
-        with node.watching.watcher(self.topic, STYLE, pipe, since, node.store.history) as mine:
-            await mine.run()
+        with node.watches.watcher(self.topic, FORMAT, pipe, since, node.store.history) as watch:
+            await watch.run()
 
-    def read(self, most: int) -> None:
-        *whole, self.unread = (self.unread + self.pipe.take(most)).split(b"\n")
-        for line in whole:
-            self.judge.receive(json.loads(line))
+    def read(self, max_bytes: int) -> None:
+        *lines, self.unread = (self.unread + self.pipe.take(max_bytes)).split(b"\n")
+        for line in lines:
+            self.checker.receive(json.loads(line))
 
     async def leave(self) -> None:
         if self.task is not None:
@@ -155,28 +155,28 @@ class Client:
             self.task = None
 
     async def act(self, nodes: list[Node]) -> None:
-        """Read something, or go, or come."""
+        """Read, disconnect or connect at random."""
         if self.task is None:
-            if self.chance.random() < 0.4:
-                self.connect(self.chance.choice(nodes))
+            if self.rng.random() < 0.4:
+                self.connect(self.rng.choice(nodes))
         elif self.task.done() and not self.pipe.data:
             await self.task
             self.task = None
-        elif self.chance.random() < 0.04:
+        elif self.rng.random() < 0.04:
             await self.leave()
-        elif self.chance.random() < 0.5:
-            self.read(self.chance.choice([10, 200, 5_000]))
+        elif self.rng.random() < 0.5:
+            self.read(self.rng.choice([10, 200, 5_000]))
 
 
-def command(chance: random.Random) -> Command:
-    """A change, or what comes to none."""
-    key, id = chance.choice(KEYS), f"i{chance.randrange(8)}"
-    namespace, service = chance.choice(["n", "m"]), chance.choice(["s", "t"])
-    puts = tuple(Put(f"{prefix}/{chance.randrange(9)}", b"") for prefix in "abab")
-    spec = Instance(namespace, service, id, ("10.0.0.1",), weight=chance.randrange(9))
-    return chance.choice(
+def command(rng: random.Random) -> Command:
+    """Return a random command, which may change nothing."""
+    key, id = rng.choice(KEYS), f"i{rng.randrange(8)}"
+    namespace, service = rng.choice(["n", "m"]), rng.choice(["s", "t"])
+    puts = tuple(Put(f"{prefix}/{rng.randrange(9)}", b"") for prefix in "abab")
+    spec = Instance(namespace, service, id, ("10.0.0.1",), weight=rng.randrange(9))
+    return rng.choice(
         [
-            Put(key, b"v" * chance.randrange(60)),
+            Put(key, b"v" * rng.randrange(60)),
             Delete(key),
             Delete(key, True),
             Txn((), puts, ()),
@@ -189,29 +189,29 @@ def command(chance: random.Random) -> Command:
 
 
 def present(store: Store, topic: Topic) -> dict[ResourceId, int]:
-    """What there is of a topic."""
-    shown = encoding.ChangeEncoder("cluster.local", store.brief_lease)
-    marked = encoding.changes_of_state(topic, initial_state.InitialState(store, topic, STYLE, shown).entries)
-    return {resource_id(json.loads(shown.line(*one))): one[0] for one in marked if one is not None}
+    """Return the entries of a topic with their revisions."""
+    encoder = encoding.ChangeEncoder("cluster.local", store.brief_lease)
+    items = encoding.changes_of_state(topic, initial_state.InitialState(store, topic, FORMAT, encoder).entries)
+    return {resource_id(json.loads(encoder.line(*item))): item[0] for item in items if item is not None}
 
 
-async def story(seed: int) -> tuple[list[Client], list[Node]]:
-    chance = random.Random(seed)
+async def simulate(seed: int) -> tuple[list[Client], list[Node]]:
+    rng = random.Random(seed)
     ticks = itertools.count()  # the read budget must run out after a fixed number of steps on any machine
     read_budget.current().now = lambda: next(ticks) * limits.READ_TURN_S_MAX / 2.5
     log: list[bytes] = [encode(StartHistory("h"))]
     nodes = [Node(log), Node(log)]
-    clients = [Client(topic, chance) for topic in TOPICS * 3]
+    clients = [Client(topic, rng) for topic in TOPICS * 3]
     for _ in range(400):
-        if chance.random() < 0.9:
-            log.append(encode(command(chance)))
+        if rng.random() < 0.9:
+            log.append(encode(command(rng)))
         for node in nodes:
             node.tick()
-            for _ in range(chance.choice([0, 1, 1, 3])):
+            for _ in range(rng.choice([0, 1, 1, 3])):
                 node.advance()
-        if chance.random() < 0.01:
-            nodes[1].install(nodes[0]) if nodes[0].at > nodes[1].at else nodes[0].install(nodes[1])
-        for client in chance.sample(clients, 6):
+        if rng.random() < 0.01:
+            nodes[1].install(nodes[0]) if nodes[0].applied > nodes[1].applied else nodes[0].install(nodes[1])
+        for client in rng.sample(clients, 6):
             await client.act(nodes)
         await asyncio.sleep(0)
     await settle(clients, nodes, log)
@@ -219,13 +219,13 @@ async def story(seed: int) -> tuple[list[Client], list[Node]]:
 
 
 async def settle(clients: list[Client], nodes: list[Node], log: list[bytes]) -> None:
-    """Let everybody come to the end of the log."""
+    """Run until all nodes and clients have reached the end of the log."""
     for node in nodes:
-        while node.at < len(log):
+        while node.applied < len(log):
             node.advance()
     revision = nodes[0].store.revision
     async with asyncio.timeout(30):
-        while not all(client.judge.since == revision and client.judge.synced for client in clients):
+        while not all(client.checker.since == revision and client.checker.synced for client in clients):
             for node in nodes:
                 node.tick()
             for client in clients:
@@ -238,29 +238,29 @@ async def settle(clients: list[Client], nodes: list[Node], log: list[bytes]) -> 
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_everybody_is_told_what_happened_whatever_happens_to_him(seed: int) -> None:
-    clients, nodes = await story(seed)
+async def test_every_client_converges_to_the_final_state(seed: int) -> None:
+    clients, nodes = await simulate(seed)
     for client in clients:
-        client.judge.assert_matches(present(nodes[0].store, client.topic))
+        client.checker.assert_matches(present(nodes[0].store, client.topic))
         await client.leave()
     for node in nodes:
-        assert not node.watching._groups
-        assert not node.watching.blocked
-        assert node.watching._backlog_bytes == 0
+        assert not node.watches._groups
+        assert not node.watches.blocked
+        assert node.watches._backlog_bytes == 0
 
 
-async def test_the_stories_hold_what_they_are_about() -> None:
-    """Resumption, beginning anew, interruption: a story without them proves little."""
+async def test_simulation_covers_resumption_restart_and_termination() -> None:
+    """A simulation in which these never happen would prove little."""
     ends: dict[str, int] = {}
-    resumed = anew = 0
+    resumed = restarted = 0
     for seed in range(12):
-        clients, nodes = await story(seed)
-        resumed += sum(client.judge.connections for client in clients)
-        anew += sum(client.judge.restarts for client in clients)
+        clients, nodes = await simulate(seed)
+        resumed += sum(client.checker.connections for client in clients)
+        restarted += sum(client.checker.restarts for client in clients)
         for client in clients:
             await client.leave()
-        for reason, count in (pair for node in nodes for pair in node.watching.ended.items()):
+        for reason, count in (pair for node in nodes for pair in node.watches.ended.items()):
             ends[reason] = ends.get(reason, 0) + count
     assert resumed > 200
-    assert anew > 10
+    assert restarted > 10
     assert {"slow_reader", "compacted", "interrupted", "gone"} <= set(ends), ends

@@ -1,0 +1,87 @@
+"""The product uses no private name of aiohttp, so that it can allow a range of versions (decision 033)."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+
+import aiohttp
+import pytest
+from aiohttp import web
+
+ROOT = Path(__file__).parents[4]
+PUBLIC_MODULES = {"aiohttp", "aiohttp.abc", "aiohttp.hdrs", "aiohttp.http_exceptions", "aiohttp.web"}
+
+
+def is_private(name: str) -> bool:
+    return name.startswith("_") and not name.endswith("__")
+
+
+def private_names(source: str) -> set[str]:
+    """Return the private attributes and methods that occur in ``source``."""
+    nodes = list(ast.walk(ast.parse(source)))
+    names = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    names |= {node.name for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)}
+    return set(filter(is_private, names))
+
+
+@cache
+def aiohttp_private_names() -> set[str]:
+    return set().union(*(private_names(path.read_text()) for path in Path(aiohttp.__file__).parent.glob("*.py")))
+
+
+def inherited_private_names(class_: ast.ClassDef) -> set[str]:
+    """Return the private names of the aiohttp classes that ``class_`` derives from."""
+    names: set[str] = set()
+    for base in class_.bases:
+        name = ast.unparse(base).rpartition(".")[2]
+        parent = getattr(web, name, None) or getattr(aiohttp, name, None)
+        for ancestor in getattr(parent, "__mro__", ()):
+            if ancestor.__module__.startswith("aiohttp"):
+                names |= private_names(inspect.getsource(ancestor)) | set(filter(is_private, vars(ancestor)))
+    return names
+
+
+def violations(source: str) -> Iterator[str]:
+    """Yield private imports from aiohttp, and its private names used on other objects or in subclasses."""
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.Import():
+                modules = [alias.name for alias in node.names if alias.name.startswith("aiohttp")]
+                yield from set(modules) - PUBLIC_MODULES
+            case ast.ImportFrom(module=str(module)) if module.startswith("aiohttp"):
+                yield from {module} - PUBLIC_MODULES
+                yield from (alias.name for alias in node.names if is_private(alias.name))
+            case ast.Attribute() if is_private(node.attr) and ast.unparse(node.value) not in ("self", "cls"):
+                if node.attr in aiohttp_private_names() or ast.unparse(node).startswith(("aiohttp.", "web.")):
+                    yield node.attr
+            case ast.ClassDef():
+                yield from private_names(ast.unparse(node)) & inherited_private_names(node)
+
+
+def test_product_uses_no_private_name_of_aiohttp() -> None:
+    """Checks all of ``api/``, where aiohttp's objects are passed around, and every other module that imports it."""
+    paths = {path.resolve() for folder in ("api", "dns", "discovery") for path in (ROOT / folder).rglob("*.py")}
+    sources = {str(path.relative_to(ROOT)): path.read_text() for path in paths}
+    checked = {name: source for name, source in sources.items() if name.startswith("api/") or "aiohttp" in source}
+    assert "api/http/server.py" in checked
+    assert [f"{name}: {violation}" for name in sorted(checked) for violation in violations(checked[name])] == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import aiohttp.web_protocol",
+        "from aiohttp.http_parser import HttpRequestParser",
+        "from aiohttp.web import _run_app",
+        "request._message",
+        "class A(web.RequestHandler):\n def f(self): return self._messages",
+        "class A(web.RequestHandler):\n async def _handle_request(self): ...",
+        "class A(web.StreamResponse):\n def f(self): self._keep_alive = True",
+    ],
+)
+def test_private_use_is_detected(source: str) -> None:
+    assert list(violations(source))
