@@ -27,7 +27,6 @@ PATH_MAX: Final = 4
 _RR_HEADER: Final = struct.Struct("!HHIH")  # TYPE, CLASS, TTL, RDLENGTH
 _OPTION: Final = struct.Struct("!HH")
 _RECORDS_MAX: Final = 4096
-_POINTER: Final = 0xC0
 
 # Types whose RDATA may hold compressed names (RFC 1035, RFC 3597 section 4): (offset of the names, their count).
 _COMPRESSIBLE: Final[dict[int, tuple[int, int]]] = {
@@ -207,34 +206,10 @@ def _read_rdata(packet: bytes, offset: int, end: int, rtype: int) -> bytes:
 
 
 def _read_name(packet: bytes, offset: int) -> tuple[bytes, int]:
-    """Return a decompressed name and the offset after it.
-
-    Each pointer must point further back, so no loop is possible.
-    """
-    parts = []
-    end = -1
-    size = 1
-    limit = offset
     try:
-        while length := packet[offset]:
-            if length >= _POINTER:
-                target = (length & 0x3F) << 8 | packet[offset + 1]
-                end = offset + 2 if end < 0 else end
-                if target >= limit:
-                    raise MalformedResponse("compression pointer does not point backward")
-                offset = limit = target
-                continue
-            if length > name.LABEL_BYTES_MAX:
-                raise MalformedResponse("unknown label type")
-            size += 1 + length
-            label = packet[offset : offset + 1 + length]
-            if size > name.NAME_BYTES_MAX or len(label) <= length:
-                raise MalformedResponse("name is too long or truncated")
-            parts.append(label)
-            offset += 1 + length
-    except IndexError:
-        raise MalformedResponse("truncated name") from None
-    return b"".join((*parts, b"\0")), offset + 1 if end < 0 else end
+        return name.decompress(packet, offset)
+    except name.BadName as error:
+        raise MalformedResponse(str(error)) from None
 
 
 def is_negative(rtype: int, rcode: int, answers: Sequence[RRSet]) -> bool:

@@ -88,7 +88,8 @@ class _BoundedBuffer(dnslib.DNSBuffer):  # type: ignore[misc]
 
     def decode_name(self, last: int = -1) -> dnslib.DNSLabel:
         """Decode the name at the current offset, in lower case."""
-        labels, self.offset = _read_name(self._message, self.offset)
+        wire_name, self.offset = name.decompress(self._message, self.offset)
+        labels, _ = name.read(wire_name, 0)
         return dnslib.DNSLabel(labels)
 
 
@@ -130,31 +131,6 @@ def _read_record(buffer: _BoundedBuffer) -> Record:
         if buffer.offset != end:
             raise UpdateRejected(codes.FORMERR)
     return Record(owner.label, rtype, rclass, ttl, data, srv)
-
-
-def _read_name(message: bytes, offset: int) -> tuple[Labels, int]:
-    """Return a decompressed name and the offset after it.
-
-    Each pointer must point further back, so no loop is possible.
-    """
-    labels: list[bytes] = []
-    after, lowest = 0, offset
-    while length := message[offset]:
-        if length >= 0xC0:
-            after = after or offset + 2
-            offset = (length & 0x3F) << 8 | message[offset + 1]
-            if offset >= lowest:
-                raise name.BadName("compression pointer does not point backward")
-            lowest = offset
-            continue
-        label = message[offset + 1 : offset + 1 + length]
-        if length > name.LABEL_BYTES_MAX or len(label) != length:
-            raise name.BadName("invalid or truncated label")
-        labels.append(label.lower())
-        offset += 1 + length
-    if sum(map(len, labels)) + len(labels) + 1 > name.NAME_BYTES_MAX:
-        raise name.BadName("longer than 255 octets")
-    return tuple(labels), after or offset + 1
 
 
 Command = Register | Deregister

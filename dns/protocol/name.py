@@ -20,6 +20,7 @@ Labels = tuple[bytes, ...]
 
 NAME_BYTES_MAX: Final = 255  # RFC 1035 section 2.3.4; includes the length octets and the root
 LABEL_BYTES_MAX: Final = 63
+_POINTERS_MAX: Final = 127  # one for each label of the longest name
 _UNESCAPED: Final = frozenset(range(0x21, 0x7F)) - frozenset(b'.\\"();@$')
 UNIQUE_PREFIX: Final = "i-"
 UNIQUE_HEX_CHARS: Final = 8
@@ -51,6 +52,35 @@ def read(packet: bytes, offset: int) -> tuple[Labels, int]:
     if offset - start > NAME_BYTES_MAX:
         raise BadName("longer than 255 octets")
     return tuple(labels), offset
+
+
+def decompress(packet: bytes, offset: int) -> tuple[bytes, int]:
+    """Return the uncompressed wire form of a name, and the offset after it. Raise :class:`BadName` if it is invalid.
+
+    Pointers must point backward and their number is limited, so a hostile message is cheap to reject.
+    """
+    parts = []
+    size, pointers, lowest, end = 1, 0, offset, 0
+    try:
+        while length := packet[offset]:
+            if length >= 0xC0:
+                end = end or offset + 2
+                offset = (length & 0x3F) << 8 | packet[offset + 1]
+                pointers += 1
+                if offset >= lowest:
+                    raise BadName("compression pointer does not point backward")
+                if pointers > _POINTERS_MAX:
+                    raise BadName("too many compression pointers")
+                lowest = offset
+                continue
+            size += 1 + length
+            if length > LABEL_BYTES_MAX or size > NAME_BYTES_MAX:
+                raise BadName("unknown label type, or name longer than 255 octets")
+            parts.append(packet[offset : offset + 1 + length])
+            offset += 1 + length
+    except IndexError:
+        raise BadName("truncated name") from None
+    return b"".join((*parts, b"\0")), end or offset + 1
 
 
 def skip(packet: bytes, offset: int) -> int:

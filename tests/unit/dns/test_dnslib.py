@@ -206,11 +206,19 @@ def test_update_record_count_is_checked_before_parsing() -> None:
     assert rejection(raw_update(count=limits.DNS_UPDATE_RECORDS_MAX + 1)) == codes.REFUSED
 
 
-def test_deep_pointer_chain_is_decoded_without_recursion() -> None:
-    chain = APEX + b"".join(pointer(FIRST_RDATA + 2 * step) for step in range(8000))
+def update_with_pointer_chain(pointers: int) -> tuple[bytes, int]:
+    """Return an update whose SRV target is reached through that many pointers, and the offset of the second one."""
+    chain = APEX + b"".join(pointer(FIRST_RDATA + 2 * step) for step in range(pointers - 2))
     last = FIRST_RDATA + len(chain) - 2
-    message = raw_update(raw_record(APEX, 65280, chain), raw_record(APEX, codes.SRV, bytes(6) + pointer(last)))
+    return raw_update(raw_record(APEX, 65280, chain), raw_record(APEX, codes.SRV, bytes(6) + pointer(last))), last
+
+
+def test_update_pointer_chain_is_limited() -> None:
+    """Without a limit, every record of a message could walk the same chain of thousands of pointers."""
+    message, _ = update_with_pointer_chain(127)
     assert update.read(message, ORIGIN.labels).updates[1].target == ORIGIN.labels
+    assert rejection(update_with_pointer_chain(128)[0]) == codes.FORMERR
+    message, last = update_with_pointer_chain(8000)
     buffer = dnslib.DNSBuffer(message)
     buffer.offset = last
     with pytest.raises(RecursionError):  # the reason why dnslib's name decoder is replaced

@@ -158,6 +158,21 @@ def test_pointer_loops_and_bad_lengths_are_malformed() -> None:
         message.parse_response(query, start + b"\xc0\x0c\0\1\0\1\0\0\0\1\0\5\1\2\3\4\5")  # a five-byte address
 
 
+def test_long_pointer_chain_is_malformed() -> None:
+    query = make_query()
+    start = reply(query)[:6] + b"\0\2\0\0\0\0" + query.question
+    first = len(start) + 12  # the RDATA of the first record, which has an unknown type
+    chain = b"\xc0\x0c" + b"".join((0xC000 | first + 2 * step).to_bytes(2) for step in range(200))
+    opaque = b"\xc0\x0c\xff\0\0\1\0\0\0\1" + len(chain).to_bytes(2) + chain
+
+    def response(step: int) -> bytes:
+        return start + opaque + (0xC000 | first + 2 * step).to_bytes(2) + b"\0\1\0\1\0\0\0\1\0\4\1\2\3\4"
+
+    assert len(message.parse_response(query, response(100)).sections[0]) == 2
+    with pytest.raises(MalformedResponse, match="too many compression pointers"):
+        message.parse_response(query, response(200))
+
+
 def parse_or_reject(query: UpstreamQuery, packet: bytes) -> None:
     if message.matches(query, packet):
         try:
