@@ -178,8 +178,7 @@ FORWARD_CLIENTS: Final = (
 
 
 RATE_EXEMPT: Final = FORWARD_CLIENTS
-"""Client networks exempt from rate limiting: NAT puts many clients behind one address, and musl 1.2.3 cannot use TCP.
-"""
+"""Networks exempt from rate limiting: NAT puts many clients behind one address, and musl 1.2.3 cannot use TCP."""
 
 
 CHECKS_ALLOW: Final = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7", "127.0.0.0/8", "::1/128")

@@ -8,6 +8,7 @@ confirm that history, so that a node which missed the restore cannot bring back 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import random
 import ssl
@@ -128,7 +129,7 @@ class FeedClient:
 
     def _get(
         self, query: dict[str, str], read_timeout_s: float, path: str = PATH, *, anonymous: bool = False
-    ) -> aiohttp.client._RequestContextManager:
+    ) -> contextlib.AbstractAsyncContextManager[aiohttp.ClientResponse]:
         assert self._session is not None
         token = Path(self._token_file).read_text("ascii").strip() if self._token_file and not anonymous else ""
         return self._session.get(

@@ -44,13 +44,13 @@ def own_backups(names: Iterable[str], node: str, history: str, now_s: float) -> 
 
     Files dated in the future are skipped, so that a clock error neither postpones nor displaces new backups.
     """
-    found = []
+    backups = []
     for name in names:
         with contextlib.suppress(ValueError):
             time_s = datetime.strptime(name, _name_format(node, history)).replace(tzinfo=UTC).timestamp()
             if time_s <= now_s:
-                found.append((time_s, name))
-    return sorted(found)
+                backups.append((time_s, name))
+    return sorted(backups)
 
 
 class BackupScheduler:
@@ -80,8 +80,8 @@ class BackupScheduler:
             return
         try:
             if history != self._history:
-                found = await asyncio.to_thread(self._list, history)
-                self._history, self._newest_s = history, found[-1][0] if found else None
+                backups = await asyncio.to_thread(self._list, history)
+                self._history, self._newest_s = history, backups[-1][0] if backups else None
                 self._started_s, self._failing = self._clock(), False
             if self._newest_s is None or not 0 <= self._clock() - self._newest_s < self._config.interval:
                 await self._back_up()

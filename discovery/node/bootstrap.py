@@ -58,8 +58,10 @@ def choose_source(offers: Mapping[str, Offer]) -> str | None:
     if unverified := [node for node, name in backups.items() if not name]:
         raise NotApplied(f"the backup on {', '.join(unverified)} has not been verified: see the log there")
     if len(set(backups.values())) > 1:
-        found = ", ".join(f"{node} has {name}" for node, name in backups.items())
-        raise NotApplied(f"the nodes were given different backups ({found}): restart them with the same --restore file")
+        listing = ", ".join(f"{node} has {name}" for node, name in backups.items())
+        raise NotApplied(
+            f"the nodes were given different backups ({listing}): restart them with the same --restore file"
+        )
     return min(backups, default=None)
 
 

@@ -192,15 +192,15 @@ def _builder(
 ) -> x509.CertificateBuilder:
     if not 1 <= days <= DAYS_MAX:
         raise InvalidInput(f"days must be 1..{DAYS_MAX} (got {days})")
-    begin = datetime.datetime.fromtimestamp(int(now), datetime.UTC)
-    end = begin + datetime.timedelta(days=days)
+    start = datetime.datetime.fromtimestamp(int(now), datetime.UTC)
+    end = start + datetime.timedelta(days=days)
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(public)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(begin - _SKEW)
+        .not_valid_before(start - _SKEW)
         .not_valid_after(end if latest is None else min(end, latest))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), critical=False)
     )

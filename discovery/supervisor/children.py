@@ -146,14 +146,14 @@ class Children:
     # Starting processes
 
     def _start_node(self, child: Child) -> subprocess.Popen[bytes]:
-        ours, theirs = socket.socketpair()
-        with theirs:
+        parent_end, child_end = socket.socketpair()
+        with child_end:
             try:
-                popen = launch.spawn(*self._launch.node(theirs.fileno()))
+                popen = launch.spawn(*self._launch.node(child_end.fileno()))
             except OSError:
-                ours.close()
+                parent_end.close()
                 raise
-        self._listen(Channel(ours, self._on_message))
+        self._listen(Channel(parent_end, self._on_message))
         return popen
 
     def _start_worker(self, child: Child) -> subprocess.Popen[bytes]:

@@ -62,7 +62,7 @@ def serve(config: Config, reread: Callable[[], Config] | None = None) -> int:
         process.check_platform()
         sockets = open_sockets(config) if handover is None else adopt(handover.listeners(), config)
     except ConfigError as error:
-        logger.error("cannot start: %s", error.detail)
+        logger.error("cannot start the daemon: %s", error.detail)
         return 2
     process.raise_file_limit()
     with process.signal_pipe(SIGNALS) as signals:
@@ -87,7 +87,7 @@ def _run_preflight(config: Config) -> int:
         if not config.edge.follow:
             importlib.import_module("discovery.node.main").examine(config)  # only the preflight process may import Raft
     except (ConfigError, CorruptData) as error:
-        logger.error("cannot start: %s", error.detail)
+        logger.error("preflight check failed: %s", error.detail)
         return 2
     return 0
 
@@ -292,9 +292,9 @@ class Supervisor:
         """Handle SIGUSR2 by starting the preflight check of the installed version."""
         busy = self._preflight is not None or self._rollout is not None
         if self._phase != "running" or not self._children.ready or busy:
-            self._progress.refuse("the node is starting, stopping, reloading or already upgrading; try again later")
+            self._progress.reject("the node is starting, stopping, reloading or already upgrading; try again later")
             return
-        self._progress.begin("SIGUSR2: running the preflight check of the installed version")
+        self._progress.start("SIGUSR2: running the preflight check of the installed version")
         preflight = upgrade.Preflight(self._launcher.sockets.addresses())
         try:
             preflight.start(time.monotonic())

@@ -63,12 +63,12 @@ class ProgressWriter:
         """The numbers of upgrades started, rejected and failed."""
         return self._started, self._refused, self._failed
 
-    def begin(self, text: str) -> None:
+    def start(self, text: str) -> None:
         """Record that an upgrade has started."""
         self._started += 1
         logger.info("%s", text)
 
-    def refuse(self, text: str) -> None:
+    def reject(self, text: str) -> None:
         """Record that an upgrade was requested at a time when it is not possible."""
         self._refused, self._last_error = self._refused + 1, text
         logger.warning("upgrade request rejected: %s", text)

@@ -94,12 +94,12 @@ def test_all_nodes_serve_a_and_srv_records_while_the_command_runs(cluster: Clust
 
 
 def test_heartbeats_keep_the_instance_beyond_its_ttl(cluster: Cluster, run: Run) -> None:
-    run(cluster.urls, "kept", "sleep", "60", ttl=3)
-    wait_for_dns(cluster, "kept", True)
+    run(cluster.urls, "renewed", "sleep", "60", ttl=3)
+    wait_for_dns(cluster, "renewed", True)
     watched_until = time.monotonic() + 6
     while time.monotonic() < watched_until:
-        assert all(resolves(node, "kept") for node in cluster)
-    assert events(cluster.nodes[0], "kept") == ["registered"]
+        assert all(resolves(node, "renewed") for node in cluster)
+    assert events(cluster.nodes[0], "renewed") == ["registered"]
 
 
 def test_instance_leaves_dns_when_the_command_exits(cluster: Cluster, run: Run, tmp_path: Path) -> None:

@@ -98,6 +98,7 @@ def test_log_reports_what_the_node_waits_for_until_ready(start: Start) -> None:
 
 
 def test_only_the_first_worker_binds_before_it_is_synced(start: Start) -> None:
+    """Otherwise slow workers would answer SERVFAIL to some queries while others already serve data."""
     supervised = start()
     supervised.until_ready()
     supervised.until_noted("worker 1 synced")

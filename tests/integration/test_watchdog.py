@@ -84,6 +84,7 @@ def test_manager_is_notified_of_start_watchdog_upgrade_and_stop(node: Node, mana
 
 
 def test_hung_processes_are_replaced_while_dns_keeps_serving(node: Node, manager: ServiceManager) -> None:
+    """Without liveness checks, a hung worker would keep its share of the queries while the registry is idle."""
     node.wait_ready(TIMEOUT_S)
     assert node.register("web", "a", address="10.1.2.3", ttl=None).status == 201
     process, workers = node.node_process(), node.worker_processes()

@@ -105,7 +105,9 @@ def _option_row(option: Option) -> str:
         "table of lists" if option.kind == "lists" else option.kind,
         ", ".join(f"`{f'{flag} {option.metavar}'.strip()}`" for flag in option.flags),
         ", ".join(f"`{variable}`" for variable in option.variables),
-        option.default_note or ", ".join(f"`{value}`" for value in option.default_values) or "none",
+        re.sub(r"[$.][\w/-]+", r"`\g<0>`", option.default_note)
+        or ", ".join(f"`{value}`" for value in option.default_values)
+        or "none",
         "yes" if option.key in RELOADABLE else "no",
         re.sub(r"--[a-z-]+", r"`\g<0>`", option.help),
     )

@@ -45,7 +45,7 @@ Samples = Mapping[str, Sequence[tuple[Mapping[str, str], float]]]
 
 
 class NodeReport(msgspec.Struct, frozen=True):
-    """What one node reported about itself.
+    """A node's report on itself.
 
     Args:
         id: the node id.

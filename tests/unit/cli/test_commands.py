@@ -102,6 +102,7 @@ def test_command_sends_request_and_prints_result(
 
 @pytest.mark.parametrize("line", ["--server http://127.0.0.1:1 remove n1", "--timeout 9 remove n1", "--json remove n1"])
 def test_members_rejects_options_before_the_subcommand(cli, server, line: str) -> None:
+    """An ignored ``--server`` would remove the member from the cluster in DISCOVERY_SERVER instead."""
     result = cli("members", *line.split())
     assert (result.exit_code, server.requests) == (2, [])
     assert f"write {line.split()[0]} after `remove`" in result.output

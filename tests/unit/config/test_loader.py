@@ -182,6 +182,7 @@ TEXTS = st.lists(st.sampled_from([*FRAGMENTS, "\0", "\udcff", "é", " ", "?", "#
 @example(loader.BY_KEY["dns.tsig_keys"], "k=\0")
 @given(st.sampled_from([option for option in loader.OPTIONS if option.kind != "integer"]), TEXTS)
 def test_arbitrary_text_is_accepted_or_rejected_by_key(option: loader.Option, text: str) -> None:
+    """Malformed values, such as an unbalanced bracket or a NUL, must not raise anything else during a reload."""
     value = text if option.kind in ("text", "boolean") else (text,)
     _, raw = loader.load_with_errors(None, {}, {option.name: value})
     assert {field_error.field for error in raw.errors for field_error in error.errors} <= set(loader.BY_KEY)

@@ -143,6 +143,7 @@ def restarted(supervisor: Supervisor, recorder: Recorder) -> tuple[str, int, str
 
 
 def test_first_worker_binds_early_only_while_no_worker_is_serving(factory: Factory, recorder: Recorder) -> None:
+    """If the first worker crashes before the sync, its successor must bind the port, or queries would time out."""
     supervisor = factory.supervisor()
     run_once(supervisor)
     assert recorder.started == [("worker", 0, "first"), ("worker", 1, "synced"), ("node", 0, "")]
@@ -160,6 +161,7 @@ def test_first_worker_binds_early_only_while_no_worker_is_serving(factory: Facto
 def test_slow_new_node_process_is_not_killed_by_the_old_deadline(
     factory: Factory, recorder: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Replaying a long log can take longer than the old process is given to exit."""
     monkeypatch.setattr(upgrade, "NODE_STOP_TIMEOUT_S", 0.0)
     supervisor = factory.supervisor(handed_over=(123, 124))
     run_once(supervisor)
@@ -221,6 +223,7 @@ HANGS = ["sleep", "600"]
 
 
 def test_hung_preflight_is_killed_after_its_timeout(factory: Factory, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A hung preflight check would block all further upgrades."""
     monkeypatch.setattr(upgrade, "command", lambda: HANGS)
     supervisor = factory.supervisor()
     supervisor._children.ready = True
@@ -299,6 +302,7 @@ def test_preflight_fails_if_an_inherited_address_would_be_unprotected(
 def test_preflight_fails_if_the_node_would_reject_the_data_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, identity: Identity, reason: str
 ) -> None:
+    """After the re-execution, that error would stop the entire daemon, including DNS."""
     monkeypatch.setenv(upgrade.PREFLIGHT_VARIABLE, "1")
     monkeypatch.setattr(log, "setup", lambda *_, **__: None)
     running = DataDirectory(tmp_path)

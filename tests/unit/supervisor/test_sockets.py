@@ -67,6 +67,7 @@ def test_every_listener_is_bound_and_listening() -> None:
 
 
 def test_bound_addresses_override_the_configuration_after_an_upgrade() -> None:
+    """Otherwise ``discovery health`` would probe an address that has no listener."""
     before = configured()
     sockets = listeners.open_sockets(before)
     try:

@@ -104,6 +104,8 @@ def test_watch_stops_when_its_revision_is_compacted(server: Any) -> None:
 
 
 def test_watch_stops_on_an_output_error_without_reconnecting(server: Any) -> None:
+    """With ``discovery watch | head -1``, treating the broken pipe as a server error would reconnect forever."""
+
     def gone(group: object) -> None:
         raise BrokenPipeError
 
