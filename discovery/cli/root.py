@@ -30,17 +30,17 @@ tried in order. With --json, a command prints its result as JSON on stdout and i
 Exit codes: 0 success, 1 failure, 2 usage or configuration error."""
 
 COMMANDS: Final[dict[str, tuple[click.Command, ...]]] = {
-    "Server commands": (serve.serve, edge.edge, check_config.check_config, health.health, upgrade.upgrade),
-    "Registration commands": (run.run, instance.register, instance.heartbeat, instance.deregister),
-    "Query and key-value commands": (
+    "Server": (serve.serve, edge.edge, check_config.check_config, health.health, upgrade.upgrade),
+    "Registration": (run.run, instance.register, instance.heartbeat, instance.deregister),
+    "Data": (
         catalog.services, catalog.instances, catalog.resolve, catalog.events, watch.watch, kv.kv,
     ),
-    "Container commands": (agent.agent, sync.sync, attend.hook, attend.attend),
-    "Cluster commands": (
+    "Containers": (agent.agent, sync.sync, attend.hook, attend.attend),
+    "Cluster": (
         status.status, cluster.members, cluster.leader, snapshot.snapshot, recover.recover, drill.drill,
     ),
-    "Security commands": (certs.certs, tokens.tokens),
-    "Other commands": (completion.completion, manual.manual),
+    "Security": (certs.certs, tokens.tokens),
+    "Other": (completion.completion, manual.manual),
 }  # fmt: skip
 
 

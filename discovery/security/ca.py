@@ -149,7 +149,7 @@ def _load_authority(authority: Pair, now: float) -> tuple[x509.Certificate, ec.E
         key = serialization.load_pem_private_key(authority.key, password=None)
         cert.verify_directly_issued_by(cert)
     except (ValueError, TypeError, InvalidSignature) as error:
-        raise InvalidInput(f"cannot use the CA: {error or 'it is not self-signed'}") from error
+        raise InvalidInput(f"cannot use the CA: {str(error) or 'it is not self-signed'}") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey) or cert.public_key() != key.public_key():
         raise InvalidInput("the CA key does not match the CA certificate")
     if not _describe(cert).authority:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import click
@@ -31,7 +31,9 @@ class Command(click.Command):
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         rows = {param.opts[0]: row for param in self.get_params(ctx) if (row := param.get_help_record(ctx))}
         rows = {flag: row for flag, row in rows.items() if flag.startswith("-")}
-        _write_sections(formatter, rows, self.option_sections, "Options")
+        for heading, flags in _group(rows, self.option_sections, "Options"):
+            with formatter.section(heading):
+                formatter.write_dl([rows[flag] for flag in flags])
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         # If parsing fails, ``--json`` may not have been processed yet, so look for it in the raw arguments.
@@ -57,7 +59,7 @@ class Group(Command, click.Group):
     """A group that lists its commands under headings and never truncates their summaries.
 
     Args:
-        command_sections: command names by heading. The remaining commands are listed first, under "Commands".
+        command_sections: command names by heading. The remaining commands are listed first.
     """
 
     command_class = Command
@@ -71,21 +73,19 @@ class Group(Command, click.Group):
         self.format_commands(ctx, formatter)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        commands = {name: command for name, command in self.commands.items() if not command.hidden}
-        width = max(map(len, commands))
-        rows = {
-            name: (name.ljust(width), command.get_short_help_str(sys.maxsize)) for name, command in commands.items()
-        }
-        _write_sections(formatter, rows, self.command_sections, "Commands")
+        """Write one "Commands:" section, which tools that scan ``--help`` look for, with a label row per group."""
+        rows = []
+        for label, names in _group(self.list_commands(ctx), self.command_sections, ""):
+            rows += [(f"[{label}]", "")] if label else []
+            rows += [(name, self.commands[name].get_short_help_str(sys.maxsize)) for name in names]
+        with formatter.section("Commands"):
+            formatter.write_dl(rows)
 
 
-def _write_sections(
-    formatter: click.HelpFormatter, rows: Mapping[str, tuple[str, str]], sections: Sections, default_heading: str
-) -> None:
-    """Write ``rows`` under their headings, and skip headings that have none."""
+def _group(names: Collection[str], sections: Sections, default_heading: str) -> Iterator[tuple[str, list[str]]]:
+    """Yield each heading with those of ``names`` that belong under it. Skip headings that have none."""
     assigned = set(itertools.chain.from_iterable(sections.values()))
-    unassigned = [name for name in rows if name not in assigned]
-    for heading, names in {default_heading: unassigned, **sections}.items():
-        if section := [rows[name] for name in names if name in rows]:
-            with formatter.section(heading):
-                formatter.write_dl(section)
+    unassigned = [name for name in names if name not in assigned]
+    for heading, members in {default_heading: unassigned, **sections}.items():
+        if present := [name for name in members if name in names]:
+            yield heading, present

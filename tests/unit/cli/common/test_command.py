@@ -54,13 +54,14 @@ def test_each_option_is_described_once_in_a_short_section(path: str) -> None:
         if isinstance(option, click.Option):
             assert option.help, option.opts
             assert sum(entry in option.opts for entry in entries) == 1, option.opts
-    assert max(map(len, listed.values())) <= 15
+    assert max(len(section) for heading, section in listed.items() if heading != "Commands") <= 15
 
 
 def test_top_level_commands_are_grouped() -> None:
-    listed = sections(help_of(""))
-    assert "Commands" not in listed
-    assert listed["Security commands"] == ["certs", "tokens"]
+    listed = " ".join(sections(help_of(""))["Commands"])
+    assert listed.startswith("[Server] serve ")
+    assert "[Security] certs tokens [Other]" in listed
+    assert set(group.commands) <= set(listed.split())
 
 
 @pytest.mark.parametrize("path", ["serve", "edge", "check-config"])
