@@ -202,7 +202,7 @@ class Raft:
             Unavailable: the timeout expired.
         """
         if self._engine is None or self._driver is None:
-            raise Unavailable(self.waiting())
+            raise Unavailable(self._not_operational())
         future = self._calls.create(timeout_s, Unavailable, "the read was not confirmed in time")
         self._engine.read_index(future, time.monotonic() + timeout_s)
         self._driver.wake()
@@ -340,9 +340,15 @@ class Raft:
         self._driver = Driver(engine, self._wal, self._snapshots, self._machine, transport, fatal=self._fatal)
         return engine, self._driver
 
+    def _not_operational(self) -> str:
+        """Return the reason why this node cannot serve a request, as a sentence."""
+        if self._members.removed:
+            return f"this node {self._members.removal_message}"
+        return f"this node is waiting for {self.waiting()}"
+
     def _require_engine(self) -> tuple[Engine, Driver]:
         if self._engine is None or self._driver is None:
-            raise NotApplied(f"this node is waiting for {self.waiting()}")
+            raise NotApplied(self._not_operational())
         return self._engine, self._driver
 
 

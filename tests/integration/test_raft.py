@@ -174,7 +174,7 @@ async def test_bootstrap_waits_for_a_missing_peer_and_names_it(cluster):
     assert cluster.rafts["n1"].waiting() == "peers n3 to bootstrap the cluster"
     with pytest.raises(NotApplied, match="is waiting for peers n3"):
         await cluster.rafts["n1"].propose(b"x", 1.0)
-    with pytest.raises(Unavailable, match="peers n3"):
+    with pytest.raises(Unavailable, match="is waiting for peers n3"):
         await cluster.rafts["n1"].read_barrier(1.0)
     await cluster.start("n3")
     await cluster.elected()
