@@ -101,7 +101,7 @@ def test_systemd_starts_watches_and_stops_the_node(tmp_path: Path) -> None:
             assert query_dns(DNS, "web.default.svc.cluster.local.").addresses == ["10.1.2.3"]
 
         systemd.run("systemctl", "kill", "--signal=USR2", "--kill-whom=main", "discovery")
-        eventually(lambda: "are of the installed version" in systemd.log(), TIMEOUT_S, "an upgrade")
+        eventually(lambda: "upgrade complete" in systemd.log(), TIMEOUT_S, "an upgrade")
         eventually(lambda: systemd.show("ActiveState") == "active", TIMEOUT_S, "active again")
         assert systemd.show("NRestarts") == "0"
 

@@ -35,6 +35,7 @@ BANS = [
     (r"\b(?:eval|exec)\(", "code tests", "a parser"),
     (r"\bos\.fork\(|\bmultiprocessing\b", "code", "subprocess with `-m`; forking a process with threads can hang"),
     (r"\bshell=True\b|\bos\.system\(", "code tests", "a list of arguments"),
+    (r"\{error or ", "code", "`str(error) or`; an exception is always true"),
     (r"\bexcept:\s*$", "code tests", "the expected exception types"),
     (r"\bassert_called|\bMagicMock\b", "tests", "a small fake"),
     (r"^\s*(?:import|from)\s+(?:dns|api)\b", "code", "discovery.dns or discovery.api"),

@@ -13,6 +13,7 @@ from harness.dev.tree import ROOT, harness_files, pages, product_files, relative
 
 README_LINES_MAX = 120
 DOCS = ROOT / "docs"
+MAKE_COMMAND = r"(?:`|^(?=make \S+ +#))make ([a-z-]+)"  # inline code, or a commented line of a shell block
 
 
 def first_cells(page):
@@ -115,7 +116,7 @@ def test_readme_is_short():
 
 def test_make_targets_in_pages_exist():
     targets = set(re.findall(r"^([a-z-]+):", text_of(ROOT / "Makefile"), re.M))
-    mentioned = {name for page in pages() for name in re.findall(r"(?:`|^)make ([a-z-]+)", text_of(page), re.M)}
+    mentioned = {name for page in pages() for name in re.findall(MAKE_COMMAND, text_of(page), re.M)}
     assert {"run", "test"} <= mentioned <= targets
 
 
