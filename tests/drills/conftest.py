@@ -28,11 +28,6 @@ def print_result(capsys: pytest.CaptureFixture[str]) -> Callable[[str], None]:
     return print_uncaptured
 
 
-@pytest.fixture
-def say(print_result: Callable[[str], None]) -> Callable[[str], None]:
-    return print_result
-
-
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Run three nodes that all tests of a module share."""

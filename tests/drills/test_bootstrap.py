@@ -104,6 +104,6 @@ def test_corrupt_backup_is_refused_and_restore_applies_only_once(tmp_path: Path)
 def test_bootstrap_without_backups_survives_losing_a_member_before_the_election(tmp_path: Path) -> None:
     with closing(Cluster(tmp_path)) as cluster:
         n1, n2, n3 = (node.start() for node in cluster)
-        eventually(lambda: "member of cluster" in n1.log() + n2.log(), 60, "the cluster id")
+        eventually(lambda: "joined cluster" in n1.log() + n2.log(), 60, "the cluster id")
         n3.kill()
         eventually(lambda: n1.request("PUT", "kv/key", b"value").status == 200, what="a write")

@@ -125,7 +125,7 @@ def network_refused(node: Node) -> bool:
     """Return whether that registration is refused because of the feature level."""
     response = register_with_network(node)
     assert response.status in (409, 503, 504), response.body
-    return f"needs feature level {NETWORKS}, but the cluster is at {BASE}" in str(response.json()["detail"])
+    return f"needs feature level {NETWORKS}, but the cluster is at level {BASE}" in str(response.json()["detail"])
 
 
 def test_rolling_upgrade_loses_nothing_and_raises_the_level_after_the_last_node(cluster: Cluster) -> None:

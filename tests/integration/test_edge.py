@@ -167,7 +167,7 @@ def test_edge_that_never_synced_reports_it(tmp_path: Path) -> None:
         edge.start()
         eventually(lambda: edge.request("GET", "/healthz").status == 200, 60, "its API")
         response = edge.request("GET", "instances")
-        assert (response.status, "has not received the state" in response.json()["detail"]) == (503, True)
+        assert (response.status, "has not received the cluster's state" in response.json()["detail"]) == (503, True)
         assert eventually(lambda: edge.query(WEB).rcode, 30, "its DNS port") == "SERVFAIL"
         assert edge.request("GET", "/readyz?for=dns").status == 503
         eventually(lambda: "waiting for the initial state from" in edge.log(), 30, "the log message")
