@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import http.client
 import itertools
+import shutil
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
+from discovery import __version__
 from discovery.core.feature_levels import BASE, LEVEL, MEMBERS, NETWORKS
 from harness.cluster.nodes import Cluster, HttpResponse, Node, eventually
+from harness.dev.tree import ROOT
 
 OLDER = ("env", f"DISCOVERY_TESTING_LEVEL={BASE}")
+RELEASE = "54fe0b1"  # 0.1.0
 N4 = {"id": "n4", "raft": "127.0.0.1:1", "http": "http://127.0.0.1:1"}
 
 
@@ -155,3 +161,65 @@ def test_rolling_upgrade_loses_nothing_and_raises_the_level_after_the_last_node(
     assert register_with_network(cluster.nodes[1]).json()["networks"] == [None, "blue"]
     assert cluster.nodes[1].request("POST", "cluster/members", N4).status == 200
     assert cluster.nodes[2].request("DELETE", "cluster/members/n4").status == 204
+
+
+def install(source: Path, site: Path) -> None:
+    """Replace the package in ``site`` with that of a checkout, as pip does, while the daemon runs from it."""
+    shutil.rmtree(site, ignore_errors=True)
+    shutil.copytree(source / "discovery", site / "discovery", ignore=shutil.ignore_patterns("__pycache__"))
+
+
+def heartbeat(node: Node, _: int) -> None:
+    response = node.request("PUT", "namespaces/default/services/web/instances/a/heartbeat", timeout_s=30)
+    if response.status not in (200, 503, 504):
+        raise ValueError(f"{response.status} {response.body!r}")
+
+
+def versions(node: Node) -> set[str]:
+    return {member["version"] for member in node.request("GET", "cluster").json()["members"]}
+
+
+@pytest.mark.long
+def test_live_upgrade_from_previous_release_loses_no_write_and_no_dns_answer(tmp_path: Path) -> None:
+    """Run the real previous release, which needs the git history. DNS is queried on the upgrading node too."""
+    release = tmp_path / "release"
+    subprocess.run(["git", "clone", "--quiet", "--no-checkout", str(ROOT), str(release)], check=True)
+    subprocess.run(["git", "-C", str(release), "checkout", "--quiet", RELEASE], check=True)
+    cluster = Cluster(tmp_path, workers=2)
+    for node in cluster:
+        install(release, tmp_path / f"site-{node.id}")
+        node.prefix = ("env", f"PYTHONPATH={tmp_path / f'site-{node.id}'}")
+    writes = Writes()
+    clients = [Client(cluster, writes), Client(cluster, heartbeat), dns := Client(cluster, query_dns)]
+    try:
+        leader = cluster.start().leader()
+        eventually(lambda: versions(leader) == {"0.1.0"}, 30, "three nodes of the previous release")
+        assert leader.register("web", "a", address="10.1.2.3", ttl=10).status == 201
+        for node in cluster:
+            eventually(lambda node=node: node.query("web.default").addresses, 30, "the registration everywhere")
+        for client in clients:
+            client.start()
+        for node in [leader, *cluster.followers()]:
+            install(ROOT, tmp_path / f"site-{node.id}")
+            clients[0].upgrading = clients[1].upgrading = node
+            command = [sys.executable, "-P", "-m", "discovery", "upgrade", "--data-dir", str(node.data)]
+            result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+            assert result.returncode == 0, result.stdout + result.stderr
+            clients[0].upgrading = clients[1].upgrading = None
+            target = len(writes.acknowledged) + 100
+            eventually(lambda target=target: len(writes.acknowledged) > target, 60, "writes after the upgrade")
+        for node in cluster:
+            eventually(lambda node=node: level(node) == LEVEL, 30, f"the new level at {node.id}")
+        for client in clients:
+            client.stopped.set()
+            client.join(60)
+            assert client.errors == []
+        print(f"\n  {len(writes.acknowledged)} writes and {dns.done} queries during three live upgrades")
+        assert versions(leader) == {__version__}
+        for node in cluster:
+            assert writes.acknowledged <= keys(node)
+            assert "Traceback" not in node.log()
+    finally:
+        for client in clients:
+            client.stopped.set()
+        cluster.close()
