@@ -36,8 +36,8 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def scene(watching: ContainerEnv) -> Iterator[ContainerEnv]:
-    """Yield the module's container scene, and remove the test's containers and names afterwards."""
+def env(watching: ContainerEnv) -> Iterator[ContainerEnv]:
+    """Yield the module's container env, and remove the test's containers and names afterwards."""
     watching.start_test()
     yield watching
     watching.clear()

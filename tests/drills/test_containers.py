@@ -33,116 +33,116 @@ pytestmark = pytest.mark.timeout(300)
 def watching(
     request: pytest.FixtureRequest, nodes: Cluster, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[ContainerEnv]:
-    with request.param() as engine, running_agent(nodes, engine, tmp_path_factory.mktemp("agent")) as scene:
-        yield scene
+    with request.param() as engine, running_agent(nodes, engine, tmp_path_factory.mktemp("agent")) as env:
+        yield env
 
 
-def test_container_resolves_after_start_and_disappears_after_kill(scene: ContainerEnv) -> None:
+def test_container_resolves_after_start_and_disappears_after_kill(env: ContainerEnv) -> None:
     starts, kills = [], []
-    with scene.engine.api.listening() as listener:
+    with env.engine.api.listening() as listener:
         for name in ("web0", "web1", "web2"):
-            web = scene.run(name)
-            starts.append(scene.wait_for_addresses(name, [web.address()]) - listener.wait("start", name).emitted_at)
+            web = env.run(name)
+            starts.append(env.wait_for_addresses(name, [web.address()]) - listener.wait("start", name).emitted_at)
             pid, killed = web.pid, time.time()
             os.kill(pid, signal.SIGKILL)
-            kills.append(scene.wait_gone(name) - killed)
-            detail = scene.wait_for_event(name, "container_died")["detail"]
+            kills.append(env.wait_gone(name) - killed)
+            detail = env.wait_for_event(name, "container_died")["detail"]
             assert "137" in detail
             assert name in detail
     assert statistics.median(starts) <= START_LATENCY_S_MAX
     assert statistics.median(kills) <= KILL_LATENCY_S_MAX
 
 
-def test_exit_code_is_reported_in_event(scene: ContainerEnv) -> None:
-    web = scene.run("web", "sh", "-c", "while test ! -e /tmp/go; do sleep 0.1; done; exit 7")
-    scene.wait_resolvable(web)
+def test_exit_code_is_reported_in_event(env: ContainerEnv) -> None:
+    web = env.run("web", "sh", "-c", "while test ! -e /tmp/go; do sleep 0.1; done; exit 7")
+    env.wait_resolvable(web)
     web.execute("touch", "/tmp/go")
-    scene.wait_gone("web")
-    assert "exit 7" in scene.wait_for_event("web", "container_died")["detail"]
+    env.wait_gone("web")
+    assert "exit 7" in env.wait_for_event("web", "container_died")["detail"]
 
 
-def test_force_removed_container_is_deregistered(scene: ContainerEnv) -> None:
-    web, other = scene.run("web"), scene.run("other")
-    scene.wait_resolvable(web, other)
+def test_force_removed_container_is_deregistered(env: ContainerEnv) -> None:
+    web, other = env.run("web"), env.run("other")
+    env.wait_resolvable(web, other)
     web.remove()
-    scene.wait_gone("web")
-    scene.wait_resolvable(other)
+    env.wait_gone("web")
+    env.wait_resolvable(other)
 
 
-def test_pause_unpause_and_rename_update_the_registration(scene: ContainerEnv) -> None:
-    web = scene.run("web")
+def test_pause_unpause_and_rename_update_the_registration(env: ContainerEnv) -> None:
+    web = env.run("web")
     address = web.address()
-    scene.wait_for_addresses("web", [address])
+    env.wait_for_addresses("web", [address])
     web.pause()
-    scene.wait_gone("web")
+    env.wait_gone("web")
     web.unpause()
-    scene.wait_for_addresses("web", [address])
+    env.wait_for_addresses("web", [address])
     web.rename("weaver")
-    eventually(lambda: "weaver" in str(instances(scene, "web")), 60, "the new name")
-    scene.wait_for_addresses("web", [address])
+    eventually(lambda: "weaver" in str(instances(env, "web")), 60, "the new name")
+    env.wait_for_addresses("web", [address])
 
 
-def instances(scene: ContainerEnv, service: str) -> list[dict[str, object]]:
+def instances(env: ContainerEnv, service: str) -> list[dict[str, object]]:
     path = f"namespaces/default/services/{service}/instances"
-    result = scene.cluster.running[0].request("GET", path).json()["instances"]
+    result = env.cluster.running[0].request("GET", path).json()["instances"]
     assert isinstance(result, list)
     return result
 
 
-def test_restarted_container_gets_its_new_address(scene: ContainerEnv) -> None:
-    web = scene.run("web")
-    scene.wait_resolvable(web)
+def test_restarted_container_gets_its_new_address(env: ContainerEnv) -> None:
+    web = env.run("web")
+    env.wait_resolvable(web)
     web.stop()
-    scene.wait_gone("web")
-    between = scene.run("between")  # takes the address
+    env.wait_gone("web")
+    between = env.run("between")  # takes the address
     web.start()
-    scene.wait_resolvable(web, between)
+    env.wait_resolvable(web, between)
     web.restart()
-    scene.wait_resolvable(web, between)
+    env.wait_resolvable(web, between)
 
 
 @pytest.mark.parametrize(("label", "value"), INVALID_LABELS)
-def test_invalid_label_is_logged_and_container_keeps_running(scene: ContainerEnv, label: str, value: str) -> None:
-    bad, good = scene.run("bad", labels={label: value}), scene.run("good")
-    scene.wait_resolvable(good)
-    eventually(lambda: scene.agent.has_logged("bad", label, value), 60, "a log message about the label")
+def test_invalid_label_is_logged_and_container_keeps_running(env: ContainerEnv, label: str, value: str) -> None:
+    bad, good = env.run("bad", labels={label: value}), env.run("good")
+    env.wait_resolvable(good)
+    eventually(lambda: env.agent.has_logged("bad", label, value), 60, "a log message about the label")
     assert bad.running
-    assert instances(scene, "bad") == []
+    assert instances(env, "bad") == []
 
 
-def test_duplicate_id_is_refused_until_first_container_exits(scene: ContainerEnv) -> None:
-    first = scene.run("first", service="web", labels={"discovery.id": "one"})
-    scene.wait_for_addresses("web", [first.address()])
-    second = scene.run("second", service="web", labels={"discovery.id": "one"})
-    eventually(lambda: scene.agent.has_logged("second", "first", "one"), 60, "a log message about the conflict")
-    scene.wait_for_addresses("web", [first.address()])
+def test_duplicate_id_is_refused_until_first_container_exits(env: ContainerEnv) -> None:
+    first = env.run("first", service="web", labels={"discovery.id": "one"})
+    env.wait_for_addresses("web", [first.address()])
+    second = env.run("second", service="web", labels={"discovery.id": "one"})
+    eventually(lambda: env.agent.has_logged("second", "first", "one"), 60, "a log message about the conflict")
+    env.wait_for_addresses("web", [first.address()])
     assert second.running
     first.kill()
-    scene.wait_for_addresses("web", [second.address()])
+    env.wait_for_addresses("web", [second.address()])
 
 
-def test_network_connect_and_disconnect_update_dns(scene: ContainerEnv) -> None:
-    front = f"front-{scene.engine.kind}"
-    scene.engine.make_network(front, "10.99.7.0/24")
-    web = scene.run("web", labels={"discovery.network": front})
-    scene.wait_gone("web")
-    scene.engine.connect(front, web)
-    scene.wait_for_addresses("web", [web.address(front)])
-    scene.engine.disconnect(front, web)
-    scene.wait_gone("web")
+def test_network_connect_and_disconnect_update_dns(env: ContainerEnv) -> None:
+    front = f"front-{env.engine.kind}"
+    env.engine.make_network(front, "10.99.7.0/24")
+    web = env.run("web", labels={"discovery.network": front})
+    env.wait_gone("web")
+    env.engine.connect(front, web)
+    env.wait_for_addresses("web", [web.address(front)])
+    env.engine.disconnect(front, web)
+    env.wait_gone("web")
 
 
-def test_health_check_result_controls_dns(scene: ContainerEnv) -> None:
+def test_health_check_result_controls_dns(env: ContainerEnv) -> None:
     """A single slow check must suffice. Podman before 4.7 emits all events for a check before it stores the result."""
     timing = {"Interval": 300_000_000, "Retries": 1, "Timeout": 10**10}
-    web = scene.run("web", Healthcheck={"Test": ["CMD-SHELL", "sleep 0.3; test -e /tmp/healthy"], **timing})
-    scene.wait_gone("web")
+    web = env.run("web", Healthcheck={"Test": ["CMD-SHELL", "sleep 0.3; test -e /tmp/healthy"], **timing})
+    env.wait_gone("web")
     web.execute("touch", "/tmp/healthy")
     check_health(web)
-    scene.wait_resolvable(web)
+    env.wait_resolvable(web)
     web.execute("rm", "/tmp/healthy")
     check_health(web)
-    scene.wait_gone("web")
+    env.wait_gone("web")
     assert web.running
 
 
@@ -152,73 +152,73 @@ def check_health(web: Container) -> None:
         web.engine.check_health(web)  # type: ignore[attr-defined]
 
 
-def test_exit_is_detected_while_engine_hangs(scene: ContainerEnv) -> None:
-    web, other = scene.run("web"), scene.run("other")
-    scene.wait_resolvable(web, other)
+def test_exit_is_detected_while_engine_hangs(env: ContainerEnv) -> None:
+    web, other = env.run("web"), env.run("other")
+    env.wait_resolvable(web, other)
     pid = web.pid
-    with scene.engine.paused():
+    with env.engine.paused():
         os.kill(pid, signal.SIGKILL)
-        scene.wait_gone("web")
-    scene.wait_resolvable(other, scene.run("later"))
+        env.wait_gone("web")
+    env.wait_resolvable(other, env.run("later"))
 
 
-def test_exit_is_detected_while_engine_is_down(scene: ContainerEnv) -> None:
-    web, other = scene.run("web"), scene.run("other")
-    scene.wait_resolvable(web, other)
+def test_exit_is_detected_while_engine_is_down(env: ContainerEnv) -> None:
+    web, other = env.run("web"), env.run("other")
+    env.wait_resolvable(web, other)
     pid = web.pid
-    scene.engine.kill()
+    env.engine.kill()
     os.kill(pid, signal.SIGKILL)
-    scene.wait_gone("web")
-    scene.engine.start()
-    scene.wait_resolvable(scene.run("later"))
-    assert len(scene.events("web", "registered")) == 1, "the container must not be registered again"
+    env.wait_gone("web")
+    env.engine.start()
+    env.wait_resolvable(env.run("later"))
+    assert len(env.events("web", "registered")) == 1, "the container must not be registered again"
 
 
-def test_frozen_agent_catches_up_after_resume(scene: ContainerEnv) -> None:
-    dies, stays = scene.run("dies"), scene.run("stays")
-    scene.wait_resolvable(dies, stays)
-    with scene.agent.paused():
+def test_frozen_agent_catches_up_after_resume(env: ContainerEnv) -> None:
+    dies, stays = env.run("dies"), env.run("stays")
+    env.wait_resolvable(dies, stays)
+    with env.agent.paused():
         dies.kill()
-        later = scene.run("later")
-    scene.wait_gone("dies")
-    scene.wait_resolvable(stays, later)
+        later = env.run("later")
+    env.wait_gone("dies")
+    env.wait_resolvable(stays, later)
 
 
-def test_restarted_agent_adopts_running_and_removes_exited_containers(scene: ContainerEnv) -> None:
-    dies, stays = scene.run("dies"), scene.run("stays")
-    scene.wait_resolvable(dies, stays)
-    before = instances(scene, "stays")[0]
-    scene.agent.kill()
+def test_restarted_agent_adopts_running_and_removes_exited_containers(env: ContainerEnv) -> None:
+    dies, stays = env.run("dies"), env.run("stays")
+    env.wait_resolvable(dies, stays)
+    before = instances(env, "stays")[0]
+    env.agent.kill()
     dies.kill()
-    later = scene.run("later")
-    scene.agent.start()
-    scene.wait_gone("dies")
-    scene.wait_resolvable(stays, later)
-    assert instances(scene, "stays")[0]["created_revision"] == before["created_revision"], "it was re-registered"
+    later = env.run("later")
+    env.agent.start()
+    env.wait_gone("dies")
+    env.wait_resolvable(stays, later)
+    assert instances(env, "stays")[0]["created_revision"] == before["created_revision"], "it was re-registered"
 
 
-def test_leases_expire_without_agent(scene: ContainerEnv) -> None:
-    web = scene.run("web", labels={"discovery.ttl": "1s"})
-    scene.wait_resolvable(web)
-    scene.agent.kill()
-    scene.wait_gone("web")
-    assert scene.wait_for_event("web", "expired")
-    scene.agent.start()
-    scene.wait_resolvable(web)
+def test_leases_expire_without_agent(env: ContainerEnv) -> None:
+    web = env.run("web", labels={"discovery.ttl": "1s"})
+    env.wait_resolvable(web)
+    env.agent.kill()
+    env.wait_gone("web")
+    assert env.wait_for_event("web", "expired")
+    env.agent.start()
+    env.wait_resolvable(web)
 
 
 class RandomOperations:
     """A generator of random engine operations, reproducible from a seed."""
 
-    def __init__(self, scene: ContainerEnv, seed: int) -> None:
-        self.scene = scene
+    def __init__(self, env: ContainerEnv, seed: int) -> None:
+        self.env = env
         self.random = random.Random(seed)
         self.count = 0
         self.log: list[str] = []
 
     def step(self) -> None:
         """Perform one operation that is possible in the current state."""
-        containers = sorted(self.scene.engine.containers(), key=lambda container: container.name)
+        containers = sorted(self.env.engine.containers(), key=lambda container: container.name)
         states = {container.name: container.inspect()["State"] for container in containers}
         operations = ["run"] if len(containers) < 6 else []
         operations += ["agent", "hang", "crash"] if self.random.random() < 0.1 else []
@@ -233,7 +233,7 @@ class RandomOperations:
 
     def run(self, container: Container | None, state: State) -> None:
         self.count += 1
-        self.scene.run(f"c{self.count}", service=self.random.choice(SERVICES))
+        self.env.run(f"c{self.count}", service=self.random.choice(SERVICES))
 
     def kill(self, container: Container, state: State) -> None:
         if state["Running"] and not state["Paused"]:
@@ -263,23 +263,23 @@ class RandomOperations:
             container.restart()
 
     def agent(self, container: Container | None, state: State) -> None:
-        self.scene.agent.kill()
-        self.scene.agent.start()
+        self.env.agent.kill()
+        self.env.agent.start()
 
     def hang(self, container: Container | None, state: State) -> None:
-        with self.scene.agent.paused():
+        with self.env.agent.paused():
             self.run(None, {})
 
     def crash(self, container: Container | None, state: State) -> None:
-        self.scene.engine.kill()
+        self.env.engine.kill()
         if state.get("Pid"):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(int(state["Pid"]), signal.SIGKILL)
-        self.scene.engine.start()
+        self.env.engine.start()
 
     def orphan(self, container: Container, state: State) -> None:
         if state["Running"] and not state["Paused"]:
-            os.kill(self.scene.engine.shim_pid(container), signal.SIGKILL)
+            os.kill(self.env.engine.shim_pid(container), signal.SIGKILL)
             container.kill()
 
 
@@ -287,32 +287,32 @@ class RandomOperations:
 @pytest.mark.parametrize(
     ("count", "seed"), [(40, 1), *(pytest.param(200, seed, marks=pytest.mark.long) for seed in (2, 3))]
 )
-def test_dns_matches_containers_after_random_operations(scene: ContainerEnv, count: int, seed: int) -> None:
-    operations = RandomOperations(scene, seed)
+def test_dns_matches_containers_after_random_operations(env: ContainerEnv, count: int, seed: int) -> None:
+    operations = RandomOperations(env, seed)
     for number in range(1, count + 1):
         operations.step()
         if number % 10 == 0:
             try:
-                scene.wait_converged(*SERVICES)
+                env.wait_converged(*SERVICES)
             except TimeoutError as error:
                 raise AssertionError(f"seed {seed}: {', '.join(operations.log)}\n{error}") from error
 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_start_and_kill_latency(scene: ContainerEnv, print_result: PrintResult) -> None:
+def test_start_and_kill_latency(env: ContainerEnv, print_result: PrintResult) -> None:
     starts, deliveries, kills = [], [], []
-    with scene.engine.api.listening() as listener:
+    with env.engine.api.listening() as listener:
         for number in range(25):
             name = f"t{number}"
-            web = scene.run(name)
-            resolved, event = scene.wait_for_addresses(name, [web.address()]), listener.wait("start", name)
+            web = env.run(name)
+            resolved, event = env.wait_for_addresses(name, [web.address()]), listener.wait("start", name)
             starts.append(resolved - event.emitted_at)
             deliveries.append(max(0.0, resolved - event.received_at))
             pid, killed = web.pid, time.time()
             os.kill(pid, signal.SIGKILL)
-            kills.append(scene.wait_gone(name) - killed)
-    kind = scene.engine.kind
+            kills.append(env.wait_gone(name) - killed)
+    kind = env.engine.kind
     print_result(f"{kind}: start event timestamp to DNS at three nodes: {distribution(starts)}")
     print_result(f"{kind}: start event delivery to DNS at three nodes: {distribution(deliveries)}")
     print_result(f"{kind}: kill -9 to gone from three nodes: {distribution(kills)}; load {os.getloadavg()[0]:.1f}")
@@ -322,14 +322,14 @@ def test_start_and_kill_latency(scene: ContainerEnv, print_result: PrintResult) 
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_mass_kill_latency(scene: ContainerEnv, print_result: PrintResult) -> None:
+def test_mass_kill_latency(env: ContainerEnv, print_result: PrintResult) -> None:
     # the maximum that fits in one answer
-    containers = [scene.run(f"m{number}", service="many") for number in range(24)]
-    scene.wait_for_addresses("many", [container.address() for container in containers])
+    containers = [env.run(f"m{number}", service="many") for number in range(24)]
+    env.wait_for_addresses("many", [container.address() for container in containers])
     pids = [container.pid for container in containers]
     killed = time.time()
     for pid in pids:
         os.kill(pid, signal.SIGKILL)
-    elapsed_s = scene.wait_gone("many") - killed
-    print_result(f"{scene.engine.kind}: {len(pids)} killed at once: gone from three nodes after {elapsed_s:.3f} s")
+    elapsed_s = env.wait_gone("many") - killed
+    print_result(f"{env.engine.kind}: {len(pids)} killed at once: gone from three nodes after {elapsed_s:.3f} s")
     assert elapsed_s <= 10 * KILL_LATENCY_S_MAX

@@ -43,47 +43,47 @@ def watching(
     folder = tmp_path_factory.mktemp("agent")
     with (
         request.param(network.names[0]) as engine,
-        running_agent(nodes, engine, folder, prefix=network.prefix(0)) as scene,
+        running_agent(nodes, engine, folder, prefix=network.prefix(0)) as env,
     ):
-        yield scene
+        yield env
 
 
-def test_container_reaches_another_by_service_name(scene: ContainerEnv, network: Hosts) -> None:
-    web = scene.run("web", *httpd_command(8080))
-    scene.wait_resolvable(web)
+def test_container_reaches_another_by_service_name(env: ContainerEnv, network: Hosts) -> None:
+    web = env.run("web", *httpd_command(8080))
+    env.wait_resolvable(web)
     eventually(lambda: web.execute("wget", "-qO-", "http://127.0.0.1:8080/passwd"), 60, "the web server to start")
     resolver = {"Dns": [network.address(0)], "DnsSearch": SEARCH, "DnsOptions": ["ndots:5"]}
-    client = scene.engine.run("client", "wget", "-qO-", "http://web:8080/passwd", host=resolver)
+    client = env.engine.run("client", "wget", "-qO-", "http://web:8080/passwd", host=resolver)
     eventually(lambda: not client.running, 60, "wget to exit")
     assert client.inspect()["State"]["ExitCode"] == 0, client.logs()
     assert "root:x:0:0" in client.logs()
 
 
-def test_agent_fails_over_when_its_node_is_killed(scene: ContainerEnv) -> None:
-    before = scene.run("before")
-    scene.wait_resolvable(before)
-    scene.cluster["n1"].kill()
+def test_agent_fails_over_when_its_node_is_killed(env: ContainerEnv) -> None:
+    before = env.run("before")
+    env.wait_resolvable(before)
+    env.cluster["n1"].kill()
     before.kill()
-    scene.wait_gone("before")
-    after = scene.run("after")
-    scene.wait_resolvable(after)
-    scene.cluster["n1"].restart()
-    scene.wait_resolvable(after)
+    env.wait_gone("before")
+    after = env.run("after")
+    env.wait_resolvable(after)
+    env.cluster["n1"].restart()
+    env.wait_resolvable(after)
 
 
-def test_registrations_recover_after_host_partition(scene: ContainerEnv, network: Hosts) -> None:
+def test_registrations_recover_after_host_partition(env: ContainerEnv, network: Hosts) -> None:
     ttl = {"discovery.ttl": "2s"}
-    dies, stays = scene.run("dies", labels=ttl), scene.run("stays", labels=ttl)
-    scene.wait_resolvable(dies, stays)
+    dies, stays = env.run("dies", labels=ttl), env.run("stays", labels=ttl)
+    env.wait_resolvable(dies, stays)
     network.isolate(0)
     try:
         dies.kill()
-        later = scene.run("later", labels=ttl)
-        others = [node for node in scene.cluster if node.id != "n1"]
+        later = env.run("later", labels=ttl)
+        others = [node for node in env.cluster if node.id != "n1"]
         eventually(
-            lambda: {scene.resolve(node, name) for node in others for name in ("dies", "stays")} == {NO_ADDRESSES}, 60
+            lambda: {env.resolve(node, name) for node in others for name in ("dies", "stays")} == {NO_ADDRESSES}, 60
         )
     finally:
         network.heal()
-    scene.wait_gone("dies")
-    scene.wait_resolvable(stays, later)
+    env.wait_gone("dies")
+    env.wait_resolvable(stays, later)
