@@ -149,8 +149,6 @@ class App:
         except Exception as error:
             log.exception("internal error in a request handler; please report it", extra={"route": route})
             response = self._error_response(request, problem.internal_error(error))
-        if not request.content.is_eof():
-            response.force_close()  # the rest of the body must not be parsed as a request
         self.counters.count(route, request.method, response.status, self._now() - started)
         return response
 

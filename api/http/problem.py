@@ -35,7 +35,7 @@ class ExpectationFailed(ClientError):
 
 
 class ReadRejected(Overloaded):
-    """A read that was shed under load. Every API answers it with 503 and ``Retry-After``."""
+    """A read that was shed under load. Every API responds with 503 and ``Retry-After``."""
 
 
 def body(error: RegistryError) -> bytes:

@@ -44,6 +44,7 @@ BACKLOG: Final = 1024
 
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
+_COMMON_METHODS: Final = (b"PUT /", b"GET /", b"POST /", b"DELETE /")
 _KEEP_ALIVE: Final = RawResponse()
 
 
@@ -83,7 +84,8 @@ class Connection(web.RequestHandler):
     """One client connection.
 
     aiohttp does not expose the state of its parser. The connection derives it from two calls: the request factory runs
-    when a head is complete, and ``finish_response`` when the handler has returned.
+    when a head is complete, and ``finish_response`` when the handler has returned. Each request passes through these
+    phases: ``head`` (waiting for it), optionally ``parsed`` (about to start), ``handler`` and ``response``.
 
     Attributes:
         peer: the client, see :func:`client_of`.
@@ -160,17 +162,17 @@ class Connection(web.RequestHandler):
         """Feed the parser, and track the head or chunked body that ``data`` belongs to."""
         if self.transport is None:
             return  # lingering
+        if self._open_body is not None and not self._check_chunks(data):
+            return  # aiohttp would queue a parse error that it never handles, and that refers to this connection
         super().data_received(data)
         if self._phase == "head" or self._phase == "parsed":
             self._head.append(data)
             self._head_bytes += len(data)
-            if data[:1].isalpha() and b"\r\n\r\n" in data:  # the common case: certainly a request or a parse error
+            if data.startswith(_COMMON_METHODS) and b"\r\n\r\n" in data:  # certainly a request or a parse error
                 self._phase = "parsed"
             else:
                 self._pending_checks += 1
                 self.server.loop.call_soon(self._check_head)  # runs after aiohttp's task, if the parser woke it
-        elif self._open_body is not None:
-            self._check_chunks(data)
 
     def _check_head(self) -> None:
         """Apply the time and size limits to a head that is still incomplete."""
@@ -194,15 +196,17 @@ class Connection(web.RequestHandler):
         self._head.clear()
         self._head_bytes = 0
 
-    def _check_chunks(self, data: bytes) -> None:
+    def _check_chunks(self, data: bytes) -> bool:
+        """Return whether the open body is still valid after ``data``. If not, make the handler's read fail."""
         body, framing = self._open_body, self._framing
         assert body is not None
         assert framing is not None
         if body.is_eof():
             self._open_body = None
-        elif not framing.feed(data):
-            self._open_body = None
+            return True
+        if body.exception() is None and not framing.feed(data):
             body.set_exception(web.RequestPayloadError("invalid chunked encoding"))
+        return body.exception() is None
 
     def pause_requests(self) -> None:
         """Stop reading from the socket until :meth:`resume_requests`."""
@@ -231,13 +235,17 @@ class Connection(web.RequestHandler):
     ) -> tuple[web.StreamResponse, bool]:
         """Send the response. Return a response for aiohttp's keep-alive decision, and whether the client is gone."""
         self._phase = "response"
+        if not request.content.is_eof():
+            resp.force_close()  # the rest of the body must not be taken for the next request
         response, disconnected = await super().finish_response(request, resp, start_time)
         self._open_body = None
         if response.keep_alive:
             self._phase = "head"
             return _KEEP_ALIVE, disconnected  # aiohttp would keep the real response in memory until the next one
-        if isinstance(request.content.exception(), web.RequestPayloadError):
-            self._close_gracefully()
+        if (error := request.content.exception()) is not None:
+            error.__traceback__ = None  # its frames refer to the body, which refers to this error and the connection
+            if isinstance(error, web.RequestPayloadError):
+                self._close_gracefully()
         return response, disconnected
 
     def pause_writing(self) -> None:

@@ -96,7 +96,7 @@ class Coalescer:
 
     Attributes:
         queued: reads that wait for the budget or for a shared response.
-        shared: reads answered with the response of another.
+        shared: reads served with the response of another.
     """
 
     def __init__(

@@ -12,7 +12,7 @@ const LABELS = {
   deregistered: "deregistered",
   drained: "drained",
   expired: "expired",
-  container_died: "container died",
+  container_died: "died",
   check_failed: "failed its check",
   revoked: "revoked",
   braked: "held by the brake",

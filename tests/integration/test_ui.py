@@ -407,7 +407,7 @@ def test_axe_finds_no_accessibility_violation(page: Any, node: Node, width: int,
     page.evaluate(axe)
 
     def violations() -> list[str]:
-        result = page.evaluate("axe.run().then((results) => told.violations)")
+        result = page.evaluate("axe.run().then((results) => results.violations)")
         return [f"{item['id']}: {each['html']} {each['failureSummary']}" for item in result for each in item["nodes"]]
 
     assert violations() == []

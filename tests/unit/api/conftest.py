@@ -204,8 +204,6 @@ class Response(msgspec.Struct):
         """The (field, rule) of each error in a problem document."""
         return [(fault["field"], fault["rule"]) for fault in self.json.get("errors", [])]
 
-    faults = errors  # TEMPORARY
-
 
 class Client:
     """An HTTP client of one node, with access to its server object."""
@@ -224,8 +222,6 @@ class Client:
         payload = io.BytesIO(data) if data is not None and len(data) > 2**20 else data
         async with self.session.request(method, url, data=payload, headers=headers, allow_redirects=False) as response:
             return Response(response.status, response.headers, await response.read())
-
-    ask = request  # TEMPORARY
 
     @contextlib.asynccontextmanager
     async def watch(self, query: str = "", headers: dict[str, str] | None = None) -> AsyncIterator[Watch]:

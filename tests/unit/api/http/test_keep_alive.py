@@ -99,9 +99,10 @@ async def test_body_does_not_count_against_the_head_limit(echo: Echo, split: int
     assert not echo.server.awaiting_head
 
 
-async def test_empty_lines_count_as_an_incomplete_head(echo: Echo) -> None:
-    """The parser skips them. They must not make the connection look busy, which would protect it from eviction."""
-    echo.writer.write(b"\r\n\r\n")
+@pytest.mark.parametrize("data", [b"\r\n\r\n", b"PRI * HTTP/2.0\r\n\r\n"], ids=["empty lines", "HTTP/2 preface"])
+async def test_blank_line_does_not_always_complete_a_head(echo: Echo, data: bytes) -> None:
+    """The parser waits for more. The connection must not count as busy, which would protect it from eviction."""
+    echo.writer.write(data)
     async with asyncio.timeout(TIMEOUT_S):
         while not echo.server.awaiting_head:
             await asyncio.sleep(0)
@@ -120,9 +121,9 @@ async def test_chunked_body_may_arrive_byte_by_byte(echo: Echo, pipelined: bytes
     assert await echo.send(put(b"after")) == b"after"
 
 
-async def test_unread_body_is_discarded(echo: Echo) -> None:
+async def test_unread_body_is_discarded_and_ends_the_connection(echo: Echo) -> None:
     assert await echo.send(put(put(b"smuggled") * 30_000, b"/unread")) == b"unread"
-    assert await echo.send(put(b"after")) == b"after"
+    assert await echo.is_closed()
 
 
 @pytest.mark.parametrize("protocol", [b"h2c", b"websocket"])

@@ -128,3 +128,25 @@ async def test_closed_connection_leaves_no_reference_cycle(
     await response(peer)
     peer.close()
     await freed(lambda item: isinstance(item, server_module.Connection))
+
+
+@pytest.mark.parametrize("rest", [b"1\r\na\r\n0\r\n\r\n", b"zz\r\n", b""], ids=["complete", "invalid", "abandoned"])
+async def test_chunked_request_leaves_no_reference_cycle(
+    client: Any, peer: socket.socket, freed: Any, rest: bytes
+) -> None:
+    await connect(peer, client, CHUNKED)
+    if rest:
+        peer.sendall(rest)
+        await asyncio.to_thread(peer.recv, 65_536)
+    peer.close()
+    await freed(lambda item: isinstance(item, server_module.Connection))
+
+
+async def test_body_timeout_leaves_no_reference_cycle(
+    client: Any, peer: socket.socket, freed: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "HTTP_BODY_S_MAX", DEADLINE_S)
+    await connect(peer, client, PUT)
+    assert (await asyncio.to_thread(peer.recv, 65_536)).startswith(b"HTTP/1.1 408")
+    peer.close()
+    await freed(lambda item: isinstance(item, server_module.Connection))

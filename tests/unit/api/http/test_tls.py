@@ -109,7 +109,9 @@ async def test_client_certificate_is_required_when_configured(
     assert (await served.get_health(client_tls.context()))[0] == b"HTTP/1.1 200 OK"
 
 
-@pytest.mark.parametrize(("served", "expected"), [("", "200"), ("mtls", "a client certificate is required")], indirect=["served"])
+@pytest.mark.parametrize(
+    ("served", "expected"), [("", "200"), ("mtls", "a client certificate is required")], indirect=["served"]
+)
 async def test_health_command_does_not_verify_the_certificate(
     served: Served, expected: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
