@@ -14,7 +14,7 @@ from harness.containers.engines import docker, podman
 
 NO_ADDRESSES: frozenset[str] = frozenset()
 SEARCH = ["default.svc.cluster.local", "svc.cluster.local", "cluster.local"]
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(scope="module")

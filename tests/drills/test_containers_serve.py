@@ -14,6 +14,8 @@ from harness.cluster.processes import children
 from harness.containers.engine_base import Engine
 from harness.containers.engines import docker
 
+pytestmark = pytest.mark.system
+
 TIMEOUT_S = 60.0
 LABELS = {"discovery.port.http": "8080", "discovery.ttl": "60s"}
 

@@ -18,6 +18,8 @@ from harness.cluster.hosts import RAFT_PORT, Hosts, cluster_on, hosts
 from harness.cluster.nodes import Cluster, eventually
 from harness.cluster.requirements import require_root, require_tool
 
+pytestmark = pytest.mark.system
+
 PrintResult = Callable[[str], None]
 PARTITION_RULES = f"""table inet drill {{
     chain incoming {{ type filter hook input priority 0; tcp dport {RAFT_PORT} drop; tcp sport {RAFT_PORT} drop; }}

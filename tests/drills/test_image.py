@@ -25,6 +25,8 @@ from harness.containers import image
 from harness.containers.engines import Docker, podman, require_docker
 from harness.containers.sandbox import open_sandbox
 
+pytestmark = pytest.mark.system
+
 PAGE = image.ROOT / "docs/deploy/docker.md"
 NODES = ("n1", "n2", "n3")
 TIMEOUT_S = 90

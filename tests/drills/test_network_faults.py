@@ -17,6 +17,8 @@ from harness.cluster.nodes import Cluster, Node, eventually
 from harness.cluster.requirements import require_root, require_tool
 from harness.cluster.switch import SwitchedHosts
 
+pytestmark = pytest.mark.system
+
 PrintResult = Callable[[str], None]
 Fault = Callable[[Hosts, int], AbstractContextManager[None]]
 

@@ -20,6 +20,8 @@ from harness.containers.cni_runtime import PLUGINS, PluginChain, PluginFailed, p
 from harness.containers.engines import podman
 from harness.containers.hook_host import TIMEOUT_S, HookHost, host
 
+pytestmark = pytest.mark.system
+
 numbers = itertools.count(1)
 ChainFactory = Callable[..., PluginChain]
 

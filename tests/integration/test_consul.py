@@ -125,6 +125,7 @@ def passing(node: Node, name: str) -> int:
     return len(node.request("GET", f"/v1/health/service/{name}?passing").json())
 
 
+@pytest.mark.system
 def test_py_consul_client(node: Node, tmp_path: Path) -> None:
     script = tmp_path / "client.py"
     script.write_text(SCRIPT)
@@ -146,6 +147,7 @@ def test_expired_ttl_check_leaves_dns_until_next_pass(node: Node) -> None:
     node.request("PUT", "/v1/agent/service/deregister/expiring")
 
 
+@pytest.mark.system
 def test_node_consul_client(node: Node, tmp_path: Path) -> None:
     program, folder = require_node_client("consul")
     script = tmp_path / "client.js"
@@ -156,6 +158,7 @@ def test_node_consul_client(node: Node, tmp_path: Path) -> None:
     assert result.stdout == "done\n", result.stderr
 
 
+@pytest.mark.system
 def test_dig_resolves_consul_names(node: Node) -> None:
     def dig(*question: str) -> list[str]:
         command = [
@@ -219,6 +222,7 @@ def _listed(cluster: Cluster, nodes: list[Node], name: str) -> bool:
     return all(name in node.request("GET", "/v1/catalog/services").json() for node in nodes)
 
 
+@pytest.mark.system
 def test_victoria_metrics_discovers_targets_by_consul_sd(node: Node, tmp_path: Path) -> None:
     binary = require_tool("victoria-metrics", "victoria-metrics")
     port = free_port()

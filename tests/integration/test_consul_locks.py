@@ -93,6 +93,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         node.close()
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("script", [PY_CONSUL, CONSULATE], ids=["py-consul", "consulate"])
 def test_third_party_client(node: Node, tmp_path: Path, script: str) -> None:
     (tmp_path / "client.py").write_text(script)

@@ -163,6 +163,7 @@ def run_curl(worker: DnsWorker, authority: Authority, path: str, *options: str, 
     return head.decode(), response_body
 
 
+@pytest.mark.system
 def test_doh_invalid_request_gets_explanatory_error(worker: DnsWorker, authority: Authority) -> None:
     head, body = run_curl(worker, authority, "/")
     assert (head.split()[1], body) == ("404", b"not found; send DNS queries to /dns-query\n")
@@ -175,6 +176,7 @@ def test_doh_invalid_request_gets_explanatory_error(worker: DnsWorker, authority
     assert (head.split()[1], body) == ("505", b"DNS over HTTPS is served by HTTP/2 only.\n")
 
 
+@pytest.mark.system
 def test_doh_max_age_equals_record_ttl(worker: DnsWorker, authority: Authority) -> None:
     head, body = run_curl(worker, authority, "/dns-query", body=query_packet(WEB))
     assert "content-type: application/dns-message" in head
@@ -230,6 +232,7 @@ def test_dot_pads_responses_to_padded_queries(worker: DnsWorker, authority: Auth
         )
 
 
+@pytest.mark.system
 def test_unsigned_update_and_transfer_are_rejected(worker: DnsWorker, authority: Authority) -> None:
     update = dns.update.UpdateMessage("cluster.local")
     update.add("new.default.svc", 5, "A", "10.9.9.9")
@@ -264,6 +267,7 @@ def _keyed(authority: Authority, tmp_path: Path) -> Iterator[tuple[DnsWorker, Fe
     node.close()
 
 
+@pytest.mark.system
 def test_signed_update_works_over_both_and_transfer_only_over_tls(
     keyed: tuple[DnsWorker, FeedNode], authority: Authority
 ) -> None:
@@ -295,6 +299,7 @@ def test_signed_update_works_over_both_and_transfer_only_over_tls(
     assert int.from_bytes(zone[6:8], "big") > 5
 
 
+@pytest.mark.system
 def test_forwarding_works_over_dot_and_doh(keyed: tuple[DnsWorker, FeedNode], authority: Authority) -> None:
     worker, _ = keyed
     query = query_packet("www.example.com", rd=True)

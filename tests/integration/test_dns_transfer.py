@@ -93,6 +93,7 @@ def test_axfr_passes_named_checkzone_and_ldns(
     assert sum(" SRV " in row for row in rows) == 4 * 300, "per instance: service, port and two DNS-SD names"
 
 
+@pytest.mark.system
 def test_axfr_ignores_client_network(node: FeedNode, tmp_path: Path) -> None:
     (tmp_path / "key").write_text(f'key "{KEY[0]}" {{ algorithm {KEY[1]}; secret "{SECRET}"; }};\n')
     settings: dict[str, object] = {
@@ -162,6 +163,7 @@ def wait_until_served(port: int, address: str) -> float:
         time.sleep(0.01)
 
 
+@pytest.mark.system
 def test_queries_are_served_during_axfr(node: FeedNode, worker: DnsWorker, tmp_path: Path) -> None:
     """A transfer of about 39,000 records delays a query by one time slice, not until the transfer ends."""
     node.sync([instance_record(spec) for spec in specs(3000)])

@@ -354,12 +354,10 @@ def test_oversized_datagram_is_dropped(worker: DnsWorker) -> None:
     assert len(addresses(worker)) == 3
 
 
-def test_send_failure_does_not_affect_rest_of_batch(worker: DnsWorker) -> None:
+def test_send_failure_does_not_affect_rest_of_batch(worker: DnsWorker, require_root) -> None:
     """A query from source port 0 cannot get a response. The other responses of its batch must still be sent."""
-    try:
-        raw = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_UDP)
-    except PermissionError:
-        pytest.skip("needs root for a raw socket")
+    require_root()
+    raw = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_UDP)
     data = query_packet(WEB)
     with raw, worker.udp() as sock:
         os.kill(worker.process.pid, signal.SIGSTOP)

@@ -118,7 +118,7 @@ def test_toml_examples_are_valid_configurations(page: Path, tmp_path: Path) -> N
             assert plan.parse(block).actions("n1")
             continue
         file = tmp_path / f"{number}.toml"
-        text = re.sub(r"/etc/discovery/(secret|\w+\.key)\b", str(secret), block)
+        text = re.sub(r"/etc/discovery/(secret|cluster-secret|\w+\.key)\b", str(secret), block)
         file.write_text(re.sub(r"/etc/discovery/(?=[\w-]+\.pem\b)", f"{tmp_path}/", text))
         assert load(file, {}, {"id": "n1"}).id == "n1"
 

@@ -18,6 +18,8 @@ from harness.containers.engines import Docker, Podman, docker, podman
 from harness.containers.runtimes import runtime
 from harness.containers.sandbox import Sandbox, cgroup_roots
 
+pytestmark = pytest.mark.system
+
 EngineFactory = Callable[[], contextlib.AbstractContextManager[Engine]]
 WEB = busybox.httpd_command(8080)
 

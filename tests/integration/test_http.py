@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import resource
-import shutil
 import signal
 import socket
 import subprocess
@@ -19,12 +18,12 @@ import pytest
 from discovery import limits
 from harness.bench.dns_load import measure_latencies, median_round_latencies, quantile
 from harness.cluster.nodes import HOST, HttpResponse, Node, eventually
+from harness.cluster.requirements import require_tool
 from harness.fakes.dns_case import query_packet
 
 PROBLEM = "application/problem+json"
 WEB = "namespaces/default/services/web/instances/web-0"
 GOOD = {"address": "10.0.0.7", "ports": {"http": 8080}, "ttl": 30}
-needs_curl = pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +39,10 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
 def curl(*arguments: str) -> tuple[int, str]:
     """Run curl and return (status, body)."""
     result = subprocess.run(
-        ["curl", "-sS", "-m", "20", "-w", "\n%{http_code}", *arguments], capture_output=True, text=True, check=True
+        [require_tool("curl", "curl"), "-sS", "-m", "20", "-w", "\n%{http_code}", *arguments],
+        capture_output=True,
+        text=True,
+        check=True,
     )
     body, _, status = result.stdout.rpartition("\n")
     return int(status), body
@@ -55,7 +57,7 @@ def memory_kib(node: Node) -> int:
     return int(next(line for line in status.splitlines() if line.startswith("VmRSS")).split()[1])
 
 
-@needs_curl
+@pytest.mark.system
 def test_curl_registers_without_a_content_type(node: Node) -> None:
     url = f"{node.url}/api/v1/{WEB}"
     status, body = curl("-X", "PUT", url, "-d", json.dumps(GOOD))
@@ -65,7 +67,7 @@ def test_curl_registers_without_a_content_type(node: Node) -> None:
     assert curl("-X", "PUT", f"{url}/heartbeat")[0] == 404
 
 
-@needs_curl
+@pytest.mark.system
 def test_host_header_accepts_the_nodes_own_dns_names(node: Node) -> None:
     """Prometheus with DNS discovery, for example, connects by these names."""
     own = "resolve?type=SRV&name=_http._tcp.discovery.system.svc.cluster.local"
@@ -76,7 +78,7 @@ def test_host_header_accepts_the_nodes_own_dns_names(node: Node) -> None:
         assert curl(*reached, f"http://{host}:{port}/healthz")[0] == 200
 
 
-@needs_curl
+@pytest.mark.system
 def test_curl_upload_works_and_oversized_body_is_rejected_early(node: Node, tmp_path: Path) -> None:
     small, huge = tmp_path / "small", tmp_path / "huge"
     small.write_bytes(bytes(range(256)) * 2048)
@@ -89,7 +91,18 @@ def test_curl_upload_works_and_oversized_body_is_rejected_early(node: Node, tmp_
     for path in (key, f"{node.url}/api/v1/{WEB}", f"{node.url}/api/v1/txn"):
         for more in ((), ("-H", "Expect:"), ("-H", "Transfer-Encoding: chunked")):
             method = "POST" if path.endswith("txn") else "PUT"
-            upload = ["curl", "-sS", "-m", "20", "-w", "%{http_code}", "-o", "/dev/null", "-X", method]
+            upload = [
+                require_tool("curl", "curl"),
+                "-sS",
+                "-m",
+                "20",
+                "-w",
+                "%{http_code}",
+                "-o",
+                "/dev/null",
+                "-X",
+                method,
+            ]
             # curl may complain that the server closed while it was sending
             result = subprocess.run(
                 [*upload, "-T", str(huge), *more, path], capture_output=True, text=True, check=False

@@ -17,6 +17,8 @@ from harness.containers.engines import podman
 from harness.containers.hook_host import TIMEOUT_S, HookHost, host
 from harness.containers.runtimes import Bundle, Runtime, runtime
 
+pytestmark = pytest.mark.system
+
 WEB = {"discovery.service": "web", "discovery.port.http": "8080", "discovery.ttl": "60s"}
 numbers = itertools.count(1)
 

@@ -31,6 +31,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         node.close()
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("examples", [3, pytest.param(60, marks=[pytest.mark.long, pytest.mark.timeout(1800)])])
 def test_responses_conform_to_openapi(node: Node, examples: int, tmp_path: Path) -> None:
     """Valid and invalid requests cause no 5xx and no undocumented status, header or body."""

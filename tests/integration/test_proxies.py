@@ -32,7 +32,7 @@ from harness.cluster.traffic import (
 )
 from harness.containers.netns import Container, container
 
-pytestmark = pytest.mark.timeout(400)  # the scenario takes 20 s, but the timeouts for its failures are long
+pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 ADDRESSES = {name: f"127.0.1.{number}" for number, name in enumerate("abcde", 1)}

@@ -21,7 +21,7 @@ from harness.cluster.nodes import eventually
 from harness.cluster.requirements import require_tool
 from harness.containers.netns import OUTSIDE_ADDRESSES, OUTSIDE_NAME, Container, forwarding_container
 
-pytestmark = pytest.mark.timeout(300)  # the first Go build on a machine compiles the standard library
+pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 
 PROBES = Path(__file__).with_name("probes")
 ZONE = "svc.cluster.local"

@@ -83,6 +83,7 @@ def test_node_unit_restarts_after_any_exit_code() -> None:
     assert "RestartPreventExitStatus" not in values
 
 
+@pytest.mark.system
 @pytest.mark.timeout(240)
 def test_systemd_starts_watches_and_stops_the_node(tmp_path: Path) -> None:
     with running_systemd(tmp_path, {"discovery.toml": SINGLE_NODE, "agent.env": AGENT}, "WatchdogSec=5\n") as systemd:
@@ -121,6 +122,7 @@ def test_systemd_starts_watches_and_stops_the_node(tmp_path: Path) -> None:
         assert "draining" in systemd.log()
 
 
+@pytest.mark.system
 @pytest.mark.timeout(240)
 def test_systemd_does_not_kill_node_without_quorum(tmp_path: Path) -> None:
     """The start timeout is five seconds and the peer never starts. The node extends the timeout until it is stopped."""

@@ -96,6 +96,7 @@ class Backend:
         self.server.server_close()
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("program", ["prometheus", pytest.param("victoria-metrics", marks=pytest.mark.long)])
 def test_scraper_tracks_registration_drain_and_eviction(node: Node, tmp_path: Path, program: str) -> None:
     binary = require_tool(program, program)
@@ -137,6 +138,7 @@ def test_scraper_tracks_registration_drain_and_eviction(node: Node, tmp_path: Pa
         node.request("DELETE", f"namespaces/default/services/app/instances/{id}")
 
 
+@pytest.mark.system
 def test_envoy_eds_tracks_drain_and_expiry_of_last_instance(node: Node, tmp_path: Path) -> None:
     binary = require_client("envoy")
     port = free_port()
@@ -163,6 +165,7 @@ def test_envoy_eds_tracks_drain_and_expiry_of_last_instance(node: Node, tmp_path
         backend.close()
 
 
+@pytest.mark.system
 def test_envoy_xds_fails_over_when_its_node_is_killed(tmp_path: Path) -> None:
     binary, port = require_client("envoy"), free_port()
     with contextlib.ExitStack() as stack:

@@ -23,6 +23,8 @@ from harness.cluster.nodes import Node, eventually
 from harness.cluster.processes import freeze
 from harness.cluster.requirements import require_npm, require_package, require_tool
 
+pytestmark = pytest.mark.system
+
 SERVICES, EACH = 100, 100
 LIVE_S_MAX = 10.0  # the goal is 1 s
 FRAME_MS_MAX = 160  # of processor time; the goal is 16 ms, a frame at 60 a second

@@ -73,6 +73,7 @@ def as_sent(reference: Reference, resource: dict[str, Any]) -> str:
     return str(body)
 
 
+@pytest.mark.system
 @given(strings, st.lists(groups, max_size=3))
 def test_encoded_endpoints_match_their_json_form(reference: Reference, name: str, groups: list[dict[str, Any]]) -> None:
     resource = {"@type": ENDPOINTS, "cluster_name": name, "endpoints": groups}
@@ -80,12 +81,14 @@ def test_encoded_endpoints_match_their_json_form(reference: Reference, name: str
     assert reference("same", resource, as_sent(reference, resource | {"endpoints": encoded})) is True
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("source", ["", "discovery"])
 def test_encoded_cluster_matches_its_json_form(reference: Reference, source: str) -> None:
     resource = cluster("web.default", source)
     assert reference("same", resource, as_sent(reference, resource)) is True
 
 
+@pytest.mark.system
 @given(strings, st.lists(strings, max_size=5), strings, strings)
 def test_request_encoded_by_library_is_decoded(
     reference: Reference, version: str, names: list[str], nonce: str, error: str

@@ -294,7 +294,9 @@ sys.exit(9)
 PID_1 = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
 
 
-@pytest.mark.parametrize("first", [True, False], ids=["as PID 1", "below another process"])
+@pytest.mark.parametrize(
+    "first", [pytest.param(True, marks=pytest.mark.system), False], ids=["as PID 1", "below another process"]
+)
 def test_orphans_are_reaped(run, first: bool) -> None:
     if first:
         requirements.require_root()
@@ -312,6 +314,7 @@ def test_orphans_are_adopted_as_subreaper(run) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
+@pytest.mark.system
 def test_signals_are_forwarded_as_pid_1(run, server, number) -> None:
     requirements.require_root()
     wrapped = run(sys.executable, "-c", SHOW_SIGNALS, prefix=PID_1)

@@ -76,6 +76,7 @@ def test_start_time_handles_parentheses_in_process_name() -> None:
     process.communicate(b"\n")
 
 
+@pytest.mark.system
 def test_oldest_process_of_network_namespace_is_found() -> None:
     require_root()
     first = subprocess.Popen(["unshare", "--net", "sh", "-c", "sleep 60 & echo; exec sleep 60"], stdout=subprocess.PIPE)

@@ -26,6 +26,7 @@ echo; exec sleep 60
 """
 
 
+@pytest.mark.system
 def test_addresses_are_listed_without_leaving_own_namespace() -> None:
     require_root()
     require_tool("ip", "iproute2")

@@ -70,6 +70,7 @@ def test_exit_code_is_available_before_and_after_reaping(code: str, expected: in
     os.close(fd)
 
 
+@pytest.mark.system
 def test_exit_code_is_unknown_without_permission() -> None:
     require_root()
     child = process("raise SystemExit(3)")
