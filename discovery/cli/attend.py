@@ -186,24 +186,30 @@ class HookAgent:
         previous = self._containers.pop(key, None)
         if previous is not None:
             self._unwatch(key)
-            previous.finished = False
+            previous.finished = False  # keep the files: they now belong to the new record
             self._workers_for(previous).deregistrations.add(previous)
         if len(self._containers) >= limits.CONTAINERS_ATTENDED_MAX:
-            self._log(f"{key}: not registered: the limit of {limits.CONTAINERS_ATTENDED_MAX} containers is reached")
+            self._log(
+                f"{key}: not registered: reached the limit of {limits.CONTAINERS_ATTENDED_MAX} containers per host"
+            )
             return None
-        leases = {} if previous else self._records.read_leases(key, record.began)
+        leases = {} if previous else self._records.read_leases(key, record.start_time)
         container = TrackedContainer(key, record, self._records, self._clients, self._log, leases)
         self._containers[key] = container
         if record.pid:
-            self._watch(container, record.pid, record.began)
-        elif record.netns and liveness.netns_id(record.netns) != tuple(record.space):
+            self._watch(container, record.pid, record.start_time)
+        elif record.netns and liveness.netns_id(record.netns) != record.netns_id:
             self._finish(container)
         if not container.inactive:
             self._workers_for(container).heartbeats.add(container)
         return container
 
     def _workers_for(self, container: TrackedContainer) -> Workers:
-        """Return the threads for the container's server list. Lists beyond the limit share the default list's."""
+        """Return the threads for the container's server list.
+
+        At most ``CONTAINERS_CREWS_MAX`` server lists get their own threads. Further lists use the default list's
+        threads.
+        """
         servers = tuple(container.record.servers)
         if servers not in self._workers and len(self._workers) >= limits.CONTAINERS_CREWS_MAX:
             servers = ()
@@ -241,7 +247,7 @@ class HookAgent:
         self._unwatch(container.key)
         if container.record.pid:
             return self._finish(container)
-        namespace_id = (container.record.space[0], container.record.space[1])
+        namespace_id = container.record.netns_id
         pid = liveness.oldest_processes({namespace_id}).get(namespace_id)
         if pid is not None:
             return self._watch(container, pid, None)
@@ -265,13 +271,11 @@ class HookAgent:
         waiting: dict[liveness.NamespaceId, list[TrackedContainer]] = {}
         for container in self._unwatched():
             if container.record.pid:  # an earlier attempt to watch it failed
-                self._watch(container, container.record.pid, container.record.began)
-            elif liveness.netns_id(container.record.netns) != (
-                namespace_id := (container.record.space[0], container.record.space[1])
-            ):
+                self._watch(container, container.record.pid, container.record.start_time)
+            elif liveness.netns_id(container.record.netns) != container.record.netns_id:
                 self._finish(container)
             else:
-                waiting.setdefault(namespace_id, []).append(container)
+                waiting.setdefault(container.record.netns_id, []).append(container)
         for namespace_id, pid in (liveness.oldest_processes(set(waiting)) if waiting else {}).items():
             for container in waiting[namespace_id]:
                 self._watch(container, pid, None)

@@ -1,7 +1,8 @@
-"""``discovery-cni``: a CNI plugin that goes last in a chain and gets every container on the network registered.
+"""``discovery-cni``: a CNI plugin that goes last in a chain and reports each container to the hook agent.
 
-ADD writes a record for the hook agent and waits briefly for the registration. DEL requests deregistration and always
-succeeds. The result of the previous plugins is passed through unchanged. The plugin never contacts a server itself.
+The hook agent (``discovery attend``) is the per-host daemon that registers containers and renews their leases. The
+plugin never contacts a server itself. ADD writes a record for the hook agent and waits briefly for the registration.
+DEL requests deregistration and always succeeds. The result of the previous plugins is passed through unchanged.
 """
 
 from __future__ import annotations
@@ -79,10 +80,10 @@ def _ensure_record(records: RecordDirectory, key: str, record: Record) -> int:
         existing = records.read(key)
     except InvalidRecord:
         existing = None
-    if existing is not None and existing._replace(began=record.began) == record and not records.is_gone(key):
-        return existing.began
+    if existing is not None and existing._replace(began=record.start_time) == record and not records.is_gone(key):
+        return existing.start_time
     report_started(records, key, record)
-    return record.began
+    return record.start_time
 
 
 def delete(call: Invocation) -> None:
@@ -112,11 +113,11 @@ def check(call: Invocation) -> None:
     if list(record.addresses) != addresses:
         raise CniError(
             cni_config.ERR_PLUGIN,
-            f"registered as {', '.join(record.addresses)}, but the container has {', '.join(addresses)}",
+            f"ADD recorded the addresses {', '.join(record.addresses)}, but the container has {', '.join(addresses)}",
         )
     if not records.notify(call.key):
         report_started(records, call.key, record)
-    if not records.read_leases(call.key, record.began):
+    if not records.read_leases(call.key, record.start_time):
         _log(f"{call.container}: not registered yet: {records.read_message(call.key)}")
 
 

@@ -1,8 +1,9 @@
 """``discovery oci-hook``: the hook that an OCI runtime calls after a container starts and after it stops.
 
 A hook that fails (runc, poststart) or times out (crun) kills the container, so this one does as little as possible. It
-reads the container state from stdin, writes a record for the hook agent and always exits with 0 within a second. It
-imports only a small part of the standard library and does not load the rest of the CLI.
+reads the container state from stdin and writes it to a file, the record. The hook agent (``discovery attend``), a
+per-host daemon, reads the record and registers the container. The hook always exits with 0 within a second. It imports
+only a small part of the standard library and does not load the rest of the CLI.
 
 See the OCI runtime specification 1.0, "Hooks" and "State".
 """
@@ -21,8 +22,9 @@ SERVERS_ENV: Final = "DISCOVERY_SERVER"
 USAGE: Final = """\
 Usage: discovery oci-hook [--server URL]... [--token-file FILE] [--dir DIR]
 
-  Hook for OCI runtimes (runc, crun, podman). Reads a container's state from stdin
-  and gets the container registered if it has the annotation discovery.service.
+  Hook for OCI runtimes (runc, crun, podman). Reads a container's state from stdin.
+  If the container has the annotation discovery.service, the hook reports it to the
+  hook agent (`discovery attend`), a daemon that registers it and renews its lease.
 
   --server URL       Server to register with; repeat to add fallbacks
                      [DISCOVERY_SERVER or http://127.0.0.1:8500]
@@ -35,9 +37,9 @@ Usage: discovery oci-hook [--server URL]... [--token-file FILE] [--dir DIR]
   Other stages:  Do nothing.
 
   The hook always exits with 0 within a second, so containers start even when the
-  registry is unreachable. The hook agent (`discovery attend`) sends the requests,
-  and the hook starts it if necessary. To see what happened to a container, read
-  DIR/oci-ID.said or the system log. Annotations and setup: docs/guides/hooks.md
+  registry is unreachable. It starts the hook agent if necessary. The hook agent
+  logs to the system log, and stores its last message about each container in
+  DIR/oci-ID.said. Annotations and setup: docs/guides/hooks.md
 """
 
 
@@ -105,6 +107,7 @@ def handle(state: Any, options: Options) -> str:
     labels = {str(name): str(value) for name, value in annotations.items() if name.startswith(PREFIX)}
     start_time = liveness.start_time(pid) or 0
     instance = id[:12] if len(id) == 64 else id  # the short form that engines display
+    # "began" is the on-disk name of the process start time, which lets the hook agent detect a reused pid.
     record = Record(_instance_id(instance), labels, options.servers, options.token_file, pid=pid, began=start_time)
     report_started(RecordDirectory(options.directory), key, record)
     return f"{id} reported as started"

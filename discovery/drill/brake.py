@@ -1,4 +1,8 @@
-"""Exempt the drill's dead instances from a cluster-wide ``min_healthy``, which would keep some of them in DNS."""
+"""Turn off the eviction brake for the instances that a drill lets expire.
+
+The brake (``min_healthy``) keeps a fraction of a service's expired instances in DNS for a while. With a cluster-wide
+default, the drill would report those instances as evicted late.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,10 @@ async def exempt(target: TargetCluster, namespace: str, services: Iterable[str])
 
 
 async def remove_exemptions(target: TargetCluster, namespace: str) -> None:
-    """Delete the settings that this drill or an earlier one made. Those that remain are left to the next drill."""
+    """Delete the service settings that :func:`exempt` created in this drill or an earlier one.
+
+    Errors are ignored, because the next drill deletes any that remain.
+    """
     path = f"/api/v1/namespaces/{namespace}/services"
     with contextlib.suppress(ClusterError):
         _, page = await target.request("GET", f"{path}?consistency=strong&limit={PAGE_SIZE}")

@@ -222,7 +222,7 @@ async def discover_cluster(http: aiohttp.ClientSession, servers: Sequence[str], 
             reasons.append(f"{url}: {str(error) or type(error).__name__}")
             continue
         if unknown := sorted(set(plan.nodes) - {member["id"] for member in members}):
-            raise ClusterError(f"the cluster has no member {', '.join(unknown)}")
+            raise ClusterError(f"the cluster has no member {', '.join(unknown)}, which the --config file names")
         names = [name for instance in catalog.values() for name in instance["dns"]]
         zone = plan.zone or next((name.partition(".svc.")[2] for name in names), DEFAULT_ZONE)
         return TargetCluster(http, [_node_address(member, catalog.get(member["id"]), plan) for member in members], zone)

@@ -28,7 +28,9 @@ POLL_INTERVAL_S: Final = 0.1
 STALL_PROBE_INTERVAL_S: Final = 0.01
 PROGRESS_INTERVAL_S: Final = 5.0
 RECOVERY_TIMEOUT_S: Final = 60.0
-EXPIRY_TIMEOUT_FACTOR: Final = 3.0  # times the default lateness limit; after that an instance counts as never removed
+EXPIRY_TIMEOUT_FACTOR: Final = (
+    3.0  # times the default limit on eviction delay; then an instance counts as never removed
+)
 
 
 @dataclass(frozen=True)
@@ -120,9 +122,9 @@ class DrillContext:
         """Emit a progress line, prefixed with the seconds since the drill started."""
         self._progress(f"[{time.monotonic() - self._started:6.1f} s] {text}")
 
-    def mark(self, text: str, *, act: bool = True) -> None:
-        """Add an event to the timeline and emit it as progress. ``act`` marks the drill's own actions."""
-        self.log.marks.append(Mark(time.monotonic(), text, act))
+    def mark(self, text: str, *, is_action: bool = True) -> None:
+        """Add an event to the timeline and emit it as progress. ``is_action`` marks the drill's own actions."""
+        self.log.marks.append(Mark(time.monotonic(), text, is_action))
         self.progress(f"  {text}")
 
     @asynccontextmanager
@@ -218,7 +220,7 @@ class DrillContext:
         del self._active_faults[node]
         self._record_outage(fault, since)
         await self.target.wait_healthy(RECOVERY_TIMEOUT_S)
-        self.mark(f"{node} is ready again", act=False)
+        self.mark(f"{node} is ready again", is_action=False)
 
     async def restore(self, wait_s: float = 0.0) -> None:
         """Undo all active faults, for example after a failure. Report the ones that cannot be undone.
@@ -277,7 +279,7 @@ class DrillContext:
             message = f"last instance removed {max(delays):.2f} s after its TTL"
         else:
             message = "some expired instances were not removed"
-        self.mark(message, act=False)
+        self.mark(message, is_action=False)
 
     # Observations
 
@@ -358,7 +360,7 @@ class DrillContext:
         first = not self.leader_terms
         self.leader_terms.append(LeaderTerm(time.monotonic(), leader, term))
         if not first:
-            self.mark(f"{leader} is the leader (term {term})" if leader else "no leader", act=False)
+            self.mark(f"{leader} is the leader (term {term})" if leader else "no leader", is_action=False)
 
     async def _measure_stalls(self) -> None:
         while True:

@@ -159,9 +159,9 @@ class RemovalWatcher:
     async def run(self, until: float) -> list[Removal]:
         """Poll until all services are gone, or until the monotonic time ``until``."""
         while self._remaining and time.monotonic() < until:
-            early = time.monotonic() < self._group.expires_at - 2 * SLOW_POLL_S
-            await self._poll(list(self._remaining)[: CONCURRENT_QUERIES_MAX if early else None])
-            await asyncio.sleep(SLOW_POLL_S if early else FAST_POLL_S)
+            long_before_expiry = time.monotonic() < self._group.expires_at - 2 * SLOW_POLL_S
+            await self._poll(list(self._remaining)[: CONCURRENT_QUERIES_MAX if long_before_expiry else None])
+            await asyncio.sleep(SLOW_POLL_S if long_before_expiry else FAST_POLL_S)
         return [
             Removal(self._node, name.partition(".")[0], self._first.get(name), self._last.get(name))
             for name in self._group.names()

@@ -67,7 +67,7 @@ class CommandInjector:
         except TimeoutError:  # must precede OSError, its base class
             raise InjectionError(f"{shlex.join(command)} timed out after {self._plan.timeout:g} s") from None
         except OSError as error:
-            raise InjectionError(f"{shlex.join(command)}: {error.strerror}") from error
+            raise InjectionError(f"cannot run {shlex.join(command)}: {error.strerror}") from error
         if code:
             raise InjectionError(f"{shlex.join(command)} exited with code {code}: {output}")
 

@@ -176,7 +176,7 @@ async def _run_scenarios(
         len(context.writers.acknowledged()),
         sum(map(is_answer, replies)),
         [*results, *selection.skipped],
-        called_off=stop.is_set(),
+        interrupted=stop.is_set(),
     )
 
 

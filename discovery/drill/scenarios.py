@@ -108,7 +108,9 @@ async def _read_storm(context: DrillContext) -> None:
                 await context.wait_for_removal(group, "read-storm")
                 await asyncio.sleep(end - time.monotonic())
             context.log.reads |= reads
-            context.mark(f"{node} answered {sum(counts.answered for counts in reads.values()):,} reads", act=False)
+            context.mark(
+                f"{node} answered {sum(counts.answered for counts in reads.values()):,} reads", is_action=False
+            )
             context.log.elections = max(context.log.elections, await target.term() - first_term)
 
 

@@ -25,7 +25,7 @@ TIMEOUT = aiohttp.ClientTimeout(total=5.0, connect=1.0)
 
 @dataclass
 class Writers:
-    """A writer of distinct keys at a steady rate. Each write is a task, so a slow write does not delay the others.
+    """One client that writes distinct keys at a steady rate. Each write is a task, so a slow one delays no other.
 
     Writes are transactions because those use POST. aiohttp silently retries a PUT when a keep-alive connection breaks,
     so a write whose first attempt was applied could appear to have been rejected.

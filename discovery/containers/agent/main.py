@@ -95,7 +95,10 @@ class Agent:
             self._ready()
 
     async def _sweep(self) -> None:
-        """Deregister containers that exited while no agent was running. Runs at startup and then periodically."""
+        """Deregister containers that exited while no agent was running.
+
+        Each engine is swept once its first resync has listed the running containers, and periodically after that.
+        """
         swept: set[str] = set()
         failures = 0
         while True:
@@ -146,6 +149,7 @@ class Agent:
     async def _healthz(self, request: web.Request) -> web.Response:
         """Return 200 and a status summary. An unavailable engine is not a reason to restart the agent."""
         engines = {
+            # The JSON keys are fixed: "listed" means resynced at least once, "living" counts running containers.
             watcher.engine.path: {"listed": watcher.synced, "living": len(watcher.running)}
             for watcher in self._watchers
         }

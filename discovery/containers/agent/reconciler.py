@@ -116,7 +116,8 @@ class Reconciler:
 
     async def _register(self, key: Key, action: Register) -> float:
         claim = action.claim
-        # Passing the lost lease preserves a drain that an operator set.
+        # If the lease expired while an operator had set the instance to draining, naming that lease restores the
+        # status.
         query = {"if_revision": 0, "lease": self.planner.lost_lease(claim)}
         response = await self._client.send("PUT", instance_path(key), query, {**claim.body, "status": claim.status})
         if response.ok:
@@ -179,7 +180,10 @@ class Reconciler:
         return self._on_rejected(claim, response)
 
     async def _remove(self, key: Key, action: Remove) -> float:
-        """Deregister, which bypasses the brake. Retry without the reason if an older server rejects it."""
+        """Deregister the instance. Unlike an expiry, this is never delayed by the eviction brake (``min_healthy``).
+
+        If an older server rejects the ``reason`` parameter, retry without it.
+        """
         current, cause = action.current, action.cause
         detail = cause.detail[: limits.EVENT_DETAIL_CHARS_MAX]
         cause_query = {"reason": cause.reason, "detail": detail or None}

@@ -1,5 +1,8 @@
 """The container agent's logs, metrics and recent events.
 
+A refusal is the reason why a container is not registered: invalid labels, an instance id that is in use, or a
+rejection by the registry.
+
 Each event is logged with its fields and counted for ``/metrics``. The last few hundred are served at ``/events`` on the
 agent's listener.
 """
@@ -17,6 +20,14 @@ from discovery import limits
 from discovery.containers.model.desired import Key
 
 logger: Final = logging.getLogger(__name__)
+
+# Log text by kind of change. Any other kind is the instance's new status.
+_CHANGE_TEXTS: Final = {
+    "registered": "registered",
+    "updated": "updated",
+    "removed": "deregistered",
+    "left": "was not deregistered because another client now holds its id",
+}
 
 
 class Telemetry:
@@ -91,7 +102,7 @@ class Telemetry:
         """Record a successful change in the registry."""
         self._changes.labels(change).inc()
         self.registry_reachable()
-        logger.info("%s %s/%s/%s: %s", change, *key, detail)
+        logger.info("instance %s/%s/%s %s: %s", *key, _CHANGE_TEXTS.get(change, f"is now {change}"), detail)
         self._add_event(change, namespace=key[0], service=key[1], id=key[2], detail=detail)
 
     def set_registered(self, count: int) -> None:

@@ -1,9 +1,11 @@
-"""Track one engine's containers through events, periodic resyncs and pidfds, and pass their claims to the reconciler.
+"""Track one engine's containers, and pass the registrations that they should have (claims) to the reconciler.
 
-An event only triggers an inspection. Inspections are numbered, so that an older result never overwrites a newer one.
-The kernel is authoritative about exits: once a container's process has exited, that incarnation is dead even if the
-engine reports it as running. While the engine is unavailable, containers keep their last known state and pidfds still
-report exits.
+The watcher has three sources: engine events, periodic resyncs that list and inspect all containers, and pidfds. An
+event only triggers an inspection. Inspections are numbered, so that an older result never overwrites a newer one.
+
+The kernel is authoritative about exits. Once a container's process has exited, that incarnation (one run of the
+container) is dead even if the engine reports it as running. While the engine is unavailable, containers keep their last
+known state and pidfds still report exits.
 """
 
 from __future__ import annotations
@@ -77,13 +79,13 @@ class EngineWatcher:
         self._shares_pid_namespace = False
         self._watches: dict[str, tuple[tuple[str, int], pidfd.ProcessWatch]] = {}
         self._exited: dict[str, tuple[str, int]] = {}  # incarnations that exited; the engine may not know yet
-        self._stopping: dict[str, tuple[tuple[str, int], float]] = {}
-        self._oom: set[str] = set()
+        self._stopping: dict[str, tuple[tuple[str, int], float]] = {}  # incarnation, and when its draining ends
+        self._oom: set[str] = set()  # containers for which the engine sent an "oom" event
         self._start_task = tasks.start
         self._inspecting: set[str] = set()
         self._reinspect: set[str] = set()
         self._sequence = itertools.count()
-        self._last_applied: dict[str, int] = {}
+        self._last_applied: dict[str, int] = {}  # the sequence number of each container's latest inspection
         self._resync_requested = asyncio.Event()
         self._resync_at = math.inf
         self._incomplete_resyncs = 0  # consecutive resyncs in which an inspection failed

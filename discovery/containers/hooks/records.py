@@ -1,9 +1,16 @@
 """The record directory, through which the OCI hook and the CNI plugin report containers to the hook agent.
 
-A hook must not block, so it writes a record and sends the hook agent a datagram. Each file has a single writer, which
-avoids read-modify-write races. The hook writes ``KEY.json`` (the record) and ``KEY.gone`` (the container stopped). The
-hook agent writes ``KEY.lease`` (the leases) and ``KEY.said`` (the last message), and removes all four files after
-deregistration. Hooks start often, so this module imports only a small part of the standard library.
+The hook agent (``discovery attend``) is the per-host daemon that registers the containers. A hook must not block, so it
+only writes a record and sends the hook agent a datagram. Each file has a single writer, which avoids read-modify-write
+races::
+
+    KEY.json    hook         the record
+    KEY.gone    hook         an empty marker: the container has stopped
+    KEY.lease   hook agent   the lease ids
+    KEY.said    hook agent   the last log message about the container
+
+The hook agent removes all four files after deregistration. Hooks start often, so this module imports only a small part
+of the standard library.
 """
 
 from __future__ import annotations
@@ -42,10 +49,9 @@ class Record(NamedTuple):
         servers: the servers to register with, tried in order.
         addresses: the addresses to register. If empty, they are read from the network namespace.
         pid: the pid of the main process, or 0 if unknown.
-        began: the start time of that process (see ``liveness.start_time``) or, without a process, the time of the
-            report. It distinguishes containers that have the same name.
+        began: read it as :attr:`start_time`.
         netns: the path of the network namespace, or empty.
-        space: the device and inode of that namespace, to detect when the path is reused.
+        space: read it as :attr:`netns_id`. Empty if ``netns`` is.
     """
 
     id: str
@@ -57,6 +63,19 @@ class Record(NamedTuple):
     began: int = 0
     netns: str = ""
     space: tuple[int, ...] = ()
+
+    @property
+    def start_time(self) -> int:
+        """The start time of the main process (see ``liveness.start_time``) or, without one, the time of the report.
+
+        It distinguishes containers that have the same name.
+        """
+        return self.began
+
+    @property
+    def netns_id(self) -> tuple[int, int]:
+        """The device and inode of the network namespace, to detect when its path is reused. Requires ``netns``."""
+        return self.space[0], self.space[1]
 
 
 class InvalidRecord(ValueError):

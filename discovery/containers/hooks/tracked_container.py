@@ -16,7 +16,7 @@ from discovery.containers.hooks.records import Record, RecordDirectory
 from discovery.containers.linux import liveness, netns
 from discovery.containers.model import labels, services
 
-IDLE_S: Final = 3600.0
+IDLE_S: Final = 3600.0  # the delay when there is nothing to do
 ADDRESS_RETRY_S_MIN: Final = 0.05
 ADDRESS_RETRY_S_MAX: Final = 2.0
 ERROR_RETRY_S: Final = 5.0
@@ -130,7 +130,7 @@ class TrackedContainer:
         }
         if leases != self._leases and len(leases) == len(self._registrations):
             self._leases = leases
-            self._records.write_leases(self.key, leases, self.record.began)
+            self._records.write_leases(self.key, leases, self.record.start_time)
 
     def _prepare(self) -> float:
         """Create the registrations. Return 0 on success, otherwise the seconds until the next attempt."""
@@ -174,7 +174,8 @@ class TrackedContainer:
         if spec.address_mode == labels.HOST or liveness.netns_id(netns_path) == liveness.netns_id("/proc/self/ns/net"):
             server = urlsplit((self.record.servers or [DEFAULT_SERVER])[0])
             host_address = netns.source_address(server.hostname or "", server.port or 80)
-            return [host_address] if host_address else [], "no non-loopback route to the server; set discovery.address"
+            reason = "the host has no non-loopback route to the server; set discovery.address"
+            return [host_address] if host_address else [], reason
         try:
             addresses = netns.addresses(netns_path, spec.network)
         except OSError as error:
@@ -191,7 +192,8 @@ class TrackedContainer:
             if not (self.inactive or self.finished):
                 self._deregister_deadline = None
                 return None
-            if not self._registrations and self._leases:  # registered by a previous hook agent; the address is unused
+            # A previous hook agent registered it. Deregistration sends no address, so a placeholder will do.
+            if not self._registrations and self._leases:
                 specs = services.parse_services(self.record.labels)
                 self._registrations = [self._new_registration(spec, ["192.0.2.1"]) for spec in specs]
             done = [registration.deregister(*self.cause) for registration in self._registrations]

@@ -61,7 +61,8 @@ def _status_of_zombie(fd: int) -> int | None:
     """Return the wait status of a zombie from field 52 of its ``stat`` file (proc(5))."""
     try:
         directory = _proc_directory(fd)
-        (directory / "ns/pid").readlink()  # fails for exactly those callers to which `stat` would report a false 0
+        # Without ptrace access, `stat` reports the status as 0. Reading this link fails in exactly that case.
+        (directory / "ns/pid").readlink()
         status = _stat_field(directory, 52)
         return status if _proc_directory(fd) == directory else None  # after reaping, the pid may have been reused
     except (OSError, IndexError):
@@ -91,8 +92,8 @@ def _status_of_reaped(fd: int) -> int | None:
 def is_pid_reused(pid: int, id: str, started_at: str) -> bool:
     """Return whether ``pid`` definitely no longer belongs to the container ``id``, started at ``started_at``.
 
-    If a container's shim is killed, the engine reports it as running forever, and the pid may be reused. Both
-    conditions must hold: the process started well after the container, and its cgroups name a different container.
+    If a container's shim is killed, the engine reports it as running forever, and the pid may be reused. The pid counts
+    as reused only if the process started well after the container and its cgroups name a different container.
     """
     try:
         text = Path(f"/proc/{pid}/cgroup").read_text()

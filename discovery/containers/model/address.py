@@ -64,7 +64,8 @@ def _published_endpoint(container: Container, spec: ServiceSpec, options: Option
     for port in spec.ports:
         bindings = container.published.get(f"{port.port}/{port.protocol}", ())
         if not bindings:
-            return FieldError(f"{PREFIX}port", "must be published", f"{port.port}/{port.protocol}")
+            rule = "must name a port that the container publishes"
+            return FieldError(f"{PREFIX}port", rule, f"{port.port}/{port.protocol}")
         ports.append(msgspec.structs.replace(port, port=bindings[0].host_port))
         hosts.add("" if bindings[0].host_ip in _WILDCARD_ADDRESSES else bindings[0].host_ip)
     if len(hosts) > 1:

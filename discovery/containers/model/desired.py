@@ -1,4 +1,4 @@
-"""Compute the desired registrations of a container: one claim per service. No I/O.
+"""Compute the desired registrations of a container: one per service, called a claim. No I/O.
 
 The instance id is the container's short id, unless a label specifies one. The host name is the first valid DNS label
 among: the ``discovery.hostname`` label, the host name that the container was started with, and the container's name.

@@ -2,6 +2,8 @@
 
 A safety violation has the limit 0. A duration has a goal, and its default limit is ten times the goal, because a drill
 on a busy or distant cluster is not a benchmark. The flags of ``discovery drill`` can change the limits.
+
+"Lateness", as in the flag and the JSON key, is the eviction delay: how long an instance stays in DNS after its TTL.
 """
 
 from __future__ import annotations
@@ -216,7 +218,7 @@ def _summarize(items: Iterable[str], limit: int = 3) -> str:
 
 
 def _lateness(scenario: str, observations: Observations, limits: Limits) -> list[Measure]:
-    early = [
+    early_evictions = [
         f"{removal.service} at {removal.node}"
         for removal in observations.removals
         if removal.first is not None and removal.first < 0
@@ -229,7 +231,7 @@ def _lateness(scenario: str, observations: Observations, limits: Limits) -> list
         detail = f"still in DNS: {_summarize(remaining)}"
     last, limit = None if remaining else max(delays), limits.resolve(limits.lateness_s, goal)
     return [
-        _must_be_zero("early_evictions", "Services evicted before their TTL", early),
+        _must_be_zero("early_evictions", "Services evicted before their TTL", early_evictions),
         Measure("lateness", "Longest eviction delay after the TTL", last, "s", goal, limit, detail),
     ]
 

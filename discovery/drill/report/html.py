@@ -15,10 +15,11 @@ from discovery.drill.report.model import FAILED, PASSED, SKIPPED, Report, Result
 from discovery.drill.report.plot import to_svg
 from discovery.drill.report.text import format_limit, format_value
 
+_DURATION_KEYS: Final = ("write_gap", "dns_gap", "lateness")  # JSON keys: write pause, DNS pause, eviction delay
 NO_VALUE: Final = "\N{EN DASH}"
 VERDICT_LABELS: Final = {PASSED: "passed", FAILED: "FAILED", SKIPPED: "skipped"}
 CONTENT_SECURITY_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'"
-TILES: Final = (  # measure key, label, whether the value is a count
+TILES: Final = (  # the summary figures at the top: JSON key of the measure, label, whether the value is a count
     ("lost_writes", "acknowledged writes lost", True),
     ("wrong_answers", "wrong DNS answers", True),
     ("false_evictions", "healthy instances evicted", True),
@@ -100,7 +101,7 @@ dt { color: var(--ink); font-weight: 600; margin-top: 8px; } dd { margin: 0; }
 
 def to_html(report: Report) -> str:
     """Return the report as an HTML document."""
-    verdict = "interrupted" if report.called_off else PASSED if report.ok else FAILED
+    verdict = "interrupted" if report.interrupted else PASSED if report.ok else FAILED
     body = "\n".join([*_header(report), *_overview(report), *(part for r in report.results for part in _section(r))])
     return (
         '<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
@@ -116,7 +117,7 @@ def _header(report: Report) -> Iterator[str]:
     total, passed = len(report.executed), sum(result.verdict == PASSED for result in report.executed)
     yield '<p class="kicker">Failure drill</p>'
     scenarios = f"all {total} scenarios" if total > 1 else "the scenario"
-    if report.called_off:
+    if report.interrupted:
         yield f'<h1 class="{FAILED}"><span>✗</span> Interrupted: {passed} of {total} scenarios passed</h1>'
     elif report.ok:
         yield f'<h1 class="{PASSED}"><span>✓</span> The cluster passed {scenarios}</h1>'
@@ -161,9 +162,7 @@ def _overview(report: Report) -> Iterator[str]:
     for result in report.results:
         anchor = f'<a href="#{escape(result.name)}">{escape(result.title)}</a>'
         yield f'<tr><td>{anchor}</td><td class="{result.verdict}">{VERDICT_LABELS[result.verdict]}</td>'
-        yield "".join(
-            f'<td class="n">{escape(_worst(result, key))}</td>' for key in ("write_gap", "dns_gap", "lateness")
-        )
+        yield "".join(f'<td class="n">{escape(_worst(result, key))}</td>' for key in _DURATION_KEYS)
         yield f'<td class="n">{_violations(result)}</td></tr>'
     yield "</tbody></table></div>"
 
@@ -183,8 +182,8 @@ def _violations(result: Result) -> str:
 def _section(result: Result) -> Iterator[str]:
     yield f'<section id="{escape(result.name)}"><h2>{escape(result.title)} '
     yield f'<small class="{result.verdict}">{VERDICT_LABELS[result.verdict]}</small></h2>'
-    if result.story:
-        yield f"<p>{escape(result.story)}</p>"
+    if result.description:
+        yield f"<p>{escape(result.description)}</p>"
     if result.skipped:
         yield f'<p class="note">Skipped: {escape(result.skipped)}</p>'
     if result.failure:
@@ -204,7 +203,7 @@ def _caption(result: Result) -> Iterator[str]:
     assert result.timeline is not None
     yield '<figcaption><ol class="marks">'
     for mark in result.timeline.marks:
-        kind = "action" if mark.act else "event"
+        kind = "action" if mark.is_action else "event"
         yield f'<li class="{kind}"><b>{mark.at:.1f} s</b> {escape(mark.text)}</li>'
     yield '</ol><ul class="legend">'
     for kind, label in LEGEND:
@@ -248,5 +247,5 @@ def _footer(report: Report) -> str:
         "<dt>goal and limit</dt><dd>The goal is the target on an idle machine. A scenario fails if a value exceeds "
         "its limit, which is ten times the goal unless the operator set another.</dd></dl>"
         f"<p>discovery {escape(report.version)}; zone {escape(report.zone)}; fault injection: "
-        f"{escape(report.acting)}.</p></footer>"
+        f"{escape(report.injector)}.</p></footer>"
     )

@@ -1,6 +1,7 @@
 """The drill report as data: scenarios with their measures and timelines. No I/O.
 
-The field names of these classes are the keys of the JSON report and must not change.
+The field names of these classes are the keys of the JSON report, except for those in ``_JSON_KEYS``. The keys must not
+change.
 """
 
 from __future__ import annotations
@@ -26,6 +27,14 @@ PASSED: Final = "passed"
 FAILED: Final = "failed"
 SKIPPED: Final = "skipped"
 
+_JSON_KEYS: Final = {  # field name -> key in the JSON report, where they differ
+    "description": "story",
+    "injector": "acting",
+    "interrupted": "called_off",
+    "is_action": "act",
+    "leader_terms": "reigns",
+}
+
 
 @dataclass(frozen=True)
 class Timeline:
@@ -39,7 +48,7 @@ class Timeline:
         dns: by node, one of the ``DNS_*`` letters per bucket.
         down: by node, the intervals in which the drill had taken it down.
         marks: the actions and events.
-        reigns: the sequence of leaders.
+        leader_terms: the sequence of leaders.
     """
 
     seconds: float
@@ -49,7 +58,7 @@ class Timeline:
     dns: Mapping[str, str]
     down: Mapping[str, Sequence[Span]]
     marks: Sequence[Mark]
-    reigns: Sequence[LeaderTerm]
+    leader_terms: Sequence[LeaderTerm]
 
 
 @dataclass(frozen=True)
@@ -57,14 +66,14 @@ class Result:
     """The result of one scenario.
 
     Args:
-        story: the scenario's description; empty unless the scenario completed.
+        description: what the scenario did; empty unless the scenario completed.
         skipped: the reason why it was skipped; empty if it ran.
         failure: the error that prevented it from completing; empty if it completed.
     """
 
     name: str
     title: str
-    story: str
+    description: str
     measures: Sequence[Measure] = ()
     timeline: Timeline | None = None
     skipped: str = ""
@@ -85,10 +94,10 @@ class Report:
     Args:
         started: the start time in UTC (RFC 3339).
         nodes: the HTTP URL of each node.
-        acting: a description of the fault injector.
+        injector: a description of the fault injector.
         writes: the total number of acknowledged writes.
         answers: the total number of DNS answers.
-        called_off: whether the drill was interrupted.
+        interrupted: whether the drill was interrupted.
     """
 
     version: str
@@ -96,11 +105,11 @@ class Report:
     seconds: float
     nodes: Mapping[str, str]
     zone: str
-    acting: str
+    injector: str
     writes: int
     answers: int
     results: Sequence[Result] = field(default_factory=tuple)
-    called_off: bool = False
+    interrupted: bool = False
 
     @property
     def executed(self) -> list[Result]:
@@ -110,7 +119,9 @@ class Report:
     @property
     def ok(self) -> bool:
         """Whether at least one scenario ran, all that ran passed, and the drill was not interrupted."""
-        return bool(self.executed) and not self.called_off and all(result.verdict == PASSED for result in self.executed)
+        return (
+            bool(self.executed) and not self.interrupted and all(result.verdict == PASSED for result in self.executed)
+        )
 
     def worst(self, key: str) -> Measure | None:
         """Return the worst measure with the key ``key`` or ``key.NODE``: failures first, then the highest value."""
@@ -135,7 +146,7 @@ def _severity(measure: Measure) -> tuple[bool, float]:
 
 def to_json(report: Report) -> str:
     """Return the report as JSON, including the computed verdicts."""
-    document = asdict(report)
+    document = asdict(report, dict_factory=lambda fields: {_JSON_KEYS.get(name, name): value for name, value in fields})
     document["verdict"] = PASSED if report.ok else FAILED
     for result_json, result in zip(document["results"], report.results, strict=True):
         result_json["verdict"] = result.verdict
@@ -169,7 +180,7 @@ def build_timeline(observations: Observations, marks: Sequence[Mark], terms: Seq
         },
         {node: _relative_spans(outages, span) for node, outages in observations.outages.items()},
         [
-            Mark(mark.at - span.begin, mark.text, mark.act)
+            Mark(mark.at - span.begin, mark.text, mark.is_action)
             for mark in sorted(marks, key=_time)
             if span.contains(mark.at)
         ],

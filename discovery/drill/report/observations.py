@@ -12,7 +12,7 @@ from typing import Final
 
 FORMERR: Final = 1
 SERVFAIL: Final = 2
-NO_ANSWER: Final = -1
+NO_ANSWER: Final = -1  # used as the rcode of a query that timed out
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,11 +92,11 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """A timeline event. ``act`` is true for the drill's own actions and false for events in the cluster."""
+    """A timeline event. ``is_action`` is true for the drill's own actions and false for events in the cluster."""
 
     at: float
     text: str
-    act: bool = True
+    is_action: bool = True
 
 
 @dataclass(frozen=True, slots=True)

@@ -100,9 +100,11 @@ def _grid(timeline: Timeline, top: int, bottom: int) -> Iterator[str]:
 
 def _leaders(timeline: Timeline, top: int) -> Iterator[str]:
     yield _label("leader", top + 15)
-    nodes = sorted({term.leader for term in timeline.reigns if term.leader})
-    ends = [*(term.since for term in timeline.reigns[1:]), timeline.seconds]
-    for term, end in zip(timeline.reigns, ends, strict=False):  # `ends` has one element even if there are no terms
+    nodes = sorted({term.leader for term in timeline.leader_terms if term.leader})
+    ends = [*(term.since for term in timeline.leader_terms[1:]), timeline.seconds]
+    for term, end in zip(
+        timeline.leader_terms, ends, strict=False
+    ):  # `ends` has one element even if there are no terms
         left, right = x(timeline, term.since), x(timeline, end)
         kind = f"leader{nodes.index(term.leader) % 3}" if term.leader else "no-leader"
         name = term.leader or "no leader"
@@ -174,7 +176,7 @@ def _dns(timeline: Timeline, top: int) -> Iterator[str]:
 def _marks(timeline: Timeline, rows: Sequence[int], bottom: int) -> Iterator[str]:
     for number, (mark, row) in enumerate(zip(timeline.marks, rows, strict=True), 1):
         position, y = x(timeline, mark.at), row * BADGE_ROW_HEIGHT + 10
-        kind = "action" if mark.act else "event"
+        kind = "action" if mark.is_action else "event"
         yield f'<g class="{kind}"><line x1="{position}" y1="{y + 8}" x2="{position}" y2="{bottom}"/>'
         yield f'<circle cx="{position}" cy="{y}" r="8"/><text x="{position}" y="{y + 3.5}">{number}</text>'
         yield f"<title>{escape(format_mark(mark))}</title></g>"

@@ -19,9 +19,9 @@ def verdict(report: Report) -> str:
     """Return the overall verdict as one sentence."""
     total, passed = len(report.executed), sum(result.verdict == PASSED for result in report.executed)
     if not total:
-        return "Interrupted before any scenario ran." if report.called_off else "No scenario ran."
+        return "Interrupted before any scenario ran." if report.interrupted else "No scenario ran."
     tally = f"{passed} of {total} scenarios passed"
-    outcome = "INTERRUPTED" if report.called_off else "PASSED" if report.ok else "FAILED"
+    outcome = "INTERRUPTED" if report.interrupted else "PASSED" if report.ok else "FAILED"
     lost, wrong, evicted = (report.total(key) for key in ("lost_writes", "wrong_answers", "false_evictions"))
     return (
         f"{outcome}: {tally}; {lost} of {report.writes:,} acknowledged writes lost, "

@@ -160,7 +160,7 @@ def test_check_verifies_record_and_addresses(plugin: Plugin) -> None:
     other = PREVIOUS | {"ips": [{"address": "10.0.0.8/24"}]}
     exit_code, result = plugin("CHECK", prevResult=other)
     assert exit_code == 1
-    assert "registered as 10.0.0.7, but the container has 10.0.0.8" in result["msg"]
+    assert "ADD recorded the addresses 10.0.0.7, but the container has 10.0.0.8" in result["msg"]
     plugin("DEL")
     assert plugin("CHECK")[0] == 1
 

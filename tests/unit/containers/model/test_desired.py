@@ -118,7 +118,10 @@ def test_published_ports_use_host_address(host_ip: str, expected: str) -> None:
 
 
 def test_unpublished_port_is_an_error() -> None:
-    assert only_error(PUBLISHED, NetworkSettings={"Ports": {"80/tcp": None}}) == ("discovery.port", "must be published")
+    assert only_error(PUBLISHED, NetworkSettings={"Ports": {"80/tcp": None}}) == (
+        "discovery.port",
+        "must name a port that the container publishes",
+    )
 
 
 def test_ports_published_on_different_addresses_are_an_error() -> None:

@@ -43,7 +43,11 @@ def reply(answered: float, rcode: int = 0) -> Reply:
 
 
 def sample_timeline() -> Timeline:
-    marks = [Mark(102, "kill the leader n1"), Mark(102.2, "n2 is the leader (term 2)", act=False), Mark(99, "before")]
+    marks = [
+        Mark(102, "kill the leader n1"),
+        Mark(102.2, "n2 is the leader (term 2)", is_action=False),
+        Mark(99, "before"),
+    ]
     return build_timeline(
         observations(), marks, [LeaderTerm(50, "n1", 1), LeaderTerm(102.1, None, 1), LeaderTerm(102.2, "n2", 2)]
     )
@@ -71,7 +75,11 @@ def test_timeline_is_relative_and_limited_to_its_span() -> None:
         (2, "kill the leader n1"),
         (pytest.approx(2.2), "n2 is the leader (term 2)"),
     ]
-    assert [(round(term.since, 1), term.leader) for term in timeline.reigns] == [(0, "n1"), (2.1, None), (2.2, "n2")]
+    assert [(round(term.since, 1), term.leader) for term in timeline.leader_terms] == [
+        (0, "n1"),
+        (2.1, None),
+        (2.2, "n2"),
+    ]
     assert timeline.down == {"n1": [Span(2, 10)]}
 
 
@@ -114,10 +122,10 @@ def test_summary_strips_control_characters() -> None:
 
 
 def test_interrupted_drill_fails_in_every_format() -> None:
-    interrupted = replace(report(passed()), called_off=True)
+    interrupted = replace(report(passed()), interrupted=True)
     assert not interrupted.ok
     assert verdict(interrupted).startswith("INTERRUPTED: 1 of 1 scenarios passed; 0 of 100 acknowledged writes lost")
-    assert verdict(replace(report(), called_off=True)) == "Interrupted before any scenario ran."
+    assert verdict(replace(report(), interrupted=True)) == "Interrupted before any scenario ran."
     assert "Interrupted: 1 of 1 scenarios passed</h1>" in to_html(interrupted)
     document = json.loads(to_json(interrupted))
     assert (document["verdict"], document["called_off"]) == ("failed", True)
@@ -196,10 +204,10 @@ texts = (st.sampled_from(EVIL) | st.text(max_size=20)).map(lambda text: f"t{text
 def test_html_escapes_external_text(a: str, b: str, c: str, d: str) -> None:
     evil = Measure(a, b, 1, "s", 1, 0, c)
     timeline = replace(
-        sample_timeline(), marks=[Mark(1, d)], reigns=[LeaderTerm(0, a, 1)], dns={b: "r"}, down={b: [Span(0, 5)]}
+        sample_timeline(), marks=[Mark(1, d)], leader_terms=[LeaderTerm(0, a, 1)], dns={b: "r"}, down={b: [Span(0, 5)]}
     )
     result = Result(a, b, c, [evil], timeline, failure=d)
-    text = to_html(replace(report(result, replace(SKIPPED, skipped=c)), nodes={a: b}, zone=c, acting=d, version=a))
+    text = to_html(replace(report(result, replace(SKIPPED, skipped=c)), nodes={a: b}, zone=c, injector=d, version=a))
     plain = to_html(replace(report(Result("x", "x", "x", [evil], timeline, failure="x"), SKIPPED), nodes={"x": "x"}))
     outline = Outline(text)
     assert outline.open == []
