@@ -84,9 +84,10 @@ class Admin:
         if status.level < feature_levels.RECOVERY:
             raise Conflict(
                 f"changing an address needs feature level {feature_levels.RECOVERY}, but the cluster is at "
-                f"{status.level}; upgrade all members first, and give them the new address with --peer until then"
+                f"{status.level}; upgrade all members; until then, pass the new address to each with --peer"
             )
         for other in status.members:
+            # raft_mismatch is the address that the member advertises, if that differs from the stored one.
             if other.id != node and other.alive and same_address(other.raft_mismatch or other.raft, raft):
                 raise Conflict(f"{raft} is in use by {other.id}; each member needs its own address")
         self._check_size(node, raft)

@@ -1,4 +1,11 @@
-"""The asyncio task that drives the engine: step, send, sync, send the rest, resolve futures, and sleep until woken.
+"""The asyncio task that performs the I/O for the Raft engine, like the Ready loop of etcd's raft library.
+
+One iteration of its loop is a *pass*:
+
+1. Step the engine, and send the messages that need no sync (``Output.early``), such as appends.
+2. Write and sync the log.
+3. Send the messages that had to wait for the sync (``Output.late``): votes and acknowledgments.
+4. Resolve the futures of finished writes, leadership confirmations and reads, and sleep until the next event.
 
 Durability depends on this order, which :mod:`.protocol.types` specifies. Blocking work runs in threads: one writes the
 log, and others write and load snapshots. An exception in a pass or a failed sync ends the process at once with
@@ -125,7 +132,7 @@ class Driver:
         self._jobs: set[asyncio.Future[object]] = set()
         self._wakeup = asyncio.Event()
         self._stopping = False
-        self._epochs: dict[str, int] = {}
+        self._epochs: dict[str, int] = {}  # per peer; incremented at each connect and disconnect
         self._pass_waiters: list[asyncio.Future[None]] = []
         self._task: asyncio.Task[None] | None = None
         self.after_pass: Callable[[], None] = _noop
@@ -176,15 +183,15 @@ class Driver:
         self._wakeup.set()
 
     def connected(self, peer: str, incarnation: str = "") -> None:
-        """Report a new connection to a node of this cluster."""
+        """Report a new connection to a node of this cluster. ``incarnation`` is the id of its data directory."""
         self._epochs[peer] = self._epochs.get(peer, 0) + 1
         self._engine.connected(peer, incarnation)
         self._wakeup.set()
 
-    def disconnected(self, peer: str, hint: bool) -> None:
-        """Report a lost connection."""
+    def disconnected(self, peer: str, closed_by_peer: bool) -> None:
+        """Report a lost connection. If the peer closed it, its process may be dead."""
         self._epochs[peer] = self._epochs.get(peer, 0) + 1
-        self._engine.disconnected(peer, hint)
+        self._engine.disconnected(peer, closed_by_peer)
         self._wakeup.set()
 
     # -- the loop ---------------------------------------------------------------------------------------------------

@@ -1,6 +1,9 @@
 """The local view of the cluster: the node's identity, the peers' announcements, and the addresses to dial.
 
-This module applies the rules of :mod:`.protocol.bootstrap` and maintains the identity in the data directory.
+This module applies the rules of :mod:`.protocol.bootstrap` and maintains the identity in the data directory. An
+*announcement* is the metadata that a node sends to its peers: its ids, addresses, version and member list. An
+*incarnation* is the random id of a data directory. A node is *fenced off* (disabled) when it learns that ``discovery
+recover`` has replaced its cluster.
 """
 
 from __future__ import annotations
@@ -71,10 +74,10 @@ class Membership:
         self.peer_versions: dict[str, tuple[int, str]] = {}
         """The feature level and version that each peer last announced, whether or not it is still connected."""
         self.active = self.identity.configuration()
-        self._newer_members: tuple[tuple[str, str, str], ...] = ()
+        self._newer_members: tuple[tuple[str, str, str], ...] = ()  # from a peer whose log is ahead of this node's
         self._newer_index = 0
         self.has_backup = self.starts_empty = False
-        """See :class:`Announcement`."""
+        """Whether this node has a backup to restore, and whether it is known that no member has one."""
         self.replaced = False
         """Whether another data directory now has this node's id. Two nodes with one id must not dial the same peers."""
 
@@ -273,7 +276,7 @@ class Membership:
         try:
             announcement = decode_announcement(data) if isinstance(data, bytes) else data
         except Refused as error:
-            _log.warning("ignoring an invalid announcement: peer %s %s", peer, error)
+            _log.warning("ignoring invalid node metadata from peer %s: %s", peer, error.__cause__)
             return
         if announcement.node == peer:
             self._rejected_reason = ""
@@ -336,7 +339,7 @@ class Membership:
         )
 
     def ignore_copy(self, copy: Announcement) -> None:
-        """Keep a recovered copy from fencing off this node later, when its original is down."""
+        """Record a cluster recovered from a copy of a running member, so that it cannot fence off this node."""
         if self.is_new_copy(copy):
             copies = (*self.identity.copies, copy.cluster)[-_COPIES_MAX:]
             self.identity = msgspec.structs.replace(self.identity, copies=copies)
@@ -408,7 +411,10 @@ class Membership:
         return True
 
     def accepts(self, peer: str) -> bool:
-        """Return whether a connected peer belongs to this cluster. Log once why it is not a member."""
+        """Return whether to deliver a connected peer's messages. If it is not a member, log the reason once.
+
+        See :data:`.protocol.bootstrap.PeerKind` for the kinds of peers.
+        """
         kind, reason = classify_peer(self.identity, self.announcements[peer])
         if kind == "member":
             self._rejection_reasons.pop(peer, None)
@@ -424,8 +430,11 @@ class Membership:
         """Describe what this node needs to become a member. The text follows "waiting for"."""
         missing = set(self.configured) - set(self.announcements) - {self.node}
         if missing and not any(peer.cluster for peer in self.announcements.values()):
-            return self._rejected_reason or f"peers {format_ids(missing)} to bootstrap the cluster"
-        return "; ".join(sorted(self._rejection_reasons.values())) or "the cluster to be bootstrapped"
+            if not self._rejected_reason:
+                return f"peers {format_ids(missing)} to bootstrap the cluster"
+            return f"cluster membership: {self._rejected_reason}"
+        reasons = "; ".join(sorted(self._rejection_reasons.values()))
+        return f"cluster membership: {reasons}" if reasons else "the cluster to be bootstrapped"
 
     def warn_about_peer_options(self) -> None:
         """Log how ``--peer`` differs from the stored members, with the remedy for each kind of difference."""

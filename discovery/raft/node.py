@@ -1,7 +1,10 @@
 """The public interface of the package: one cluster member with its data directory, connections and engine.
 
-There is no engine until the cluster is bootstrapped (:mod:`.protocol.bootstrap`). Until then, operations that need one
-raise :class:`NotApplied` with the reason.
+The *engine* (:mod:`.core.engine`) is the Raft algorithm, and the *driver* (:mod:`.driver`) performs its I/O. There is
+no engine until the cluster is bootstrapped (:mod:`.protocol.bootstrap`). Until then, operations that need one raise
+:class:`NotApplied` with the reason.
+
+A *round* is a numbered Raft heartbeat that a majority acknowledges, which proves that the leader still leads.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Peer management: connects the transport to the membership, the engine and the RPC layer.
 
-It classifies each peer by its announcement (:mod:`.protocol.bootstrap`). After each pass it follows the engine's
-configuration to decide which peers to dial, what to announce and what to store. Only the engine decides which peers
-count toward a quorum.
+It classifies each peer by its *announcement*, the node metadata sent in the handshake (:mod:`.protocol.bootstrap`).
+After each *pass* (iteration of the driver's loop) it follows the engine's configuration to decide which peers to dial,
+what to announce and what to store. Only the engine decides which peers count toward a quorum.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class PeerManager:
         self.running: tuple[Engine, Driver] | None = None
         self.accepted: set[str] = set()
         """The connected nodes of this cluster. Only their messages reach the engine and the RPC handlers."""
-        self._empty_peers: set[str] = set()
+        self._empty_peers: set[str] = set()  # connected nodes whose data directory belongs to no cluster yet
         self._last_configurations: tuple[Configuration, Configuration] | None = None
         self._stored_identity = members.identity
         self._store_task: asyncio.Task[None] | None = None
@@ -94,7 +94,9 @@ class PeerManager:
 
     def duplicate_reason(self, announcement: Announcement) -> str:
         """Return why a second node with the id of a connected peer is rejected, or "" to accept it."""
-        if self._members.is_new_copy(announcement):  # or a real survivor whose old connection has not timed out yet
+        # The peer may be a recovered copy of a running member, or the recovered member itself, whose old connection
+        # has not timed out yet. Only in the first case does the old connection respond to a ping.
+        if self._members.is_new_copy(announcement):
             ping = self.rpc.request(announcement.node, _PING_RPC, b"", _PING_TIMEOUT_S)
             ping.add_done_callback(lambda _: self._on_original_pinged(announcement, ping))
         return self._members.duplicate_reason(announcement)
@@ -107,7 +109,10 @@ class PeerManager:
             self._reevaluate()
 
     def rejected_by_peer(self, announcement: Announcement) -> None:
-        """Handle a peer that has another node with this id. This is how a replaced node learns of its removal."""
+        """Handle a rejection by a peer, which may know another node with this id.
+
+        This is how a replaced node learns of its removal.
+        """
         self._members.on_rejected(announcement)
         self._reevaluate()
 
@@ -118,7 +123,7 @@ class PeerManager:
         self._announce(peer)  # the handshake may have started before this node became a member
         self._reevaluate()
 
-    def peer_disconnected(self, peer: str, hint: bool) -> None:
+    def peer_disconnected(self, peer: str, closed_by_peer: bool) -> None:
         """Handle a lost connection."""
         _log.info("peer %s disconnected", peer)
         self._members.on_disconnected(peer)
@@ -126,7 +131,7 @@ class PeerManager:
         if peer in self.accepted | self._empty_peers and self.running is not None:
             self.accepted.discard(peer)
             self._empty_peers.discard(peer)
-            self.running[1].disconnected(peer, hint)
+            self.running[1].disconnected(peer, closed_by_peer)
 
     def peer_message(self, peer: str, message: messages.Message) -> None:
         """Dispatch a message. Apart from announcements, only messages from accepted peers are delivered."""

@@ -1,7 +1,8 @@
-"""Timeouts for callers that wait for a result from the engine.
+"""Timeouts for callers that wait for a result from the Raft engine.
 
-The engine enforces deadlines only during a pass, and no pass ends while the disk hangs. This module is the backstop. It
-uses one timer for all callers, because a timer per call would cost more than appending the write to the log.
+The engine enforces deadlines only when the driver steps it, and the driver is blocked while the disk hangs. This module
+fails the calls in that case. It uses one timer for all callers, because a timer per call would cost more than appending
+the write to the log.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ class Survivor:
             raise CorruptData(f"{disk.path}: the log is missing; recover another node, or restore a backup")
         self._snapshots = SnapshotStore(disk)
         self.store, self.configuration = self._replay()
-        if not self.store.history:
+        if not self.store.history:  # the history id is empty until the cluster's state is initialized
             raise ConfigError(f"{directory.path} {_NO_STATE}")
         self.uncommitted = self._wal[-1][1] - self._wal.getRaftCommitIndex()
 
@@ -113,7 +113,10 @@ class Survivor:
         )
 
     def unfence(self) -> None:
-        """Return a fenced node to its old cluster. This is safe for Raft: fencing changes neither log nor votes."""
+        """Return a node that another node's recovery fenced off (disabled) to its old cluster.
+
+        This is safe for Raft, because fencing changes neither the log nor the vote.
+        """
         self._directory.store(replace(self.identity, fenced_by="", removed_at=0))
 
     def _copy_to(self, copy: Path) -> None:
@@ -152,6 +155,7 @@ class Survivor:
     def _write_state(self, configuration: Configuration) -> None:
         """Write a snapshot past the end of the log and restart the log there, so that new members get the snapshot."""
         wal = self._wal
+        # A new history id tells clients that the revisions they know are no longer valid.
         store = with_new_history(self.store, secrets.token_hex(8), time.time_ns() // 1_000_000)
         wal.term, wal.voted_for = max(wal.term, wal[-1][2]) + 1, None
         job = SaveSnapshot(configuration.index, wal.term, store.snapshot().chunks, configuration)

@@ -40,7 +40,7 @@ def status(
 ) -> RaftStatus:
     """Return the role, term, indices and members as this node sees them."""
     leader, leaderless_s = engine.leader, engine.leaderless_s
-    if disk.stalled:  # no pass has run since the stall, so the last known leader may be outdated
+    if disk.stalled:  # the driver has been blocked since the stall began, so the last known leader may be outdated
         leader, leaderless_s = None, max(leaderless_s, disk.stalled_s)
     peers = list(engine.peers)
     if members.node in members.active.members:

@@ -4,6 +4,10 @@ Only one change is in progress at a time (hazard 15). A change is rejected while
 until the no-op of the term is applied. A node is added as a learner, which does not affect the quorum. A second entry
 promotes it once a full catch-up round takes less than an election timeout (Raft dissertation, section 4.2.1). A leader
 never removes itself.
+
+A *pass* is one step of the engine, followed by at most one log sync. ``frozen.now`` is the monotonic time at the start
+of the pass. An *incarnation* is the random id of a node's data directory. Hazard numbers refer to
+``docs/internals/raft.md``.
 """
 
 from __future__ import annotations
@@ -41,7 +45,7 @@ class ConfChanges:
     def __init__(self, core: Core, settings: Settings) -> None:
         self._core, self._settings = core, settings
         self._waiting: list[tuple[Hashable, int]] = []
-        self._catch_up_rounds: dict[str, tuple[int, float]] = {}
+        self._catch_up_rounds: dict[str, tuple[int, float]] = {}  # per learner: (index to reach, start time)
         self._awaited_since: dict[str, float] = {}
         self.empty_nodes: dict[str, str] = {}
         """The incarnation, by id, of each connected node that has an empty data directory."""
@@ -218,7 +222,7 @@ class LeadershipTransfer:
 
     def __init__(self, core: Core, settings: Settings) -> None:
         self._core, self._settings = core, settings
-        self._target: tuple[str, float, bool] | None = None
+        self._target: tuple[str, float, bool] | None = None  # (peer, deadline, whether Campaign was sent)
 
     @property
     def active(self) -> bool:

@@ -3,6 +3,8 @@
 This is safe because votes and acknowledgments are sent only after a sync, and there is none while the log is blocked.
 Received entries may be buffered in memory and applied up to the leader's commit index, because a majority that excludes
 this node has them on disk. A crash loses nothing that this node has acknowledged.
+
+A *pass* is one step of the engine, followed by at most one log sync. The log is *blocked* while it cannot be written.
 """
 
 from __future__ import annotations
@@ -61,9 +63,9 @@ class DiskFullHandler:
             self._proposals.reject_queued(DiskFull(self._disk_space.cause))
 
     def on_append(self, peer: str, message: AppendEntries) -> None:
-        """Buffer entries up to a limit.
+        """Handle an append while the log cannot be written: buffer its entries in memory, up to a limit.
 
-        A node that falls behind forgets the leader, so that its reads show as stale.
+        A node that falls behind forgets the leader, so that its reads are marked as stale.
         """
         core = self._core
         if not self._disk_space.try_buffer(sum(len(entry[0]) for entry in message.entries)):

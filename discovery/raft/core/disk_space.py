@@ -1,8 +1,12 @@
 """Tracking of writes that failed because the disk is full, and their retry schedule. No I/O.
 
-Three things need space. If the *log* is blocked, the node sends no votes or acknowledgments, does not lead, and only
-follows. If it cannot *save* a snapshot it cannot compact its log, and if it cannot *receive* one it cannot catch up. In
-those two cases it still votes but does not lead. In all three it rejects writes from its clients.
+Three kinds of write need space:
+
+* ``log``: if it fails, the node sends no votes or acknowledgments.
+* ``save``: if writing a local snapshot fails, the node cannot compact its log. It still votes.
+* ``receive``: if storing the leader's snapshot fails, the node cannot catch up. It still votes.
+
+In all three cases the node does not lead, and it rejects writes from its clients.
 """
 
 from __future__ import annotations

@@ -10,6 +10,10 @@ The order within a pass is fixed, and each step depends on the previous one:
 4. Handle confirmation rounds, reads, snapshots and forwarding.
 5. Return the output. Appends may be sent before the sync because their term is already durable. Votes and
    acknowledgments must wait for the sync.
+
+``early`` messages are sent before the sync, and ``late`` messages after it. A *round* is a numbered heartbeat that
+confirms leadership (:mod:`.read_index`). A *token* is the caller's handle for a result. An *incarnation* is the random
+id of a node's data directory. Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
 from __future__ import annotations
@@ -193,9 +197,9 @@ class Engine:
         """Request a membership change (leader only). The result appears in ``Output.resolved``."""
         self._inbox.append((self._changes.submit, (token, change)))
 
-    def disconnected(self, peer: str, hint: bool = True) -> None:
-        """Queue a lost connection. ``hint`` means that the peer closed it, so its process may be dead."""
-        self._inbox.append((self._on_disconnected, (peer, hint)))
+    def disconnected(self, peer: str, closed_by_peer: bool = True) -> None:
+        """Queue a lost connection. If the peer closed it, its process may be dead."""
+        self._inbox.append((self._on_disconnected, (peer, closed_by_peer)))
 
     def propose(self, token: Hashable, command: bytes, deadline: float, term: int | None = None) -> None:
         """Replicate a command. The result appears in ``Output.resolved``."""
@@ -396,7 +400,7 @@ class Engine:
         log_blocked = self._disk_space.log_blocked
         batch = self._take_batch()
         self._batch_pending = batch is not None
-        if log_blocked:  # early messages are a follower's requests, which promise nothing
+        if log_blocked:  # the early messages are still sent: they are a follower's requests and promise nothing
             late = late if self._batch_pending else []
             core.last_ack = None
         elif core.hard_state_changed:  # even an append would carry a term that a crash could undo
@@ -544,16 +548,16 @@ class Engine:
             size += len(item[1]) + entries.ITEM_BYTES
         return [tuple(part) for part in parts]
 
-    def _on_disconnected(self, peer: str, hint: bool) -> None:
+    def _on_disconnected(self, peer: str, closed_by_peer: bool) -> None:
         core = self._core
         self._changes.empty_nodes.pop(peer, None)
         if core.links.pop(peer, None) is None:
             return
         core.mark_disconnected(core.peer(peer))
         self._reads.reset_request(peer)
-        if core.state != LEADER and core.leader == peer and hint:
-            # A closed connection is the fastest sign of a killed process. It is only a hint: a node that still receives
-            # the leader's heartbeats rejects the pre-vote.
+        if core.state != LEADER and core.leader == peer and closed_by_peer:
+            # A closed connection is the fastest sign of a killed process. If the leader is alive after all, the nodes
+            # that still receive its heartbeats reject the pre-vote.
             core.leader_contact_at = float("-inf")
             self._prevote.start_soon()
 

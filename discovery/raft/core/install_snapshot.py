@@ -3,6 +3,9 @@
 The order matters. A job syncs and renames the file. The state and the log then change in one pass, and the
 acknowledgment is sent after that pass's sync. :func:`reconcile` repairs a crash in between at the next start: the
 snapshot takes precedence over a log that lacks its last entry.
+
+A *pass* is one step of the engine, followed by at most one log sync. A *job* is blocking work that the driver runs in a
+thread. Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ class SnapshotInstaller:
         self._offset = 0
         self._installing: InstallSnapshot | None = None
         self._sender = ""
-        self._missed: tuple[str, int, int] | None = None
+        self._missed: tuple[str, int, int] | None = None  # (leader, index, size) of a transfer that did not fit
         self._jobs: list[Job] = []
 
     @property
@@ -82,7 +85,7 @@ class SnapshotInstaller:
             self._discard()
 
     def request_resend(self) -> bool:
-        """Ask the leader to restart an aborted transfer if there now seems to be space; return whether it did."""
+        """Ask the leader to restart an aborted transfer if there now seems to be space. Return whether it was asked."""
         if self._missed is None:
             return False
         peer, index, size = self._missed

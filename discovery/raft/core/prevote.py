@@ -2,6 +2,9 @@
 
 A node that cannot win must not raise the term, because that would depose a healthy leader. PySyncObj campaigns whenever
 its election deadline has passed, so this module postpones the deadline until a majority grants the current attempt.
+
+A *pass* is one step of the engine, followed by at most one log sync. ``frozen.now`` is the monotonic time at the start
+of the pass. Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
 from __future__ import annotations

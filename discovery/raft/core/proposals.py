@@ -8,6 +8,8 @@ A caller always learns whether its command was applied, was not applied, or has 
   be applied. It is then proposed again under a new wire id, within its deadline.
 * A refusal is conclusive only if it covers every copy sent. A copy sent on a lost connection may be in the log.
 * An installed snapshot hides which commands it contains, so those that it may contain get OutcomeUnknown.
+
+Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
 from __future__ import annotations
@@ -216,7 +218,7 @@ class Proposals:
             self._queue.appendleft(proposal)
         else:
             self._resolve(
-                proposal, NotApplied(f"the leadership of term {proposal.bound_term} ended before it was applied")
+                proposal, NotApplied(f"the leadership of term {proposal.bound_term} ended before the write was applied")
             )
 
     def _resolve(self, proposal: Proposal, result: object) -> None:
@@ -229,7 +231,7 @@ class Proposals:
         self.resolved.append((proposal.token, result))
 
     def _remove_from_slot(self, proposal: Proposal) -> None:
-        """Release a resolved command now instead of at its deadline, which is a day away for an eviction."""
+        """Release a resolved command now instead of at its deadline, which can be as much as a day away."""
         slot = _slot(proposal)
         slot_proposals = self._slots.get(slot)
         if slot_proposals is not None:

@@ -3,6 +3,8 @@
 The leader stamps a round number on its appends, and followers echo it in the same term. A majority of echoes intersects
 every majority of votes, so no later leader was elected before the round started. This does not depend on clocks. One
 round is in flight at a time, and it serves all waiters that arrived before it started.
+
+A *token* is the caller's handle for a result.
 """
 
 from __future__ import annotations

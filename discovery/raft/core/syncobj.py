@@ -12,6 +12,9 @@ quorum. This subclass replaces the rest. Hazard numbers refer to ``docs/internal
 
 ``_SyncObj__name`` is Python's mangled spelling of the base class's ``__name``. Defining it here overrides it in the
 base class too. A property intercepts every assignment that the base class makes, so none can be missed.
+
+A *pass* is one step of the engine, followed by at most one log sync. ``outbox.early`` is sent before that sync, and
+``outbox.late`` after it. An *incarnation* is the random id of a node's data directory.
 """
 
 from __future__ import annotations
@@ -116,7 +119,7 @@ class Core(SyncObj):  # type: ignore[misc]
         # The stored commit index may point past entries that were lost in a crash (hazard 6).
         self._commit = max(1, min(wal.getRaftCommitIndex(), self.last_index))
         self._votes: set[str] = set()
-        self._discounted: set[Node] = set()
+        self._discounted: set[Node] = set()  # peers already credited by discount_stall()
         self._update_voters()
 
     # -- members (hazards 15 and 22) --------------------------------------------------------------------------------

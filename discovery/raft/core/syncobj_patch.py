@@ -3,6 +3,8 @@
 The library looks up its module globals ``monotonicTime``, ``random`` and ``pickle`` on each call, so they can be
 replaced from outside. Time is frozen for one pass of one engine. All decisions in the pass see the same time, and a
 simulation can choose it. Private names are used only in :mod:`.syncobj`.
+
+A *pass* is one step of the engine, followed by at most one log sync.
 """
 
 from __future__ import annotations

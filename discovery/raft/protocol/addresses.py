@@ -11,7 +11,7 @@ def same_address(first: str, second: str) -> bool:
     return _parse(first) == _parse(second)
 
 
-@lru_cache(maxsize=256)  # each status() checks every member, and each Consul read calls it
+@lru_cache(maxsize=256)  # called for every member in each status(), which every Consul API read calls
 def is_mismatch(stored: str, advertised: str) -> bool:
     """Return whether the advertised address contradicts the stored one.
 

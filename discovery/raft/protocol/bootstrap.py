@@ -5,6 +5,8 @@ the same cluster id from the (id, incarnation) pairs, so no vote is needed (guar
 
 A crash during bootstrap is harmless. A bootstrapped node announces its members, and an empty node that finds its own
 (id, incarnation) among them joins. Any other node waits until it is added (:mod:`discovery.raft.core.conf_change`).
+
+An *incarnation* is the random id of a node's data directory, and a node is *empty* until it belongs to a cluster.
 """
 
 from __future__ import annotations
@@ -21,9 +23,12 @@ from discovery.raft.protocol.identity import Identity
 
 
 class Announcement(msgspec.Struct, frozen=True, array_like=True):
-    """A node's description of itself. It is sent in the handshake, and again whenever the membership changes.
+    """A node's metadata. It is sent in the handshake, and again whenever the membership changes.
 
     Args:
+        incarnation: the random id of its data directory.
+        cluster: its cluster id; empty before bootstrap.
+        zone: the DNS zone that it serves.
         configured: its sorted ``--peer`` ids, including its own.
         members: sorted (id, incarnation, Raft address) triples; empty before bootstrap.
         raft, http: its advertised addresses.
@@ -109,7 +114,10 @@ def bootstrap_cluster(
 
 
 def join_cluster(identity: Identity, peer: Announcement) -> Identity | None:
-    """Return the identity after joining a peer's cluster, or ``None`` unless both incarnations are its members."""
+    """Return the identity after joining a peer's cluster.
+
+    Return ``None`` unless the peer lists both itself and this node as members, with their current incarnations.
+    """
     if identity.bootstrapped or not peer.cluster or peer.zone != identity.zone:
         return None
     members = {

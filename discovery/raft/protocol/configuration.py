@@ -3,6 +3,8 @@
 Each membership entry (``0x02 | msgpack``) holds a complete configuration, and a snapshot stores one before the state.
 Snapshot and log together thus define the members (Raft dissertation, section 4.1). A configuration takes effect as soon
 as its entry is *in the log*. Consecutive configurations differ by at most one voter, so their majorities overlap.
+
+An *incarnation* is the random id of a node's data directory. Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
 from __future__ import annotations
@@ -107,7 +109,7 @@ class Configuration(msgspec.Struct, frozen=True):
             if lost_data:
                 raise Conflict(f"{change.node} has lost its data directory: remove it, then add it")
             raise Conflict(
-                f"{change.node} is a member already, at {member.raft}: to change its address, use `discovery members "
+                f"{change.node} is already a member, at {member.raft}: to change its address, use `discovery members "
                 f"update`; to replace it, remove it, then add it"
             )
         if len(self.members) >= limits.PEERS_MAX:
@@ -291,9 +293,8 @@ class ConfigurationHistory:
 
     def truncate(self, index: int) -> bool:
         """Drop the configurations from ``index`` on, and return whether the active one changed."""
-        remaining = [configuration for configuration in self._history if configuration.index < index] or self._history[
-            :1
-        ]
+        earlier = [configuration for configuration in self._history if configuration.index < index]
+        remaining = earlier or self._history[:1]
         changed = len(remaining) != len(self._history)
         self._history = remaining
         return changed

@@ -2,6 +2,9 @@
 
 A regular entry packs many callers' commands: ``0x00 | log time, u64 ms | msgpack [[wire id, command], ...]``. A no-op
 is the single byte ``0x01``. The first byte is PySyncObj's command type.
+
+*Log time* is the leader's timestamp on an entry. A *wire id* matches a command to the caller that proposed it. Hazard
+numbers refer to ``docs/internals/raft.md``.
 """
 
 from __future__ import annotations
@@ -77,9 +80,9 @@ _NS_PER_S: Final = 1_000_000_000
 class LogClock:
     """The leader's source of log time, which follows the wall clock at a limited rate.
 
-    Between two entries, log time moves toward the wall clock by at least 3/4 and at most 5/4 of the elapsed time,
-    regardless of the number of entries. It never decreases, and it keeps advancing when the wall clock is behind. With
-    a wall clock far ahead, ten minutes of log time still take at least eight minutes. See
+    Between two entries, log time advances by 3/4 to 5/4 of the elapsed time, slewing toward the wall clock. The number
+    of entries makes no difference. It never decreases, and it keeps advancing when the wall clock is behind. With a
+    wall clock far ahead, ten minutes of log time still take at least eight minutes. See
     ``docs/decisions/010-log-time.md``.
     """
 

@@ -12,6 +12,7 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     """The content of ``identity.json``. ``cluster`` and ``members`` are empty until the cluster is bootstrapped.
 
     Args:
+        incarnation: a random id that is created with the data directory.
         members, former: from the last configuration that this node applied; the snapshot and log take precedence.
         index: the log index of that configuration; 0 for the initial one.
         removed_at: the index of the configuration that removed this node, as reported by other nodes; 0 if none.
@@ -45,6 +46,6 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     def configuration(self) -> Configuration:
         """Return the configuration that applies until the log or a snapshot holds one.
 
-        It has the base level: entries before the one that raised the level were applied that way on every node.
+        It has the lowest feature level, because every node applied the log at that level until an entry raised it.
         """
         return Configuration(dict(sorted(self.members.items())), self.former, self.index)

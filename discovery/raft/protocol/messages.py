@@ -4,6 +4,9 @@ Every Raft message carries the sender's ``term`` (hazards 10 and 16). A receiver
 newer one. Messages are plain data decoded by schema, so they cannot execute code.
 
 A frame is ``u32 big endian length | msgpack``. The transport's handshake frames precede these on a connection.
+
+A *round* is a numbered heartbeat that confirms leadership, and a *wire id* identifies one proposal. Hazard numbers
+refer to ``docs/internals/raft.md``.
 """
 
 from __future__ import annotations
@@ -76,7 +79,7 @@ class ResponseVote(msgspec.Struct, frozen=True, array_like=True, tag="voted"):
 
 
 class PreVote(msgspec.Struct, frozen=True, array_like=True, tag="prevote"):
-    """A request to say whether the receiver would vote for the sender in ``next_term`` (dissertation, section 9.6)."""
+    """A query whether the receiver would vote for the sender in ``next_term`` (Raft dissertation, section 9.6)."""
 
     term: Number
     next_term: Number
@@ -198,7 +201,6 @@ Message = RaftMessage | AppRequest | AppResponse
 _encoder: Final = msgspec.msgpack.Encoder()
 _decoder: Final = msgspec.msgpack.Decoder(Message)
 _LENGTH: Final = struct.Struct(">I")
-LENGTH_BYTES: Final = _LENGTH.size
 
 
 def encode(message: Message) -> bytes:
@@ -228,33 +230,3 @@ def frame(payload: bytes) -> bytes:
     if len(payload) > limits.PEER_FRAME_BYTES_MAX:
         raise InvalidInput(f"a peer frame of {len(payload)} bytes exceeds the limit of {limits.PEER_FRAME_BYTES_MAX}")
     return _LENGTH.pack(len(payload)) + payload
-
-
-class FrameDecoder:
-    """A splitter of a byte stream into payloads. Between calls it buffers less than one frame."""
-
-    def __init__(self, bytes_max: int = limits.PEER_FRAME_BYTES_MAX) -> None:
-        self._bytes_max = bytes_max
-        self._buffer = bytearray()
-
-    def feed(self, data: bytes) -> list[bytes]:
-        """Add received bytes and return the payloads that are now complete, in order.
-
-        Raises:
-            InvalidInput: a length exceeds the limit; close the connection.
-        """
-        buffer = self._buffer
-        buffer += data
-        payloads, offset = [], 0
-        while len(buffer) - offset >= LENGTH_BYTES:
-            (length,) = _LENGTH.unpack_from(buffer, offset)
-            if length > self._bytes_max:
-                raise InvalidInput(f"a peer announced a frame of {length} bytes; the limit is {self._bytes_max}")
-            end = offset + LENGTH_BYTES + length
-            if end > len(buffer):
-                break
-            payloads.append(bytes(memoryview(buffer)[offset + LENGTH_BYTES : end]))
-            offset = end
-        if offset:
-            del buffer[:offset]
-        return payloads

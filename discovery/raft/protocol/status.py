@@ -29,6 +29,8 @@ class EngineStatus(msgspec.Struct, frozen=True):
     """The Raft state of this node.
 
     Args:
+        ready: whether it leads and has applied the no-op of its term.
+        waiting: the number of proposals that have no outcome yet.
         leaderless_s: seconds since a leader was last known; 0 if one is known.
         full: the disk-full error that blocks this node; empty if there is none.
         member_role: this node's role in its active configuration.

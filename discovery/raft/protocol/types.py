@@ -19,6 +19,9 @@ If it raises anything else, the driver ends the process at once.
 
 Events (:meth:`EngineAPI.receive`, ``connected``, ``disconnected``, ``propose``, ``confirm``, ``read_index``,
 ``job_done``) are only queued. They may arrive at any time, even during the sync, and each requires another pass.
+
+A *round* is a numbered heartbeat that confirms leadership. A *token* is the caller's handle for a result. An
+*incarnation* is the random id of a node's data directory. Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
 from __future__ import annotations
@@ -275,7 +278,7 @@ class Settings(msgspec.Struct, frozen=True):
     Args:
         append_period_s: the leader's heartbeat interval.
         fallback_s: a leader steps down after this long without responses from a majority.
-        hint_min_s, hint_max_s: the delay before a pre-vote when the leader's connection closes.
+        hint_min_s, hint_max_s: the delay before a pre-vote when a closed connection hints that the leader is dead.
         retry_min_s, retry_max_s: the delay between pre-vote attempts.
         stall_s: a pass that is this late counts as a local stall, not as silence of the peers.
         transfer_s: the timeout of a leadership transfer.
@@ -353,8 +356,8 @@ class EngineAPI(Protocol):
     def members(self) -> tuple[Configuration, Configuration]:
         """Return the active configuration and the applied one."""
 
-    def disconnected(self, peer: str, hint: bool = True) -> None:
-        """Report a lost connection. ``hint`` means that the peer closed it, so its process may be dead."""
+    def disconnected(self, peer: str, closed_by_peer: bool = True) -> None:
+        """Report a lost connection. If the peer closed it, its process may be dead."""
 
     def propose(self, token: Hashable, command: bytes, deadline: float, term: int | None = None) -> None:
         """Replicate a command. The result appears in ``Output.resolved`` under ``token``.

@@ -8,6 +8,8 @@ A file ``snapshot-INDEX-TERM`` has this layout, big endian::
 
 A transfer between nodes also carries the SHA-256 of the file. An unreadable snapshot stops the node (hazard 8), because
 a node with a silently empty state could become the leader.
+
+Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
 from __future__ import annotations
@@ -162,7 +164,7 @@ class Receiver(_PartialFile):
         """
         if (self._size, self._sha.digest()) != self._expected:
             self.discard()
-            raise CorruptData(f"the snapshot at {self._index} arrived damaged (size or digest); it must be sent again")
+            raise CorruptData(f"snapshot {self._index} arrived damaged (wrong size or digest); it must be resent")
         try:
             _verify(self._disk, self._temporary, self._index, self._term, self._size)
         except CorruptData:

@@ -15,6 +15,8 @@ Contract:
   that the kernel has dropped.
 * :meth:`Wal.open` does not trust the page cache. It rewrites and syncs the last batch, whose sync may have failed.
 * Only reads are allowed between :meth:`Wal.take` and the end of :meth:`Wal.write`, which may run in another thread.
+
+Hazard numbers refer to ``docs/internals/raft.md``.
 """
 
 from __future__ import annotations

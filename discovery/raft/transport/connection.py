@@ -74,7 +74,7 @@ class Connection(asyncio.Protocol):
             )
             return
         if self._owner.certificate_error:
-            self._refuse(f"is rejected because this node has no valid certificate: {self._owner.certificate_error}")
+            self._refuse(f"cannot connect because this node has no valid certificate: {self._owner.certificate_error}")
             return
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(limits.PEER_HANDSHAKE_S_MAX, self._refuse, "did not finish the handshake in time")
@@ -93,7 +93,7 @@ class Connection(asyncio.Protocol):
         except Refused as error:
             self._refuse(str(error))
         except InvalidInput as error:
-            self._refuse(error.detail)
+            self._refuse(f"sent invalid data: {error.detail}")
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Notify the transport at once, because this is the fastest sign of a killed process."""

@@ -14,6 +14,8 @@ peer's id must also be a DNS name in its certificate. With neither, the transpor
 
 With a secret but without TLS (protocol 2), every later frame carries a tag (:class:`FrameMac`) under per-connection
 keys. An attacker on the path cannot alter, replay, reorder or drop a frame undetected. Only TLS encrypts frames.
+
+An *announcement* is a node's metadata: its ids, addresses, version and member list.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ SECRET_BYTES_MIN: Final = 16
 class Refused(Exception):
     """An error that closes the connection.
 
-    Its text follows the peer's name in the log and is never sent to the peer.
+    Its text completes the sentence "<peer> at <address> ..." in the log, and is never sent to the peer.
     """
 
 
@@ -100,7 +102,7 @@ def decode_announcement(data: bytes) -> Announcement:
     try:
         return _announcement_decoder.decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise Refused(f"sent an invalid announcement: {error}") from error
+        raise Refused(f"sent invalid node metadata: {error}") from error
 
 
 class FrameMac:

@@ -3,6 +3,8 @@
 The owner receives events in connection order: connected, messages, disconnected. A new connection from a peer replaces
 the old one, because the peer may have restarted before this node noticed. The owner can veto that if the new connection
 comes from a different node with the same id.
+
+An *announcement* is the node metadata that a peer sends in the handshake.
 """
 
 from __future__ import annotations
@@ -46,8 +48,8 @@ class TransportEvents(Protocol):
     def peer_connected(self, peer: str, announcement: Announcement) -> None:
         """Handle a new connection."""
 
-    def peer_disconnected(self, peer: str, hint: bool) -> None:
-        """Handle a lost connection. ``hint`` is true if this node did not close it."""
+    def peer_disconnected(self, peer: str, closed_by_peer: bool) -> None:
+        """Handle a lost connection. ``closed_by_peer`` is true unless this node closed it deliberately."""
 
     def peer_message(self, peer: str, message: messages.Message) -> None:
         """Handle a message. Messages arrive in the order in which they were sent."""
@@ -154,7 +156,7 @@ class Transport:
             connection = self._connections.pop(peer, None)
             if connection is not None:
                 connection.close()
-                self._events.peer_disconnected(peer, hint=False)
+                self._events.peer_disconnected(peer, closed_by_peer=False)
         self._slow_peers = frozenset(slow_peers)
         for peer, candidates in addresses.items():
             if peer != self._node:
@@ -165,7 +167,7 @@ class Transport:
         connection = self._connections.pop(peer, None)
         if connection is not None:
             connection.close()
-            self._events.peer_disconnected(peer, hint=False)
+            self._events.peer_disconnected(peer, closed_by_peer=False)
 
     async def stop(self) -> None:
         """Close all connections. Data already passed to the kernel is still delivered."""
@@ -237,7 +239,7 @@ class Transport:
         previous = self._connections.pop(connection.peer, None)
         if previous is not None:
             previous.close()
-            self._events.peer_disconnected(connection.peer, hint=False)
+            self._events.peer_disconnected(connection.peer, closed_by_peer=False)
         self._connections[connection.peer] = connection
         self._warned_at.pop(connection.peer, None)
         self._events.peer_connected(connection.peer, announcement)
@@ -252,7 +254,7 @@ class Transport:
         self._handshakes.pop(connection, None)
         if self._connections.get(connection.peer) is connection:
             del self._connections[connection.peer]
-            self._events.peer_disconnected(connection.peer, hint=not connection.closed_locally)
+            self._events.peer_disconnected(connection.peer, closed_by_peer=not connection.closed_locally)
 
     def log_refusal(self, peer: str, text: str) -> None:
         """Log a refused connection at most once per interval and peer. All unknown peers share one limit."""
@@ -260,7 +262,7 @@ class Transport:
         key = peer if peer in self._addresses else ""
         if now - self._warned_at.get(key, -_WARNING_INTERVAL_S) >= _WARNING_INTERVAL_S:
             self._warned_at[key] = now
-            _log.warning("peer connection refused: %s", text)
+            _log.warning("peer connection rejected: %s", text)
 
     # -- internals ----------------------------------------------------------------------------------------------
 
@@ -287,16 +289,16 @@ class Transport:
             await asyncio.sleep(random.uniform(*wait))  # noqa: S311 -- jitter, not security
 
     async def _notify_loop(self, peer: str, address: str) -> None:
-        """Dial until the replaced member has received the announcement. Dial rarely if something else responds."""
+        """Dial until the replaced member has received the announcement."""
         notified = False
         while not (notified or self._stopping):
             connection = await self._dial(peer, address)
             if connection is not None:
                 await asyncio.shield(connection.closed)
                 notified = connection.accepted_by_peer
-            wait = (
-                _FOREIGN_REDIAL_S if connection is not None and connection.received_data else _SLOW_REDIAL_S
-            )  # a starting node is silent
+            # A node that is still starting sends nothing. Any other response comes from an unrelated server.
+            unrelated = connection is not None and connection.received_data
+            wait = _FOREIGN_REDIAL_S if unrelated else _SLOW_REDIAL_S
             await asyncio.sleep(random.uniform(*wait))  # noqa: S311 -- jitter, not security
 
     async def _dial(self, peer: str, address: str) -> Connection | None:

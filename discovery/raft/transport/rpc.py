@@ -1,8 +1,8 @@
-"""Requests between nodes, such as heartbeat batches and remaining TTLs, on the same connections as Raft messages.
+"""Requests between nodes, such as batches of lease heartbeats, on the same connections as Raft messages.
 
 :meth:`Rpc.request` writes the request to the connection immediately. The receiver runs the synchronous part of the
-handler before it processes any Raft message that was sent later. This ordering lets a follower deliver its heartbeats
-to the leader before it acknowledges a round.
+handler before it processes any Raft message that was sent later. A follower relies on this: the lease heartbeats that
+it forwards reach the leader before its acknowledgment of the leader's next Raft heartbeat.
 """
 
 from __future__ import annotations

@@ -228,14 +228,14 @@ class FakeNetwork:
                     self.nodes[local].engine.level_announced(remote, self.level_of(remote))
                     self.nodes[local].engine.connected(remote, self.incarnation(remote))
 
-    def isolate(self, name: str, *others: str, hint: bool = False) -> None:
+    def isolate(self, name: str, *others: str, closed_by_peer: bool = False) -> None:
         """Disconnect a node from ``others``, or from all nodes, and drop the messages queued between them."""
         for other in others or self.names:
             if (name, other) in self.links:
                 self.links -= {(name, other), (other, name)}
                 self.queue = [item for item in self.queue if {item[0], item[1]} != {name, other}]
-                self.nodes[name].engine.disconnected(other, hint)
-                self.nodes[other].engine.disconnected(name, hint)
+                self.nodes[name].engine.disconnected(other, closed_by_peer)
+                self.nodes[other].engine.disconnected(name, closed_by_peer)
 
     def deliver(self) -> None:
         """Deliver all queued messages, except to stopped nodes."""

@@ -280,14 +280,14 @@ def test_strong_read_survives_a_leader_change():
 def test_closed_leader_connection_triggers_a_fast_election():
     net = led_by_a()
     net.stopped.add("a")
-    net.isolate("a", hint=True)
+    net.isolate("a", closed_by_peer=True)
     net.run(0.25)
     assert len(net.leaders()) == 1
 
 
 def test_disconnect_hint_does_not_depose_a_healthy_leader():
     net = led_by_a()
-    net.isolate("b", "a", hint=True)
+    net.isolate("b", "a", closed_by_peer=True)
     net.run(0.4)
     net.join("b", "a")
     net.run(0.4)
@@ -409,7 +409,7 @@ def test_mutual_pre_vote_grants_do_not_livelock():
     net = FakeNetwork(3)
     net.elect("a")
     net.stopped.add("a")
-    net.isolate("a", hint=True)
+    net.isolate("a", closed_by_peer=True)
     b, c = net["b"], net["c"]
     for node in (b, c):
         node.step()

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 from hypothesis import given
@@ -10,7 +13,8 @@ from hypothesis import strategies as st
 from discovery import limits
 from discovery.errors import InvalidInput
 from discovery.raft.protocol import entries, messages
-from discovery.raft.protocol.messages import FrameDecoder, decode, encode, frame
+from discovery.raft.protocol.messages import decode, encode, frame
+from discovery.raft.transport.connection import Connection
 
 numbers = st.integers(0, 2**63 - 1)
 blobs = st.binary(max_size=64)
@@ -90,20 +94,43 @@ def test_schema_violation_is_rejected(payload):
         decode(payload)
 
 
+def receive(*chunks):
+    """Feed bytes to a connection that is past its handshake, and return the delivered messages and logged errors."""
+    delivered, errors = [], []
+    owner = SimpleNamespace(
+        received=lambda _, message: delivered.append(message), log_refusal=lambda _, text: errors.append(text)
+    )
+
+    async def feed():
+        connection = Connection(owner, None)
+        for chunk in chunks:
+            connection.data_received(chunk)
+
+    asyncio.run(feed())
+    return delivered, errors
+
+
+def test_undecodable_message_is_blamed_on_the_sender():
+    delivered, (error,) = receive(frame(b"\xc1"))
+    assert not delivered
+    assert "sent invalid data: cannot decode peer message" in error
+
+
 @given(st.lists(blobs, max_size=8), st.data())
 def test_frames_are_reassembled_from_any_split(payloads, data):
-    stream = b"".join(frame(payload) for payload in payloads)
-    decoder, decoded, offset = FrameDecoder(), [], 0
+    sent = [messages.AppRequest(1, "kind", payload) for payload in payloads]
+    stream = b"".join(frame(encode(message)) for message in sent)
+    chunks, offset = [], 0
     while offset < len(stream):
         step = data.draw(st.integers(1, len(stream) - offset))
-        decoded += decoder.feed(stream[offset : offset + step])
+        chunks.append(stream[offset : offset + step])
         offset += step
-    assert decoded == payloads
+    assert receive(*chunks) == (sent, [])
 
 
 def test_oversized_frame_is_rejected_before_its_payload_arrives():
-    with pytest.raises(InvalidInput, match="announced"):
-        FrameDecoder().feed((limits.PEER_FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
+    _, (error,) = receive((limits.PEER_FRAME_BYTES_MAX + 1).to_bytes(4, "big"))
+    assert "announced a frame" in error
     with pytest.raises(InvalidInput, match="exceeds the limit"):
         frame(bytes(limits.PEER_FRAME_BYTES_MAX + 1))
 
