@@ -1,4 +1,8 @@
-"""Handlers for ``/v1/agent``. Consul clients see the whole cluster as one agent, whichever node they connect to."""
+"""Handlers for ``/v1/agent``.
+
+Consul clients see the whole cluster as one agent, the virtual node :data:`names.CLUSTER_NODE`, whichever member they
+connect to. The generators here yield ``None`` where a long scan may pause; responses omit those items.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +54,7 @@ def client_address(request: ConsulRequest) -> str:
 
 
 def _agent_entries(reader: CatalogReader) -> Iterator[ServiceEntry | None]:
-    return (entry if entry and entry.record else None for entry in reader.node_entries(names.NODE))
+    return (entry if entry and entry.record else None for entry in reader.node_entries(names.CLUSTER_NODE))
 
 
 def _agent_service_json(entry: ServiceEntry) -> dict[str, Any]:
@@ -92,7 +96,7 @@ async def service(request: ConsulRequest) -> web.Response:
 def _service_in_path(request: ConsulRequest) -> ServiceEntry:
     """Return the service whose ID is in the path, or reject the request with 404."""
     reader, id = CatalogReader.for_request(request), request.call.parameters["id"]
-    record = reader.find(names.NODE, id)
+    record = reader.find(names.CLUSTER_NODE, id)
     entry = None if record is None else reader.entry(record)
     return entry or reject(_unknown_service(id), 404)
 
@@ -100,7 +104,7 @@ def _service_in_path(request: ConsulRequest) -> ServiceEntry:
 async def register_service(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/agent/service/register``. ``?replace-existing-checks`` removes checks that are not listed."""
     replace_checks = request.flag("replace-existing-checks")
-    registration = parsing.service(names.NODE, await request.body(), client_address(request))
+    registration = parsing.service(names.CLUSTER_NODE, await request.body(), client_address(request))
     await catalog_writer(request).request(
         lambda catalog: catalog.put_service(registration, replace_checks=replace_checks)
     )
@@ -116,7 +120,7 @@ async def deregister_service(request: ConsulRequest) -> web.Response:
     id = request.call.parameters["id"]
 
     def operation(catalog: CatalogPlan) -> None:
-        catalog.remove_service(catalog.service(names.NODE, id) or reject(_unknown_service(id), 404))
+        catalog.remove_service(catalog.service(names.CLUSTER_NODE, id) or reject(_unknown_service(id), 404))
 
     await catalog_writer(request).request(operation)
     return request.respond_empty()
@@ -130,10 +134,10 @@ async def service_maintenance(request: ConsulRequest) -> web.Response:
     enable, reason = request.flag("enable"), request.param("reason")
 
     def operation(catalog: CatalogPlan) -> None:
-        record = catalog.service(names.NODE, id) or reject(_unknown_service(id), 404)
+        record = catalog.service(names.CLUSTER_NODE, id) or reject(_unknown_service(id), 404)
         catalog.authorize_service(record)
         check = CheckRecord(
-            names.NODE, f"_service_maintenance:{id}", record.label, names.instance_id(names.NODE, id),
+            names.CLUSTER_NODE, f"_service_maintenance:{id}", record.label, names.instance_id(names.CLUSTER_NODE, id),
             "Service Maintenance Mode", "critical", notes=reason or "Maintenance mode is enabled for this service, "
             "but no reason was provided. This is a default message.", service_id=id, service_name=record.name,
             kind=MAINTENANCE,
@@ -148,9 +152,10 @@ async def service_maintenance(request: ConsulRequest) -> web.Response:
 
 
 async def maintenance(request: ConsulRequest) -> web.Response:
-    """Reject ``PUT /v1/agent/maintenance``, because the agent stands for the whole cluster."""
+    """Reject ``PUT /v1/agent/maintenance``, because the agent represents the whole cluster."""
     reject(
-        "Maintenance of the agent is not supported, because it stands for the cluster: use agent/service/maintenance/ID"
+        "Agent maintenance is not supported, because the agent represents the whole cluster: "
+        "use /v1/agent/service/maintenance/ID for each service"
     )
 
 
@@ -169,7 +174,7 @@ async def checks(request: ConsulRequest) -> web.Response:
 
 
 def _checks(reader: CatalogReader) -> Iterator[dict[str, Any] | None]:
-    yield from map(check_json, reader.checks_of_node(reader.agent())[1:])
+    yield from map(check_json, reader.checks_of_node(reader.agent())[1:])  # without serfHealth
     for entry in _agent_entries(reader):
         yield None
         if entry is not None:
@@ -182,10 +187,10 @@ async def register_check(request: ConsulRequest) -> web.Response:
     id = fields.get("serviceid")
 
     def operation(catalog: CatalogPlan) -> None:
-        record = catalog.service(names.NODE, id) if isinstance(id, str) and id else None
+        record = catalog.service(names.CLUSTER_NODE, id) if isinstance(id, str) and id else None
         if id and record is None:
             reject(f'ServiceID "{id}" does not exist', 404)
-        catalog.put_check(parsing.check(names.NODE, fields, record))
+        catalog.put_check(parsing.check(names.CLUSTER_NODE, fields, record))
 
     await catalog_writer(request).request(operation)
     return request.respond_empty()
@@ -200,7 +205,7 @@ async def deregister_check(request: ConsulRequest) -> web.Response:
     id = request.call.parameters["id"]
 
     def operation(catalog: CatalogPlan) -> None:
-        catalog.remove_check(catalog.check(names.NODE, id) or reject(_unknown_check(id), 404))
+        catalog.remove_check(catalog.check(names.CLUSTER_NODE, id) or reject(_unknown_check(id), 404))
 
     await catalog_writer(request).request(operation)
     return request.respond_empty()
@@ -211,7 +216,7 @@ async def _report(request: ConsulRequest, status: Status, output: str) -> web.Re
     id = request.call.parameters["id"]
 
     def operation(catalog: CatalogPlan) -> None:
-        check = catalog.check(names.NODE, id) or reject(_unknown_check(id), 404)
+        check = catalog.check(names.CLUSTER_NODE, id) or reject(_unknown_check(id), 404)
         catalog.report(check, status, output[:OUTPUT_CHARS_MAX])
 
     await catalog_writer(request).heartbeat(operation)
@@ -251,7 +256,7 @@ async def health_by_id(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/agent/health/service/id/{id}``."""
     await request.admit()
     reader = CatalogReader.for_request(request)
-    record = reader.find(names.NODE, request.call.parameters["id"])
+    record = reader.find(names.CLUSTER_NODE, request.call.parameters["id"])
     entry = None if record is None else reader.entry(record)
     if entry is None:
         reject(f"ServiceId {request.call.parameters['id']} not found", 404)
@@ -279,7 +284,7 @@ async def health_by_name(request: ConsulRequest) -> web.Response:
     items: list[dict[str, Any]] = [
         {"AggregatedStatus": reader.status_of(entry), "Service": service_json(entry),
          "Checks": [check_json(check, entry.tags) for check in reader.checks_of(entry)]}
-        async for entry in in_slices(reader.entries(name)) if entry.node.name == names.NODE
+        async for entry in in_slices(reader.entries(name)) if entry.node.name == names.CLUSTER_NODE
     ]  # fmt: skip
     status = _HTTP_STATUS[worst([item["AggregatedStatus"] for item in items])] if items else 404
     return request.respond(items, status=status, index=index)

@@ -1,4 +1,11 @@
-"""Handlers for ``/v1/catalog``: list nodes and services, and register external ones."""
+"""Handlers for ``/v1/catalog``: list nodes and services, and register external ones.
+
+The catalog has three kinds of node: the cluster members, external nodes registered here (stored under the key prefix
+:data:`names.NODES`), and the virtual node :data:`names.CLUSTER_NODE`. That node holds the services registered through
+``/v1/agent`` or the native API (``/api/v1``).
+
+An item of ``None`` in a list marks a skipped entry. It lets a long scan pause, and is omitted from the response.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +21,7 @@ from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.catalog_reader import (
     NODE_TOPICS,
     SERVER_PORT,
-    SERVERS,
+    SERVER_SERVICE,
     SERVICE_TOPICS,
     CatalogReader,
     ServiceEntry,
@@ -38,15 +45,15 @@ def server_entries(reader: CatalogReader) -> list[ServiceEntry]:
     """Return the cluster members as instances of the ``consul`` service, which lists the servers in Consul."""
     entries = []
     for node in reader.servers():
-        spec = Instance(names.NAMESPACE, SERVERS, SERVERS, (node.address,), (Port(None, SERVER_PORT),))
-        record = ServiceRecord(node.name, SERVERS, SERVERS, SERVERS)
+        spec = Instance(names.NAMESPACE, SERVER_SERVICE, SERVER_SERVICE, (node.address,), (Port(None, SERVER_PORT),))
+        record = ServiceRecord(node.name, SERVER_SERVICE, SERVER_SERVICE, SERVER_SERVICE)
         entries.append(ServiceEntry(node, InstanceRecord(spec, 0, 1, 1, 1), record))
     return entries
 
 
 def service_entries(reader: CatalogReader, name: str) -> Iterator[ServiceEntry]:
     """Return the instances of a service. The ``consul`` service also includes the cluster members."""
-    return itertools.chain(server_entries(reader) if name == SERVERS else (), reader.entries(name))
+    return itertools.chain(server_entries(reader) if name == SERVER_SERVICE else (), reader.entries(name))
 
 
 def entry_matches(request: ConsulRequest, entry: ServiceEntry) -> bool:
@@ -135,7 +142,9 @@ async def register(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/catalog/register``: register a node, and optionally a service and checks on it."""
     fields = await request.body()
     node = parsing.node(fields)
-    if node.name == names.NODE or node.name in {item.name for item in CatalogReader.for_request(request).servers()}:
+    if node.name == names.CLUSTER_NODE or node.name in {
+        item.name for item in CatalogReader.for_request(request).servers()
+    }:
         reject(f"Node name {node.name} is reserved for the cluster: choose another name")
     registration = None
     if fields.get("service"):
@@ -155,9 +164,9 @@ async def register(request: ConsulRequest) -> web.Response:
         checks = {check.id: check for check in (*(registration.checks if registration else ()), *records)}
         if registration is None:
             for check in checks.values():
-                catalog.put_check(check, keep=False)
+                catalog.put_check(check, keep_status=False)
         else:
-            catalog.put_service(msgspec.structs.replace(registration, checks=tuple(checks.values())), keep=False)
+            catalog.put_service(msgspec.structs.replace(registration, checks=tuple(checks.values())), keep_status=False)
 
     await catalog_writer(request).request(operation)
     return request.respond_json(True)
@@ -194,24 +203,24 @@ async def deregister(request: ConsulRequest) -> web.Response:
     node, service, check = (string_field(fields, name) for name in ("Node", "ServiceID", "CheckID"))
     if not node:
         reject("Must provide node")
-    if node == names.NODE and not (service or check):
-        reject(f"Node {node} stands for the cluster and cannot be removed: deregister its services instead")
+    if node == names.CLUSTER_NODE and not (service or check):
+        reject(f"Cannot deregister node {node}, because it represents the whole cluster: deregister its services")
 
     def operation(catalog: CatalogPlan) -> None:
         if service:
             if record := catalog.service(node, service):
                 catalog.remove_service(record)
             else:
-                catalog.confirm_absent(f'service ID "{service}"')
-                if node == names.NODE:
-                    catalog.reject_native(service)
+                catalog.reject_if_possibly_hidden(f'service ID "{service}"')
+                if node == names.CLUSTER_NODE:
+                    catalog.reject_if_native_instance(service)
         elif check:
             if check_record := catalog.check(node, check):
                 catalog.remove_check(check_record)
             else:
-                catalog.confirm_absent(f'check ID "{check}"')
-                if node == names.NODE and check.startswith("service:"):
-                    catalog.reject_native(check.removeprefix("service:"))
+                catalog.reject_if_possibly_hidden(f'check ID "{check}"')
+                if node == names.CLUSTER_NODE and check.startswith("service:"):
+                    catalog.reject_if_native_instance(check.removeprefix("service:"))
         else:
             catalog.remove_node(node)
             if catalog.plan.empty and any(

@@ -1,4 +1,7 @@
-"""Handlers for ``/v1/health``: services with their checks, the query that most Consul clients use."""
+"""Handlers for ``/v1/health``: services with their checks, the query that most Consul clients use.
+
+The generators here yield ``None`` where a long scan may pause; responses omit those items.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Handlers for ``/v1/kv``: keys with flags, check-and-set and locks."""
+"""Handlers for ``/v1/kv``: keys with flags, check-and-set and locks.
+
+A *stored* key is the registry's key for a Consul key: escaped, and under :data:`names.KV`. A *tree* is all keys with a
+given prefix.
+"""
 
 from __future__ import annotations
 
@@ -111,7 +115,7 @@ async def _get_tree(request: ConsulRequest, prefix: str) -> web.Response:
 
 
 async def sort_by_name(records: list[tuple[str, KeyRecord]]) -> list[tuple[str, KeyRecord]]:
-    """Sort stored keys by their Consul names, within the read budget. Only escapes make the two orders differ."""
+    """Sort stored keys by their Consul names, yielding to other tasks. Only escapes make the two orders differ."""
     if not any("%" in stored for stored, _ in records):
         return records
     name_of = {stored: names.kv_name(stored) async for stored, _ in in_slices(records)}
@@ -213,7 +217,7 @@ async def _delete_tree(request: ConsulRequest, prefix: str) -> web.Response:
     stored_prefixes = names.kv_prefixes(prefix)
     deletes: list[Delete] = []
     for stored_prefix in stored_prefixes:
-        if validation.key(stored_prefix, prefix=True):
+        if validation.key(stored_prefix, prefix=True):  # invalid as a prefix, so delete the keys one by one
             await request.call.registry.barrier()
             deletes += _listed_deletes(request, stored_prefix)
         else:

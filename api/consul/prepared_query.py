@@ -14,7 +14,7 @@ from typing import Any, Final
 from aiohttp import web
 
 from discovery import limits
-from discovery.api.consul.backend.catalog_reader import SERVERS, CatalogReader, ServiceEntry, service_topics
+from discovery.api.consul.backend.catalog_reader import SERVER_SERVICE, CatalogReader, ServiceEntry, service_topics
 from discovery.api.consul.backend.key_commit import commit_keys
 from discovery.api.consul.backend.plan import Plan
 from discovery.api.consul.catalog import service_entries
@@ -50,7 +50,7 @@ def _find(store: Store, name: str) -> QueryRecord | None:
 
 
 def parse_query(id: str, fields: Mapping[str, Any]) -> QueryRecord:
-    """Parse a query from a folded request body. Raises :class:`ConsulError`."""
+    """Parse a query from a request body with lower-case field names. Raises :class:`ConsulError`."""
     for name in _UNSUPPORTED_FIELDS:
         if not parsing.is_empty(fields.get(name)):
             reject(f"{name.capitalize()} is not supported")
@@ -127,7 +127,7 @@ async def update(request: ConsulRequest) -> web.Response:
 async def _put(request: ConsulRequest, query: QueryRecord, *, must_exist: bool = False) -> None:
     """Store a query unless another one has its name.
 
-    Every write changes :data:`names.QUERY_COUNT` and is guarded by it, so concurrent writes cannot take the same name.
+    Every write changes the key :data:`names.QUERY_GUARD` and is conditional on it, so no two queries get one name.
     """
     registry = request.call.registry
     await registry.barrier()
@@ -142,9 +142,9 @@ async def _put(request: ConsulRequest, query: QueryRecord, *, must_exist: bool =
             reject(f"Query name {query.name!r} is already in use", 500)
         if len(queries) >= limits.CONSUL_QUERIES_MAX and store.key(_key(query.id)) is None:
             reject(f"The limit of {limits.CONSUL_QUERIES_MAX} prepared queries is reached: delete some", 500)
-        plan.key(names.QUERY_COUNT)
+        plan.key(names.QUERY_GUARD)
         plan.put(_key(query.id), encode(query))
-        plan.put(names.QUERY_COUNT, str(uuid.uuid4()).encode())
+        plan.put(names.QUERY_GUARD, str(uuid.uuid4()).encode())
         if await commit_keys(plan, partial(registry.write, actor=request.call.actor), registry.status().level):
             return
     reject("Cannot store the query because of too many concurrent writes; try again", 500)
@@ -174,13 +174,16 @@ async def get(request: ConsulRequest) -> web.Response:
 
 
 async def execute(request: ConsulRequest) -> web.Response:
-    """Handle ``GET /v1/query/{id}/execute?limit=N`` by ID or name. Only ``OnlyPassing`` excludes warnings."""
+    """Handle ``GET /v1/query/{id}/execute?limit=N`` by ID or name.
+
+    Instances with a warning are included unless the query has ``OnlyPassing``.
+    """
     request.check_datacenter()
     limit = request.number("limit")
     await request.admit(consistent=request.flag("consistent"))
     query = _find(request.call.store, request.call.parameters["id"])
     if query is None or not (
-        query.service == SERVERS or request.call.can_read(names.NAMESPACE, names.label(query.service))
+        query.service == SERVER_SERVICE or request.call.can_read(names.NAMESPACE, names.label(query.service))
     ):
         reject("Query not found", 404)
     head = {"Service": query.service, "DNS": query_json(query)["DNS"], "Datacenter": DATACENTER, "Failovers": 0}

@@ -13,7 +13,13 @@ PREFIX: Final = "/v1/"
 
 
 def _route(path: str, scope: Scope = "default", write: Permission = "register", **methods: Handler) -> Route:
-    """Build a route. GET requires the ``read`` permission, and all other methods require ``write``."""
+    """Build a route.
+
+    Args:
+        scope: the resources that the permission must cover: ``default`` (that namespace), ``all``, ``consul key`` (the
+            key in the path), ``consul keys`` (all of them), or ``each`` if the handler checks every resource itself.
+        write: the permission for all methods except GET, which requires ``read``.
+    """
     name = f"consul_{path.partition('{')[0].strip('/').replace('/', '_').replace('-', '_')}"
     return Route(
         name,

@@ -79,7 +79,7 @@ async def create(request: ConsulRequest) -> web.Response:
 
 
 def _lifetime_ms(request: ConsulRequest, ttl_ms: int) -> int:
-    """Return how long a session lives without a renewal."""
+    """Return how long a session lives without a renewal. Until all members are upgraded, the lease limit caps it."""
     lifetime_ms = TTL_MULTIPLIER * ttl_ms
     if lifetime_ms > limits.LEASE_TTL_MS_MAX and request.call.registry.status().level < feature_levels.ATOMIC:
         return limits.LEASE_TTL_MS_MAX
@@ -87,7 +87,7 @@ def _lifetime_ms(request: ConsulRequest, ttl_ms: int) -> int:
 
 
 async def _put(request: ConsulRequest, plan: Plan, id: str, value: bytes, lifetime_ms: int) -> bool:
-    """Store a session on a new lease, or on none if its lifetime is 0. Return whether the plan's guards held."""
+    """Store a session on a new lease, or on none if its lifetime is 0. Return false if a key that it read changed."""
     lease = new_lease_id() if lifetime_ms else 0
     if lease:
         plan.grant(lease, lifetime_ms)
@@ -107,7 +107,7 @@ def _parse_session(fields: Mapping[str, Any]) -> SessionRecord:
     checks = [id for name in present for id in _check_ids(fields, name)] if present else [SERF]
     return SessionRecord(
         id=str(uuid.uuid4()),
-        node=_check_name("Node", string_field(fields, "Node")) or names.NODE,
+        node=_check_name("Node", string_field(fields, "Node")) or names.CLUSTER_NODE,
         name=_check_name("Name", string_field(fields, "Name")),
         lock_delay_ms=_parse_lock_delay_ms(fields.get("lockdelay")),
         behavior="delete" if behavior == "delete" else "release",
@@ -165,7 +165,7 @@ def _watched_keys(reader: CatalogReader, session: SessionRecord) -> Sequence[str
     node = reader.node(session.node)
     if node is None:
         reject("Missing node registration", 500)
-    cluster_nodes = {names.NODE, *(server.name for server in reader.servers())}
+    cluster_nodes = {names.CLUSTER_NODE, *(server.name for server in reader.servers())}
     keys = [] if session.node in cluster_nodes else [names.key(names.NODES, session.node)]
     if reader.serf_check(node).status == "critical" and SERF in session.node_checks:
         reject(f"Check '{SERF}' is in critical state", 500)
@@ -195,11 +195,12 @@ async def renew(request: ConsulRequest) -> web.Response:
     for attempt in range(ATTEMPTS_MAX):
         record = request.call.store.key(key)
         session = session_at(key, record)
-        current = attempt > 0  # before a barrier, only the leader's renewal of the lease proves anything
+        # local state is current only after a barrier; until then, rely on the leader's lease renewal
+        caught_up = attempt > 0
         if record is not None and session is not None:
-            if await _renew_lease(request, session, record) if record.lease else current:
+            if await _renew_lease(request, session, record) if record.lease else caught_up:
                 return request.respond_json([_session_json(session)])
-        elif current:
+        elif caught_up:
             reject(f"Session id '{_id_in_path(request)}' not found", 404)
         await request.call.registry.barrier()
     reject("Cannot renew the session because it keeps changing; try again", 500)

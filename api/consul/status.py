@@ -1,7 +1,7 @@
 """Handlers that describe the cluster: agent, members, leader, peers, datacenters, coordinates and ACLs.
 
-Consul clients see the whole cluster as one agent, the node :data:`names.NODE`. A service, check result or lock written
-through one member is visible on every member, and survives the loss of that member.
+Consul clients see the whole cluster as one agent, the virtual node :data:`names.CLUSTER_NODE`. A service, check result
+or lock written through one member is visible on every member, and survives the loss of that member.
 """
 
 from __future__ import annotations
@@ -56,8 +56,8 @@ def _server_member(member: MemberStatus) -> dict[str, Any]:
 
 
 def _agent_member(request: ConsulRequest) -> dict[str, Any]:
-    tags = {"role": "node", "dc": DATACENTER, "id": node_id(names.NODE), "build": VERSION}
-    return _member_json(names.NODE, local_address(request), SERF_PORT, tags, _ALIVE)
+    tags = {"role": "node", "dc": DATACENTER, "id": node_id(names.CLUSTER_NODE), "build": VERSION}
+    return _member_json(names.CLUSTER_NODE, local_address(request), SERF_PORT, tags, _ALIVE)
 
 
 def _member_json(name: str, address: str, port: int, tags: Mapping[str, str], state: int) -> dict[str, Any]:
@@ -81,8 +81,8 @@ async def agent_self(request: ConsulRequest) -> web.Response:
     config = {
         "Datacenter": DATACENTER,
         "PrimaryDatacenter": DATACENTER,
-        "NodeName": names.NODE,
-        "NodeID": node_id(names.NODE),
+        "NodeName": names.CLUSTER_NODE,
+        "NodeID": node_id(names.CLUSTER_NODE),
         "Server": True,
         "Revision": discovery.__version__,
         "Version": VERSION,
@@ -96,7 +96,7 @@ async def agent_self(request: ConsulRequest) -> web.Response:
     return request.respond_json(
         {
             "Config": config,
-            "DebugConfig": {"Datacenter": DATACENTER, "NodeName": names.NODE},
+            "DebugConfig": {"Datacenter": DATACENTER, "NodeName": names.CLUSTER_NODE},
             "Coord": {"Vec": [0.0] * 8, "Error": 1.5, "Adjustment": 0.0, "Height": 1e-05},
             "Member": _agent_member(request),
             "Meta": {},

@@ -43,7 +43,7 @@ async def transact(request: ConsulRequest) -> web.Response:
 
 
 async def _read(request: ConsulRequest, ops: Sequence[Op]) -> web.Response:
-    """Run a read-only transaction within the read budget. It collects all records before it first pauses."""
+    """Run a read-only transaction. It collects all records before it yields to other tasks, so it sees one revision."""
     await request.admit(consistent=True)
     store = request.call.store
     index = store.revision

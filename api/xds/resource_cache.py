@@ -140,14 +140,14 @@ class ResourceCache:
 
     @property
     def ready(self) -> bool:
-        """Whether this node has joined a cluster.
+        """Whether this node has joined a cluster, and so has a history ID.
 
         Until then it sends nothing: an empty update would remove endpoints.
         """
         return bool(self._node.store.history)
 
     async def yield_turn(self) -> None:
-        """Wait for the read budget, behind the other streams that have work to do."""
+        """Yield to the event loop and to the other streams that have work to do."""
         await read_budget.wait_in_lane("xds")
 
     # Subscriptions
@@ -180,10 +180,18 @@ class ResourceCache:
             del self._by_service[service]
 
     def subscribe_clusters(self, source: str, subscriber: Subscriber) -> ClusterSet:
-        """Subscribe to the clusters of all services; see :func:`cluster`. Raises Overloaded at too many sources."""
+        """Subscribe to the clusters of all services.
+
+        Args:
+            source: the name of the cluster through which Envoy reaches this node; empty for an aggregated stream.
+
+        Raises:
+            Overloaded: if too many different sources are in use.
+        """
         if source not in self._clusters and len(self._clusters) >= limits.XDS_SOURCES_MAX:
             raise Overloaded(
-                f"clients already use {limits.XDS_SOURCES_MAX} different cluster names for this node: reuse one of them"
+                f"Envoy clients already reach this node through {limits.XDS_SOURCES_MAX} differently named clusters, "
+                "which is the limit: reuse one of those names in your Envoy configuration"
             )
         clusters = self._clusters.setdefault(source, ClusterSet(source))
         clusters.subscribers[subscriber] = None
@@ -234,7 +242,7 @@ class ResourceCache:
     # Change notifications
 
     def applied(self, group: Group) -> None:
-        """Queue the services that a revision changed."""
+        """Queue the services changed by ``group``, the changes of one revision."""
         if self._resources or self._clusters:
             self._queue_changes(
                 {(change.namespace, change.service): None for change in group.changes if change.resource != "key"}

@@ -61,7 +61,7 @@ class Server:
 
     Args:
         zone: the DNS suffix served.
-        gate: authenticates clients; ``None`` lets every client read everything.
+        authorizer: authenticates clients; ``None`` lets every client read everything.
         now: returns monotonic seconds.
 
     Attributes:
@@ -73,7 +73,7 @@ class Server:
     """
 
     def __init__(
-        self, registry: Registry, zone: str, gate: Authorizer | None, now: Callable[[], float] = time.monotonic
+        self, registry: Registry, zone: str, authorizer: Authorizer | None, now: Callable[[], float] = time.monotonic
     ) -> None:
         self.cache: Final = ResourceCache(registry, zone)
         self.node_id: Final = registry.node_id
@@ -84,7 +84,7 @@ class Server:
         self.responses: Final[dict[str, int]] = {}
         self.rejections: Final[dict[str, int]] = {}
         self._registry: Final = registry
-        self._gate: Final = gate
+        self._authorizer: Final = authorizer
         self._connections: Final[dict[str, dict[Connection, None]]] = {}
         self._pending_input: Final[dict[Connection, None]] = {}  # connections with buffered input, in round-robin order
         self._streams: Final[dict[GrpcCall, Stream]] = {}
@@ -192,9 +192,9 @@ class Server:
 
     async def authenticate(self, call: GrpcCall) -> Access:
         """Return the client's permissions. Raises Unauthorized or Forbidden."""
-        if self._gate is None:
+        if self._authorizer is None:
             return acl.FULL
-        access = await self._gate.authenticate(bearer_token(call.headers.get("authorization", "")))
+        access = await self._authorizer.authenticate(bearer_token(call.headers.get("authorization", "")))
         if not access.allows_any("read"):
             raise permission_error(access, "read", "anything")
         return access
@@ -204,8 +204,8 @@ class Server:
         error = GrpcError(Code.UNAUTHENTICATED, "the token has expired or was revoked")
         return (
             contextlib.nullcontext()
-            if self._gate is None
-            else self._gate.on_token_invalid(access, lambda: call.end(error))
+            if self._authorizer is None
+            else self._authorizer.on_token_invalid(access, lambda: call.end(error))
         )
 
     async def _run(self, call: GrpcCall, stream: Stream) -> None:
@@ -223,7 +223,7 @@ class Server:
             call.end(GrpcError(Code.INTERNAL, f"internal error ({type(unexpected).__name__}); see the node's log"))
 
     def stream_ended(self, call: GrpcCall, reason: str) -> None:
-        """Forget an ended stream and count its reason."""
+        """Forget an ended stream and count it. ``reason`` is a metric label; ``gone`` means that the client left."""
         del self._streams[call]
         self.ends[reason] = self.ends.get(reason, 0) + 1
         if reason != "gone":

@@ -174,7 +174,7 @@ class ClusterSubscription:
     """A subscription to the clusters (CDS) of all or some services that the client may read. See :class:`Subscription`.
 
     Args:
-        source: see :func:`discovery.api.xds.resource_cache.cluster`.
+        source: the name of the cluster through which Envoy reaches this node; empty for an aggregated stream.
     """
 
     def __init__(self, cache: ResourceCache, stream: Waker, access: Access, source: str) -> None:

@@ -67,6 +67,6 @@ class Allowlist:
         if spec.checks is None:
             return
         for position, check in enumerate(spec.checks.items):
-            address = spec.addresses[check.place]
+            address = spec.addresses[check.place]  # place is the index of the address to probe
             if rule := self.violation(address):
                 yield FieldError(f"checks[{position}].address", rule, address)

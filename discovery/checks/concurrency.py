@@ -1,10 +1,12 @@
 """Limit concurrent probes fairly, so that a service with too many delays its own probes first. No I/O.
 
-A probe can hang for a minute, and any client that can register decides how many do. A service may therefore have as
-many probes open as there are free slots, and a namespace 15 times as many. One service alone takes at most half of the
-slots, several share them, and some always stay free (Choudhury and Hahne, "Dynamic queue length thresholds for
-shared-memory packet switches", 1998). The same rule limits the probes started in one scheduling round. The scheduler
-offers half of each round to waiting probes, which are served round-robin by service.
+A probe can hang for a minute, and any client that can register decides how many do. Each running probe takes a slot.
+A service may start another probe only while it uses fewer slots than are free; for a namespace, the bound is 15 times
+the free slots. One service alone therefore takes at most half of the slots, and some always stay free (Choudhury and
+Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998).
+
+The same rule limits the probes started in one scheduling round. The scheduler offers half of each round to waiting
+probes, which are served round-robin by service.
 """
 
 from __future__ import annotations

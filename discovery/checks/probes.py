@@ -21,7 +21,7 @@ from discovery.model import Check
 REFUSED: Final = "connection refused"
 INVALID_RESPONSE: Final = "invalid response"
 PATH_CHARS_MAX: Final = 200
-"""Limit for the path in a failure message. A thousand messages must fit into one command, or none is written."""
+"""Limit for the path in a failure message. One Raft command must hold a thousand such messages."""
 _STATUS_LINE: Final = re.compile(rb"HTTP/1\.[01] ([1-5][0-9]{2})[ \r\n]")  # RFC 9112 section 4
 _INTERIM: Final = re.compile(rb"(?:HTTP/1\.[01] 1(?!01)[0-9]{2}(?=[ \r]).*?\r\n\r\n)+", re.DOTALL)
 _LENGTH: Final = re.compile(rb"\r\nContent-Length:[ \t]*([0-9]{1,15})[ \t]*\r\n", re.IGNORECASE)

@@ -1,6 +1,6 @@
 """Run the health checks of one node: start the probes that are due, renew leases, and write status changes.
 
-Probe results stay in memory. Only status changes go to the Raft log, batched across instances.
+Probe results stay in memory. Only status changes (``Verdict`` in the model) go to the Raft log, in batches.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ log: Final = logging.getLogger(__name__)
 
 PASSED, FAILED = "passed", "failed"
 POLL_INTERVAL_S: Final = 0.5
-"""The longest time between two checks of the list of live nodes."""
+"""The longest time before a change in the list of live nodes is noticed."""
 RENEW_INTERVAL_S: Final = 0.2
 BATCH_DELAY_S: Final = 0.2
 """Status changes within this time are written in one command."""
@@ -112,7 +112,7 @@ class Runner:
     # Change notifications
 
     def applied(self, group: Group) -> None:
-        """Update the scheduler with the instances that a revision changed."""
+        """Update the scheduler with the instances changed by ``group``, the changes of one revision."""
         for change in group.changes:
             if change.resource != "instance":
                 continue
@@ -231,7 +231,7 @@ class Runner:
             await asyncio.sleep(BATCH_DELAY_S)
             self._verdicts_ready.clear()
             while verdicts := self._scheduler.take_verdicts(
-                self._clock(), limits.VERDICTS_PER_COMMAND_MAX, self._brake_s
+                self._clock(), limits.VERDICTS_PER_COMMAND_MAX, self._brake_timeout_s
             ):
                 done = False
                 try:
@@ -242,6 +242,7 @@ class Runner:
                     await asyncio.sleep(RETRY_S)
                 self._scheduler.verdicts_written(verdicts, done=done)
 
-    def _brake_s(self, namespace: str, service: str) -> float:
+    def _brake_timeout_s(self, namespace: str, service: str) -> float:
+        """Return how long the eviction brake (``min_healthy``) may keep a failing instance of this service ready."""
         timeout_ms = self._registry.store.brake_timeout_ms(namespace, service)
         return float("inf") if timeout_ms is None else timeout_ms / 1000

@@ -62,8 +62,8 @@ class CheckedInstance(msgspec.Struct, eq=False):
         ttl_ms: the TTL of the lease that its checks renew, or 0 if there is none.
         generation: incremented to invalidate its queued and running probes.
         health: the state of each check; empty on nodes that do not run them.
-        renew_s: when to renew the lease next.
-        failed_s: since when a check has been failing, or ``None``.
+        renew_at_s: when to renew the lease next.
+        failing_since_s: since when a check has been failing, or ``None``.
         last_failure: the message of the last failed probe.
     """
 
@@ -72,8 +72,8 @@ class CheckedInstance(msgspec.Struct, eq=False):
     ttl_ms: int
     generation: int = 0
     health: list[Health] = []
-    renew_s: float = 0.0
-    failed_s: float | None = None
+    renew_at_s: float = 0.0
+    failing_since_s: float | None = None
     last_failure: str = ""
 
     @property
@@ -134,10 +134,10 @@ class Scheduler:
             self.drop(key)
             instance = self.instances[key] = CheckedInstance(record, instance_hash(*key), ttl_ms)
             self.reassign((instance,), now)
-            instance.renew_s = now + ttl_ms / 1000 / RENEWALS_PER_TTL
+            instance.renew_at_s = now + ttl_ms / 1000 / RENEWALS_PER_TTL
         else:
             if record.lease != old.record.lease or ttl_ms != old.ttl_ms:
-                old.renew_s = now + ttl_ms / 1000 / RENEWALS_PER_TTL
+                old.renew_at_s = now + ttl_ms / 1000 / RENEWALS_PER_TTL
             old.record, old.ttl_ms = record, ttl_ms
             if key in self._verdicts:
                 self._evaluate(old)  # the pending verdict must refer to the new revision
@@ -182,7 +182,7 @@ class Scheduler:
         self.assigned[key] = instance
         passing = instance.record.spec.status != "not_ready"
         instance.health = [Health(passing) for _ in instance.checks]
-        instance.renew_s, instance.failed_s = now, None
+        instance.renew_at_s, instance.failing_since_s = now, None
         for position, check in enumerate(instance.checks):
             self._schedule(instance, position, first_probe_s(now, check.interval_ms / 1000, instance.hash))
 
@@ -235,8 +235,13 @@ class Scheduler:
         """Return up to ``limit`` leases to renew as (namespace, service, ID, lease). Failing instances are skipped."""
         items: list[tuple[str, str, str, int]] = []
         for key, instance in self.assigned.items():
-            if instance.ttl_ms and instance.renew_s <= now and instance.failed_s is None and len(items) < limit:
-                instance.renew_s = now + instance.ttl_ms / 1000 / RENEWALS_PER_TTL
+            if (
+                instance.ttl_ms
+                and instance.renew_at_s <= now
+                and instance.failing_since_s is None
+                and len(items) < limit
+            ):
+                instance.renew_at_s = now + instance.ttl_ms / 1000 / RENEWALS_PER_TTL
                 items.append((*key, instance.record.lease))
         return items
 
@@ -245,7 +250,7 @@ class Scheduler:
         for *names, _ in items:
             instance = self.assigned.get((names[0], names[1], names[2]))
             if instance is not None:
-                instance.renew_s = float("-inf")
+                instance.renew_at_s = float("-inf")
 
     # Results
 
@@ -267,9 +272,9 @@ class Scheduler:
         self._schedule(instance, probe.position, next_probe_s(now, check.interval_ms / 1000, instance.hash))
         failed = any(health.failed(check) for health, check in zip(instance.health, instance.checks, strict=True))
         if not failed:
-            instance.failed_s = None
-        elif instance.failed_s is None:
-            instance.failed_s = now
+            instance.failing_since_s = None
+        elif instance.failing_since_s is None:
+            instance.failing_since_s = now
         instance.last_failure = failure or instance.last_failure
         self._evaluate(instance)
 
@@ -288,16 +293,17 @@ class Scheduler:
         elif status == "ready":
             self._verdicts[key] = Verdict(*key, record.mod_revision, "not_ready", instance.last_failure)
 
-    def take_verdicts(self, now: float, limit: int, brake_s: Callable[[str, str], float]) -> list[Verdict]:
+    def take_verdicts(self, now: float, limit: int, brake_timeout_s: Callable[[str, str], float]) -> list[Verdict]:
         """Remove and return up to ``limit`` verdicts. One that has no effect is queued again by the next probe.
 
         Args:
-            brake_s: returns the brake timeout of a service.
+            brake_timeout_s: returns how long the eviction brake (``min_healthy``) may keep a failing instance of a
+                service ready. After that time its verdict is marked ``overdue``, which overrides the brake.
         """
         verdicts = []
         for key in list(self._verdicts)[:limit]:
-            verdict, since = self._verdicts.pop(key), self.assigned[key].failed_s
-            overdue = since is not None and now - since >= brake_s(*key[:2])
+            verdict, since = self._verdicts.pop(key), self.assigned[key].failing_since_s
+            overdue = since is not None and now - since >= brake_timeout_s(*key[:2])
             verdicts.append(msgspec.structs.replace(verdict, overdue=overdue) if overdue else verdict)
         return verdicts
 
@@ -305,7 +311,7 @@ class Scheduler:
         """Handle the outcome of writing verdicts. ``done`` is false if the write failed.
 
         The store skips a verdict if the instance has changed meanwhile, so such an instance is evaluated again. A
-        verdict that the brake held back is queued again by the next probe.
+        verdict that the eviction brake held back is queued again by the next probe.
         """
         for verdict in verdicts:
             instance = self.assigned.get((verdict.namespace, verdict.service, verdict.id))

@@ -18,9 +18,9 @@ DATACENTER: Final = "dc1"
 NAMESPACE: Final = "default"
 """The namespace of all services registered through the Consul API."""
 NODE: Final = "discovery"
-"""The name of the agent node that stands for the whole cluster. It owns the services registered through any member."""
+"""The virtual node that represents the whole cluster. It owns the services registered through any member."""
 SERVERS: Final = "consul"
-"""The service that lists the servers in Consul. Here it lists the cluster members."""
+"""The name of the service that lists Consul's servers. Here it lists the cluster members."""
 ALL: Final = "consul/"
 """Prefix of every key that the Consul API writes."""
 KV: Final = "consul/kv/"
@@ -93,7 +93,8 @@ def _node(key: str, value: bytes) -> model.Instance | None:
 def _query(key: str, value: bytes) -> model.Instance:
     """Convert a query. Its criteria become the meta pairs ``service``, ``tag``, ``meta`` and ``refused``.
 
-    A tag that starts with ``!`` is negated. A ``meta`` criterion has the form ``KEY=VALUE``.
+    A tag that starts with ``!`` is negated. A ``meta`` criterion has the form ``KEY=VALUE``. ``refused`` marks a query
+    that DNS cannot evaluate, and answers with REFUSED.
     """
     query = msgspec.json.decode(value, type=_Query)
     criteria = [("service", query.service), *(("tag", tag.lower()) for tag in query.tags)]

@@ -2,6 +2,9 @@
 
 A Consul service is an instance plus keys for the fields that instances lack. Unchanged data is not written again, so a
 client that registers every few seconds changes no index. :mod:`.catalog_writer` commits the plan.
+
+A *label* is a service's name in the registry; an empty label refers to a node. Each read through :class:`.plan.Plan`
+adds a *guard*, which makes the commit fail if that data has changed.
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ class CatalogPlan:
 
     Args:
         access: the client's permissions.
-        outputs: False discards check outputs and maintenance reasons, so that a status fits into a full store.
+        store_outputs: False discards check outputs and maintenance reasons, so that a status fits into a full store.
 
     Attributes:
         renewals: leases to renew once the plan is committed.
@@ -55,7 +58,7 @@ class CatalogPlan:
         resume_after: by node, the service ID key at which the previous plan stopped. It only affects the order.
     """
 
-    def __init__(self, store: Store, access: Access = acl.FULL, *, outputs: bool = True) -> None:
+    def __init__(self, store: Store, access: Access = acl.FULL, *, store_outputs: bool = True) -> None:
         self.plan = Plan(store)
         self.renewals: set[int] = set()
         self.affected: set[tuple[str, str]] = set()
@@ -63,7 +66,7 @@ class CatalogPlan:
         self.changes_definitions = False
         self.resume_after: dict[str, str] = {}
         self._access = access
-        self._outputs = outputs
+        self._store_outputs = store_outputs
         self._specs: dict[tuple[str, str], Instance] = {}
 
     # Permissions
@@ -82,13 +85,17 @@ class CatalogPlan:
         """Require permission for a check that the request named by its ID."""
         self._authorize(check.label, f'check ID "{check.id}"')
 
-    def confirm_absent(self, subject: str) -> None:
-        """Reject a client whose permissions could hide the ID that was not found."""
+    def reject_if_possibly_hidden(self, subject: str) -> None:
+        """Raise a permission error for an ID that was not found, unless the client may read the whole namespace.
+
+        The ID may exist in a service that the client cannot see. Success would then be false, and a different error
+        would reveal it.
+        """
         if not self._access.allows("read", AccessTarget(names.NAMESPACE)):
             raise permission_error(self._access, "register", f"{subject}, or that ID does not exist")
 
-    def reject_native(self, service_id: str) -> None:
-        """Reject the ID ``SERVICE:INSTANCE`` of a readable instance that was not registered through this API."""
+    def reject_if_native_instance(self, service_id: str) -> None:
+        """Reject the ID ``SERVICE:INSTANCE`` of a readable instance that was registered through ``/api/v1``."""
         label, _, instance = service_id.partition(":")
         if self._visible(label) and self.plan.instance(label, instance) and self._service_at(label, instance) is None:
             reject(f'Service ID "{service_id}" was not registered through this API: deregister it through /api/v1')
@@ -175,12 +182,12 @@ class CatalogPlan:
     # Services
 
     def put_service(
-        self, registration: ServiceRegistration, *, keep: bool = True, replace_checks: bool = False
+        self, registration: ServiceRegistration, *, keep_status: bool = True, replace_checks: bool = False
     ) -> None:
         """Register a service with its checks.
 
         Args:
-            keep: as for :meth:`put_check`.
+            keep_status: as for :meth:`put_check`.
             replace_checks: remove checks that the registration does not list, except for maintenance.
         """
         record = registration.record
@@ -195,7 +202,7 @@ class CatalogPlan:
         self.plan.ensure(names.key(names.SERVICE_IDS, instance), record.label.encode())
         self.changes_definitions |= self.plan.ensure(names.key(names.SERVICES, record.label, instance), encode(record))
         for check in registration.checks:
-            self.put_check(check, keep=keep)
+            self.put_check(check, keep_status=keep_status)
         named = {check.id for check in registration.checks}
         for check in self._checks_of(record.label, instance) if replace_checks else ():
             if check.id not in named and check.kind != MAINTENANCE:
@@ -235,12 +242,12 @@ class CatalogPlan:
 
     # Checks
 
-    def put_check(self, check: CheckRecord, *, keep: bool = True) -> None:
+    def put_check(self, check: CheckRecord, *, keep_status: bool = True) -> None:
         """Register a check. It replaces any check with the same ID on its node.
 
         Args:
-            keep: an existing check keeps its status and output. Agent clients repeat the initial status in every
-                registration, whereas catalog clients send the current one.
+            keep_status: an existing check keeps its status and output. Agent clients repeat the initial status in
+                every registration, whereas catalog clients send the current one.
         """
         self._authorize_check(check)
         displaced = self._check(check.node, check.id)
@@ -249,12 +256,12 @@ class CatalogPlan:
         old = self._check_at(key_of(check))
         if check.kind != MAINTENANCE:
             self.changes_definitions |= old is None or _definition(old) != _definition(check)
-        elif not self._outputs:
+        elif not self._store_outputs:
             check = replace(check, notes="")
-        if old is not None and keep:
+        if old is not None and keep_status:
             current = self._current(old)
             check = replace(check, status=current.status, output=current.output)
-        elif old is not None and not self._outputs:
+        elif old is not None and not self._store_outputs:
             check = replace(check, output="")
         self._write_check(self._leased(check, old))
         self._enforce(check)
@@ -273,12 +280,12 @@ class CatalogPlan:
             reject(f'CheckID "{check.id}" does not have associated TTL')
         reported = self._leased(replace(check, status=status), check)
         if reported != check:
-            self._write_check(replace(reported, output=output if self._outputs else ""))
+            self._write_check(replace(reported, output=output if self._store_outputs else ""))
             return
         self._enforce(check)
         key = key_of(check)
         latest = check_at(key, self.plan.key(key), self.plan.store.key(names.output_key(key)))
-        if self._outputs and latest is not None and latest.output != output:
+        if self._store_outputs and latest is not None and latest.output != output:
             self.plan.put(names.output_key(key), output.encode())
 
     def expire(self, key: str) -> None:
@@ -348,7 +355,7 @@ class CatalogPlan:
             if label:
                 self._reconcile(label, instance)
         for label, node in sorted(self.affected):
-            if not label and node != names.NODE:
+            if not label and node != names.CLUSTER_NODE:
                 self._reconcile_node(node)
 
     def _reconcile_node(self, node: str) -> None:
@@ -368,13 +375,13 @@ class CatalogPlan:
             self.plan.change(change)
 
     def _node_checks(self, node: str) -> list[CheckRecord]:
-        """Return the checks that count for all services of a node. The agent's do not: it stands for many hosts."""
-        return [] if node == names.NODE else list(map(self._current, self._checks_of("", node)))
+        """Return the checks that apply to all services of a node. The cluster node has none: it covers many hosts."""
+        return [] if node == names.CLUSTER_NODE else list(map(self._current, self._checks_of("", node)))
 
     def _instance_change(
         self, record: ServiceRecord, node_checks: Sequence[CheckRecord]
     ) -> Register | SetStatus | None:
-        """Return the command that makes an instance match its registration and checks. A drain stays in force."""
+        """Return the command that makes an instance match its registration and checks. ``draining`` is preserved."""
         location = (record.label, names.instance_id(record.node, record.id))
         stored = self.plan.instance(*location)
         spec = self._specs.get(location, stored.spec if stored else None)

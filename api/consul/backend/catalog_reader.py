@@ -1,6 +1,8 @@
 """Read-only view of the registry as a Consul catalog: nodes, their services, and the checks of both.
 
-An instance registered through ``/api/v1`` appears on the cluster's node, with one synthetic check for its status.
+Consul clients see the whole cluster as one virtual node (:data:`names.CLUSTER_NODE`), also called the agent node. An
+instance registered through the native API (``/api/v1``) appears on that node, with one synthetic check for its status.
+A *label* is a service's name in the registry. A *topic* is a part of the state that a blocking query can wait on.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.store import Store
 
-SERVERS: Final = consul_names.SERVERS
+SERVER_SERVICE: Final = consul_names.SERVERS  # the name of the service that lists the cluster members
 SERVER_PORT: Final = 8300
 _NATIVE_STATUS: Final[dict[str, Status]] = {
     "ready": "passing",
@@ -138,8 +140,8 @@ class CatalogReader:
     # Nodes
 
     def agent(self) -> NodeRecord:
-        """Return the node that stands for the whole cluster."""
-        return NodeRecord(names.NODE, self._address, node_id(names.NODE))
+        """Return the virtual node that represents the whole cluster."""
+        return NodeRecord(names.CLUSTER_NODE, self._address, node_id(names.CLUSTER_NODE))
 
     def servers(self) -> list[NodeRecord]:
         """Return the cluster members as nodes."""
@@ -150,7 +152,7 @@ class CatalogReader:
 
     def node(self, name: str) -> NodeRecord | None:
         """Find a node by name."""
-        if name == names.NODE:
+        if name == names.CLUSTER_NODE:
             return self.agent()
         stored = None if self._hidden("") else self._store.key(names.key(names.NODES, name))
         record = None if stored is None else read(stored, NodeRecord)
@@ -171,7 +173,7 @@ class CatalogReader:
                 yield node
 
     def _node_of(self, record: ServiceRecord | None) -> NodeRecord | None:
-        name = record.node if record else names.NODE
+        name = record.node if record else names.CLUSTER_NODE
         if name not in self._nodes:
             node = self.node(name)
             if node is None:
@@ -236,7 +238,7 @@ class CatalogReader:
 
     def node_entries(self, name: str) -> Iterator[ServiceEntry | None]:
         """Yield the current services of a node, and ``None`` for instances skipped, so that a long scan can pause."""
-        if name == names.NODE:
+        if name == names.CLUSTER_NODE:
             return (entry if entry.node.name == name else None for entry in self.all_entries())
         needle = b'"node":' + encode(name)  # decoding every record would take a second, so search the JSON first
         values = [stored.value for _, stored in self._store.keys(names.SERVICES) if needle in stored.value]
@@ -267,7 +269,7 @@ class CatalogReader:
         of many.
         """
         node = self.checks_of_node(entry.node)
-        return [*self.checks_of(entry), *(node[:1] if entry.node.name == names.NODE else node)]
+        return [*self.checks_of(entry), *(node[:1] if entry.node.name == names.CLUSTER_NODE else node)]
 
     def checks_of(self, entry: ServiceEntry) -> list[CheckRecord]:
         """Return the checks of a service, including a synthetic one if it is draining or is a native instance."""

@@ -1,6 +1,7 @@
 """Commit Consul agent and catalog writes: read barrier, plan, validation, one command, lease renewals.
 
-The command is guarded by what the plan read. After a conflict the request is planned again.
+The command carries *guards*: it is applied only if the data that the plan read is unchanged. After a conflict the
+request is planned again. Below feature level ``ATOMIC``, which adds the ``Batch`` command, it takes several commands.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class CatalogWriter:
         self._actor = actor
         self._access = access
         self._renewed: set[int] = set()
-        self._recheck: set[tuple[str, str]] = set()
+        self._recheck: set[tuple[str, str]] = set()  # entries of CatalogPlan.affected to reconcile after the write
         self._resume_after: dict[str, str] = {}
         self._has_effect = False
         self._dns_revision = 0
@@ -129,22 +130,28 @@ class CatalogWriter:
             backoff_s = min(2 * backoff_s, BACKOFF_S_MAX)
             await self._registry.barrier()
 
-    def _plan(self, operation: Callable[[CatalogPlan], T], *, outputs: bool = True) -> tuple[T, CatalogPlan, Batch]:
-        """Plan and validate an operation. If the store is full, try again without outputs and with the reserve."""
-        catalog = CatalogPlan(self._registry.store, self._access, outputs=outputs)
+    def _plan(
+        self, operation: Callable[[CatalogPlan], T], *, store_outputs: bool = True
+    ) -> tuple[T, CatalogPlan, Batch]:
+        """Plan and validate an operation.
+
+        If the store is full, try again without check outputs. A plan that only changes health may then use the part of
+        the quota that is reserved for this.
+        """
+        catalog = CatalogPlan(self._registry.store, self._access, store_outputs=store_outputs)
         catalog.affected |= self._recheck
         catalog.resume_after |= self._resume_after
         result = operation(catalog)
         catalog.finish()
-        catalog.plan.use_reserve = not outputs and not catalog.changes_definitions
+        catalog.plan.use_reserve = not store_outputs and not catalog.changes_definitions
         batch = catalog.plan.batch()
         try:
             if not catalog.plan.empty:
                 self._validate(batch)
         except Overloaded:
-            if not outputs:
+            if not store_outputs:
                 raise
-            return self._plan(operation, outputs=False)
+            return self._plan(operation, store_outputs=False)
         return result, catalog, batch
 
     def _validate(self, batch: Batch) -> None:

@@ -76,7 +76,7 @@ class CheckReaper:
     # Change notifications
 
     def applied(self, group: Group) -> None:
-        """Queue the checks, instances and sessions that a revision affects."""
+        """Queue the checks, instances and sessions affected by ``group``, the changes of one revision."""
         if not self._registry.lead.ready:
             return
         if self._sessions.applied(group):
@@ -155,7 +155,7 @@ class CheckReaper:
         """Process everything that is due. Return false if something must be retried after a pause."""
         try:
             await self._in_batches(self._process_key, list(self._due))
-            await self._in_batches(self._remove, self._overdue())
+            await self._in_batches(self._remove, self._critical_too_long())
             return await self._sessions.process_due()
         except RegistryError as error:
             log.info("cannot update Consul checks, will retry: %s", error.detail)
@@ -194,10 +194,7 @@ class CheckReaper:
             raise
 
     async def _reconcile(self, key: str) -> None:
-        """Make instance statuses match their checks.
-
-        The node that changed a check may have crashed before it did so.
-        """
+        """Make instance statuses match their checks, in case the node that changed a check crashed before doing so."""
         prefix = names.CHECKS if key.startswith(names.CHECKS) else names.SERVICES
         label, instance, *_ = [*names.parts(key, prefix), ""]
         await self._writer().run(lambda catalog: catalog.affected.add((label, instance)))
@@ -213,7 +210,7 @@ class CheckReaper:
             since = self._clock()
         self._critical[key] = (check.create, since, check.deregister_after_ms / 1000)
 
-    def _overdue(self) -> Sequence[str]:
+    def _critical_too_long(self) -> Sequence[str]:
         now = self._clock()
         return [key for key, (_, since, after_s) in self._critical.items() if now - since >= after_s]
 
@@ -229,7 +226,7 @@ class CheckReaper:
     async def _deregister(self, record: ServiceRecord, check: CheckRecord) -> bool:
         """Remove a service unless its critical check has changed meanwhile; return whether it was removed."""
         detail = f"check {check.id} critical for {check.deregister_after_ms / 1000:g} s: {check.output}"
-        fenced = self._registry.status().level < feature_levels.ATOMIC
+        fenced = self._registry.status().level < feature_levels.ATOMIC  # the removal takes several commands
         if fenced and not await self._writer().run(lambda catalog: catalog.fence(check)):
             return False
 

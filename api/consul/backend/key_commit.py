@@ -1,6 +1,8 @@
-"""Commit a small plan of keys and leases with all its key guards, at any feature level.
+"""Commit a small plan of keys and leases, provided that no key that it read has changed (its *guards*).
 
-Locks depend on keys that they do not write, so :func:`.plan.separate_commands` is not enough.
+From feature level ``ATOMIC`` on, this is one command. Below it, leases are granted first and the keys are written in
+one transaction. :func:`.plan.separate_commands` is not enough there: it guards only the written keys, and locks also
+depend on others.
 """
 
 from __future__ import annotations

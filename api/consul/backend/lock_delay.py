@@ -1,7 +1,7 @@
 """Lock delays: after a session ends, the keys that it held cannot be locked for a while.
 
-A delay is a key whose value is its length in milliseconds. Its lease is never renewed, so the leader's clock for that
-lease gives the age of the delay. Expiry alone would be too coarse: a lease lasts at least a second.
+A delay is a key whose value is its duration in milliseconds. Waiting for the key to expire would be too coarse, because
+a lease lasts at least a second. The lease is never renewed, so its remaining time on the leader gives the delay's age.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ Remaining = Callable[[Sequence[int]], Awaitable[dict[int, int | None]]]
 
 def start(plan: Plan, key: str, delay_ms: int) -> None:
     """Add a lock delay for a stored key to the plan."""
-    plan.use_reserve = True  # a lock cannot be released without its delay
+    plan.use_reserve = True  # allowed in a full store, because a lock cannot be released without its delay
     lease = new_lease_id()
     plan.grant(lease, max(limits.LEASE_TTL_MS_MIN, delay_ms))
     plan.put(names.delay_key(key), b"%d" % delay_ms, lease)
 
 
-async def elapsed(delays: Sequence[KeyRecord], remaining: Remaining) -> set[int]:
+async def expired_leases(delays: Sequence[KeyRecord], get_remaining_ms: Remaining) -> set[int]:
     """Return the leases of the delays that are known to be over."""
     if not delays:
         return set()
-    left_ms = await remaining([delay.lease for delay in delays])
+    left_ms = await get_remaining_ms([delay.lease for delay in delays])
     return {delay.lease for delay in delays if _is_over(delay, left_ms[delay.lease])}
 
 

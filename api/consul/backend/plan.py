@@ -18,9 +18,13 @@ _ENTRY_BYTES: Final = 32  # upper bound for the encoding of a guard or a change,
 
 
 class Plan:
-    """A :class:`Batch` under construction. Reads become its guards, and reads of keys see its pending changes.
+    """A :class:`Batch` command under construction.
 
-    The store must not change while the plan is built.
+    Each read adds a *guard*: the batch is applied only if that data is unchanged. Reads of keys see the plan's pending
+    changes. The store must not change while the plan is built.
+
+    Attributes:
+        use_reserve: whether the batch may use the quota reserved for health changes and lock releases.
     """
 
     def __init__(self, store: Store) -> None:
@@ -118,7 +122,7 @@ class Plan:
 
 
 def separate_commands(batch: Batch) -> Iterator[Command]:
-    """Split a batch into commands for a cluster below level ``ATOMIC``. Only guards on written items are kept.
+    """Split a batch for a cluster below feature level ``ATOMIC``, which lacks ``Batch``. Only writes stay guarded.
 
     Keys are written before their instance and deleted after it, so a client can repeat an interrupted request.
     """

@@ -2,6 +2,8 @@
 
 A session that expires, or holds too much for one command, ends first and its locks are released afterwards. In between,
 they show no holder and cannot be acquired. Each key is released together with the start of its lock delay.
+
+The locks of a session are found through its *markers*: one key under ``consul/lock/SESSION/`` for each locked key.
 """
 
 from __future__ import annotations

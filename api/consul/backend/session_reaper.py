@@ -49,9 +49,9 @@ class SessionReaper:
         self._store = store
         self._reader = reader
         self._invalidator = SessionInvalidator(store, write, level)
-        self._watchers: dict[str, set[str]] = {}
-        self._watched: dict[str, tuple[str, ...]] = {}
-        self._nodes: dict[str, str] = {}
+        self._watchers: dict[str, set[str]] = {}  # key -> IDs of the sessions that depend on it
+        self._watched: dict[str, tuple[str, ...]] = {}  # session ID -> the keys that it depends on
+        self._nodes: dict[str, str] = {}  # session ID -> node whose serfHealth it depends on
         self.due: dict[str, None] = {}
 
     # Change notifications
@@ -77,7 +77,7 @@ class SessionReaper:
             table.clear()
 
     def applied(self, group: Group) -> bool:
-        """Queue the sessions that a revision affects. Return whether any session is due."""
+        """Queue the sessions affected by ``group``, the changes of one revision. Return whether any session is due."""
         for change in group.changes:
             if change.resource == "key":
                 self._on_key_change(change)
@@ -101,7 +101,7 @@ class SessionReaper:
         self._watched[session.id] = session.watched
         for key in session.watched:
             self._watchers.setdefault(key, set()).add(session.id)
-        if session.node != names.NODE and SERF in session.node_checks:
+        if session.node != names.CLUSTER_NODE and SERF in session.node_checks:
             self._nodes[session.id] = session.node
 
     def _unwatch(self, id: str) -> None:

@@ -40,7 +40,7 @@ class TxnExecutor:
         store: returns the current store.
         write: applies a command and returns once the local state includes it.
         barrier: waits until the local state includes every acknowledged write.
-        remaining: requests the remaining time of leases from the leader.
+        get_remaining_ms: requests the remaining time of leases from the leader.
     """
 
     def __init__(
@@ -48,12 +48,12 @@ class TxnExecutor:
         store: Callable[[], Store],
         write: Callable[[Command], Awaitable[Written | TxnDone]],
         barrier: Callable[[], Awaitable[None]],
-        remaining: lock_delay.Remaining,
+        get_remaining_ms: lock_delay.Remaining,
     ) -> None:
         self._store = store
         self._write = write
         self._barrier = barrier
-        self._remaining = remaining
+        self._get_remaining_ms = get_remaining_ms
 
     async def execute(self, ops: Sequence[Op]) -> TxnOutcome:
         """Apply all operations, or none of them.
@@ -63,18 +63,18 @@ class TxnExecutor:
             RegistryError: if the write failed or its outcome is unknown.
         """
         caught_up = False
-        elapsed: set[int] = set()
+        expired_lock_delays: set[int] = set()  # lease IDs
         for _ in range(ATTEMPTS_MAX):
-            plan = TxnPlan(ops, self._store(), elapsed)
+            plan = TxnPlan(ops, self._store(), expired_lock_delays)
             change = None if plan.errors else plan.transaction()
             if change is not None:
                 result = await self._write(change)
                 assert isinstance(result, TxnDone)
                 if result.succeeded:
-                    return _committed_outcome(ops, plan, result, elapsed)
+                    return _committed_outcome(ops, plan, result, expired_lock_delays)
             elif caught_up:
-                if leases := await lock_delay.elapsed(plan.delays, self._remaining):
-                    elapsed |= leases
+                if leases := await lock_delay.expired_leases(plan.delays, self._get_remaining_ms):
+                    expired_lock_delays |= leases
                     continue
                 return TxnOutcome(tuple(plan.results), tuple(plan.errors))
             await self._barrier()
@@ -82,14 +82,15 @@ class TxnExecutor:
         reject("Cannot commit the transaction because its keys keep changing; try again", 500)
 
 
-def _committed_outcome(ops: Sequence[Op], plan: TxnPlan, result: TxnDone, elapsed: set[int]) -> TxnOutcome:
+def _committed_outcome(ops: Sequence[Op], plan: TxnPlan, result: TxnDone, expired_lock_delays: set[int]) -> TxnOutcome:
     """Return the results with the commit revision.
 
-    Trees come from the commit, since they may have grown after planning.
+    The results of ``get-tree`` are rebuilt from the keys that the commit read. The revision guards do not cover whole
+    prefixes, so keys may have been added since planning.
     """
     if plan.read_prefixes:
         trees = {prefix: item.items for prefix, item in zip(plan.read_prefixes, result.results, strict=False)}
-        plan = TxnPlan(ops, RecordedView(plan.read_keys, trees), elapsed)
+        plan = TxnPlan(ops, RecordedView(plan.read_keys, trees), expired_lock_delays)
     return TxnOutcome(tuple(_with_revision(item, result.revision) for item in plan.results))
 
 

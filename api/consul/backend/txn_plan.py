@@ -1,7 +1,8 @@
 """Evaluate a Consul KV transaction against local state, yielding its results and its writes. No I/O.
 
 A plan records the revision of every key that it reads, and makes its writes conditional on all of them. Each operation
-sees the effects of the earlier ones.
+sees the effects of the earlier ones. A *tree* is all keys with a given prefix. A *lock marker* is a separate key that
+lets a session's locks be found when it ends.
 """
 
 from __future__ import annotations
@@ -83,7 +84,7 @@ class TxnPlan:
     """One evaluation of a transaction.
 
     Args:
-        elapsed: leases of lock delays that are over although their keys still exist.
+        expired_lock_delays: the lease IDs of lock delays that are over although their keys still exist.
 
     Attributes:
         errors: why the transaction fails; empty if it can be committed.
@@ -93,8 +94,8 @@ class TxnPlan:
         delays: the lock delays that caused errors.
     """
 
-    def __init__(self, ops: Sequence[Op], view: KeyView, elapsed: Set[int] = frozenset()) -> None:
-        self._elapsed = elapsed
+    def __init__(self, ops: Sequence[Op], view: KeyView, expired_lock_delays: Set[int] = frozenset()) -> None:
+        self._expired_lock_delays = expired_lock_delays
         self.delays: list[KeyRecord] = []
         self._view = view
         self.read_keys: dict[str, KeyRecord | None] = {}
@@ -181,7 +182,7 @@ class TxnPlan:
         if new is None:
             return _error(f'failed to lock key "{op.key}", lock is already held')
         delay = self._record(names.delay_key(stored)) if old is None or not old.session else None
-        if delay is not None and delay.lease not in self._elapsed:
+        if delay is not None and delay.lease not in self._expired_lock_delays:
             self.delays.append(delay)
             return _error(f'failed to lock key "{op.key}", lock is under its lock-delay')
         self._lock_markers[names.lock_key(op.session, stored)] = LockRecord(

@@ -1,4 +1,4 @@
-"""Blocking queries of the Consul API, which wait on several topics with an index that may be from another history."""
+"""Blocking queries of the Consul API. Each waits on several *topics*, such as a service or a key prefix."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from discovery.registry.waiters import Waiter, WaiterGroup
 async def catch_up(call: Call, index: int, wait_s: float) -> bool:
     """Wait until this node has applied ``index``, so that a client's index never goes backwards. Return whether it has.
 
-    An index ahead of the whole cluster is from another history: a cluster that was bootstrapped again, or Consul
-    itself. Consul clients reset their index when a response has a lower one, but not after an error.
+    An index ahead of the whole cluster comes from elsewhere: from before a new bootstrap, or from Consul itself. Such a
+    client must get a response, because Consul clients reset their index when it is lower, but not after an error.
 
     Raises:
         Unavailable: if the cluster's revision cannot be determined.

@@ -15,23 +15,24 @@ from discovery import limits, model
 from discovery.core import consul_names
 
 NAMESPACE: Final = consul_names.NAMESPACE
-NODE: Final = consul_names.NODE
+CLUSTER_NODE: Final = consul_names.NODE  # the virtual node, or agent, as which Consul clients see the whole cluster
 
+# Key prefixes. They are a stored format; :mod:`.records` describes the values.
 ALL: Final = consul_names.ALL
 KV: Final = consul_names.KV
 NODES: Final = consul_names.NODES
 SERVICES: Final = "consul/service/"
-SERVICE_IDS: Final = "consul/service-id/"
+SERVICE_IDS: Final = "consul/service-id/"  # index: instance ID -> service label
 CHECKS: Final = "consul/check/"
-CHECK_IDS: Final = "consul/check-id/"
-ALIVE: Final = consul_names.ALIVE
+CHECK_IDS: Final = "consul/check-id/"  # index: node and check ID -> key of the check
+ALIVE: Final = consul_names.ALIVE  # keys that exist until the TTL of a check expires
 OUTPUTS: Final = "consul/says/"  # not longer than CHECKS, so that any valid check key has a valid output key
 SESSIONS: Final = "consul/session/"
 LOCKS: Final = "consul/lock/"
 DELAYS: Final = "consul/lock-delay/"
 EVENTS: Final = "consul/event/"
 QUERIES: Final = consul_names.QUERIES
-QUERY_COUNT: Final = "consul/query-count"
+QUERY_GUARD: Final = "consul/query-count"  # a single key, rewritten with every prepared query to detect conflicts
 
 _INVALID_ID_CHARS: Final = re.compile(r"[^A-Za-z0-9._:-]+")
 _NEEDS_ESCAPE: Final = re.compile(r"[%/\x00]")
@@ -42,10 +43,10 @@ label: Final = consul_names.label
 
 
 def instance_id(node: str, id: str) -> str:
-    """Return the instance ID of a Consul service. A service of the agent node keeps its ID if that is valid."""
-    if node == NODE and model.is_instance_id(id):
+    """Return the instance ID of a Consul service. A service of the cluster node keeps its ID if that is valid."""
+    if node == CLUSTER_NODE and model.is_instance_id(id):
         return id
-    text = id if node == NODE else f"{node}.{id}"
+    text = id if node == CLUSTER_NODE else f"{node}.{id}"
     digest = consul_names.digest(f"{node}/{id}")
     stem = _INVALID_ID_CHARS.sub("-", text)[: limits.INSTANCE_ID_CHARS_MAX - len(digest) - 1]
     return f"{stem}-{digest}"

@@ -1,6 +1,7 @@
-"""Validate Consul registration bodies and convert them from folded JSON to records. No I/O.
+"""Validate Consul registration bodies and convert them to records. No I/O.
 
-An unsupported feature is rejected with its name and never ignored, because a client that gets 200 relies on it.
+The bodies are *folded*: their field names are in lower case and without underscores. An unsupported feature is rejected
+with its name and never ignored, because a client that gets 200 relies on it.
 """
 
 from __future__ import annotations

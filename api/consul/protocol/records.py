@@ -72,7 +72,7 @@ class CheckRecord(msgspec.Struct, frozen=True, omit_defaults=True):
             do not wake blocking queries on the service.
         lease: the lease that times a TTL check; 0 while the check is critical.
         deregister_after_ms: how long the check may be critical before its service is removed; 0 means no limit.
-        definition: fields of the client's folded definition, with times as Go durations.
+        definition: fields of the client's definition, with lower-case names and times as Go durations.
     """
 
     node: str

@@ -3,6 +3,9 @@
 This follows Consul's API documentation ("Blocking queries", "Consistency modes") and what its clients send. JSON is
 accepted with any Content-Type. Field names are *folded*: case and underscores are ignored, and so are unknown fields.
 Query flags may omit their value. Booleans and durations use Go's syntax. Authorization happens before these handlers.
+
+A *topic* is a part of the state that a blocking query waits on, such as a service or a key prefix. The *read budget*
+limits the time that reads take per event loop iteration. The *coalescer* lets identical requests share one response.
 """
 
 from __future__ import annotations
@@ -148,9 +151,10 @@ class ConsulRequest:
         await self.admit(consistent=consistent, woken=woken)
 
     async def admit(self, *, consistent: bool = False, woken: bool = False) -> None:
-        """Wait for the read budget, after a read barrier if ``consistent``. Raises as ``call.app.coalescer.admit``.
+        """Wait for the read budget, after a read barrier if ``consistent``.
 
         Every read whose cost grows with the state calls this or :meth:`wait`, once, before it reads the state.
+        Exceptions of ``call.app.coalescer.admit`` propagate to :func:`with_plain_errors`.
         """
         call = self.call
         if consistent:
@@ -195,7 +199,7 @@ class ConsulRequest:
         return ("consul", request.raw_path.partition("?")[0], *sorted(query), str(address), self.call.access)
 
     def index(self, *watched: Topic) -> int:
-        """Return the ``X-Consul-Index`` of these topics. It is never 0, and never decreases within a history."""
+        """Return the ``X-Consul-Index`` of these topics. It is never 0, and never decreases in the same cluster."""
         return max(1, *(index_of(self.call.store, topic) for topic in watched))
 
     def respond(self, value: object, *watched: Topic, status: int = 200, index: int = 0) -> web.Response:

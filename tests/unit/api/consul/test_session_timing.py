@@ -38,7 +38,7 @@ def set_lease_age(registry, age_ms: int) -> None:
 async def old_session(registry) -> str:
     """A session as 0.1.0 stores it."""
     await registry.write(Grant(7, 15_000))
-    await registry.write(Put(names.SESSIONS + "old", encode(SessionRecord("old", names.NODE, ttl="15s")), 7))
+    await registry.write(Put(names.SESSIONS + "old", encode(SessionRecord("old", names.CLUSTER_NODE, ttl="15s")), 7))
     return "old"
 
 

@@ -14,7 +14,7 @@ texts = st.text(max_size=200).filter(lambda text: not any("\ud800" <= c <= "\udf
 
 def test_valid_names_are_unchanged() -> None:
     assert names.label("web-1") == names.label("Web-1") == "web-1"
-    assert names.instance_id(names.NODE, "web:10.0.0.7:80") == "web:10.0.0.7:80"
+    assert names.instance_id(names.CLUSTER_NODE, "web:10.0.0.7:80") == "web:10.0.0.7:80"
     assert names.kv_key("config/a b") == "consul/kv/config/a b"
 
 
