@@ -18,7 +18,7 @@ from discovery.cli.daemon import agent, check_config, edge, health, serve, sync,
 from discovery.cli.services import catalog, instance, kv, run, watch
 
 EPILOG: Final = """\b
-Quick start, with the first two commands in terminals of their own:
+Quick start (the first two commands keep running, so start each in a separate terminal):
   discovery serve
   discovery run web -a 127.0.0.1 -p http=8080 -- python3 -m http.server 8080
   discovery instances web
@@ -35,6 +35,7 @@ COMMANDS: Final[dict[str, tuple[click.Command, ...]]] = {
     "Data": (
         catalog.services, catalog.instances, catalog.resolve, catalog.events, watch.watch, kv.kv,
     ),
+    # `attend` runs the agent that registers the containers reported by OCI hooks and the CNI plugin.
     "Containers": (agent.agent, sync.sync, attend.hook, attend.attend),
     "Cluster": (
         status.status, cluster.members, cluster.leader, snapshot.snapshot, recover.recover, drill.drill,

@@ -1,8 +1,8 @@
-"""An asyncio client of the HTTP API, with keep-alive connections and failover between servers. Used by the agent.
+"""An asyncio client of the HTTP API, with keep-alive connections and failover. Used by the container agent.
 
 A request moves to the next server after a connection error, a timeout, or status 429, 502, 503 or 504. This is also
-safe for the agent's writes: each is conditional on its lease or on the id being free, and is retried until its outcome
-is known, so repeating one that was applied changes nothing.
+safe for the agent's writes. Each write is conditional on the agent's lease or on the id being free, so repeating one
+that was applied changes nothing. The agent retries each write until its outcome is known.
 """
 
 from __future__ import annotations
@@ -145,7 +145,10 @@ class AsyncClient:
         return {"Authorization": f"Bearer {self._token}"} if self._token else {}
 
     async def _exchange(self, method: str, url: str, target: str, data: bytes | None, timeout_s: float) -> Response:
-        """Send a request to one server. If an edge redirects it (307), repeat it at that node, with the token."""
+        """Send a request to one server.
+
+        If an edge (a read-only replica) redirects it to a node with 307, repeat it there, with the token.
+        """
         status, text, location = await self._request(method, url, target, data, timeout_s)
         if status == HTTPStatus.TEMPORARY_REDIRECT:
             status, text, _ = await self._request(method, _origin(location), target, data, timeout_s)

@@ -2,7 +2,7 @@
 
 A request moves to the next server after a connection error or status 502, 503 or 504. Writes carry an
 ``Idempotency-Key``, so retrying after an unknown outcome is safe (guarantee 7 in docs/guarantees.md). If an edge
-redirects a request (307), it is repeated at that node, with the token.
+(a read-only replica) redirects a request to a node with 307, the request is repeated there, with the token.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
 """Keep one instance registered, as ``discovery run`` does for its command.
 
 :class:`Registration` is a state machine without a clock or thread, and :class:`KeepAlive` is the thread that drives it.
-The states are unregistered, registered under a lease, and deregistered. A 404 leads straight back to unregistered. A
-409 means that another lease holds the id. The client does not take the id back, but registers again once the other
-holder is gone and a heartbeat returns 404.
+The states are unregistered, registered under a lease, and deregistered. If a heartbeat returns 404, the client
+registers again at once. A 409 means that another lease holds the id. The client does not take the id back, but
+registers again once the other holder is gone and a heartbeat returns 404.
+
+To *drain* an instance is to give it the status ``draining`` or ``maintenance``: it stays registered but leaves DNS.
 """
 
 from __future__ import annotations
@@ -115,7 +117,8 @@ class Registration:
     def _register(self, status: str | None) -> float:
         if status == DRAINING:  # the registration was lost during shutdown; do not restore it
             return self.interval_s
-        # Wait with reads: the cluster stores the result of every attempt under its Idempotency-Key.
+        # Poll a taken id with reads, because the cluster would store the result of each write under its
+        # Idempotency-Key.
         if self._conflict is not None and self._read().ok:
             return self._on_register_response(self._conflict)
         self._conflict = None
@@ -123,7 +126,8 @@ class Registration:
         self._attempt_key = self._attempt_key or uuid.uuid4().hex
         timeout_s = min(max(self.interval_s, 2.0), REGISTER_TIMEOUT_S_MAX)
         headers = {"Idempotency-Key": f"{self._attempt_key}-{status}"} if self._condition else {}
-        # Naming the lost lease marks the request as the holder's, so that an operator's drain stays in force.
+        # Name the lost lease, so that the server recognizes the previous holder and keeps a status that an operator
+        # set.
         path = with_lease(with_query(self.path, self._condition), self._lost_lease)
         response = self._client.send("PUT", path, body, headers, timeout_s=timeout_s)
         self._reported_status = status
@@ -166,7 +170,7 @@ class Registration:
             return self._on_error_response("cannot register", response)
         lease = response.json()["lease"]
         self.lease, self._ttl_s, self._failures = lease["id"], float(lease["ttl"]), 0
-        self._log_once(f"registered as {self.path.rsplit('/', 1)[1]} by {response.server}, lease {self.lease}")
+        self._log_once(f"registered as {self.path.rsplit('/', 1)[1]} via {response.server}, lease {self.lease}")
         if (status := response.json().get("status")) in (DRAINING, "maintenance"):
             self._log_once(f"the status is {status}: the instance stays out of DNS until it is set to ready")
         return self.interval_s

@@ -1,4 +1,4 @@
-"""A watch with failover: if a server fails, the next one resumes after the last complete group of changes."""
+"""A watch with failover: if a server fails, the next one resumes after the last revision that was fully received."""
 
 from __future__ import annotations
 
@@ -35,12 +35,13 @@ class _HandlerError(Exception):
 
 
 class Watch:
-    """A resumable watch. A group holds the changes of one revision.
+    """A resumable watch. It delivers changes in *groups*: all changes of one revision.
 
     Args:
         query: the API query parameters that select what to watch.
         since: the revision to resume after, or ``None`` to start with the current state.
-        on_group: receives each complete group as pairs of raw line and object, including ``synced`` and ``progress``.
+        on_group: receives each complete group as pairs of raw line and parsed object. Messages of the kinds ``synced``
+            and ``progress`` are included.
         sleep: waits for a number of seconds.
 
     Attributes:

@@ -84,7 +84,7 @@ class Option(msgspec.Struct, frozen=True):
 
 OPTIONS: Final[tuple[Option, ...]] = (
     Option("id", "text", NODE, "ID", "Unique node id, a DNS label. Required with --peer",
-           default_note="n1, or edge on an edge"),
+           default_note="n1 for a node, edge for an edge"),
     Option("data_dir", "text", NODE, "DIR", "Data directory", default_note="$STATE_DIRECTORY or ./discovery-data"),
     Option("zone", "text", NODE, "ZONE", "DNS zone to serve. Must be the same on all nodes"),
     Option("peers", "table", CLUSTER, "ID=HOST:PORT", "Id and Raft address of a member of the initial cluster",
@@ -107,7 +107,8 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("http.anonymous", "text", HTTP, "LEVEL",
            "Permission of requests without a token: none, read, register or operate. "
            "An edge also accepts inherit, which requires a token if its cluster does",
-           default_note="operate; on an edge inherit, or none if it presents a client certificate but requires none"),
+           default_note="operate for a node. For an edge: inherit, but none if DISCOVERY_CERT_FILE is set "
+           "and --http-client-ca is not"),
     Option("http.rate_limit", "integer", HTTP, "N", "Maximum requests per second from one address; 0 means no limit"),
     Option("http.insecure", "boolean", HTTP, "",
            "Allow a non-loopback address even though requests without a token can write"),
@@ -156,7 +157,8 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("edge.token_file", "text", EDGE, "FILE", "File with a token that has permission to read everything",
            short="token_file"),
     Option("edge.accept_history", "text", EDGE, "ID",
-           "History id of an unrelated cluster that may replace this edge's state", short="accept_history"),
+           "History id of an unrelated cluster to follow, discarding this edge's state. The edge logs the id",
+           short="accept_history"),
     Option("raft.listen", "text", CLUSTER, "IP:PORT", "Address for Raft connections from peers", short="raft"),
     Option("raft.advertise", "text", CLUSTER, "HOST:PORT", "Raft address that peers connect to",
            default_note="the listen address"),

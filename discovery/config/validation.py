@@ -351,7 +351,7 @@ def _check_ranges(config: Config, raw: RawConfig) -> None:
 def _check_backup(config: Config, raw: RawConfig) -> None:
     for key, path in (("restore", config.restore), ("backup.dir", config.backup.dir)):
         if path and config.edge.follow:
-            raw.reject(key, "is not for an edge: set it on a node")
+            raw.reject(key, "is not supported on an edge; set it on a node")
     for key in ("backup.interval", "backup.keep"):
         if key in raw.origins and not config.backup.dir:
             raw.reject(key, "has no effect without backup.dir: set --backup-dir to enable backups")
@@ -399,9 +399,9 @@ def _check_client_networks(config: Config, raw: RawConfig) -> None:
 
 
 def _check_total_size(config: Config, raw: RawConfig) -> None:
-    """Check that the options fit in one command-line argument.
+    """Check that the options fit in the one command-line argument that passes them to the node process.
 
-    Linux allows 128 KiB, and the DNS options appear twice.
+    Linux allows 128 KiB per argument, and the DNS options appear in it twice.
     """
     if _json_size(config) <= limits.OPTIONS_BYTES_MAX:
         return
@@ -478,13 +478,14 @@ def _check_encrypted_dns(config: Config, raw: RawConfig) -> None:
             raw.reject(key, "needs a certificate: --http-cert with --http-key", addresses[0])
 
 
-# Edges
+# Edges (read-only replicas that follow a node)
 
 
 def put_edge_defaults(raw: RawConfig, env: Mapping[str, str]) -> None:
-    """Make an edge as closed as its cluster unless ``http.anonymous`` is set.
+    """Set an edge's default for ``http.anonymous``: require a token if the cluster that it follows does.
 
-    An edge that presents a client certificate must not pass the data on to clients with no credentials at all.
+    If the edge authenticates to the cluster with a client certificate but does not require one from its own clients,
+    always require a token. Otherwise clients with no credentials at all could read the data.
     """
     if raw.values.get("edge.follow"):
         bypasses_mtls = env.get(client_tls.CERT_VARIABLE) and not raw.values.get("http.client_ca")
@@ -528,7 +529,7 @@ def _check_node_only_options(config: Config, raw: RawConfig) -> None:
         ("xds.listen", config.xds.listen, "connect Envoy to a node"),
     ):
         if config.edge.follow and value:
-            raw.reject(key, f"is not for an edge: {remedy}")
+            raw.reject(key, f"is not supported on an edge: {remedy}")
 
 
 # Containers and enumerated values
@@ -587,9 +588,9 @@ _RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (
 
 
 def _normalize(config: Config, raw: RawConfig) -> Config:
-    """Canonicalize zones, URLs and paths.
+    """Canonicalize zones, URLs and paths, and remove this node from ``peers``.
 
-    Remove this node from ``peers``; with a wildcard listener, advertise that entry.
+    If Raft listens on a wildcard address, the node's own entry in ``peers`` is the default for ``raft.advertise``.
     """
     others = {peer: address for peer, address in config.peers.items() if peer != config.id}
     own = config.peers.get(config.id, "") if is_wildcard(config.raft.listen) else ""

@@ -1,8 +1,11 @@
-"""The edge's client of the nodes' change feed. It switches nodes if one is silent, behind or without a leader.
+"""The edge's client of the change feed, an HTTP stream of every change that a node applies.
 
-Within one history, the edge never accepts a state older than its own. It accepts another history only if that comes
-from a restore or the operator named it, because a newly bootstrapped cluster would empty DNS. A strong read must also
-confirm that history, so that a node which missed the restore cannot bring back the previous state.
+An edge is a read-only replica. It switches to another node if the current one is silent, behind or without a leader.
+
+A *history* is a sequence of revisions with a random id; each bootstrap or restore starts a new one. Within one history,
+the edge never accepts a state older than its own. It accepts another history only if that comes from a restore or the
+operator named it, because a newly bootstrapped cluster would empty DNS. A linearizable (strong) read must also confirm
+that history, so that a node which missed the restore cannot bring back the previous state.
 """
 
 from __future__ import annotations
@@ -149,8 +152,8 @@ class FeedClient:
     async def _requires_token(self, feed_response: aiohttp.ClientResponse) -> bool:
         """Return whether the node rejects anonymous reads. Raises FollowError if its response is inconclusive.
 
-        Once per connection is enough, because a node ends its feeds when it starts to require tokens. Probing works
-        with every version.
+        Once per connection is enough, because a node ends its feeds when it starts to require tokens. The edge sends a
+        request without a token to find out, because that works with every version of the node.
         """
         if not self._token_file:
             return feed_response.status == 401
@@ -237,11 +240,13 @@ class FeedClient:
             return
         if history in self._replica.previous_histories:
             self._refuse_history(history, "its cluster has been replaced; stop that node")
-        if revision < restore.STEP:  # a new cluster counts from 0
-            self._refuse_history(history, "its cluster is new; restore a backup there (docs/recovery.md)")
+        if revision < restore.STEP:  # a restore advances the revision by at least STEP; a new cluster counts from 0
+            self._refuse_history(
+                history, "its cluster was newly bootstrapped; restore a backup there (docs/recovery.md)"
+            )
 
     async def _confirm_history(self, history: str) -> None:
-        """Before changing to another history, raise Left unless a strong read at the node still shows it.
+        """Before changing to another history, raise FollowError unless a strong read at the node still shows it.
 
         A node that is catching up knows a leader while it serves the history from before a restore.
         """
@@ -253,7 +258,7 @@ class FeedClient:
                 raise FollowError("the node served a history that a restore has replaced")
 
     def _refuse_history(self, history: str, advice: str) -> NoReturn:
-        """Raise Left with the remedy, and log it at once the first time."""
+        """Raise FollowError with the remedy. Log it only the first time for each node and history."""
         reason = f"{advice}, or discard the state of this edge by restarting it with --accept-history {history}"
         if self._refused_histories.get(self.url) != history:
             self._refused_histories[self.url] = history

@@ -1,8 +1,10 @@
-"""The edge process, ``python -m discovery.edge``. The supervisor runs it in place of the node process.
+"""The edge process, ``python -m discovery.edge``: a read-only replica that is not a Raft member.
 
-It follows a node over HTTP, feeds the changes to this host's DNS workers, and serves API reads. While no node is
-reachable, it serves its last known state. That state is also saved to disk, so that the edge can start during an
-outage.
+The supervisor runs it in place of the node process. It follows a node over HTTP, passes the changes on to this host's
+DNS workers, and serves API reads. While no node is reachable, it serves its last known state. That state is also saved
+to disk, so that the edge can start during an outage.
+
+``store.history`` identifies the cluster's sequence of revisions. It is empty until the edge has a state.
 """
 
 from __future__ import annotations
@@ -69,7 +71,9 @@ class StateFile:
         self._directory = _lock_directory(Path(config.data_dir))
         self._path = self._directory.path / STATE_FILE
         if (self._directory.path / "identity.json").exists():
-            raise ConfigError(f"data_dir {config.data_dir}: belongs to a node; give the edge its own --data-dir")
+            raise ConfigError(
+                f"the data directory {config.data_dir} belongs to a node; give the edge its own --data-dir"
+            )
         self._saved: tuple[str, int, object] = ("", 0, None)
         self._metadata_path = self._directory.path / METADATA_FILE
         self._saved_metadata: Metadata | None = None
@@ -95,10 +99,10 @@ class StateFile:
             return
         self._saved = (store.history, store.revision, store.token_table)
         replica.install(store, age_s)
-        logger.info("loaded the saved state at revision %d, current %.0f s ago", store.revision, age_s)
+        logger.info("loaded the saved state at revision %d, last synced %.0f s ago", store.revision, age_s)
 
     def _load_metadata(self) -> Metadata:
-        """Read the metadata. Without it, assume a closed cluster if the edge itself uses a token."""
+        """Read the metadata. If there is none, assume that the cluster requires tokens if the edge itself uses one."""
         try:
             return msgspec.json.decode(self._metadata_path.read_bytes(), type=Metadata)
         except FileNotFoundError:
@@ -117,7 +121,8 @@ class StateFile:
         metadata = Metadata(replica.token_required, tuple(replica.previous_histories))
         snapshot = store.snapshot() if version != self._saved else None
         try:
-            if metadata != self._saved_metadata:  # first, so that a crash cannot leave private data marked as open
+            # first, so that after a crash private data is never served without a token
+            if metadata != self._saved_metadata:
                 await asyncio.to_thread(_write_atomically, self._metadata_path, [msgspec.json.encode(metadata)])
                 self._saved_metadata = metadata
             if snapshot is not None:
@@ -126,7 +131,7 @@ class StateFile:
             os.utime(self._path, (current_at, current_at))
             self._path.chmod(0o600)  # earlier versions made the file world-readable
         except OSError as problem:
-            logger.warning("cannot save the state, which a restart during an outage needs: %s", problem)
+            logger.warning("cannot save the edge's state to disk: %s", problem)
 
 
 def _lock_directory(path: Path) -> DataDirectory:
@@ -184,7 +189,7 @@ class Edge:
         self._control.listen(self._set_workers, self._reload)
         self._state_file.load(self._replica)
         # Report liveness only from here on, because loading the state has no time limit.
-        self._tasks.spawn("liveness", report_liveness(liveness.LivenessSlot(self._settings.pulse)))
+        self._tasks.spawn("liveness", report_liveness(liveness.LivenessSlot(self._settings.liveness_slot)))
         if self._frontend.cert_reloader is not None:
             self._tasks.spawn("certificate", self._frontend.cert_reloader.run())
         self._tasks.spawn("feed", self._feed_client.run())
@@ -218,9 +223,10 @@ class Edge:
         for url in self._settings.config.edge.follow:
             yield Sample("edge_following", (("url", url),), client.following and client.url == url)
         yield Sample("edge_switches_total", (), client.switches)
-        yield Sample("edge_states_total", (), client.snapshots)
+        yield Sample("edge_states_total", (), client.snapshots)  # full snapshots loaded
 
     async def _publish_freshness_loop(self) -> None:
+        """Send the age of the state to the DNS workers, so that they can mark their responses as stale."""
         while True:
             self._replica.publish_freshness()
             await asyncio.sleep(FRESHNESS_INTERVAL_S)

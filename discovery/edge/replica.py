@@ -1,6 +1,10 @@
-"""The edge's read-only copy of the registry. It offers the API and the DNS workers the interface of a node's registry.
+"""The edge's read-only copy of the registry.
 
-The API redirects writes to a node (:mod:`discovery.api.edge_redirect`). Any write that still arrives here is rejected.
+To the API and the DNS workers, it has the same interface as a node's registry. The API redirects writes to a node
+(:mod:`discovery.api.edge_redirect`). Any write that still arrives here is rejected.
+
+A *history* is the cluster's sequence of revisions, which a bootstrap or restore starts. ``store.history`` is its id,
+and is empty until the edge has a state.
 """
 
 from __future__ import annotations
@@ -36,11 +40,11 @@ class NoEvictions:
 
 
 class Replica:
-    """The state of an edge, and its feed to the DNS workers.
+    """The state of an edge. It streams each change to the DNS workers.
 
     Args:
         node_id: the id of this edge.
-        hub: the feed server for its DNS workers.
+        hub: the server that streams the changes to the DNS workers.
         clock: returns monotonic seconds.
 
     Attributes:

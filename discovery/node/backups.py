@@ -1,7 +1,8 @@
 """Scheduled backups: write this node's state to a directory at an interval and delete the oldest files.
 
 The schedule follows from the file names, so it survives restarts. A node considers only its own files of the current
-history. Nodes can therefore share a directory, and a new, empty cluster never deletes the backups of its predecessor.
+history (the id of the revision sequence that a bootstrap or restore starts). Nodes can therefore share a directory,
+and a new, empty cluster never deletes the backups of its predecessor.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
 """Give a new cluster its first state: an empty one, or the backup of ``serve --restore``.
 
-A node serves no data while its state has no history. Before the leader starts an empty history, it asks every member
-whether it was given a backup. If any was, the one with the lowest id restores it through the log, and the restore
-starts the first history. A cluster that has a history is never changed here.
+A *history* is the cluster's sequence of revisions. ``store.history`` is its id, and is empty until the cluster has a
+state; a node serves no data before then. Before the leader starts an empty history, it asks every member whether it was
+given a backup. If any was, the one with the lowest id restores it through the Raft log, and the restore starts the
+first history. A cluster that has a history is never changed here.
 
-A member that does not answer is waited for, unless the handshakes showed that no member has a backup.
+The leader waits for a member that does not answer, unless the peer handshakes showed that no member has a backup.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class Offer(msgspec.Struct, frozen=True):
 
     Args:
         pending: whether the member was given a backup.
-        backup: the state in that backup; empty until the file is verified.
+        backup: the revision and history of that backup, as text; empty until the file is verified.
     """
 
     pending: bool = False
@@ -66,7 +67,10 @@ def choose_source(offers: Mapping[str, Offer]) -> str | None:
 
 
 def _commands(file: Path, splitter: backup.Splitter) -> Iterator[Stage | Switch]:
-    """Yield the commands that restore a file. Blocks; raises CorruptData."""
+    """Yield the commands that restore a file: a Stage for each chunk, then the Switch that activates the new state.
+
+    Blocks; raises CorruptData.
+    """
     restore_id, position = secrets.randbits(62) + 1, 0
     for position, part in enumerate(_parts(file, splitter)):
         yield Stage(restore_id, position, part, max(splitter.header.level, feature_levels.RECOVERY))
@@ -163,12 +167,12 @@ class Bootstrap:
         registry.bootstrap_status = f"{registry.node_id} is restoring a backup"
         commands = _commands(file, splitter)
         while command := await asyncio.to_thread(lambda: next(commands, None)):
-            if registry.store.history:  # the switch of an attempt that timed out was applied after all
+            if registry.store.history:  # the Switch command of an attempt that timed out was applied after all
                 return
             if splitter.header != self._header:
                 raise CorruptData(f"{file} changed after it was verified")
             await registry.write(command, actor=registry.node_id)
-        logger.info("restored %s: %s", file, _describe(splitter.header))
+        logger.info("restored backup %s (%s)", file, _describe(splitter.header))
 
     async def _require_no_backup(self) -> None:
         if (source := await self._source()) is not None:
@@ -187,7 +191,7 @@ class Bootstrap:
         except (RegistryError, msgspec.MsgspecError) as error:
             if self._raft.starts_empty():
                 return Offer()
-            raise NotApplied(f"{node} does not answer, and it may have a backup to restore: start it") from error
+            raise NotApplied(f"{node} does not answer and may have a backup to restore; start that node") from error
 
     def _offer(self, peer: str, payload: bytes) -> bytes:
         return msgspec.msgpack.encode(Offer(self._file is not None, _describe(self._header) if self._header else ""))

@@ -121,12 +121,12 @@ class UpdateHandler:
     def _plan(self, request: update.Request) -> Command:
         """Return the update's command, guarded by the records it depends on.
 
-        Raises the update module's rejection error.
+        Raises UpdateRejected if the update is invalid or its prerequisites fail.
         """
         store = self._registry.store
         command = update.plan(request, self._origin, store)
         dependencies = update.dependencies(request, self._origin, store)
-        # At older feature levels, only the instance itself is guarded.
+        # Guarded commands need this feature level (supported by all members). Below it, only the instance is guarded.
         if not dependencies or self._registry.status().level < feature_levels.EXACT:
             return command
         return Guarded(command, store.revision, dependencies)

@@ -1,4 +1,4 @@
-"""The client-facing part that nodes and edges share: the HTTP API, its certificate, and the resolver behind it."""
+"""The client-facing part of nodes and edges (read-only replicas): the HTTP API, its certificate and its resolver."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ class Frontend:
 async def report_liveness(slot: liveness.LivenessSlot) -> None:
     """Report to the supervisor that the event loop is running.
 
-    This stops during the drain, which has its own deadline.
+    This stops during a graceful shutdown, which has its own deadline.
     """
     while True:
         slot.touch()

@@ -1,9 +1,9 @@
 """The node process, ``python -m discovery.node``, which the supervisor starts and monitors.
 
-It connects the data directory, Raft, the registry, the feed, the HTTP API and the node's own registration. It exits
-with 0 after SIGTERM. For an error that a restart cannot fix, it reports the reason to the supervisor and exits with 2
-(configuration) or 1 (data directory). If a background task dies, it exits immediately with 1, because a restart is
-safer than running without that task.
+It connects the data directory, Raft, the registry, the feed (the stream of changes to the DNS workers), the HTTP API
+and the node's own registration. After SIGTERM it drains (shuts down gracefully) and exits with 0. For an error that a
+restart cannot fix, it reports the reason to the supervisor and exits with 2 (configuration) or 1 (data directory). If
+a background task dies, it exits immediately with 1, because a restart is safer than running without that task.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ logger: Final = logging.getLogger("discovery.node")
 READY_POLL_S: Final = 0.02
 LOCK_TIMEOUT_S: Final = 1.0
 LOCK_POLL_S: Final = 0.02
-_GC_THRESHOLD: Final = 50_000  # allocations; the collector does not track records, so it would find little
+# allocations; the cycle collector does not track the store's records, so it would find little
+_GC_THRESHOLD: Final = 50_000
 
 
 class Node:
@@ -75,7 +76,7 @@ class Node:
     def __init__(self, settings: NodeSettings, control: Control) -> None:
         self._settings = settings
         self._control = control
-        self._liveness = liveness.LivenessSlot(settings.pulse)
+        self._liveness = liveness.LivenessSlot(settings.liveness_slot)
         self._stop = asyncio.Event()
         self._tasks = BackgroundTasks(abort_process)
         self._hub = FeedHub(nodes=bool(settings.config.dns.consul_zone))
@@ -215,7 +216,7 @@ class Node:
         self._control.close()
 
 
-def examine(config: Config) -> None:
+def check_compatibility(config: Config) -> None:
     """Fail an upgrade's preflight check if :func:`main` would exit with 2, which would stop the entire daemon.
 
     Raises:

@@ -23,7 +23,7 @@ class CertReloader:
     Args:
         files: the paths of the files.
         name: the node id, or the host name that HTTP clients connect to.
-        wall: returns the Unix time.
+        clock: returns the Unix time.
         load: reads and validates the files.
     """
 
@@ -32,22 +32,22 @@ class CertReloader:
         files: TlsFiles,
         name: str,
         *,
-        wall: Callable[[], float] = time.time,
+        clock: Callable[[], float] = time.time,
         load: Callable[[TlsFiles, str], Credentials] = load,
     ) -> None:
-        self._files, self._name, self._wall, self._load = files, name, wall, load
+        self._files, self._name, self._clock, self._load = files, name, clock, load
         self.current: Credentials | None = None
         """``None`` until valid files have been loaded; no TLS connection is possible before that."""
         self.load_error = ""
         """The error from loading the current files, or an empty string."""
-        self._loaded_signature = self._polled_signature = self._signature()
+        self._loaded_stats = self._polled_stats = self._stat_files()
         self._warned_at = 0.0
         self._reload_requested: asyncio.Event | None = None
         self.reload()
 
     def reload(self) -> None:
         """Read the files. This blocks, and does not affect open connections."""
-        self._loaded_signature = self._signature()
+        self._loaded_stats = self._stat_files()
         try:
             new = self._load(self._files, self._name)
         except InvalidCertificate as error:
@@ -57,7 +57,7 @@ class CertReloader:
             return
         first, self.current, self.load_error = self.current is None, new, ""
         _log.info(
-            "certificate: %s is in use%s, valid until %s",
+            "loaded the certificate %s%s, valid until %s",
             self._files.cert,
             "" if first else " for new connections",
             format_time(new.expires),
@@ -66,10 +66,10 @@ class CertReloader:
 
     def poll(self) -> None:
         """Reload the files if they have changed and then stayed the same for one poll. Repeat expiry warnings daily."""
-        previous, self._polled_signature = self._polled_signature, self._signature()
-        if self._polled_signature != self._loaded_signature and self._polled_signature == previous:
+        previous, self._polled_stats = self._polled_stats, self._stat_files()
+        if self._polled_stats != self._loaded_stats and self._polled_stats == previous:
             self.reload()
-        elif self._wall() - self._warned_at >= WARNING_INTERVAL_S:
+        elif self._clock() - self._warned_at >= WARNING_INTERVAL_S:
             self._warn_about_validity()
 
     async def run(self) -> None:
@@ -89,18 +89,19 @@ class CertReloader:
             self._reload_requested.set()
 
     def _warn_about_validity(self) -> None:
-        now = self._wall()
+        now = self._clock()
         self._warned_at = now
         warning = self.current.validity_warning(now) if self.current is not None else ""
         if self.current is not None and warning:
             level = logging.WARNING if self.current.not_before <= now < self.current.expires else logging.ERROR
             _log.log(level, "certificate needs attention: %s %s", self._files.cert, warning)
 
-    def _signature(self) -> tuple[tuple[int, ...], ...]:
-        return tuple(_file_signature(path) for path in (self._files.cert, self._files.key, self._files.ca))
+    def _stat_files(self) -> tuple[tuple[int, ...], ...]:
+        return tuple(_stat_file(path) for path in (self._files.cert, self._files.key, self._files.ca))
 
 
-def _file_signature(path: str) -> tuple[int, ...]:
+def _stat_file(path: str) -> tuple[int, ...]:
+    """Return the inode, size and modification time, which change when a file does; empty if it is missing."""
     try:
         stat = os.stat(path)
     except OSError:

@@ -41,7 +41,10 @@ class InvalidCertificate(Exception):
 
 
 class Credentials(msgspec.Struct, frozen=True):
-    """TLS contexts for both roles and their validity period in Unix time. ``verifiers`` is a noun for warnings."""
+    """TLS contexts for both roles, and their validity period in Unix time.
+
+    ``verifiers`` names the side that verifies the certificate, "peers" or "clients", for use in warnings.
+    """
 
     server: ssl.SSLContext
     client: ssl.SSLContext
@@ -84,9 +87,7 @@ def load(files: TlsFiles, node: str) -> Credentials:
     names = dns_names(certificate)
     if node not in names:
         listed = ", ".join(sorted(names)) or "none"
-        raise InvalidCertificate(
-            "cert", f"{files.cert} is not for node {node}, whose id must be a DNS name in it (it has {listed})"
-        )
+        raise InvalidCertificate("cert", f"{files.cert} must list node id {node} as a DNS SAN (it lists {listed})")
     not_before, expires = _validity(certificate, _intermediates(files), client.get_ca_certs())
     return Credentials(server, client, not_before, expires)
 

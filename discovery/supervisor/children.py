@@ -57,7 +57,7 @@ class Children:
     def all(self) -> Sequence[Child]:
         """Return all children in start order.
 
-        Workers come first, because the node assumes that those in its first list are serving.
+        Workers come first, because the node assumes that those in the first control message are serving.
         """
         return (*self.workers, *self.retiring, self.node, *self.helpers)
 
@@ -89,7 +89,10 @@ class Children:
     # Upgrade and reload
 
     def handover(self, directory: tuple[int, str], counts: tuple[int, int, int]) -> upgrade.Handover | None:
-        """Return the state to pass to the next version, or ``None`` while the node process is restarting."""
+        """Return the state to pass to the next version, or ``None`` while the node process is restarting.
+
+        ``directory`` and ``counts`` are described in :class:`discovery.supervisor.upgrade.Handover`.
+        """
         if self.control is None:
             return None
         return upgrade.Handover(
@@ -158,8 +161,8 @@ class Children:
 
     def _start_worker(self, child: Child) -> subprocess.Popen[bytes]:
         index = self.workers.index(child)
-        # Only one worker binds the port before it is synced, and answers SERVFAIL if it must. The others bind once they
-        # are synced. ``serving`` may still list a worker that has just died, so compare it with the current pids.
+        # At start-up, one worker binds the port before it has received the state, and answers SERVFAIL meanwhile. The
+        # others wait for the state. ``serving`` may list a worker that has just died, so compare it with current pids.
         on_port = any(worker.pid in self.serving for worker in self.workers)
         first = index == 0 and not self.ready and not on_port
         return launch.spawn(*self._launch.worker(index, join="first" if first else "synced"))

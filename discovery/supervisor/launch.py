@@ -45,9 +45,9 @@ class NodeSettings(msgspec.Struct, frozen=True):
         http_fds: the listening sockets of the HTTP API.
         raft_fd: the listening socket for peers; -1 on an edge.
         control_fd: the control channel to the supervisor.
-        feed: the path of the Unix socket that DNS workers connect to.
+        feed: the path of the Unix socket over which DNS workers receive changes.
         dns: the workers' settings; see :mod:`discovery.dns.zone.settings`.
-        pulse: the liveness slot; see :mod:`discovery.system.liveness`.
+        liveness_slot: ``FD:SLOT``; see :mod:`discovery.system.liveness`.
         xds_fds: the listening sockets for xDS; empty if it is disabled.
     """
 
@@ -60,7 +60,7 @@ class NodeSettings(msgspec.Struct, frozen=True):
     control_fd: int
     feed: str
     dns: dict[str, Any]
-    pulse: str = ""
+    liveness_slot: str = msgspec.field(default="", name="pulse")
     xds_fds: tuple[int, ...] = ()
 
 
@@ -100,9 +100,8 @@ def dns_settings(config: Config, addresses: Sequence[str]) -> dict[str, Any]:
 def cookie_secret(config: Config) -> bytes:
     """Return the secret for DNS cookies.
 
-    It is derived from the cluster secret, so that all nodes accept the same cookies.
-
-    Without a cluster secret it is random, and valid only for this node's workers until the next restart.
+    It is derived from the cluster secret, so that all nodes accept the same cookies. Without a cluster secret it is
+    random, and valid only for this node's workers until the next restart.
     """
     secret = None
     with contextlib.suppress(OSError, ValueError):  # the node process reports an unreadable secret
@@ -171,7 +170,7 @@ class Launcher:
             control_fd=control_fd,
             feed=self._feed,
             dns=self.settings(),
-            pulse=self._liveness_argument(NODE_SLOT),
+            liveness_slot=self._liveness_argument(NODE_SLOT),
             xds_fds=tuple(sock.fileno() for sock in self.sockets.xds),
         )
         module = "discovery.edge" if self.config.edge.follow else "discovery.node"
@@ -184,8 +183,8 @@ class Launcher:
 
         Args:
             index: the worker's number, starting at 0.
-            join: when to bind the port. ``synced`` waits for the state. ``first`` is for the first worker at start-up,
-                which answers SERVFAIL if the sync is slow.
+            join: when to bind the port. ``synced`` waits until the worker has received the state. ``first`` is for the
+                first worker at start-up, which binds early and answers SERVFAIL if the state is slow to arrive.
         """
         fds = tuple(sock.fileno() for sock in self.sockets.dns)
         settings = self.settings() | {"cookie_fd": self._cookie_fd}
@@ -198,7 +197,7 @@ class Launcher:
                 arguments += [option, str(listener.fileno())]
                 fds += (listener.fileno(),)
         arguments += ["--settings", json.dumps(settings), "--join", join]
-        arguments += ["--pulse", self._liveness_argument(NODE_SLOT + 1 + index)]
+        arguments += ["--pulse", self._liveness_argument(NODE_SLOT + 1 + index)]  # the liveness slot, FD:SLOT
         return arguments, (*fds, self._cookie_fd, self._liveness.fd)
 
     def _liveness_argument(self, slot: int) -> str:

@@ -85,7 +85,8 @@ def _run_preflight(config: Config) -> int:
     try:
         check_upgrade_exposure(upgrade.inherited_addresses(), config)
         if not config.edge.follow:
-            importlib.import_module("discovery.node.main").examine(config)  # only the preflight process may import Raft
+            # Imported here, because only the preflight process may import Raft.
+            importlib.import_module("discovery.node.main").check_compatibility(config)
     except (ConfigError, CorruptData) as error:
         logger.error("preflight check failed: %s", error.detail)
         return 2
@@ -282,7 +283,7 @@ class Supervisor:
             return
         self._launcher.config = change.config
         log.setup(change.config.log.format, change.config.log.level, process="supervisor")
-        logger.info("SIGHUP: %s; reloading any certificates", change)
+        logger.info("SIGHUP: %s; reloading TLS certificates, if configured", change)
         self._children.notify_node(reload=self._launcher.settings() if change.applied else {})
         self._workers_outdated = self._workers_outdated or bool(change.applied)
 

@@ -187,7 +187,7 @@ class Rollout:
     successor is serving.
 
     Args:
-        in_place: the node and the helpers, whether running the previous version or not running. Empty for a reload.
+        in_place: the node and the helpers, which are stopped before they are restarted. Empty for a reload.
         workers: the old workers to replace, each with its index.
         successor: schedules the new worker for an index and returns it.
     """
@@ -199,7 +199,7 @@ class Rollout:
         self._in_place = [(child, child.pid) for child in in_place if child.pid is not None]
         self._queue = list(workers)
         self._successor = successor
-        self._pair: tuple[Child, Child] | None = None
+        self._pair: tuple[Child, Child] | None = None  # the old worker being replaced, and its successor
         self._stop_sent = False
         self._kill_at: float | None = None
 

@@ -22,6 +22,10 @@ from discovery.supervisor.child import Child
 logger: Final = logging.getLogger("discovery.supervisor")
 
 FILE: Final = "progress.json"
+# The values of ``Progress.step``. Other versions read them, so they cannot change.
+STEP_IDLE: Final = "steady"
+STEP_PREFLIGHT: Final = "trying"
+STEP_REPLACING: Final = "replacing"
 
 
 class Progress(msgspec.Struct, frozen=True):
@@ -29,7 +33,7 @@ class Progress(msgspec.Struct, frozen=True):
 
     Args:
         version: the supervisor's version.
-        step: ``steady``, ``trying`` (the preflight check) or ``replacing``.
+        step: no upgrade in progress, the preflight check of the installed version, or replacing the children.
         started: the number of upgrades started.
         refused: the number of upgrade requests rejected.
         failed: the number of started upgrades that failed.
@@ -39,7 +43,7 @@ class Progress(msgspec.Struct, frozen=True):
     """
 
     version: str
-    step: str = "steady"
+    step: str = STEP_IDLE
     started: int = msgspec.field(default=0, name="asked")
     refused: int = 0
     failed: int = 0
@@ -83,7 +87,8 @@ class ProgressWriter:
 
         ``preflight`` and ``rollout`` are ``None`` unless they are in progress.
         """
-        step = "trying" if preflight is not None and preflight.popen else "steady" if rollout is None else "replacing"
+        checking = preflight is not None and preflight.popen
+        step = STEP_PREFLIGHT if checking else STEP_IDLE if rollout is None else STEP_REPLACING
         pids = tuple(worker.pid or 0 for worker in workers)
         progress = Progress(self._version, step, *self.counts, self._last_error, node=node.pid or 0, workers=pids)
         if progress == self._last_written:

@@ -19,7 +19,7 @@ from discovery.system.sd_notify import Notifier
 logger: Final = logging.getLogger("discovery.supervisor")
 
 POLL_INTERVAL_S: Final = 5.0
-LATE_S: Final = 1.0
+LATE_S: Final = 1.0  # a poll this late means that the supervisor itself was paused, so it suspects no child
 
 FindUnresponsive = Callable[[float], Sequence[Child]]
 

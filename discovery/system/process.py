@@ -24,7 +24,7 @@ from discovery.errors import ConfigError
 KERNEL_MIN: Final = (5, 4)
 OPEN_FILES_WANTED: Final = 65_536
 DIRECTORY_PREFIX: Final = "discovery-feed-"
-BASE_BYTES_MAX: Final = 107 - len("/discovery-feed-xxxxxxxx/feed")
+BASE_BYTES_MAX: Final = 107 - len("/discovery-feed-xxxxxxxx/feed")  # longest parent path; see PrivateDirectory
 _PR_SET_PDEATHSIG: Final = 1  # linux/prctl.h
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 

@@ -178,7 +178,9 @@ def show(files: tuple[Path, ...], as_json: bool) -> None:
 @click.option("--cert", type=click.Path(path_type=Path), metavar="FILE", help="Certificate  [default: DIR/NODE.pem]")
 @click.option("--key", type=click.Path(path_type=Path), metavar="FILE", help="Private key  [default: DIR/NODE-key.pem]")
 @click.option("--ca", type=click.Path(path_type=Path), metavar="FILE", help="CA bundle  [default: DIR/ca.pem]")
-@click.option("--within", "within_days", type=int, default=0, metavar="N", help="Fail if it expires within N days")
+@click.option(
+    "--within", "within_days", type=int, default=0, metavar="N", help="Fail if the certificate expires within N days"
+)
 def verify(node: str, directory: Path, cert: Path | None, key: Path | None, ca: Path | None, within_days: int) -> None:
     """Check a node's certificate, key and CA.
 

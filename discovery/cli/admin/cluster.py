@@ -45,7 +45,7 @@ def _reject_group_options(context: click.Context) -> None:
     """Reject options placed before the subcommand. It would not receive them and might change the wrong cluster."""
     for option in context.command.params:
         if option.name and context.get_parameter_source(option.name) is ParameterSource.COMMANDLINE:
-            raise click.UsageError(f"write {option.opts[0]} after `{context.invoked_subcommand}`")
+            raise click.UsageError(f"put {option.opts[0]} after the subcommand `{context.invoked_subcommand}`")
 
 
 @members.command()

@@ -26,7 +26,7 @@ SCENARIO_NAMES: Final = (
     "leader-kill", "leader-pause", "partition", "node-kill", "heartbeat-stop", "mass-expiry", "read-storm",
     "rolling-restart", "all",
 )  # fmt: skip
-MASS_MAX: Final = 20_000
+MASS_MAX: Final = 20_000  # instances that expire at once in mass-expiry
 READERS_MAX: Final = 800  # a node accepts 1,024 connections per address, and the other drill clients need some
 ABORT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
@@ -98,7 +98,9 @@ Exit codes: 0 all scenarios passed; 1 a scenario failed, the cluster was not hea
     metavar="TIME",
     help="Longest acceptable eviction delay after the TTL",
 )
-@click.option("--strict", is_flag=True, help="Use the built-in goals as limits instead of ten times the goals")
+@click.option(
+    "--strict", is_flag=True, help="Fail if a built-in goal is missed, instead of allowing ten times the goal"
+)
 @options.servers
 def drill(scenarios: Sequence[str], **flags: Any) -> None:
     """Inject failures and report their effect on clients.

@@ -1,4 +1,7 @@
-"""``discovery recover``: turn one surviving node into a new cluster."""
+"""``discovery recover``: turn one surviving node into a new cluster.
+
+The former members are *fenced off*: once they contact the new cluster, they stop voting and accepting writes.
+"""
 
 from __future__ import annotations
 

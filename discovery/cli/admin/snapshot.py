@@ -1,4 +1,7 @@
-"""``discovery snapshot``: save the cluster's state to a file, inspect such a file, and restore it."""
+"""``discovery snapshot``: save the cluster's state to a file, inspect such a file, and restore it.
+
+A *history* is a sequence of revisions with a random id. Each bootstrap or restore starts a new one.
+"""
 
 from __future__ import annotations
 

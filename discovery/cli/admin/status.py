@@ -91,7 +91,7 @@ def _probe_node(id: str, url: str, token: str, timeout_s: float) -> NodeReport:
     except (Unreachable, ValueError) as error:  # ValueError: the server is not a discovery node
         return NodeReport(id, url, str(error).rpartition("\n")[2].strip())
     if cluster.get("node", id) != id and "//127." in url:
-        return NodeReport(id, url, f"{url} is a loopback address on its own host")
+        return NodeReport(id, url, f"{url} is a loopback address, reachable only on that node's host")
     return NodeReport(
         id, url,
         readiness_failures=_readiness_failures(ready),

@@ -24,7 +24,7 @@ from discovery.supervisor import upgrade_status
 PATH: Final = http.API + "tokens"
 FILE: Final = "operator-token"
 _DEFAULT_DATA_DIRS: Final = ("discovery-data", "/var/lib/discovery")
-NOT_APPLIED: Final = frozenset({HTTPStatus.SERVICE_UNAVAILABLE})
+NOT_APPLIED: Final = frozenset({HTTPStatus.SERVICE_UNAVAILABLE})  # the write had no effect
 NO_TOKEN_FILE_HINT: Final = (
     "run this on a node's host and pass its --data-dir. A node writes the file only if it requires tokens "  # noqa: S105
     "(--http-anonymous none, read or register). On any other node, run `discovery tokens create NAME --allow operate`"
@@ -150,7 +150,11 @@ def create(name: str, allow: Sequence[str], ttl: float | None, as_json: bool, **
 
 
 def _post(node: Client, body: object, failover_on: frozenset[int]) -> Response:
-    """Request a new token. ``failover_on`` must mean "not created": a repeated request would not return the secret."""
+    """Request a new token.
+
+    ``failover_on`` may contain only statuses that guarantee that no token was created, because a repeated request would
+    not return the secret.
+    """
     try:
         return node.send("POST", PATH, json.dumps(body).encode(), failover_on=failover_on)
     except Unreachable as error:

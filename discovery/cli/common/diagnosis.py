@@ -2,6 +2,9 @@
 
 Each rule inspects all reports and yields findings; :data:`RULES` gives the order in which they are printed. A *problem*
 needs action now, and *advice* can wait. A remedy must be usable without the manual, which may not be installed.
+
+A node's ``history`` is the id of its sequence of revisions; it is empty until the cluster is bootstrapped. The other
+terms (eviction brake, feature level) are defined in docs/concepts.md.
 """
 
 from __future__ import annotations
@@ -15,8 +18,8 @@ import msgspec
 LAG_ENTRIES_MAX: Final = 1_000  # a smaller lag is normal under load
 CLOCK_SKEW_S_MAX: Final = 5.0  # the Date header has a resolution of one second, and responses take time
 BACKUP_OVERDUE_S_MAX: Final = 600.0
-STARTS_MAX: Final = 3  # an upgrade accounts for two
-SYNC_S_MAX: Final = 0.1
+STARTS_MAX: Final = 3  # starts of one child process before it is reported; an upgrade accounts for two
+SYNC_S_MAX: Final = 0.1  # the mean fsync time above which a disk is reported as slow
 SYNCS_MIN: Final = 50  # one slow fsync among the first few does not indicate a slow disk
 CERTIFICATE_S_SOON: Final = 30 * 24 * 3600.0
 CERTIFICATE_S_URGENT: Final = 7 * 24 * 3600.0
@@ -84,7 +87,8 @@ class NodeReport(msgspec.Struct, frozen=True):
 class Finding(msgspec.Struct, frozen=True):
     """A diagnosed condition and its remedy.
 
-    An empty ``node`` means the cluster. The field names appear in ``--json``.
+    An empty ``node`` means the cluster. ``what`` completes a sentence whose subject is the node or the cluster, such as
+    "has no leader". The field names appear in ``--json``.
     """
 
     kind: Literal["problem", "advice"]
@@ -324,11 +328,11 @@ def _check_access(view: ClusterView) -> Iterator[Finding]:
 def _check_processes(view: ClusterView) -> Iterator[Finding]:
     for node in view.reachable:
         for child in node.cluster.get("processes", ()):
-            if child["held"]:
+            if child["held"]:  # seconds until the next restart
                 what = f"has a {child['name']} process that keeps exiting; next restart in {child['held']:g} s"
                 yield Finding("problem", node.id, what, "check the node's log for the cause")
             elif child["starts"] > STARTS_MAX:
-                what = f"has started {child['name']} {child['starts']} times"
+                what = f"has started its {child['name']} process {child['starts']} times"
                 yield Finding("advice", node.id, what, "check its log for the cause; SIGKILL often means out of memory")
 
 
@@ -365,7 +369,9 @@ def _check_versions(view: ClusterView) -> Iterator[Finding]:
     if view.cluster.get("level") is not None and view.cluster["level"] < highest:
         lagging = ", ".join(id for id, level in levels.items() if level < highest)
         if lagging:
-            what = f"is held at feature level {view.cluster['level']} of {highest} by {lagging}"
+            what = (
+                f"stays at feature level {view.cluster['level']} because of {lagging}; others support level {highest}"
+            )
             yield Finding("advice", "", what, "upgrade, start or remove these members")
 
 
@@ -417,12 +423,12 @@ def _check_quotas(view: ClusterView) -> Iterator[Finding]:
 
 def _check_brakes(view: ClusterView) -> Iterator[Finding]:
     if braked := view.cluster.get("braked"):
-        what = f"is holding back {_plural(braked, 'expired lease')} because of eviction brakes"
+        what = f"is holding back {_plural(braked, 'expired lease')} because of eviction brakes (min_healthy)"
         yield Finding(
             "advice",
             "",
             what,
-            "run `discovery services` to find the services, and check whether their instances are down",
+            "run `discovery services` (column HELD BACK), and check whether those instances are down",
         )
 
 

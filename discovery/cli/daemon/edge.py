@@ -1,4 +1,4 @@
-"""``discovery edge``: run a read-only replica. It takes the ``serve`` options that apply to an edge."""
+"""``discovery edge``: run a read-only replica outside the Raft cluster, with the ``serve`` options that apply to it."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def _edge(config: Path | None, **flags: Any) -> None:
         edge_config = load(config, os.environ, flags)
         if not edge_config.edge.follow:
             raise ConfigError(
-                "--follow (key edge.follow): is required: give a node's URL, such as http://10.0.0.1:8500"
+                "--follow (key edge.follow): is required; set it to a node's URL, such as http://10.0.0.1:8500"
             )
     except ConfigError as error:
         click.echo(f"discovery edge: {error.detail}", err=True)

@@ -1,4 +1,8 @@
-"""``discovery upgrade``: switch the daemon on this host to the installed version, and report its progress."""
+"""``discovery upgrade``: switch the daemon on this host to the installed version, and report its progress.
+
+The daemon is a supervisor process and its children: the node process and the DNS workers. This command signals the
+supervisor and polls its progress file.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +24,11 @@ from discovery.supervisor.upgrade_status import Daemon, Progress
 
 POLL_INTERVAL_S: Final = 0.05
 FIND_TIMEOUT_S: Final = 3.0  # long enough for the supervisor to restart a node process that has just exited
+STEP_DESCRIPTIONS: Final = {  # by the step's name in the progress file
+    upgrade_status.STEP_IDLE: "waiting for the supervisor to start the upgrade",
+    upgrade_status.STEP_PREFLIGHT: "preflight check",
+    upgrade_status.STEP_REPLACING: "replacing the node process and DNS workers",
+}
 EPILOG: Final = """\b
 After installing another version (pip install …), run on one node at a time:
   discovery upgrade --data-dir /var/lib/discovery && discovery status
@@ -63,7 +72,7 @@ def upgrade(config: Path | None, data_dir: str | None, wait_s: float, as_json: b
     if as_json:
         output.print_json(_to_json(before, after, elapsed_s))
     else:
-        click.echo(f"done in {elapsed_s:.1f} s: version {before.version}, now {after.version}")
+        click.echo(f"done in {elapsed_s:.1f} s: switched from version {before.version} to {after.version}")
 
 
 def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) -> tuple[Progress, Progress]:
@@ -86,12 +95,13 @@ def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) ->
         last = current
         if current.refused > before.refused or current.failed > before.failed:
             raise Unavailable(f"{current.error}; nothing has changed")
-        if current.started > before.started and current.step == "steady":
+        if current.started > before.started and current.step == upgrade_status.STEP_IDLE:
             if current.node == before.node:
                 raise Unavailable("the daemon was stopped during the upgrade; nothing has changed")
             return before, current
         time.sleep(POLL_INTERVAL_S)
-    raise Unavailable(f"timed out waiting for the upgrade (current step: {last.step}); check the daemon's log")
+    step = STEP_DESCRIPTIONS.get(last.step, last.step)
+    raise Unavailable(f"timed out waiting for the upgrade (current step: {step}); check the daemon's log")
 
 
 def _find_daemon(directory: Path) -> Daemon:
@@ -115,9 +125,9 @@ def _poll(daemon: Daemon, last: Progress) -> Progress:
 
 def _report_changes(last: Progress, current: Progress, report: Callable[[str], None]) -> None:
     """Report each change since the previous poll."""
-    if current.step == "trying" != last.step:
+    if current.step == upgrade_status.STEP_PREFLIGHT != last.step:
         report("running the preflight check of the installed version")
-    if current.step == "replacing" != last.step:
+    if current.step == upgrade_status.STEP_REPLACING != last.step:
         report(f"the supervisor now runs version {current.version}; replacing the node process and DNS workers")
     if current.node and current.node != last.node:
         report(f"started node process {current.node}")

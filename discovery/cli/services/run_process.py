@@ -23,7 +23,8 @@ UNFORWARDED_SIGNALS: Final = (
     signal.SIGKILL, signal.SIGSTOP,  # cannot be caught
     signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU, signal.SIGCONT,  # job control: the shell signals both processes
     signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGTRAP, signal.SIGABRT, signal.SIGSYS,
-    signal.SIGPIPE, signal.SIGXCPU, signal.SIGXFSZ,  # like the line above, caused by this process itself
+    # faults and resource limits, here and on the line above: caused by this process itself
+    signal.SIGPIPE, signal.SIGXCPU, signal.SIGXFSZ,
 )  # fmt: skip
 WAITED_SIGNALS: Final = frozenset(signal.valid_signals()) - frozenset(UNFORWARDED_SIGNALS)
 NOT_FOUND: Final = 127  # the shell's convention

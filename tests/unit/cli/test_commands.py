@@ -105,7 +105,7 @@ def test_members_rejects_options_before_the_subcommand(cli, server, line: str) -
     """An ignored ``--server`` would remove the member from the cluster in DISCOVERY_SERVER instead."""
     result = cli("members", *line.split())
     assert (result.exit_code, server.requests) == (2, [])
-    assert f"write {line.split()[0]} after `remove`" in result.output
+    assert f"put {line.split()[0]} after the subcommand `remove`" in result.output
 
 
 def test_non_utf8_arguments_are_sent_unchanged(cli, server) -> None:

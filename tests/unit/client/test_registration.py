@@ -121,7 +121,7 @@ def test_repeated_failure_is_logged_once_per_outage() -> None:
     for _ in range(5):
         state.step()
     assert messages == [
-        "registered as web-0 by http://n1, lease 00aa",
+        "registered as web-0 via http://n1, lease 00aa",
         "retrying: no server answered",
         "retrying: no server answered",
     ]

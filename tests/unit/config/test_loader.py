@@ -246,10 +246,10 @@ def test_variable_error_names_the_variable() -> None:
         ({"follow": ("http://n1",) * 2}, "--follow: lists a node twice"),
         ({"follow": tuple(f"http://n{i}" for i in range(33))}, "--follow: must list at most 32 nodes"),
         ({"follow": ("http://n1",), "token_file": "/nowhere"}, "--token-file: cannot be read"),
-        ({"follow": ("http://n1",), "xds": ("127.0.0.1:1",)}, "--xds: is not for an edge"),
+        ({"follow": ("http://n1",), "xds": ("127.0.0.1:1",)}, "--xds: is not supported on an edge"),
         (
             {"follow": ("http://n1",), "id": "e", "peer": ("n2=h:1",)},
-            "--peer: is not for an edge: an edge is not a cluster member",
+            "--peer: is not supported on an edge: an edge is not a cluster member",
         ),
         ({"http_advertise": "10.0.0.1:8500"}, "--http-advertise: must be a URL"),
         ({"http_advertise": "http://10.0.0.1:8500/v1"}, "--http-advertise: must be a URL"),
@@ -345,9 +345,7 @@ def test_certificates_are_validated_except_for_their_dates(tmp_path: Path) -> No
     assert load(id="n1", raft="10.0.0.1:8300", **flags(authority.files("n1"))).tls.ca == str(authority.ca)
     assert load(id="n1", **flags(authority.files("n1", days=1, age_days=9))).tls.cert.endswith("n1.pem")
     error_text = error_for(id="n2", **flags(authority.files("n1")))
-    assert error_text.startswith(
-        f"--tls-cert: {tmp_path}/n1.pem is not for node n2, whose id must be a DNS name in it (it"
-    )
+    assert error_text.startswith(f"--tls-cert: {tmp_path}/n1.pem must list node id n2 as a DNS SAN (it lists n1)")
 
 
 def test_short_cluster_secret_is_rejected(tmp_path: Path) -> None:

@@ -73,7 +73,7 @@ def test_half_written_change_is_not_loaded(authority):
         (lambda ca, files: Path(files.key).write_text("junk"), "in PEM"),
         (lambda ca, files: Path(files.key).write_bytes(ca.issue("n1").key), "does not match the certificate"),
         (lambda ca, files: Path(files.cert).unlink(), "cannot be read: No such file or directory"),
-        (lambda ca, files: ca.install(files, ca.issue("n2")), "is not for node n1"),
+        (lambda ca, files: ca.install(files, ca.issue("n2")), "must list node id n1"),
         (lambda ca, files: Path(files.ca).write_text(""), "contains no CA certificate"),
     ],
     ids=["junk", "another key", "missing", "another node", "empty CA"],
@@ -109,12 +109,12 @@ def test_missing_files_are_loaded_when_they_appear(authority, caplog):
     reloader.poll()
     reloader.poll()
     assert reloader.current is not None
-    assert "is in use, valid until" in caplog.text
+    assert f"loaded the certificate {missing_cert.cert}, valid until" in caplog.text
 
 
 def test_expiry_warns_daily_and_then_logs_an_error(authority, caplog):
     wall = FakeWallClock()
-    reloader = CertReloader(authority.files("n1", days=40), "n1", wall=wall)
+    reloader = CertReloader(authority.files("n1", days=40), "n1", clock=wall)
 
     def reminder_levels():
         levels = [r.levelname for r in caplog.records if "expires on" in r.getMessage() or "expired" in r.getMessage()]

@@ -50,7 +50,7 @@ def test_valid_files_are_loaded_with_their_expiry(files: TlsFiles) -> None:
 
 def test_certificate_of_another_node_is_rejected(files: TlsFiles) -> None:
     assert error_for(files, "n2") == (
-        "cert", f"{files.cert} is not for node n2, whose id must be a DNS name in it (it has n1)"
+        "cert", f"{files.cert} must list node id n2 as a DNS SAN (it lists n1)"
     )  # fmt: skip
 
 
@@ -59,7 +59,7 @@ def test_name_must_match_the_node_id_exactly(authority: Authority) -> None:
     files = authority.files("n1")
     authority.install(files, pair)
     for node in ("n1", "node", "node1.example.net", "example"):
-        assert "is not for node" in error_for(files, node)[1]
+        assert "must list node id" in error_for(files, node)[1]
 
 
 def test_certificate_of_another_ca_is_rejected(files: TlsFiles, tmp_path: Path) -> None:

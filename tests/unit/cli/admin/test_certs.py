@@ -50,7 +50,7 @@ def test_issued_certificate_is_valid_only_for_its_node(issued: Path) -> None:
     loaded = server_tls.load(files_of(issued, "n1"), "n1")
     assert 364 < (loaded.expires - time.time()) / 86400 <= 365
     assert "is valid for node n1 for 36" in run(issued, "verify", "n1")
-    with pytest.raises(server_tls.InvalidCertificate, match="is not for node n2"):
+    with pytest.raises(server_tls.InvalidCertificate, match="must list node id n2"):
         server_tls.load(files_of(issued, "n1"), "n2")
 
 

@@ -79,7 +79,7 @@ def test_api_on_another_hosts_loopback_is_only_advice(
     assert result.exit_code == 0, result.output
     assert (
         "advice   n2 is connected to the cluster, but its HTTP API is not reachable from this host: "
-        f"{second_server.url} is a loopback address on its own host"
+        f"{second_server.url} is a loopback address, reachable only on that node's host"
     ) in result.stdout
 
 

@@ -98,7 +98,7 @@ def test_every_command_with_a_json_flag_reports_usage_errors_as_json() -> None:
         ("register web -a 10.0.0.7 --ttl soon --json", 2, "not a duration"),
         ("services --no-such-option --json", 2, "No such option"),
         ("kv put a --json", 2, "give either a VALUE or --file"),
-        ("members --json remove n1", 2, "write --json after `remove`"),
+        ("members --json remove n1", 2, "put --json after the subcommand `remove`"),
         ("upgrade --json --config {tmp}/missing", 2, "cannot be read"),
         ("certs show --json {tmp}/junk", 2, "contains no PEM certificate"),
         ("snapshot inspect --json {tmp}/missing", 1, "No such file"),

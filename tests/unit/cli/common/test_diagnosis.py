@@ -103,7 +103,7 @@ CASES: list[tuple[ClusterView, dict[str, str], dict[str, str]]] = [
     (view_with(n2=node("n2", **metric(EXPIRY, NOW + 90 * DAY_S))), {}, {}),
     (view_with(n2=node("n2", error_status=403)), {}, {"n2": "denied access (HTTP 403)"}),
     (view_with(n2=node("n2", CRASH_LOOP)), {"n2": "dns-0 process that keeps exiting; next restart in 1.6 s"}, {}),
-    (view_with(n2=node("n2", STARTED)), {}, {"n2": "has started node 5 times"}),
+    (view_with(n2=node("n2", STARTED)), {}, {"n2": "has started its node process 5 times"}),
     (view_with(n2=node("n2", clock_offset_s=-40.2)), {}, {"n2": "40 s behind the other nodes"}),
     (
         view_with(n1=node("n1", clock_offset_s=90), n2=node("n2", clock_offset_s=90), n3=node("n3", clock_offset_s=90)),
@@ -124,7 +124,7 @@ CASES: list[tuple[ClusterView, dict[str, str], dict[str, str]]] = [
         {"n2": "upstream 10.0.0.53:53"},
     ),
     (view_with(member("n2", version="2")), {}, {"": "n1 1, n2 2, n3 1"}),
-    (view_with(member("n2", level=2), cluster={"level": 2}), {}, {"": "level 2 of 3 by n2"}),
+    (view_with(member("n2", level=2), cluster={"level": 2}), {}, {"": "level 2 because of n2; others support level 3"}),
     (view_with(member("n4")), {}, {"": "4 voters, which tolerate no more failures than 3"}),
     (view_with(member("n4", role="learner")), {}, {"n4": "does not vote yet"}),
     (view_with(*(member(f"n{number}") for number in range(4, 8))), {}, {"": "has 7 voters"}),

@@ -51,7 +51,7 @@ def test_each_step_prints_a_line(supervisor: list[Any]) -> None:
         "started DNS worker 0 (process 21)",
         "started DNS worker 1 (process 22)",
     ]
-    assert last.endswith("version 0.1, now 0.2")
+    assert last.endswith("switched from version 0.1 to 0.2")
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,10 @@ def test_rejected_or_failed_upgrade_exits_1_with_the_reason(
 def test_timeout_names_the_current_step(supervisor: list[Any]) -> None:
     supervisor.append(Progress("0.1", "trying", 1, node=10))
     result = upgrade("--wait", "100ms")
-    assert (result.exit_code, "timed out waiting for the upgrade (current step: trying)" in result.stderr) == (1, True)
+    assert (result.exit_code, "timed out waiting for the upgrade (current step: preflight check)" in result.stderr) == (
+        1,
+        True,
+    )
 
 
 @pytest.mark.parametrize(
