@@ -1,1 +1,4 @@
-"""The DNS server. It runs in worker processes that follow the node's feed; ``worker`` is the entry point."""
+"""The DNS server. It runs in worker processes that receive the registry's changes from the node (the *feed*).
+
+``worker`` is the entry point.
+"""

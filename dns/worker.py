@@ -1,5 +1,8 @@
 """The DNS worker process, ``python -m discovery.dns.worker``. The supervisor starts and monitors it.
 
+A worker serves DNS from its own copy of the registry. The node process keeps that copy current through the *feed*, a
+stream of changes on a Unix socket. Each connection to the feed starts with a full sync, unless it can resume.
+
 With ``--join first``, a worker binds its ports after the first sync. If that takes longer than ``SYNC_S_MAX``, it binds
 them anyway and responds with SERVFAIL. With ``--join synced`` (all other workers, and replacements), it binds them only
 when it is as current as the workers that already serve.
@@ -48,7 +51,9 @@ if TYPE_CHECKING:
 log: Final = logging.getLogger("discovery.dns.worker")  # not __main__
 
 REPORT_INTERVAL_S: Final = 1.0
-SYNC_S_MAX: Final = 3.0  # Clients retry or fail over if the port is closed. After SERVFAIL, nginx and others give up.
+# How long the first worker keeps its ports closed while it waits for the first sync. A closed port makes clients retry
+# or fail over, whereas SERVFAIL makes nginx and others give up.
+SYNC_S_MAX: Final = 3.0
 FORWARD_LINGER_S: Final = 1.0  # how long shutdown waits for upstream responses
 COOKIE_SECRET_BYTES: Final = 32
 _GC_THRESHOLD: Final = 50_000  # allocations; the worker's data has no cycles, so a collection frees almost nothing
@@ -104,7 +109,8 @@ class Worker:
         self._listen_deadline = float("inf")
         if options.join == "first":
             self._listen_deadline = time.monotonic() + SYNC_S_MAX
-            # No write may count as visible before the ports are open.
+            # Declare the ports bound now and open them before the first acknowledgment. The node then waits for this
+            # worker, and never reports a write as visible in DNS while the ports are closed.
             self.feed.bound, self.feed.on_full_sync = True, self._start_listening
         self._wakeup_read, self._wakeup_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
@@ -113,11 +119,11 @@ class Worker:
         self._install_signal_handlers()
         gc.set_threshold(_GC_THRESHOLD, 50, 100)
         self._liveness.touch()
-        frozen = -1
+        frozen_at_sync = -1
         while not self._stopping:
             # At startup and after each full sync, exclude the zone from garbage collection.
-            if frozen != self.feed.full_syncs:
-                frozen = self.feed.full_syncs
+            if frozen_at_sync != self.feed.full_syncs:
+                frozen_at_sync = self.feed.full_syncs
                 gc.freeze()
             self._run_once()
         self._shut_down()
@@ -149,7 +155,7 @@ class Worker:
             self.feed.work()
         if self.tsig_handler is not None:
             self.tsig_handler.work()
-        if not self.udp and (self.feed.awaited or time.monotonic() >= self._listen_deadline):
+        if not self.udp and (self.feed.node_waits_for_acks or time.monotonic() >= self._listen_deadline):
             self._start_listening()
         if time.monotonic() >= self._report_at or self.responder.stale != self._reported_stale:
             self._reported_stale = self.responder.stale  # `discovery status` reads this gauge, so it must not lag
@@ -209,7 +215,7 @@ class Worker:
         self.tcp.close()
 
     def _samples(self) -> tuple[frames.Sample, ...]:
-        """Return this worker's metrics. Counters start with the process."""
+        """Return this worker's metrics. Counters are totals since the worker started."""
         responder = self.responder
         by_rcode = [
             frames.Sample("dns_responses_total", (("rcode", codes.RCODE_TEXT.get(rcode, str(rcode))),), count)
@@ -266,10 +272,15 @@ def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     for protocol in ("tls", "https"):
         text = f"inherited listener for DNS over {protocol.upper()} (repeatable)"
         parser.add_argument(f"--{protocol}-fd", type=int, action="append", default=[], help=text)
-    parser.add_argument("--zone", required=True)
+    parser.add_argument("--zone", required=True, help="name of the zone, such as cluster.local")
     parser.add_argument("--settings", default="{}", help="JSON, see dns/zone/settings.py")
     parser.add_argument("--pulse", default="", help="FD:SLOT of the shared memory page for liveness timestamps")
-    parser.add_argument("--join", choices=("first", "synced"), default="first")
+    parser.add_argument(
+        "--join",
+        choices=("first", "synced"),
+        default="first",
+        help="when to bind the ports: after the first sync (first), or once as current as the other workers (synced)",
+    )
     return parser.parse_args(arguments)
 
 

@@ -83,6 +83,7 @@ class ForwardCache:
     def put(self, key: CacheKey, response: Response, ttl: int, now: float) -> None:
         """Cache a response for ``ttl`` seconds, capped by the limits. A TTL of 0 only removes the previous entry."""
         negative = is_negative(key.rtype, response.rcode, response.answer)
+        # "Denial" in the limit's name means a negative response: NXDOMAIN or NODATA.
         ttl = min(ttl, limits.DNS_FORWARD_DENIAL_TTL_S_MAX if negative else limits.DNS_FORWARD_TTL_S_MAX)
         self._failures.pop(key, None)
         self._remove(key)

@@ -4,6 +4,10 @@ No I/O: the caller supplies the transport, the time and the random numbers. Clie
 :class:`PendingQuery`, which makes one :class:`Attempt` per message sent. The next upstream is tried after
 :data:`STAGGER_S` without a response, or at once after a failure. All attempts stay open until the first usable response
 arrives.
+
+Forwarding loops are detected in two ways. A query's *path* is an EDNS option that lists the discovery servers that have
+forwarded it. If another server strips that option, this server still recognizes the random letter case (0x20) that it
+gave the name.
 """
 
 from __future__ import annotations
@@ -29,7 +33,8 @@ STAGGER_S: Final = 0.25
 RETRY_S: Final = 1.0
 SERVE_STALE_AFTER_S: Final = 1.8  # RFC 8767 section 5: the client response timer
 PROBE_TIMEOUT_S: Final = 2.0
-LETTERS_MIN: Final = 8  # letters that a name needs before its random case identifies a query as this server's
+# With fewer letters, a client could match this server's random case by chance and be mistaken for a loop.
+LETTERS_MIN: Final = 8
 MISMATCHES_MAX: Final = 16  # UDP responses that do not match the query, before it is retried over TCP
 _RANDOM_BITS: Final = 288  # for the message ID and the letter case
 _CASE_TRIES_MAX: Final = 8  # at most 1 try in 128 gives a name that is all upper or all lower case
@@ -271,9 +276,9 @@ class Forwarder:
         return stale
 
     def _unreachable_response(self, key: CacheKey) -> Response:
-        """Return SERVFAIL, or NXDOMAIN for a single label.
+        """Return the response for when no upstream responds: SERVFAIL, or NXDOMAIN for a single label.
 
-        A search list ends with the bare short name, and SERVFAIL for that name delays musl by 5 s.
+        A stub resolver tries the bare short name after its search list. SERVFAIL for that name delays musl by 5 s.
         """
         if len(key.labels) == 1:
             return Response(rcode=codes.NXDOMAIN, authoritative=False, ede=codes.EDE_NO_REACHABLE_AUTHORITY)

@@ -1,8 +1,8 @@
-"""Connects the forwarder to a worker's sockets and responder.
+"""Connects the forwarder to a worker's sockets and to its responder, which serves the local zone.
 
 The responder returns no response for a query that :class:`discovery.dns.forward.policy.ForwardPolicy` selects for
-forwarding. This module forwards such a query without blocking and sends the response when it arrives. Queries for the
-local zone are not affected.
+forwarding. This module forwards such a query without blocking and sends the response when it arrives (a *deferred*
+response). Queries for the local zone are not affected.
 """
 
 from __future__ import annotations
@@ -170,7 +170,7 @@ class ForwardHandler:
         self.forwarder.close(self._clock())
 
     def samples(self) -> tuple[frames.Sample, ...]:
-        """Return the forwarding metrics. Counters start with the process."""
+        """Return the forwarding metrics. Counters are totals since the worker started."""
         forwarder = self.forwarder
         unlabeled = {
             "dns_forward_questions_total": forwarder.forwarded,
@@ -211,7 +211,7 @@ def handle_stream_message(handler: DeferredHandler, message: bytes, channel: Rep
     reply = handler.handle(message, channel.client, channel.send_deferred, channel.idle_s)
     if reply is None:
         return False
-    handler.responder.dropped -= 1
+    handler.responder.dropped -= 1  # the responder counted the message as dropped when it returned no response
     if reply:
         channel.queue_deferred(reply)
     return True
@@ -236,7 +236,7 @@ class DeferringServer:
         return replies
 
     def serve_slots(self, slots: Slots, count: int) -> int:
-        """Like :meth:`serve`, for a batch in slots. Return the number of slots without a response."""
+        """Like :meth:`serve`, for a ``recvmmsg`` buffer with one datagram per slot. Return how many got no response."""
         dropped = self._responder.serve_slots(slots, count)
         if not dropped:
             return 0
@@ -256,7 +256,7 @@ class DeferringServer:
         address = sender if isinstance(sender[0], str) else sender[1]
         reply = self._handler.handle(packet, address[0], lambda late: self._send(late, sender), None)
         if reply is not None:
-            self._responder.dropped -= 1
+            self._responder.dropped -= 1  # the responder counted it as dropped when it returned no response
         return reply
 
     def _send(self, reply: bytes, sender: Any) -> None:
@@ -313,7 +313,7 @@ def _build_pools(
     for entry in entries:
         try:
             targets = parse_excluding_self(entry, listen)
-        except InvalidTarget as error:  # a file that was valid when the node started
+        except InvalidTarget as error:  # the resolv.conf was valid when the node started and has changed since
             log.error("ignoring invalid DNS upstream", extra={"upstream": entry, "error": str(error)})
             if entry.startswith("/"):
                 zones.setdefault((), {})

@@ -20,7 +20,8 @@ from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.instance import rdata
 
 UDP_PAYLOAD_SIZE: Final = 1232  # the advertised EDNS size; avoids fragmentation
-# local-use EDNS option (RFC 6891 section 9): IDs of the discovery servers that a query passed through
+# The path option, for loop detection: IDs of the discovery servers that a query passed through. Its code is in the
+# local-use range (RFC 6891 section 9).
 PATH_OPTION: Final = 65313
 PATH_ID_BYTES: Final = 8
 PATH_MAX: Final = 4

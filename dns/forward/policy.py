@@ -1,7 +1,8 @@
 """Decides which queries are forwarded, to which upstreams, and for which clients. No I/O.
 
-Names in the local zone are never forwarded. Special-use names (RFC 6761, 6762, 7686, 9462, 9476, 8375) and reverse
-names of private addresses (RFC 6303, 7793) are forwarded only if a forward zone is configured for them.
+A *forward zone* is a domain with its own upstreams (``ZONE=ADDRESS``). Names in the local zone are never forwarded.
+Special-use names (RFC 6761, 6762, 7686, 9462, 9476, 8375) and reverse names of private addresses (RFC 6303, 7793) are
+forwarded only if a forward zone is configured for them.
 """
 
 from __future__ import annotations

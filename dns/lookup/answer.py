@@ -1,5 +1,8 @@
 """Resolves a name and type to the sections of a response. No I/O.
 
+The *main zone* has Kubernetes-style names, and the optional *Consul zone* has Consul's. A *view* is one service,
+indexed for lookups. A service resolves to its instances (headless), to its own IPs (virtual) or to a CNAME (external).
+
 ``docs/reference/dns.md`` lists the names and records. Sources: Kubernetes DNS-Based Service Discovery 1.1.0, RFC 1034
 section 4.3.2, RFC 2308 (negative responses), RFC 8020 (empty non-terminals), RFC 8482 (ANY), RFC 2782 (SRV), RFC 9460
 (SVCB and HTTPS) and RFC 6763 (DNS-SD).
@@ -323,12 +326,12 @@ def _ptr_rrset(catalog: Catalog, ptr_names: reverse.PtrNames) -> RRSet:
 def _resolve_out_of_zone(origin: Origin, labels: Labels) -> Response:
     """Return the response for a name outside all local zones: REFUSED, or NXDOMAIN for a single label.
 
-    The search for an unknown short name ends with a single label. REFUSED for it delays musl by 5 s and makes other
-    resolvers report a temporary failure instead of "not found". Ancestors of the local zones are refused all the same,
-    because NXDOMAIN would deny everything below them (RFC 8020).
+    A stub resolver tries the bare short name after its search list. REFUSED for that name delays musl by 5 s, and makes
+    other resolvers report a temporary failure instead of "not found". A single label that is an ancestor of a local
+    zone still gets REFUSED, because NXDOMAIN would deny everything below it (RFC 8020).
     """
-    absent = len(labels) == 1 and labels not in origin.ancestors
-    rcode = codes.NXDOMAIN if absent else codes.REFUSED
+    is_nxdomain = len(labels) == 1 and labels not in origin.ancestors
+    rcode = codes.NXDOMAIN if is_nxdomain else codes.REFUSED
     return Response(rcode=rcode, authoritative=False, ede=codes.EDE_NOT_AUTHORITATIVE)
 
 

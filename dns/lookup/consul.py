@@ -28,6 +28,8 @@ from discovery.model import OWN_SERVICE
 
 _DATACENTER: Final = consul_names.DATACENTER.encode()
 _NAMESPACE: Final = consul_names.NAMESPACE.encode()
+# Catalog keys (namespace, service). The cluster's own nodes are a built-in service, which Consul clients know as
+# ``consul``. Nodes from Consul's catalog API and prepared queries are stored as instances of two pseudo-services.
 _SERVERS: Final = tuple(part.encode() for part in OWN_SERVICE)
 _NODES: Final = tuple(part.encode() for part in consul_names.DNS_LOCATIONS[consul_names.NODES])
 _QUERIES: Final = tuple(part.encode() for part in consul_names.DNS_LOCATIONS[consul_names.QUERIES])
@@ -53,7 +55,7 @@ def find(catalog: Catalog, relative: Labels, rtype: int) -> LookupResult:
 
 
 def is_nxdomain(catalog: Catalog, relative: Labels) -> bool:
-    """Return whether a name does not exist, without advancing any rotation."""
+    """Return whether a name does not exist. The lookup uses type TXT, which leaves the round-robin order unchanged."""
     return relative != name.CONSUL_NS_LABELS and find(catalog, relative, codes.TXT) is NXDOMAIN
 
 
@@ -79,7 +81,7 @@ def _service(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
     group = view.tag_index.with_tag(tag)
     if group is None:
         return _without_instances(catalog, view, rtype) if not tag else NXDOMAIN
-    return _group_records(catalog, view, group, rtype, is_all=not tag)
+    return _group_records(catalog, view, group, rtype, is_unfiltered=not tag)
 
 
 def _find_service(catalog: Catalog, service: bytes) -> ServiceView | None:
@@ -98,13 +100,13 @@ def _without_instances(catalog: Catalog, view: ServiceView, rtype: int) -> Looku
 
 
 def _group_records(
-    catalog: Catalog, view: ServiceView, group: InstanceGroup, rtype: int, *, is_all: bool
+    catalog: Catalog, view: ServiceView, group: InstanceGroup, rtype: int, *, is_unfiltered: bool
 ) -> LookupResult:
     settings = catalog.origin.settings
     ttl = view.ttl_cap(settings.ttl)
     if rtype == codes.SRV:
         return _srv(catalog, view, group, ttl)
-    addresses = view.virtual if is_all and view.is_virtual() else group.addresses
+    addresses = view.virtual if is_unfiltered and view.is_virtual() else group.addresses
     return address_records(settings, addresses, rtype, ttl, view)
 
 
@@ -154,7 +156,10 @@ def _address(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
 
 
 def _node(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
-    """Look up a cluster node by ID, the node that represents the cluster, or a node from Consul's catalog API."""
+    """Look up ``NODE.node``: a cluster node, a node from Consul's catalog API, or the cluster's pseudo-node.
+
+    The pseudo-node resolves to the addresses of all cluster nodes.
+    """
     settings = catalog.origin.settings
     node = b".".join(labels)
     for kind in (_SERVERS, _NODES):
@@ -173,7 +178,9 @@ def _node(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
 def _prepared_query(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
     """Look up a prepared query by name, or by ID if it has no name. ``_NAME._tcp`` works too.
 
-    The result is never cached. A prepared query that needs data that DNS workers lack is refused.
+    A prepared query is stored as a pseudo-instance whose ``meta`` holds the service, followed by the criteria (see
+    :mod:`discovery.core.consul_names`). The criterion ``refused`` marks a query that needs data that DNS workers lack.
+    The result is never cached.
     """
     if len(labels) > 1 and labels[0].startswith(b"_") and labels[-1].startswith(b"_"):
         labels = (labels[0][1:], *labels[1:-1])
@@ -189,7 +196,7 @@ def _prepared_query(catalog: Catalog, labels: Labels, rtype: int) -> LookupResul
     group = view.tag_index.matching(tuple(criteria)) if view is not None and view.tag_index is not None else None
     if view is None or group is None or not group.instances:
         return NXDOMAIN
-    result = _group_records(catalog, view, group, rtype, is_all=not criteria)
+    result = _group_records(catalog, view, group, rtype, is_unfiltered=not criteria)
     result.view = None  # do not cache: the service view does not report changes to the prepared query
     if result.rrset is not None and query.dns_ttl is not None:
         result.rrset.ttl = min(result.rrset.ttl, query.dns_ttl)

@@ -83,7 +83,7 @@ def list_instances(catalog: Catalog, services: Sequence[ServiceView], key: Servi
         rrset.ttl = min(rrset.ttl, ttl)
         rrset.data += map(rdata, owners)
         for instance, owner in zip(instances, owners, strict=False):
-            if len(result.additional) < ADDITIONAL_MAX * 4:
+            if len(result.additional) < ADDITIONAL_MAX * 4:  # up to 4 RRsets per instance: SRV, TXT, A, AAAA
                 result.additional += instance_records(view, instance, key, owner, ttl)
         if len(rrset.data) >= settings.max_answers:
             break
@@ -170,7 +170,10 @@ def listed_name(view: ServiceView, key: ServiceType, instance: PublishedInstance
 
 
 def virtual_names(view: ServiceView, key: ServiceType) -> list[bytes]:
-    """Return the name of a virtual service as its own only instance, or nothing if that name is too long."""
+    """Return the DNS-SD instance name of a virtual service, which is listed as a single instance named after itself.
+
+    The result is empty if that name is too long.
+    """
     return list(filter(is_valid_length, [instance_name(view, key, view.name)]))
 
 

@@ -21,7 +21,7 @@ class LookupResult(msgspec.Struct):
         rrset: the records of the queried type.
         cname: the target, if the name is an alias.
         refused: the worker lacks the data to answer.
-        view: the only service that the result depends on. Results without one are not cached.
+        view: the indexed service, if the result depends on only one. Other results are not cached.
     """
 
     exists: bool = True

@@ -1,8 +1,8 @@
 """The resolver behind ``GET /api/v1/resolve``. No I/O.
 
-It runs the DNS lookup code directly on the node's store, without a second copy of the catalog. Each query builds views
-of the services that it needs, and a reverse query scans all instances (about 10 ms for 100,000). Nothing is cached, so
-nothing can become stale.
+It runs the DNS lookup code directly on the node's store, without a second copy of the catalog. Each query indexes the
+services that it needs (:class:`ServiceView`), and a reverse query scans all instances (about 10 ms for 100,000).
+Nothing is cached, so nothing can become stale.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ _IPV6_HINT: Final = 6
 _PARAM: Final = struct.Struct("!HH")
 _PRIORITY_MAX: Final = 65535
 _ALPN_BYTES_MAX: Final = 255  # of one protocol (RFC 7301 section 3.1)
-_OWN_NAME: Final = b"\0"
+_OWN_NAME: Final = b"\0"  # the TargetName ".", which means the owner name (section 2.5.2)
 
 
 def find(view: ServiceView, rtype: int, key: tuple[bytes, bytes] | None, ttl_cap: int, count_max: int) -> LookupResult:

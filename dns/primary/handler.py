@@ -1,8 +1,8 @@
 """Handles TSIG-signed messages in a worker: signed queries, zone transfers and dynamic updates.
 
-The responder rejects all signed messages and all opcodes other than QUERY. If keys are configured, it passes the
-rejected messages to this handler first. A transfer is sent on the connection that requested it, in time slices of about
-a millisecond, so that other queries are served in between.
+The responder, which serves ordinary queries, rejects all signed messages and all opcodes other than QUERY. If keys are
+configured, it passes the rejected messages to this handler first. A transfer is sent on the connection that requested
+it, in time slices of about a millisecond, so that other queries are served in between.
 """
 
 from __future__ import annotations
@@ -176,7 +176,7 @@ class TsigHandler:
             if record is None:
                 return None
             signer = self._keys.verify(record, now_s)
-        # the signature was valid in handle_rejected, a moment ago
+        # handle_rejected accepted this signature a moment ago, so this is rare; drop the message
         except (tsig.MalformedTsig, tsig.VerificationFailed):
             return None
         if not self._may_write(signer):
@@ -244,7 +244,7 @@ class TsigHandler:
         starting, self._starting = self._starting, None
         if starting is None or not isinstance(channel, Connection):  # DoH allows only one response per request
             return handle_stream_message(self, message, channel)
-        self.responder.dropped -= 1
+        self.responder.dropped -= 1  # the responder counted the message as dropped when it returned no response
         starting.connection = channel
         self._active.append(starting)
         self.transfers += 1

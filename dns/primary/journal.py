@@ -123,7 +123,7 @@ class JournaledZone(Zone):
         }
         return exists, offered
 
-    # Changes from the feed
+    # Changes received from the node
 
     def put_instance(self, spec: Instance) -> None:
         """Add or replace an instance, and log the change."""

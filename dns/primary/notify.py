@@ -151,7 +151,7 @@ class _Secondary:
         self._loop.add(sock.fileno(), READ, self._on_event)
 
     def _on_event(self, events: int) -> None:
-        """Treat any response with the right ID as an acknowledgment. After an error, a retry would fail again."""
+        """Treat any response with the right ID as an acknowledgment, even an error, which a retry would repeat."""
         reply = b""
         if self._sock is not None:
             with contextlib.suppress(OSError):  # ICMP port unreachable

@@ -1,8 +1,8 @@
 """Enumerates all records of the zone for transfers. No I/O.
 
 Each name gets the same records as in a query response, except that ``max_answers`` does not apply.
-:func:`service_records` yields small RRsets, so that the caller can pause between any two. The DNS-SD lists of a
-namespace are assembled from what each service contributes.
+:func:`service_records` takes a *view* (one service, indexed for lookups) and yields small RRsets, so that the caller
+can pause between any two. The DNS-SD lists of a namespace are assembled from what each service contributes.
 """
 
 from __future__ import annotations

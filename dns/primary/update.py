@@ -36,7 +36,7 @@ SERVICE_INSTANCE_ID: Final = "dns"
 _ADDRESS_SIZES: Final = {codes.A: 4, codes.AAAA: 16}
 _CLASS_NONE: Final = 254  # these classes have a special meaning in updates (sections 2.4 and 2.5)
 _CLASS_ANY: Final = 255
-_OLDEST_MAX: Final = 64
+_OLDEST_MAX: Final = 64  # instances searched for one that satisfies an "exists" prerequisite
 _DYNAMIC_KINDS: Final = frozenset(
     (Kind.SERVICE, Kind.HOST, Kind.PORT, Kind.BROWSE_TYPE, Kind.BROWSE_META, Kind.BROWSE_INSTANCE)
 )
@@ -152,12 +152,14 @@ def plan(request: Request, origin: Origin, source: Source) -> Command:
 
 
 def dependencies(request: Request, origin: Origin, source: Source) -> tuple[_InstanceKey, ...]:
-    """Return what the prerequisites of a planned update depend on, other than the instance that it changes.
+    """Return the other instances that the update's prerequisites depend on.
 
-    Each entry is (namespace, service, instance ID), where an empty part means "all". A hostname stands for the instance
-    that updates address by it; changes to other instances with that hostname can be ordered after the update. An
-    "exists" prerequisite depends on a single instance that satisfies it, the one unchanged for longest, so that changes
-    to other instances do not conflict.
+    The caller makes the command conditional on them, so that a concurrent change cannot invalidate a prerequisite. Each
+    entry is (namespace, service, instance ID), where an empty part means "all".
+
+    A prerequisite on a hostname depends only on the instance with that ID. Changes to other instances with the same
+    hostname can be treated as having happened after the update. An "exists" prerequisite depends on a single instance
+    that satisfies it. The least recently changed one is chosen, because it is the least likely to change again.
     """
     oldest = functools.cache(functools.partial(_oldest_instances, source))
     keys = {
@@ -219,11 +221,11 @@ def _command(key: _InstanceKey, updates: tuple[Record, ...], source: Source) -> 
             raise UpdateRejected(codes.REFUSED)
         updates = ()  # the name has no records, and deleting absent records is not an error (section 3.4.2)
     spec = _apply_updates(record, key, updates)
-    guard = 0 if record is None else record.mod_revision
+    expected_revision = 0 if record is None else record.mod_revision
     if not spec.addresses:
         _check_no_orphan_port(spec, updates)
-        return Deregister(*key, if_revision=guard)
-    return Register(spec, True, None, True, 0, 0, 0, guard)
+        return Deregister(*key, if_revision=expected_revision)
+    return Register(spec, True, None, True, 0, 0, 0, expected_revision)
 
 
 def _has_name(spec: Instance, id: str) -> bool:
@@ -263,13 +265,13 @@ def _canonical(record: Record) -> bytes:
 
 def _prescan(update: Record) -> None:
     """Validate the form of one update record (section 3.4.1.2)."""
-    bad = {
+    is_malformed = {
         codes.IN: update.rtype in _META_TYPES,
         _CLASS_ANY: update.ttl or update.data or (update.rtype in _META_TYPES and update.rtype != codes.ANY),
         _CLASS_NONE: update.ttl or update.rtype in _META_TYPES,
     }.get(update.rclass, True)
     size = _ADDRESS_SIZES.get(update.rtype)
-    if bad or (size is not None and update.rclass != _CLASS_ANY and len(update.data) != size):
+    if is_malformed or (size is not None and update.rclass != _CLASS_ANY and len(update.data) != size):
         raise UpdateRejected(codes.FORMERR)
     if update.rtype == codes.SRV and update.rclass != _CLASS_ANY and not update.target:
         raise UpdateRejected(codes.FORMERR)

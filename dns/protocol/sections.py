@@ -32,7 +32,7 @@ class Response(msgspec.Struct):
 
     Args:
         ede: the extended DNS error (RFC 8914) for clients with EDNS, or ``None``.
-        view: the only service that the response depends on. Responses without one are not cached.
+        view: the indexed service, if the response depends on only one. Other responses are not cached.
         negative: whether the authority section holds the SOA, so that the response depends on the zone's serial.
         truncated: whether to set TC regardless of size, because an upstream did or the client must retry over TCP.
     """

@@ -1,11 +1,14 @@
 """The response cache: encoded responses, keyed by the exact bytes of the query. No I/O.
 
-A hit costs one dictionary lookup and one call, which returns the next rotation. It needs no validation, because a
-service view invalidates its entries as it changes (:attr:`ServiceView.on_change`), and a negative response gets the
-current SOA serial each time it is served.
+Records are served round-robin, so an entry holds one response per *rotation* (order of the records). A hit costs one
+dictionary lookup and one call, which returns the next rotation.
+
+A hit needs no validation. Each service's index (its *view*) removes the affected entries when it changes
+(:attr:`ServiceView.on_change`), and a negative response gets the current SOA serial each time it is served.
 
 The key is the entire query after the ID, so a hit has the right RD, CD and EDNS fields by construction. If client
-networks are configured, the key starts with a network tag (:mod:`discovery.dns.server.network_responder`).
+networks are configured, the key starts with a byte that identifies the network
+(:mod:`discovery.dns.server.network_responder`).
 
 To withstand floods, the cache is bounded and stores only common queries (:func:`is_cacheable`) for names that exist.
 See ``docs/internals/dns-fast-path.md``.
@@ -25,7 +28,8 @@ from discovery.dns.zone.rotation import SMALL_SET_MAX
 from discovery.dns.zone.service import ServiceView
 
 ROTATIONS_MAX: Final = SMALL_SET_MAX
-# hits before an RRset of more than 8 records is rotated again, so that 8 instances do not get all load
+# An RRset of more than 8 records is cached in only 8 rotations. They expire after this many hits, so that the load does
+# not stay on the same 8 instances.
 LARGE_SET_USES: Final = 64
 _ENTRY_BYTES: Final = 600  # approximate overhead of an entry
 _COMMON_FLAGS: Final = message.RD | message.AD | message.CD
@@ -50,7 +54,11 @@ def is_cacheable(query: Query) -> bool:
 
 
 def set_size(records: int, max_answers: int) -> int:
-    """Return the set size to cache a reply with. A reply at the limit may be part of a large set, which must rotate."""
+    """Return the RRset size to pass to :meth:`ResponseCache.put` for a response with ``records`` answers.
+
+    A response with ``max_answers`` records may hold only part of a larger RRset. It is treated as large, so that its
+    entry expires and the other records are served too.
+    """
     return records if records < max_answers else max(records, ROTATIONS_MAX + 1)
 
 

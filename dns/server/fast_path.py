@@ -1,13 +1,15 @@
 """The fast path: builds the most common uncached responses by joining byte slices. No I/O.
 
 A *template* holds everything about a query except its name: flags, type, class and EDNS. It is created after the
-general path has parsed and validated one such query. For later queries with the same template, this module splits the
-name and builds NXDOMAIN, NODATA, A, AAAA and SRV responses. For anything else it returns ``None``, and the general path
-(:mod:`discovery.dns.lookup.answer`, :mod:`discovery.dns.protocol.message`) takes over. Both paths must produce the same
-bytes.
+general path (:mod:`discovery.dns.lookup.answer`, :mod:`discovery.dns.protocol.message`) has parsed and validated one
+such query. For later queries with the same template, this module splits the name and builds NXDOMAIN, NODATA, A, AAAA
+and SRV responses. For anything else it returns ``None``, and the general path takes over. Both paths must produce the
+same bytes.
 
-The first zero byte is assumed to end the name, although a label may contain one too. The assumption is confirmed only
-if the labels end exactly where the zone's labels start.
+The end of the name is found by searching for the first zero byte. A label may also contain a zero byte, so the result
+is accepted only if the label lengths lead exactly to the zone's suffix.
+
+A *view* is one service, indexed for lookups. A *rotation* is one round-robin order of its records.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ _QUESTION_POINTER: Final = b"\xc0\x0c"
 _RECORD_HEAD_BYTES: Final = 10  # a pointer, type, class, TTL
 _TYPE_BY_SIZE: Final = {size: rtype for rtype, size in ADDRESS_SIZES.items()}
 _RECORD_BYTES: Final = {codes.A: 12 + 4, codes.AAAA: 12 + 16}
-_BELOW_ZONE: Final = frozenset({b"dns-version", b"dns", b"svc"})
+_BELOW_ZONE: Final = frozenset({b"dns-version", b"dns", b"svc"})  # the labels that exist directly below the apex
 
 
 class Template(NamedTuple):
@@ -78,7 +80,7 @@ class _Request(NamedTuple):
 
     key: bytes  # the key in the response cache
     body: bytes  # the query without its ID
-    end: int
+    end: int  # the offset in ``body`` after the name
     template: Template
     labels: list[bytes]  # relative to the apex
     view: ServiceView
@@ -169,16 +171,16 @@ class FastPath:
         namespace = self._namespaces.get(body[label_end:end])
         if namespace is not None and label_end <= _FIRST_LABEL_END_MAX:
             labels = [body[_NAME_AT + 1 : label_end], namespace, b"svc"]
-            absent = catalog.find(namespace, labels[0]) is None and labels[0][0] != _UNDERSCORE
+            is_absent = catalog.find(namespace, labels[0]) is None and labels[0][0] != _UNDERSCORE
         else:
             split = self._split_labels(body, stop)
             if split is None:
                 return None
             labels = split
-            absent = is_nxdomain(catalog, labels)
+            is_absent = is_nxdomain(catalog, labels)
             if len(labels) == 3 and labels[2] == b"svc" and catalog.has_namespace(labels[1]):
                 self._remember_namespace(body[label_end:end], labels[1])
-        if absent:
+        if is_absent:
             reply = self._negative(self._apex, template, template.nxdomain_header, body, end)
             self._nxdomain_count += reply is not None
             if reply is not None and namespace is not None:
@@ -195,10 +197,7 @@ class FastPath:
     def _consul_nxdomain(
         self, catalog: Catalog, apex: _Apex, template: Template, body: bytes, end: int
     ) -> bytes | None:
-        """Return NXDOMAIN for a nonexistent name in the Consul zone.
-
-        Existing names take the general path until cached.
-        """
+        """Return NXDOMAIN for a nonexistent name in the Consul zone, or ``None`` to use the general path."""
         stop = end - len(apex.suffix)
         labels = self._split_labels(body, stop) if stop > _NAME_AT and body[stop:end] == apex.suffix else None
         if not labels or not consul.is_nxdomain(catalog, tuple(labels)):
@@ -272,7 +271,7 @@ class FastPath:
             return self._nodata(request, dependency)
         size = request.end + _TYPE_BYTES + count * _RECORD_BYTES[rtype] + len(request.template.opt)
         if size > request.template.bytes_max:
-            return None  # needs TC; the general path selects its own records
+            return None  # needs TC, so leave it to the general path
         ttl = rotation.ttls.minimum(request.view.ttl_cap(request.settings.ttl))
         return self._positive(request, rotation.select(count), ttl, dependency)
 
@@ -284,14 +283,14 @@ class FastPath:
         dependency: Dependency,
         additional: bytes = b"",
         additional_count: int = 0,
-        ranked: bool = False,
+        in_priority_order: bool = False,
     ) -> bytes:
         """Build and cache a positive response.
 
         Args:
             data: the RDATA of the answer RRset.
             additional: the encoded additional section, which has ``additional_count`` records.
-            ranked: whether the records are in priority order, so that rotating them does not give the next response.
+            in_priority_order: the records are sorted by priority, so other rotations cannot be derived from them.
         """
         body, end, template = request.body, request.end, request.template
         head = _QUESTION_POINTER + _TYPE_CLASS_TTL.pack(template.rtype, codes.IN, ttl)
@@ -301,7 +300,7 @@ class FastPath:
         additional += template.opt
         reply = b"".join((start, records, additional))
         size = set_size(len(data), request.settings.max_answers)
-        if size > ROTATIONS_MAX or ranked:
+        if size > ROTATIONS_MAX or in_priority_order:
             self._cache.put(request.key, request.view, size, reply, dependency)
         else:  # cache all rotations at once, with the current one last
             rotations = _rotations(start, records, additional, [len(head) + len(item) for item in data[:-1]])
@@ -319,7 +318,8 @@ class FastPath:
             return None
         rotation = view.ports[labels[1][1:]][labels[0][1:]]
         records = self._srv_records(request, rotation.select_by_priority(request.settings.max_answers))
-        # needs TC, or an instance has this port name twice; the general path selects its own records
+        # The response needs TC, or an instance has this port name twice. Leave it to the general path, which advances
+        # the round-robin order itself.
         if records is None:
             rotation.undo_select()
             return None

@@ -1,8 +1,12 @@
-"""The worker's feed client, which receives the registry's changes from the node over a Unix socket.
+"""The worker's client for the *feed*: the stream of registry changes from the node, over a Unix socket.
 
-It runs in the worker's event loop and applies frames in time slices of about a millisecond, so that a large change does
-not delay queries. If the node process dies, the worker keeps serving its last state, marks responses as stale after
-``limits.STALE_AFTER_S``, and reconnects.
+A connection starts with a full sync (``Begin``, ``Items``, ``End``), or with ``Resume`` if the worker's state is still
+usable. ``Changes`` frames follow. The worker acknowledges each revision, so that the node knows when a write is visible
+in DNS. :mod:`discovery.feed.frames` defines the frames.
+
+The client runs in the worker's event loop and applies frames in time slices of about a millisecond, so that a large
+change does not delay queries. If the node process dies, the worker keeps serving its last state, marks responses as
+stale after ``limits.STALE_AFTER_S``, and reconnects.
 """
 
 from __future__ import annotations
@@ -45,10 +49,11 @@ class FeedClient:
         zone: creates an empty zone.
 
     Attributes:
-        history, revision: identify the state being served. They are ``""`` and 0 before the first sync.
+        history, revision: identify the state being served. They are ``""`` and 0 before the first sync. The history
+            is the ID of one sequence of revisions; a restore or a recovery starts a new one.
         bound: whether the worker is listening, or will be before it acknowledges anything. Sent on each connect.
-        awaited: whether the node waits for this worker before it acknowledges a write. Only then may a replacement
-            worker start listening.
+        node_waits_for_acks: whether the node waits for this worker before it acknowledges a write. Only then may a
+            replacement worker start listening.
         full_syncs: the number of full syncs completed.
         on_full_sync: called after each full sync, before it is acknowledged.
     """
@@ -66,7 +71,7 @@ class FeedClient:
         self.history = ""
         self.revision = 0
         self.bound = False
-        self.awaited = False
+        self.node_waits_for_acks = False
         self.full_syncs = 0
         self.on_full_sync: Callable[[], None] = lambda: None
         self._loop = loop
@@ -79,7 +84,7 @@ class FeedClient:
         self._zone: Zone | None = None
         self._sock: socket.socket | None = None
         self._connect_at = clock()
-        self._fresh_at = clock()  # when the node was last known to have a leader
+        self._leader_seen_at = clock()  # when the node was last known to have a leader
         self._has_leader = False
         self._last_update_id = 0
         self._update_callbacks: dict[int, Callable[[int], None]] = {}
@@ -90,7 +95,7 @@ class FeedClient:
         self._splitter = frames.Splitter()
         self._bodies: deque[bytes] = deque()
         self._work: Iterator[None] | None = None
-        self._building: tuple[str, int, Zone] | None = None
+        self._building: tuple[str, int, Zone] | None = None  # the full sync in progress: history, revision, zone
         self._out = bytearray()
         self._ack_due = False
         self._events = 0
@@ -117,7 +122,7 @@ class FeedClient:
 
     def stale(self) -> bool:
         """Return whether the node has been unreachable or without a leader for ``STALE_AFTER_S``."""
-        return self._clock() - self._fresh_at >= limits.STALE_AFTER_S
+        return self._clock() - self._leader_seen_at >= limits.STALE_AFTER_S
 
     def tick(self) -> float:
         """Reconnect if due and update the stale flag. Return the seconds until the next call is due."""
@@ -288,7 +293,10 @@ class FeedClient:
 
     def _on_begin(self, frame: frames.Begin) -> None:
         if frame.history == self.history and frame.revision < self.revision:
-            raise frames.FeedError(f"revision {frame.revision} is older than the worker's revision {self.revision}")
+            raise frames.FeedError(
+                f"the node started a full sync at revision {frame.revision}, "
+                f"which is older than the worker's revision {self.revision}"
+            )
         zone = self._zone_factory(self._origin)
         zone.serial = frame.serial
         self._building = (frame.history, frame.revision, zone)
@@ -333,14 +341,14 @@ class FeedClient:
             zone.serial = frame.serial
             self.revision = frame.revision
         if self._has_leader:
-            self._fresh_at = self._clock()
+            self._leader_seen_at = self._clock()
         self._ack_due = True
 
     def _on_state(self, frame: frames.State) -> None:
         self._has_leader = frame.leader
-        self.awaited = self.awaited or frame.counted
+        self.node_waits_for_acks = self.node_waits_for_acks or frame.counted
         since = self._clock() - (0 if frame.leader else frame.stale_ms / 1000)
-        self._fresh_at = since if frame.leader else min(self._fresh_at, since)
+        self._leader_seen_at = since if frame.leader else min(self._leader_seen_at, since)
         self.revision = max(self.revision, frame.revision) if self._zone is not None else 0
         self._responder.stale = self.stale()
 

@@ -1,7 +1,7 @@
-"""A responder whose responses depend on the client's network. No I/O.
+"""A responder whose responses depend on the client's network, a named set of CIDR ranges. No I/O.
 
-Cache entries are separate for each network. This adds about 0.1 us per query, so the class is used only if networks are
-configured.
+Each network has a one-byte *tag* that prefixes its keys in the response cache. This adds about 0.1 us per query, so the
+class is used only if networks are configured.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class NetworkResponder(Responder):
 
     def _classify(self, client: bytes, key: int | bytes) -> bytes:
         """Return the tag of a client's network, and cache it under ``key``."""
-        if len(self._tags) >= limits.DNS_ASKERS_MAX:
+        if len(self._tags) >= limits.DNS_ASKERS_MAX:  # the number of client addresses to remember
             self._tags.clear()
         network = self._networks.match(client)
         tag = self._tags[key] = _NO_NETWORK if network is None else self._by_network[network]

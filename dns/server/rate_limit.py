@@ -175,7 +175,7 @@ class RateLimitedServer:
         return self._server.serve(allowed) + slipped
 
     def serve_slots(self, slots: Slots, count: int) -> int:
-        """Like :meth:`serve`, for a batch in slots. Return the number of slots without a response."""
+        """Like :meth:`serve`, for a ``recvmmsg`` buffer with one datagram per slot. Return how many got no response."""
         if not self._limiter.is_busy(count):
             return self._server.serve_slots(slots, count)
         slipped = self._remove_limited(slots, count)
@@ -203,9 +203,8 @@ class RateLimitedServer:
     def _limited_reply(self, action: Action, packet: bytes, client: bytes) -> bytes | None:
         """Handle a query above the limit.
 
-        Return a slip response, ``b""`` to drop it, or ``None`` if its cookie is valid.
-
-        The query is parsed at most once, and only if it slips or may have a cookie.
+        Return a TC or BADCOOKIE response, ``b""`` to drop the query, or ``None`` to let it through because its cookie
+        is valid. The query is parsed only if it gets such a response or may have a cookie.
         """
         needs_parsing = action is Action.SLIP or packet[_ARCOUNT] != b"\0\0"
         query = _parse(packet) if needs_parsing else None
@@ -221,7 +220,7 @@ class RateLimitedServer:
     def _slip_reply(self, query: Query, client: bytes) -> bytes:
         """Return an empty TC or BADCOOKIE response.
 
-        Only its options can exceed the query, so it gives no amplification.
+        It is longer than the query by at most its EDNS options, so it is useless for amplification.
         """
         query_edns, responder = query.edns, self._responder
         has_cookie = query_edns is not None and query_edns.cookie is not None and responder.options.cookies is not None

@@ -6,7 +6,8 @@ It tries three paths, each slower and more general than the previous one:
 2. the fast path (:mod:`discovery.dns.server.fast_path`);
 3. the general path, which parses, resolves and encodes any query.
 
-``serve`` and ``serve_slots`` take entire batches, so that counters are updated once per batch. See
+``serve`` and ``serve_slots`` take entire batches, so that counters are updated once per batch. A *slot* is the part of
+the ``recvmmsg`` buffer that holds one datagram, and a *body* is a message without its 2-byte ID. See
 ``docs/internals/dns-fast-path.md``.
 """
 
@@ -334,17 +335,17 @@ class Responder:
         """Encode and count a response that was produced elsewhere, such as by the forwarder."""
         return self._encode_and_count(query, response, self._opt(query, response))
 
-    def respond_locally(self, query: Query, idle_s: float | None, spare: int) -> bytes:
-        """Respond to the current client from local data, leaving ``spare`` bytes free for a signature."""
+    def respond_locally(self, query: Query, idle_s: float | None, reserved_bytes: int) -> bytes:
+        """Respond to the current client from local data, leaving ``reserved_bytes`` free for a signature."""
         response = self._resolve(self._annotate(query, idle_s))
         if idle_s is not None:
-            return self._encode_and_count(query, response, self._opt(query, response), spare)
+            return self._encode_and_count(query, response, self._opt(query, response), reserved_bytes)
         reply = self.encode(query, response)
-        fits = len(reply) + spare <= self._bytes_max(query)
+        fits = len(reply) + reserved_bytes <= self._bytes_max(query)
         return reply if fits else self.encode(query, Response(rcode=response.rcode, truncated=True))
 
-    def _encode_and_count(self, query: Query, response: Response, opt: bytes, spare: int = 0) -> bytes:
-        reply = message.encode_response(query, response, self._bytes_max(query) - spare, opt)
+    def _encode_and_count(self, query: Query, response: Response, opt: bytes, reserved_bytes: int = 0) -> bytes:
+        reply = message.encode_response(query, response, self._bytes_max(query) - reserved_bytes, opt)
         self.responses[response.rcode] += 1
         if reply[2] & message.TC >> 8:
             self.truncated += 1
@@ -382,7 +383,7 @@ class Responder:
     def _annotate(self, query: Query, idle_s: float | None) -> Query:
         """Store the transport and, if a cookie needs it, the client's address in ``query``.
 
-        The response may be deferred.
+        The query must carry them, because its response may be encoded later, while another client is being served.
         """
         query.idle_s, query.ra_flag = idle_s, self.ra_flag
         if query.edns is not None and query.edns.cookie is not None and self.options.cookies is not None:

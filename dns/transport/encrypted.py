@@ -50,13 +50,13 @@ class EncryptedListeners:
         self._certificate.poll()
 
     def samples(self) -> tuple[frames.Sample, ...]:
-        """Return the metrics of the encrypted transports. Counters start with the process."""
+        """Return the metrics of the encrypted transports. Counters are totals since the worker started."""
         per_transport = [
             frames.Sample(name, (("transport", transport),), count)
-            for transport, shared in self._transports.items()
+            for transport, state in self._transports.items()
             for name, count in (
-                ("dns_encrypted_queries_total", shared.queries),
-                ("dns_tls_failures_total", shared.failures),
+                ("dns_encrypted_queries_total", state.queries),
+                ("dns_tls_failures_total", state.failures),
             )
         ]
         return (*per_transport, frames.Sample("dns_https_refused_total", (), self._refused()))

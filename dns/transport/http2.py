@@ -137,7 +137,7 @@ class Http2Session:
             return
         request.body += event.data[: message.TCP_BYTES_MAX + 1 - len(request.body)]
         if sum(len(other.body) for other in self._requests.values()) > limits.DNS_TCP_OUTSTANDING_BYTES_MAX:
-            raise ConnectionEnded("too many unfinished requests")
+            raise ConnectionEnded("the bodies of incomplete requests exceed the buffer limit")
 
     def _end_request(self, stream: int, complete: list[Request]) -> None:
         request = self._requests.pop(stream, None)
@@ -177,6 +177,7 @@ class Http2Session:
             with contextlib.suppress(H2Error):  # the connection may already be closed
                 self._h2.close_connection()
         data = self.to_send()
-        # Break h2's reference cycles. The worker's garbage collector skips objects that existed at a full sync.
+        # Break h2's reference cycles by hand. The worker calls gc.freeze() after each full sync, so the garbage
+        # collector would never free a session that was open at that time.
         vars(self._h2).clear()
         return data

@@ -1,4 +1,4 @@
-"""The worker's epoll event loop, which serves UDP, TCP and the feed without threads or asyncio."""
+"""The worker's epoll event loop. It serves UDP, TCP and the connection to the node without threads or asyncio."""
 
 from __future__ import annotations
 

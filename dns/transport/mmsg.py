@@ -4,8 +4,9 @@ The buffer layout (a 64-byte ``mmsghdr`` and a 16-byte ``iovec``) is that of 64-
 against the ctypes declarations and then tested on a loopback socket. If either fails, :func:`is_supported` returns
 false and the caller uses plain socket calls.
 
-A response overwrites its query, and reuses the query's ID, address and control message. Buffer addresses are computed
-once, so every buffer must live as long as its :class:`Slots`.
+Each datagram of a batch has a fixed-size *slot* in one buffer. A response overwrites its query, and reuses the query's
+ID, address and control message. Buffer addresses are computed once, so every buffer must live as long as its
+:class:`Slots`.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import Final
 
 from discovery import limits
 
-SLOTS: Final = 64  # larger batches are no faster and would delay the feed
+SLOTS: Final = 64  # larger batches are no faster and would delay registry changes
 SLOT_BYTES: Final = limits.DNS_UDP_BYTES_MAX
 CONTROL_BYTES: Final = 64  # enough for one IP_PKTINFO (32) or IPV6_PKTINFO (40)
 _NAME_BYTES: Final = {socket.AF_INET: 16, socket.AF_INET6: 28}  # struct sockaddr_in, sockaddr_in6

@@ -2,6 +2,8 @@
 
 Every wait has a timeout and every buffer has a limit (``limits.DNS_TCP_*``). A client that reaches its connection limit
 has further connections closed. At the total limit, the connection that has been idle longest is closed.
+
+A *deferred* response is one that is sent later: that of a forwarded query, a dynamic update or a zone transfer.
 """
 
 from __future__ import annotations
@@ -57,7 +59,7 @@ class TcpServer:
     Attributes:
         defer: takes a message for which ``handler`` returned ``None``, and returns whether a response will be passed to
             the :class:`ReplyChannel`. If not, the connection is closed.
-        refused: connections closed because of a connection limit.
+        refused: connections closed because of a limit: new ones rejected, and idle ones evicted.
         errors: connections closed because of an internal error.
     """
 
@@ -303,7 +305,10 @@ class Connection:
             raise ValueError("not a DNS query")
 
     def has_capacity(self) -> bool:
-        """Return whether the unsent output and the number of deferred responses are both below their limits."""
+        """Return whether the unsent output and the number of deferred responses are both below their limits.
+
+        ``DNS_TCP_OWED_MAX`` is the limit on deferred responses.
+        """
         return len(self._out) < limits.DNS_TCP_OUTSTANDING_BYTES_MAX and self.deferred < limits.DNS_TCP_OWED_MAX
 
     def _has_complete_query(self) -> bool:

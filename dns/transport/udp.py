@@ -16,9 +16,9 @@ from discovery.dns.transport.mmsg import Slots
 log: Final = logging.getLogger(__name__)
 
 BATCH: Final = mmsg.SLOTS
-_BATCHES_PER_EVENT: Final = 4  # about a millisecond; then the feed, TCP and timers run
-DRAIN_BATCHES_MAX: Final = 256
-RECEIVE_BUFFER_BYTES: Final = 4 * 1024 * 1024  # the default size holds only 256 queries
+_BATCHES_PER_EVENT: Final = 4  # about a millisecond; then registry changes, TCP and timers are handled
+DRAIN_BATCHES_MAX: Final = 256  # batches still served while a socket is being closed
+RECEIVE_BUFFER_BYTES: Final = 4 * 1024 * 1024  # the kernel's default buffer holds only 256 queries
 _IP_PKTINFO: Final = 8  # linux/in.h; not in Python's socket module before 3.14
 _SO_RCVBUFFORCE: Final = 33  # asm-generic/socket.h
 _CONTROL_BYTES: Final = socket.CMSG_SPACE(struct.calcsize("=I4s4s")) + socket.CMSG_SPACE(20)

@@ -1,7 +1,7 @@
 """The zone: the registry's services, indexed for DNS lookups and updated incrementally. No I/O.
 
-Each DNS worker holds a :class:`Zone`. The lookup code depends only on the :class:`Catalog` protocol, so that the node
-can also run it on its own store for ``GET /api/v1/resolve``.
+Each DNS worker holds a :class:`Zone`, which has one *view* (:class:`ServiceView`) per service. The lookup code depends
+only on the :class:`Catalog` protocol, so that the node can also run it on its own store for ``GET /api/v1/resolve``.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ class Catalog(Protocol):
 
 
 class Zone:
-    """A DNS worker's catalog. The feed client applies changes with the ``put_*`` and ``drop_*`` methods."""
+    """A DNS worker's catalog. Changes from the node are applied with the ``put_*`` and ``drop_*`` methods."""
 
     def __init__(self, origin: Origin) -> None:
         self.origin = origin
@@ -177,7 +177,7 @@ class Zone:
         self._reindex(view)
 
     def drop_instance(self, namespace: str, service: str, instance_id: str) -> None:
-        """Remove an instance. An unknown one is ignored, because a change may be repeated after a resume."""
+        """Remove an instance. An unknown one is ignored, because the node may repeat a change after a reconnect."""
         view = self._services.get((namespace, service))
         if view is not None:
             self._remove_ptr(view.drop(instance_id))

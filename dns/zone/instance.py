@@ -1,6 +1,7 @@
 """Instances and their addresses, pre-encoded for responses. No I/O.
 
-RDATA is stored in wire format with its length prefix (RDLENGTH and RDATA, RFC 1035 section 3.2.1).
+An instance resolves under two labels: its hostname, which other instances may share, and its *unique label* (``i-`` and
+a hash of its ID). RDATA is stored in wire format with its length prefix (RDLENGTH and RDATA, RFC 1035 section 3.2.1).
 """
 
 from __future__ import annotations
@@ -159,9 +160,10 @@ NO_ADDRESSES: Final = Addresses()  # never modified
 
 
 class HostGroup:
-    """The addresses at a label that several instances share, or whose instance does not have exactly one address.
+    """The addresses at a host label, in all cases except the common one of a single instance with one address.
 
-    A unique label resolves only to its owner, even if other instances use it as their hostname.
+    If the label is an instance's unique label, it resolves only to that instance, even if other instances use it as
+    their hostname.
     """
 
     __slots__ = ("_label", "_owner", "addresses", "instances")

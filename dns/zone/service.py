@@ -1,6 +1,7 @@
 """The DNS view of one service: its published instances, their names and their records. No I/O.
 
-All indexes are updated incrementally, in a few microseconds per change.
+An instance is *published* if it appears in DNS: it is ready, or it is not ready and the service sets
+``publish_not_ready``. All indexes are updated incrementally, in a few microseconds per change.
 """
 
 from __future__ import annotations
@@ -124,9 +125,9 @@ class ServiceView:
         return cap if service_ttl is None else min(cap, service_ttl)
 
     def _notify_change(self, old: PublishedInstance | None, new: PublishedInstance | None) -> None:
-        """Call ``on_change``.
+        """Call ``on_change`` with the parts of the service that a change of one instance affects.
 
-        Adding the first instance or removing the last affects the existence of the name itself.
+        The first instance creates the service's name and the last one removes it, so those changes affect all parts.
         """
         callback = self.on_change
         if callback is None:
@@ -163,8 +164,9 @@ class ServiceView:
     def add_network_views(self, spec: Instance, networks: Iterable[str]) -> None:
         """Create a view for each of ``networks`` whose clients see only some addresses of ``spec``.
 
-        Call this before :meth:`put`, which invalidates the responses cached for those clients from this view. A network
-        view is built once (about 6 us per instance) and lasts until the service is removed.
+        Call this before :meth:`put`. Until now those clients were served from this view, and :meth:`put` invalidates
+        their cached responses. A network view is built once (about 6 us per instance) and lasts until the service is
+        removed.
         """
         missing = [
             network
@@ -218,7 +220,7 @@ class ServiceView:
         return old, instance
 
     def _new_instance(self, spec: Instance, old: PublishedInstance | None) -> PublishedInstance:
-        namespace, service = self._text_names  # share these strings instead of keeping a copy from each feed frame
+        namespace, service = self._text_names  # reuse these strings instead of keeping a copy per instance
         spec = replace(spec, namespace=namespace, service=service, ports=intern_ports(spec.ports)[0])
         return PublishedInstance(spec, old, self._network)
 

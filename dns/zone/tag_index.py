@@ -1,7 +1,7 @@
-"""An index of a service's published instances by tag, for the Consul zone. No I/O.
+"""An index of a service's published instances by tag, for the zone with Consul's names. No I/O.
 
-It exists only if that zone is configured. A tag needs one dictionary lookup. The instances that match a prepared query
-are computed on first use and then updated incrementally, so later queries do not scan the service.
+It exists only if that zone is configured. A tag needs one dictionary lookup. The instances that match a Consul prepared
+query are computed on first use and then updated incrementally, so later queries do not scan the service.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from discovery.dns.zone.instance import Addresses, PublishedInstance
 from discovery.dns.zone.priority import PriorityRoundRobin
 
 CRITERIA_MAX: Final = 64  # sets of criteria cached per service; the cache is cleared when it is full
-Criteria = tuple[tuple[str, str], ...]
+Criteria = tuple[tuple[str, str], ...]  # pairs such as ("tag", "v2"), ("tag", "!canary") and ("meta", "key=value")
 
 
 class InstanceGroup:

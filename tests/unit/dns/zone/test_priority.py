@@ -101,4 +101,6 @@ def test_highest_answer_limit_fills_a_tcp_message_without_truncation() -> None:
         assert primary in records(server, name, rtype, "udp")[0]
         query = parse_query(packet)
         assert query is not None
-        assert 65_000 < len(server.respond_locally(query, 10.0, spare=200)) <= TCP_BYTES_MAX - 200, "space for TSIG"
+        assert 65_000 < len(server.respond_locally(query, 10.0, reserved_bytes=200)) <= TCP_BYTES_MAX - 200, (
+            "space for TSIG"
+        )
