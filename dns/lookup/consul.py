@@ -85,7 +85,7 @@ def _service(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
 
 
 def _find_service(catalog: Catalog, service: bytes) -> ServiceView | None:
-    if service == consul_names.SERVERS.encode():
+    if service == consul_names.SERVER_SERVICE.encode():
         return catalog.find(*_SERVERS)
     return catalog.find(_NAMESPACE, consul_names.label(service.decode("utf-8", "replace")).encode())
 
@@ -167,7 +167,7 @@ def _node(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
         if view is None:
             continue
         ttl = view.ttl_cap(settings.ttl)
-        if node == consul_names.NODE.encode() and kind is _SERVERS:
+        if node == consul_names.CLUSTER_NODE.encode() and kind is _SERVERS:
             return address_records(settings, view.addresses, rtype, ttl, view)
         host = view.hosts.get(node)
         if host is not None:

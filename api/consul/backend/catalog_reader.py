@@ -35,7 +35,7 @@ from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.store import Store
 
-SERVER_SERVICE: Final = consul_names.SERVERS  # the name of the service that lists the cluster members
+SERVER_SERVICE: Final = consul_names.SERVER_SERVICE  # the name of the service that lists the cluster members
 SERVER_PORT: Final = 8300
 _NATIVE_STATUS: Final[dict[str, Status]] = {
     "ready": "passing",
