@@ -3,6 +3,10 @@
 On the wire and in the log, a command is ``msgpack([version, [tag, …fields], idempotency | nil, actor])``. Decoding
 checks every type. Bytes that do not decode yield a :class:`Failure` instead of an exception, so one malformed entry
 cannot stop a cluster. Commands carry their own timestamps and random numbers, because ``apply`` must be deterministic.
+
+A *history* is the ID of one sequence of revisions; a bootstrap, restore or recovery starts a new one. A lease is
+*braked* if it has expired but the eviction brake keeps it, to leave its service ``min_healthy`` instances. The *holder*
+of an instance is the lease with which its client registered it.
 """
 
 from __future__ import annotations
@@ -66,7 +70,7 @@ class SetStatus(msgspec.Struct, frozen=True, array_like=True, tag="set_status"):
 
 
 class ReportChecks(msgspec.Struct, frozen=True, array_like=True, tag="judge"):
-    """Command that applies one node's health check results to many instances at once."""
+    """Command that applies one node's health check results (``verdicts``) to many instances at once."""
 
     verdicts: tuple[Verdict, ...]
 

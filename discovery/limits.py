@@ -1,6 +1,8 @@
 """All limits of the daemon, with units in their names. ``docs/reference/limits.md`` documents each one.
 
-Every queue, cache, name, body, connection count and response must be bounded by a limit in this module.
+Every queue, cache, name, body, connection count and response must be bounded by a limit in this module. The names are
+exported and stay as they are; a comment explains each one that is not obvious. docs/concepts.md defines the terms
+brake, edge, feed and history.
 """
 
 from __future__ import annotations
@@ -38,19 +40,19 @@ CHECK_THRESHOLD_MAX: Final = 100  # consecutive successes or failures
 CHECK_FAILURES_DEFAULT: Final = 3
 LEASE_TTL_MS_MIN: Final = 1_000
 LEASE_TTL_MS_MAX: Final = 24 * 3600 * 1000
-SESSION_LEASE_MS_MAX: Final = 2 * LEASE_TTL_MS_MAX
+SESSION_LEASE_MS_MAX: Final = 2 * LEASE_TTL_MS_MAX  # a Consul session lasts twice its TTL
 LEASE_TTL_MS_DEFAULT: Final = 15_000
-LEASE_CHECKPOINT_TTL_MS_MIN: Final = 60_000
-BRAKE_TIMEOUT_MS_MIN: Final = 1_000
+LEASE_CHECKPOINT_TTL_MS_MIN: Final = 60_000  # from this TTL on, the remaining time is checkpointed in the log
+BRAKE_TIMEOUT_MS_MIN: Final = 1_000  # how long the eviction brake (min_healthy) may delay expiry
 BRAKE_TIMEOUT_MS_MAX: Final = 3600 * 1000
 BRAKE_TIMEOUT_MS_DEFAULT: Final = 300_000
-LEASE_ATTACHMENTS_MAX: Final = 10_000
+LEASE_ATTACHMENTS_MAX: Final = 10_000  # instances and keys per lease
 DNS_TTL_S_MAX: Final = 2**31 - 1  # RFC 2181 section 8; answers are capped at dns.ttl anyway
 IDEMPOTENCY_KEY_CHARS_MAX: Final = 255
 
 ACTOR_CHARS_MAX: Final = 255  # longer actors and details are truncated
 EVENT_DETAIL_CHARS_MAX: Final = 1024
-HISTORY_CHARS_MAX: Final = 64
+HISTORY_CHARS_MAX: Final = 64  # a history ID, which names one sequence of revisions
 
 # Total state
 INSTANCES_MAX: Final = 1_000_000
@@ -65,7 +67,7 @@ CONSUL_RECORDS_MAX: Final = 1_000_000  # keys under consul/, except consul/kv/
 CONSUL_RECORDS_BYTES_MAX: Final = 256 * 1024 * 1024
 CONSUL_RESERVE_PERCENT: Final = 25  # extra Consul records and leases for health changes and lock delays
 SHARED_VALUES_MAX: Final = 16_384  # interned lists of ports, tags or metadata, in each of two generations
-SHARED_ADDRESSES_MAX: Final = 4_096
+SHARED_ADDRESSES_MAX: Final = 4_096  # interned address lists, in each of two generations
 SHARED_VALUE_CHARS_MAX: Final = 2_048  # larger values are not interned
 
 # Commands and the log
@@ -109,7 +111,7 @@ PEER_HANDSHAKE_BYTES_MAX: Final = 4096
 PEER_TLS_HANDSHAKE_BYTES_MAX: Final = 64 * 1024
 PEER_HANDSHAKE_S_MAX: Final = 1.0
 MEMBERSHIP_TIMEOUT_S: Final = 10.0  # a membership change; then 503 or 504
-HANDOVER_TIMEOUT_S: Final = 3.0
+HANDOVER_TIMEOUT_S: Final = 3.0  # a leadership transfer
 CARRYOVER_WAIT_S_MAX: Final = 5.0  # a leadership transfer waits this long for the remaining TTLs to be sent
 SNAPSHOT_CHUNK_BYTES: Final = 512 * 1024
 
@@ -146,7 +148,7 @@ HEARTBEATS_PER_REQUEST_MAX: Final = 10_000
 LEASES_ASKED_MAX: Final = 1_000  # instances per lease lookup request
 HEARTBEATS_WAITING_MAX: Final = 200_000  # per node, forwarded to the leader and awaiting its response
 HEARTBEAT_TIMEOUT_S: Final = 2.0
-REMAINING_TIMEOUT_S: Final = 1.0
+REMAINING_TIMEOUT_S: Final = 1.0  # wait for the leader to report remaining TTLs
 CONSUL_NAME_CHARS_MAX: Final = 128
 CONSUL_LIST_MAX: Final = 32  # tags or checks per Consul service
 CONSUL_QUERIES_MAX: Final = 1_000  # prepared queries
@@ -173,7 +175,7 @@ XDS_STALE_S_MAX: Final = 10.0  # without a leader; then streams are closed and o
 XDS_IDLE_S_MAX: Final = 60.0  # a connection without a stream
 TROUBLE_CHARS_MAX: Final = 1_000  # disk error text that a node reports to its peers
 TROUBLE_S_MAX: Final = 5.0  # such a report expires unless it is repeated
-BARRIER_TIMEOUT_S: Final = 5.0
+BARRIER_TIMEOUT_S: Final = 5.0  # wait of a linearizable read
 AHEAD_S_MAX: Final = 10.0  # wait for a revision that this node has not reached; then 503
 WATCH_BACKLOG_BYTES_MAX: Final = 1024 * 1024  # buffered for the slower watchers of one topic
 WATCH_BACKLOGS_BYTES_MAX: Final = 32 * 1024 * 1024  # all watch backlogs together
@@ -195,7 +197,7 @@ FOLLOWERS_PER_CLIENT_MAX: Final = 768
 WAIT_S_DEFAULT: Final = 60.0
 WAIT_S_MAX: Final = 600.0
 WRITE_TIMEOUT_S: Final = 10.0
-VISIBLE_TIMEOUT_S: Final = 1.0
+VISIBLE_TIMEOUT_S: Final = 1.0  # wait until the DNS workers serve a write
 TOKENS_MAX: Final = 10_000
 TOKEN_RULES_MAX: Final = 32
 TOKEN_TTL_MS_MAX: Final = 100 * 365 * 24 * 3_600_000
@@ -208,7 +210,7 @@ FEED_BACKLOG_BYTES_MAX: Final = 64 * 1024 * 1024
 FEED_WORKER_FRAME_BYTES_MAX: Final = 1024 * 1024  # what a worker may send in one frame
 FEED_CONNECTIONS_MAX: Final = 128
 FEED_STATES_MAX: Final = 4  # full states being sent to edges at once; requests within 5 s share one
-EDGE_HISTORIES_MAX: Final = 64
+EDGE_HISTORIES_MAX: Final = 64  # previous history IDs that an edge remembers and does not return to
 EDGE_NODES_MAX: Final = 32  # nodes that an edge may follow
 FEED_HELLO_S_MAX: Final = 5.0
 FEED_SYNC_S_MAX: Final = 30.0  # without progress on a full view; incremental changes have VISIBLE_TIMEOUT_S
@@ -239,7 +241,7 @@ DNS_TRANSFERS_MAX: Final = 8  # concurrent zone transfers per worker
 DNS_JOURNAL_CHANGES_MAX: Final = 8_192  # kept per worker for IXFR; older serials get the full zone
 CNAME_CHAIN_MAX: Final = 8
 DNS_PTR_NAMES_MAX: Final = 8
-STALE_AFTER_S: Final = 2.0
+STALE_AFTER_S: Final = 2.0  # without a leader; then responses are marked stale
 DNS_TCP_OWED_MAX: Final = 64  # forwarded queries pending per TCP connection
 DNS_FORWARD_UPSTREAMS_MAX: Final = 16
 DNS_FORWARDS_MAX: Final = 512  # queries per worker that wait for upstream servers
@@ -250,7 +252,7 @@ DNS_FORWARD_S_MAX: Final = 4.0  # wait for an upstream response; resolvers give 
 DNS_FORWARD_CACHE_ENTRIES_MAX: Final = 16_384
 DNS_FORWARD_CACHE_BYTES_MAX: Final = 16 * 1024 * 1024
 DNS_FORWARD_TTL_S_MAX: Final = 3600
-DNS_FORWARD_DENIAL_TTL_S_MAX: Final = 60
+DNS_FORWARD_DENIAL_TTL_S_MAX: Final = 60  # cached NXDOMAIN and NODATA responses
 DNS_FORWARD_STALE_S_MAX: Final = 86_400  # RFC 8767 section 5
 DNS_FORWARD_FAILURE_S: Final = 1.0  # RFC 9520 section 3.2
 
@@ -259,7 +261,7 @@ CHECKS_OPEN_MAX: Final = 256  # concurrent checks; others are queued
 CHECK_ANSWER_BYTES_MAX: Final = 16 * 1024  # bytes of a response that are read and discarded
 CHECK_FRAMES_MAX: Final = 64  # HTTP/2 frames in the response to a gRPC check; servers need about ten
 CHECK_NETWORKS_MAX: Final = 256  # entries in [checks] allow
-VERDICTS_PER_COMMAND_MAX: Final = 1_000
+VERDICTS_PER_COMMAND_MAX: Final = 1_000  # health check results
 
 # Kubernetes
 KUBERNETES_PAGE_BYTES_MAX: Final = 64 * 1024 * 1024  # 500 objects, each at most 1.5 MiB (etcd) and usually a few KiB
@@ -269,7 +271,8 @@ KUBERNETES_LINE_BYTES_MAX: Final = 4 * 1024 * 1024
 AGENT_EVENTS_MAX: Final = 500
 
 # Containers reported by hooks and the CNI plugin
-CONTAINERS_ATTENDED_MAX: Final = 4_096  # per host
+# containers that the hook agent (`discovery attend`) keeps registered on one host
+CONTAINERS_ATTENDED_MAX: Final = 4_096
 CONTAINERS_CREWS_MAX: Final = 32  # distinct server lists that get their own threads
 CONTAINER_STATE_BYTES_MAX: Final = 1024 * 1024  # input from a runtime to a hook or plugin
 CONTAINER_HOOK_S_MAX: Final = 1.0  # a hook always exits within this time

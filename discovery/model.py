@@ -5,6 +5,9 @@ collection over 100,000 dict records pauses the process for 0.14 s; over these r
 
 Names are RFC 1123 labels (section 2.1: letters, digits and hyphens, at most 63 octets, may start with a digit). Port
 names are RFC 6335 section 5.1 service names.
+
+The eviction *brake* delays expiry that would leave a service with less than ``min_healthy`` of its instances. *Log
+time* is the timestamp that the leader puts on Raft entries; it never decreases.
 """
 
 from __future__ import annotations
@@ -235,7 +238,10 @@ class Change(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class Group(msgspec.Struct, frozen=True, gc=False):
-    """All changes of one revision, in order. The feed and watches deliver changes in these units."""
+    """All changes of one revision, in order. Watchers, DNS workers and edges receive changes in these units.
+
+    ``serial`` is the DNS zone's serial after the changes, and ``time_ms`` is their log time.
+    """
 
     revision: int
     serial: int

@@ -22,9 +22,9 @@ Permission = Literal["open", "read", "register", "operate"]
 
 LEVEL: Final[dict[str, int]] = {"open": 0, "read": 1, "register": 2, "operate": 3}
 INHERIT: Final = "inherit"
-"""The value of ``http.anonymous`` with which an edge requires a token whenever its cluster does."""
+"""The value of ``http.anonymous`` with which an edge (a read-only replica) requires a token if its cluster does."""
 RULE_SYNTAX: Final = (
-    "must be read, register or operate, alone or with where it holds: read:NAMESPACE, register:NAMESPACE/SERVICE, "
+    "must be read, register or operate, optionally with a scope: read:NAMESPACE, register:NAMESPACE/SERVICE, "
     "read:key:KEY; a name may end in *"
 )
 _KEY_PREFIX: Final = "key:"

@@ -39,7 +39,10 @@ QUOTAS: Final = 7
 RECOVERY: Final = 7
 """A restore can replace a state that is not empty, and a member's address can change."""
 RETENTION: Final = 7
-"""Failing checks and drains outlast a lease. The brake covers Consul TTL checks and has a cluster-wide default."""
+"""Failing checks and an operator's ``draining`` or ``maintenance`` status are retained when a lease is lost.
+
+Also: the eviction brake (``min_healthy``) covers Consul TTL checks and has a cluster-wide default.
+"""
 HANDOVER: Final = 7
 """A planned leadership transfer carries the remaining TTLs over."""
 LEVEL: Final = 7

@@ -35,6 +35,10 @@ BRAKE_TIMEOUT_RULE: Final = (
 )
 KEY_RULE: Final = f"must be 1..{limits.KEY_BYTES_MAX} bytes of UTF-8"
 ADDRESS_RULE: Final = "must be an IPv4 or IPv6 address"
+_FROZEN_RULE_SYNTAX: Final = (  # the frozen wording of acl.RULE_SYNTAX
+    "must be read, register or operate, alone or with where it holds: read:NAMESPACE, register:NAMESPACE/SERVICE, "
+    "read:key:KEY; a name may end in *"
+)
 
 PATH_RULE: Final = (
     f"must begin with / and be 1..{limits.CHECK_PATH_CHARS_MAX} visible ASCII characters without #, others as %XX"
@@ -313,12 +317,12 @@ def ttl(ttl_ms: int, field: str = "ttl") -> list[FieldError]:
 
 
 def stored_ttl(ttl_ms: int) -> list[FieldError]:
-    """Validate a TTL like :func:`ttl`, but allow the longer lease of a Consul session (from level ``ATOMIC``)."""
+    """Validate a TTL like :func:`ttl`, but allow the longer lease of a Consul session (from feature level 7)."""
     return [] if limits.LEASE_TTL_MS_MAX < ttl_ms <= limits.SESSION_LEASE_MS_MAX else ttl(ttl_ms)
 
 
 def brake_timeout(timeout_ms: int) -> list[FieldError]:
-    """Validate a brake timeout in milliseconds."""
+    """Validate, in milliseconds, how long the eviction brake (``min_healthy``) may delay expiry."""
     if limits.BRAKE_TIMEOUT_MS_MIN <= timeout_ms <= limits.BRAKE_TIMEOUT_MS_MAX:
         return []
     return [_error("brake_timeout", BRAKE_TIMEOUT_RULE, timeout_ms / 1000)]
@@ -362,7 +366,7 @@ def token(spec: Token) -> list[FieldError]:
     if not errors:
         chars_max = limits.TOKEN_RULE_CHARS_MAX
         errors += [
-            _error("allow", acl.RULE_SYNTAX, rule)
+            _error("allow", _FROZEN_RULE_SYNTAX, rule)
             for rule in spec.rules
             if len(rule) > chars_max or not acl.parse_rule(rule)
         ]

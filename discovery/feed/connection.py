@@ -1,5 +1,8 @@
 """The node's end of one DNS worker's feed connection. :mod:`discovery.feed.server` owns these connections.
 
+The feed streams registry changes to the worker, whose copy of the DNS data is its *view*. Revisions are comparable only
+within one *history*; a bootstrap, restore or recovery starts a new one.
+
 After the Hello, a connection is in one of three phases:
 
 - *waiting*: the node has no state yet, or an older state than the worker;
@@ -116,11 +119,10 @@ class WorkerConnection(asyncio.Protocol):
         self.pid = 0
         self.history = ""
         self.revision = 0
-        self._view_complete = (
-            True  # everything up to `revision` was sent; False during or after an interrupted full view
-        )
+        # True if everything up to `revision` was sent; False during a full view, or after one was interrupted.
+        self._view_complete = True
         self.acked = -1
-        self.bound = False
+        self.bound = False  # whether the worker has bound the DNS port
         self.samples: tuple[frames.Sample, ...] = ()
         self.connected_at = owner.now()
 
@@ -233,7 +235,7 @@ class WorkerConnection(asyncio.Protocol):
             self.abort()
 
     def send_state(self, leader: bool, stale_ms: int, revision: int, counted: bool) -> None:
-        """Send the node's state. ``revision`` and ``counted`` are included only once all earlier changes were sent."""
+        """Send a :class:`frames.State`. ``revision`` and ``counted`` are included only after all earlier changes."""
         if self.phase == "new" or not self._writable.is_set():
             return
         following = self.phase == "following"
@@ -252,8 +254,8 @@ class WorkerConnection(asyncio.Protocol):
 
     def is_late(self, now: float) -> bool:
         """Return whether the worker is not following, or has had a change for longer than the visibility timeout."""
-        sent = self._unacked[0][2] if self._unacked else 0.0
-        return self.phase != "following" or now - sent >= limits.VISIBLE_TIMEOUT_S
+        sent_at = self._unacked[0][2] if self._unacked else 0.0
+        return self.phase != "following" or now - sent_at >= limits.VISIBLE_TIMEOUT_S
 
     def next_deadline(self) -> float | None:
         """Return when the oldest pending acknowledgment becomes overdue. Progress extends the deadline."""

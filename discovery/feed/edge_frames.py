@@ -1,10 +1,10 @@
-"""Wire format of the edge feed (``GET /api/v1/feed``): a full state, then incremental frames. No I/O.
+"""Wire format of the feed to edges (``GET /api/v1/feed``): a full state, then incremental frames. No I/O.
 
-A full state is a gzip-compressed snapshot (:mod:`discovery.store.snapshot`) without the sections that only nodes need.
-An edge stores its state on disk in the same format. Frames are length-prefixed msgpack arrays, as in
-:mod:`discovery.feed.frames`:
+An edge is a read-only replica outside the Raft cluster. A full state is a gzip-compressed snapshot
+(:mod:`discovery.store.snapshot`) without the sections that only nodes need. An edge stores its state on disk in the
+same format. Frames are length-prefixed msgpack arrays, as in :mod:`discovery.feed.frames`:
 
-* :class:`Groups`: the next revisions, complete and without gaps;
+* :class:`Groups`: the next revisions, complete and without gaps (a *group* is all changes of one revision);
 * :class:`State`: sent when the edge has caught up, and then once a second;
 * :class:`End`: the last frame, if the node has time to give a reason.
 
@@ -35,7 +35,7 @@ _CHUNK_BYTES: Final = 256 * 1024
 
 
 class Groups(msgspec.Struct, frozen=True, array_like=True, tag="groups"):
-    """The changes of one or more revisions, in order, with their side data."""
+    """The changes of one or more revisions, in order, with the related events and lease data (``side_data``)."""
 
     rows: tuple[ChangeRow, ...]
     side_data: SideData = SideData()
@@ -108,6 +108,6 @@ def _decompress(chunks: Iterable[bytes]) -> Iterator[bytes]:
         for chunk in chunks:
             yield unpacker.decompress(chunk)
     except zlib.error as error:
-        raise CorruptData(f"the state is corrupt: {error}") from error
+        raise CorruptData(f"cannot decompress the registry snapshot: {error}") from error
     if not unpacker.eof:
-        raise CorruptData("the state is incomplete: the file is truncated")
+        raise CorruptData("the compressed registry snapshot is truncated")

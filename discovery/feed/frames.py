@@ -3,6 +3,9 @@
 A frame is a big-endian 32-bit body length followed by a msgpack array ``[tag, …fields]``. The node's side is
 :mod:`discovery.feed.server`, and the worker's side is ``dns/server/feed_client.py``.
 
+A worker's *view* is its copy of the DNS data. A *history* is the ID of one sequence of revisions; a bootstrap, restore
+or recovery starts a new one.
+
 Message flow::
 
     worker                                   node
@@ -225,7 +228,7 @@ def encode(frame: msgspec.Struct) -> bytes:
     """Encode a frame with its length prefix. Raises :class:`FeedError` above ``limits.FEED_FRAME_BYTES_MAX``."""
     body = _encoder.encode(frame)
     if len(body) > limits.FEED_FRAME_BYTES_MAX:
-        raise FeedError(f"a frame of {len(body)} bytes is above the limit of {limits.FEED_FRAME_BYTES_MAX}")
+        raise FeedError(f"a feed frame of {len(body)} bytes exceeds the limit of {limits.FEED_FRAME_BYTES_MAX}")
     return _LENGTH.pack(len(body)) + body
 
 
@@ -266,7 +269,7 @@ class Splitter:
         while len(self._buffer) - start >= _LENGTH.size:
             (length,) = _LENGTH.unpack_from(self._buffer, start)
             if length > self._frame_bytes_max:
-                raise FeedError(f"a frame of {length} bytes is above the limit of {self._frame_bytes_max}")
+                raise FeedError(f"a feed frame of {length} bytes exceeds the limit of {self._frame_bytes_max}")
             end = start + _LENGTH.size + length
             if len(self._buffer) < end:
                 break
@@ -312,7 +315,7 @@ def key_record(spec: Instance) -> InstanceRecord:
 
 
 def changes_frame(group: Group, nodes: bool = False) -> bytes | None:
-    """Encode the :class:`Changes` frame of a group. Return ``None`` if the group does not affect DNS."""
+    """Encode the :class:`Changes` frame of one revision. Return ``None`` if the revision does not affect DNS."""
     changes = view_changes(group.changes, nodes)
     return encode(Changes(group.revision, group.serial, changes)) if changes else None
 

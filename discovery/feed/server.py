@@ -1,8 +1,9 @@
-"""The node's side of the feed: a Unix socket server that tracks which revision each DNS worker serves.
+"""The node's side of the feed: a Unix socket server that streams registry changes to the DNS workers.
 
-:meth:`FeedHub.visible` waits until every worker on the DNS port serves a revision (docs/guarantees.md, guarantee 3). A
-worker counts as on the port from the moment it might be: when the supervisor lists it at node startup, when its Hello
-says so, or with its first acknowledgment. A counted worker that falls behind is killed, and the supervisor replaces it.
+It tracks the revision of each worker's *view* (its copy of the DNS data). :meth:`FeedHub.visible` waits until every
+worker on the DNS port serves a revision (docs/guarantees.md, guarantee 3). A worker counts as on the port from the
+moment it might be: when the supervisor lists it at node startup, when its Hello says so, or with its first
+acknowledgment. A counted worker that falls behind is killed, and the supervisor replaces it.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ from discovery.store import Store
 
 logger: Final = logging.getLogger(__name__)
 
-RECHECK_S: Final = 0.02
-STALL_S: Final = 0.2
+RECHECK_S: Final = 0.02  # delay before an overdue worker is checked again
+STALL_S: Final = 0.2  # a timer that fires this late means that the node itself was stalled
 
 
 def kill_worker(pid: int) -> None:
@@ -62,25 +63,24 @@ class FeedHub:
         self._peer_pid = peer_pid
         self._store: Store | None = None
         self._connections: dict[WorkerConnection, None] = {}
-        self._on_port: dict[int, float] = {}
-        self._supervised: dict[int, int] | None = None
+        self._on_port: dict[int, float] = {}  # by PID: since when the node has been waiting for the worker to connect
+        self._supervised: dict[int, int] | None = None  # worker index by PID, as listed by the supervisor
         self._waiters: list[tuple[int, int, asyncio.Future[bool]]] = []
         self._sequence = itertools.count()
-        self._dns_revision = 0
-        self._initial_views: dict[
-            int, tuple[str, int]
-        ] = {}  # by PID: history and revision in the Hello of a worker that was already bound
-        self._state = (False, 0)
+        self._dns_revision = 0  # the last revision that affected DNS
+        # By PID: the history ID and revision in the Hello of a worker that was already bound.
+        self._initial_views: dict[int, tuple[str, int]] = {}
+        self._state = (False, 0)  # whether a leader is known, and the ms without one
         self._server: asyncio.Server | None = None
         self._path = ""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
-        self._suspects: set[int] = set()
+        self._suspects: set[int] = set()  # PIDs that were overdue at the last check
         self._on_serving: Callable[[list[int]], None] = lambda pids: None
         self._serving: list[int] = []
         self.on_update: Callable[[WorkerConnection, frames.Update], None] = reject_update
         self.killed = 0
-        self.children: Sequence[tuple[str, int, float]] = ()
+        self.children: Sequence[tuple[str, int, float]] = ()  # per supervised process: name, starts, restart backoff
 
     # Lifecycle
 
@@ -136,7 +136,7 @@ class FeedHub:
                 self._sync(connection)
             else:
                 connection.publish(group.revision, frame)
-        # otherwise the pending check comes early enough
+        # A check that is already scheduled before this revision's deadline is enough.
         if self._timer is None or self._timer_at > self._clock() + limits.VISIBLE_TIMEOUT_S:
             self._schedule_check()
 

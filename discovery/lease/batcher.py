@@ -46,8 +46,8 @@ class Batcher:
             return
         self._handle.cancel()
         self._handle = None
-        lone, self._count = self._count <= 1, 0
-        self._next_flush_at = float("-inf") if lone else self._loop.time() + self._interval_s
+        was_single, self._count = self._count <= 1, 0
+        self._next_flush_at = float("-inf") if was_single else self._loop.time() + self._interval_s
 
     def _run(self) -> None:
         self.reset()

@@ -10,6 +10,8 @@ No acknowledged heartbeat loses part of its TTL:
 3. The old leader leaves out leases that changed in the log since. The new one skips those that it has renewed itself.
 4. Remaining time is measured when the transfer starts and counts from the new leader's promotion. A leadership round
    proves that these happen in that order. Clocks of different hosts are never compared.
+
+A *leadership round* is a Raft heartbeat round in which a quorum confirms the leader, as in ReadIndex.
 """
 
 from __future__ import annotations
@@ -55,8 +57,8 @@ class _Transfer(msgspec.Struct):
     """A planned transfer of the leadership of ``term``.
 
     Args:
-        store, history: identify the state that the clocks describe. A snapshot or a restore replaces it.
-        started: in lease time.
+        store, history: the state that the clocks describe, and its history ID. A snapshot or a restore replaces it.
+        started: in lease time (monotonic time without process stalls).
         deadline: in event loop time. Losing leadership later than this counts as unplanned.
     """
 
@@ -115,7 +117,7 @@ class Carryover:
         self._sender = self._tasks.spawn("TTL carry-over", self._send(transfer, remaining))
 
     def exclude(self, effects: Iterable[LeaseEffect]) -> None:
-        """Leave out leases that start after stepping down. Versions would miss an ID that is revoked and reused."""
+        """Do not send leases that started after stepping down. Comparing versions would miss a reused lease ID."""
         if self._sender is not None and not self._sender.done():
             self._changed.update(effect.id for effect in effects if effect.kind == "started")
 

@@ -1,9 +1,12 @@
 """The leader's eviction loop, which removes expired leases (docs/guarantees.md, guarantees 4 and 5).
 
-1. Take the leases that are due, then confirm leadership with a new round.
+1. Take the leases that are due, then confirm leadership with a quorum.
 2. Drop those that were renewed in the meantime. Mark the rest as *held* and propose one command, bound to the term.
 3. Heartbeats for held leases wait for that command's outcome (:meth:`Evictor.outcome`). Skipped leases stay alive.
-4. Park leases that a brake held back, until the service can lose them, the brake times out, or they are renewed.
+4. The eviction *brake* keeps an expired lease if its service would fall below ``min_healthy``. Such a *braked* lease is
+   *parked* (taken off the timers) until the service can lose it, ``brake_timeout`` passes, or it is renewed.
+
+*Lease time* is monotonic time without process stalls.
 """
 
 from __future__ import annotations
@@ -50,10 +53,10 @@ class BrakeTimers:
                 renewed.append(id)
         return renewed
 
-    def release_due(self, lessor: Lessor, free: Iterable[int], now: float) -> None:
-        """Make leases due again if their brake has timed out, or if they are in ``free`` (no longer needed)."""
+    def release_due(self, lessor: Lessor, releasable: Iterable[int], now: float) -> None:
+        """Make leases due again if their brake has timed out or their service can now lose them."""
         # A held lease already has an eviction in flight. Its heartbeats must keep waiting for that outcome.
-        lessor.release([id for id in free if id in lessor.braked and id not in lessor.held], now)
+        lessor.release([id for id in releasable if id in lessor.braked and id not in lessor.held], now)
         while self._deadlines and self._deadlines[0][0] <= now:
             end, id = heapq.heappop(self._deadlines)
             if self._deadline_by_lease.get(id) != end:
@@ -113,7 +116,7 @@ class Evictor:
         self._wakeup = asyncio.Event()
         self._store = store
         self._brakes = BrakeTimers()
-        self._unbraked: dict[int, None] = {}
+        self._unbraked: dict[int, None] = {}  # renewed leases for which Unbrake has yet to be proposed
         self.evicted = 0
 
     def promote(self, term: int) -> None:

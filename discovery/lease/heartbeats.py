@@ -1,8 +1,8 @@
 """Heartbeat handling. The leader renews leases in memory, and followers forward heartbeats to it in batches.
 
-Heartbeats never enter the log. Every response, including "no such instance", waits for a leadership round that starts
-after the renewal (docs/guarantees.md, guarantee 5). Any later leader therefore starts its clocks after the heartbeat.
-One round serves all heartbeats received before it.
+Heartbeats never enter the log. Every response, including "no such instance", waits for a *leadership round* (a quorum
+confirms the leader, as in ReadIndex) that starts after the renewal. Any later leader therefore starts its clocks after
+the heartbeat (docs/guarantees.md, guarantee 5). One round serves all heartbeats received before it.
 
 The result of a heartbeat is a number: the TTL in milliseconds, ``PERMANENT``, ``MISSING`` or ``CONFLICT``.
 """
@@ -29,9 +29,9 @@ from discovery.store import Store
 
 logger: Final = logging.getLogger(__name__)
 
-PERMANENT: Final = 0
-MISSING: Final = -1
-CONFLICT: Final = -2
+PERMANENT: Final = 0  # the instance has no lease
+MISSING: Final = -1  # the instance or lease does not exist
+CONFLICT: Final = -2  # the instance is registered with another lease
 
 BATCH_S: Final = 0.01  # interval between forwarded batches, unless BATCH_THRESHOLD is reached
 ROUND_S: Final = 0.01  # the same for leadership rounds
@@ -191,7 +191,7 @@ class HeartbeatService:
             if record is not None:
                 lease = record.lease
                 if holder and holder != lease:
-                    # A restore may bring back the caller's predecessor. MISSING makes the caller register again.
+                    # A restore may bring back the client's earlier lease. MISSING makes the client register again.
                     results.append(MISSING if self._store().is_restored_lease(lease) else CONFLICT)
                     continue
                 if not lease:
@@ -206,7 +206,10 @@ class HeartbeatService:
         return renewal
 
     def _track_pending(self, renewal: _Renewal, lease: int, item: Beat) -> None:
-        """Record a pending eviction or checkpoint for the lease of the next result, and release its brake."""
+        """Record a pending eviction or checkpoint for the lease of the next result.
+
+        If the lease had expired and was kept by the eviction brake (``min_healthy``), it becomes a normal lease again.
+        """
         lessor = self._leadership.lessor
         if lease in lessor.held:
             renewal.held.append((len(renewal.results), lease, item))

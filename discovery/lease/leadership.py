@@ -26,7 +26,11 @@ class Consensus(Protocol):
         """Replicate a command and return its result. Raises NotApplied or OutcomeUnknown."""
 
     async def confirm(self) -> int:
-        """Confirm leadership with a round that starts after this call, and return the term. Raises NotApplied."""
+        """Confirm leadership with a quorum, in a round that starts after this call. Return the term.
+
+        Raises:
+            NotApplied: leadership could not be confirmed.
+        """
 
     async def read_barrier(self, timeout_s: float) -> None:
         """Wait until the local state includes every acknowledged write. Raises Unavailable."""
@@ -108,7 +112,7 @@ class Leadership:
         return self._clock() - self._term_started
 
     def now(self) -> float:
-        """Return lease time in seconds."""
+        """Return lease time: monotonic seconds without the periods in which the process was stalled."""
         return self._lease_clock.now(self._clock())
 
     @property

@@ -122,9 +122,9 @@ class Lessor:
         self.held: set[int] = set()
         self.checkpointed: set[int] = set()
         self.braked: set[int] = set()
-        """Expired leases held back by a brake.
+        """Expired leases that the eviction brake keeps, because their service would fall below ``min_healthy``.
 
-        They are off the wheel until :meth:`release`; a renewal must unbrake them.
+        They are off the wheel until :meth:`release`. A renewal must remove them from this set.
         """
 
     def __len__(self) -> int:
@@ -150,16 +150,16 @@ class Lessor:
                     left_s = _initial_remaining_s(lease)
                     renewed = now + left_s - ttl_ms / 1000
                     long = ttl_ms >= limits.LEASE_CHECKPOINT_TTL_MS_MIN
-                    check = _checkpoint_slot(renewed, ttl_ms, now) if long else _NO_SLOT
-                    shared = by_ttl[ttl_ms, remaining_ms] = (renewed, _slot(now + left_s), check, [])
-                renewed, slot, check, ids = shared
+                    checkpoint_slot = _checkpoint_slot(renewed, ttl_ms, now) if long else _NO_SLOT
+                    shared = by_ttl[ttl_ms, remaining_ms] = (renewed, _slot(now + left_s), checkpoint_slot, [])
+                renewed, slot, checkpoint_slot, ids = shared
                 last_ttl_ms, last_remaining_ms = ttl_ms, remaining_ms
-            clocks[id] = _Clock(lease.version, ttl_ms, renewed, slot, check, True)
+            clocks[id] = _Clock(lease.version, ttl_ms, renewed, slot, checkpoint_slot, True)
             ids.append(id)
-        for (_, remaining_ms), (_, slot, check, ids) in by_ttl.items():
+        for (_, remaining_ms), (_, slot, checkpoint_slot, ids) in by_ttl.items():
             self._spread(ids, slot, now)
-            if check != _NO_SLOT:
-                self._checkpoint_wheel.add(check, ids)
+            if checkpoint_slot != _NO_SLOT:
+                self._checkpoint_wheel.add(checkpoint_slot, ids)
                 if remaining_ms is not None:
                     self.checkpointed.update(ids)
 
@@ -234,7 +234,7 @@ class Lessor:
     def renew(self, id: int, now: float) -> int | None:
         """Renew a lease and return its TTL in milliseconds, or ``None`` if it does not exist.
 
-        The heartbeat may be acknowledged only after a later leadership round. If the ID is in ``held`` or
+        The heartbeat may be acknowledged only after a quorum has confirmed the leader. If the ID is in ``held`` or
         ``checkpointed``, it must also wait for the eviction's outcome or for the checkpoint to be cleared in the log.
         """
         clock = self._clocks.get(id)

@@ -17,7 +17,7 @@ from discovery.errors import NotApplied, OutcomeUnknown, Overloaded
 from discovery.lease.leadership import Consensus
 from discovery.raft.protocol.types import RaftStatus
 
-_KIND: Final = "trouble"
+_KIND: Final = "trouble"  # the peer request's name on the wire, which must not change
 _REPORT_TIMEOUT_S: Final = 1.0
 
 

@@ -88,7 +88,7 @@ class XdsStats(Protocol):
 
 
 class WorkerStats(Protocol):
-    """Statistics of the DNS workers, provided by the feed hub."""
+    """Statistics of the DNS workers. ``children`` has each supervised process's name, starts and restart backoff."""
 
     killed: int
     children: Sequence[tuple[str, int, float]]
@@ -115,7 +115,7 @@ class LeadershipStats(Protocol):
 
 
 class NodeStats(Protocol):
-    """The registry or edge replica, as the source of all other statistics."""
+    """The registry of a node or edge (read-only replica), as the source of all other statistics."""
 
     node_id: str
     store: Store
@@ -289,7 +289,7 @@ class _NodeCollector(Collector):
         yield _gauge("discovery_registry_instances", "Instances registered.", totals.instances)
         yield _gauge("discovery_registry_services", "Services with settings or instances.", totals.services)
         yield _gauge("discovery_registry_leases", "Leases granted and neither expired nor revoked.", totals.leases)
-        yield _gauge("discovery_registry_keys", "Public keys.", totals.keys)
+        yield _gauge("discovery_registry_keys", "Keys in the key-value store.", totals.keys)
         yield _gauge(
             "discovery_registry_keys_bytes", "Total size of keys (in characters) and values.", totals.key_bytes
         )
@@ -314,7 +314,7 @@ class _NodeCollector(Collector):
         yield _counter("discovery_lease_evictions", "Leases evicted by this node as leader.", evicted)
         braked = len(self._node.store.braked_leases())
         yield _gauge(
-            "discovery_lease_braked", "Leases that expired and are held back by their service's brake.", braked
+            "discovery_lease_braked", "Expired leases that the eviction brake (min_healthy) is holding back.", braked
         )
         yield _counter("discovery_lease_clock_stalls", "Process pauses that were not counted against leases.", stalls)
 
@@ -376,11 +376,11 @@ class _WorkerCollector(Collector):
             labels=("process",),
         )
         text = "Restart backoff of a process as of its last exit or start; 0 if it is running."
-        held = GaugeMetricFamily("discovery_process_held_seconds", text, labels=("process",))
+        backoff = GaugeMetricFamily("discovery_process_held_seconds", text, labels=("process",))
         for name, count, seconds in hub.children:
             starts.add_metric((name,), count)
-            held.add_metric((name,), seconds)
-        yield from (starts, held)
+            backoff.add_metric((name,), seconds)
+        yield from (starts, backoff)
         yield _counter("discovery_dns_workers_killed", "DNS workers killed for lagging behind the feed.", hub.killed)
         worker_samples = ((worker, sample) for worker, samples in sorted(hub.stats().items()) for sample in samples)
         yield from _families(({"worker": str(worker)}, sample) for worker, sample in worker_samples)

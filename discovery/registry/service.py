@@ -1,7 +1,10 @@
 """The registry of one node: the facade that the API calls, over the state machine, Raft, leases and the feed.
 
-:class:`Registry` implements Raft's ``Machine``: it applies committed commands and passes their effects to the feed and
-the lease clocks. It has no persistent state of its own.
+:class:`Registry` implements Raft's ``Machine``: it applies committed commands and passes their effects to the lease
+clocks and to the *feed*, the stream of changes to the DNS workers. It has no persistent state of its own.
+
+A *history* is the ID of one sequence of revisions. ``store.history`` is empty until the cluster is bootstrapped, and a
+restore replaces it. A *group* is all changes of one revision.
 """
 
 from __future__ import annotations
@@ -89,7 +92,7 @@ class Registry:
         self._raft: Consensus | None = None
         self._started_at = float("inf")
         self.current = asyncio.Event()
-        self._feeding = False
+        self._feeding = False  # whether changes are being sent to the DNS workers
         self._catch_up_check: asyncio.Handle | None = None
         self.waiting = ChangeNotifier(lambda: self.store)
         self.samples: list[Callable[[], Iterable[Sample]]] = []
@@ -157,7 +160,7 @@ class Registry:
         self._on_state_replaced()
         if self.lead.ready:
             self.lead.lessor.promote(self.lead.now(), self.store.lease_terms())
-            self.evictions.promote(self.lead.term)  # drop decisions and brake timers of the replaced state
+            self.evictions.promote(self.lead.term)  # drop the pending evictions and brake timeouts of the old state
 
     def snapshot(self) -> Callable[[], Iterator[bytes]]:
         """Take a cheap copy of the state. The returned function yields its chunks and may run in another thread."""
@@ -203,7 +206,7 @@ class Registry:
             if self.store.history:
                 self._feeding = True
                 self.hub.set_store(self.store)
-        # the missing entry may be a no-op, which does not trigger `apply`
+        # Poll, because the missing entry may be a no-op, which does not trigger `apply`.
         elif in_grace_period and not status.caught_up:
             self._catch_up_check = asyncio.get_running_loop().call_later(CATCH_UP_POLL_S, self._check_caught_up)
 
@@ -265,8 +268,8 @@ class Registry:
         while True:
             self._schedule_catch_up_check()
             self._disk_health.broadcast()
-            lost_ms = self._freshness.leaderless_ms()  # a stalled disk also hides leadership changes
-            self.hub.publish_state(self.lead.leader is not None and not lost_ms, lost_ms)
+            leaderless_ms = self._freshness.leaderless_ms()  # a stalled disk also hides leadership changes
+            self.hub.publish_state(self.lead.leader is not None and not leaderless_ms, leaderless_ms)
             await asyncio.sleep(STATE_INTERVAL_S)
 
     # Writing

@@ -1,8 +1,8 @@
 """Topics: the parts of the state that a blocking query or a watch can wait on. No I/O.
 
-A topic's *index* is the revision of its last change, including deletion, or the compaction floor if it does not exist.
-An index never decreases within a history. :class:`TopicIndex` finds the subscribers that a change affects without
-scanning the others.
+A topic's *index* is the revision of its last change, including deletion. If the topic does not exist, it is the
+compaction floor: the last revision dropped from the change log. An index decreases only when a new cluster or a
+restore starts a new history. :class:`TopicIndex` finds the subscribers that a change affects without scanning the rest.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ class TopicIndex(Generic[_Member]):
                 del self._prefix_lengths[length]
 
     def touched(self, changes: Sequence[Change]) -> dict[Topic, Sequence[Change]]:
-        """Return the subscribed topics that a group's changes affect, each with its changes.
+        """Return the subscribed topics that one revision's changes affect, each with its changes.
 
         The cost is a few lookups per change, plus one per distinct subscribed prefix length for a key.
         """

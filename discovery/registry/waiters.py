@@ -1,7 +1,8 @@
 """Waiters that block until a topic's index exceeds the one that the client already knows.
 
-A change wakes only the waiters of the topics that it affects. Thousands of waiters on one topic are woken in batches
-across event loop iterations, so that they do not delay other requests.
+A *topic* is a part of the state, such as one service, and its *index* is the revision of its last change. A change
+wakes only the waiters of the topics that it affects. Thousands of waiters on one topic are woken in batches across
+event loop iterations, so that they do not delay other requests.
 """
 
 from __future__ import annotations
@@ -25,10 +26,10 @@ class ChangeListener(Protocol):
     """A component that is notified of every revision."""
 
     def applied(self, group: Group) -> None:
-        """Handle a newly applied revision."""
+        """Handle a newly applied revision. ``group`` holds all its changes."""
 
     def replaced(self) -> None:
-        """Handle a replacement of the state by a snapshot or a new history."""
+        """Handle a replacement of the state by a snapshot, a bootstrap or a restore."""
 
     def closed(self) -> None:
         """Handle the shutdown of the node."""

@@ -1,4 +1,4 @@
-"""The replicated state machine. It turns commands into results, change groups and lease effects. No I/O."""
+"""The replicated state machine. It turns commands into results, changes and lease effects. No I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The state change of ``discovery recover``: the same content under a new history."""
+"""The state change of ``discovery recover``: the same content under a new history (a new sequence of revisions)."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from discovery.store.tables.changelog import ChangeLog, EventLog
 
 
 def with_new_history(store: Store, history: str, now_ms: int) -> Store:
-    """Return a copy of the state that watchers, edges and secondaries treat like a restored backup.
+    """Return a copy of the state that watchers, edges and DNS secondaries treat like a restored backup.
 
-    They may have seen revisions that the survivor never received, so those numbers must not be used again. Unlike a
-    restore, this keeps the idempotency table: a retried write that survived is not applied twice.
+    They may have seen revisions that the surviving node never received, so those numbers must not be used again. Unlike
+    a restore, this keeps the idempotency table: a retried write that survived is not applied twice.
     """
     tables = reader.load(store.snapshot().chunks())
     revision = tables.revision + restore.STEP

@@ -1,7 +1,11 @@
 """The replicated state machine, which applies commands in order and serves reads between them.
 
-``apply`` is deterministic: the same log gives the same state, results and change groups on every node. It is also
-total: it returns a result for any input. It uses no clock or randomness; commands carry both.
+``apply`` is deterministic: the same log gives the same state, results and changes on every node. It is also total: it
+returns a result for any input. It uses no clock or randomness; commands carry both.
+
+A *group* is all changes of one revision. An *edge* is a read-only replica. The eviction *brake* keeps expired leases
+while their service would fall below ``min_healthy``. Failure texts are replicated state and must not change;
+:mod:`discovery.core.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
@@ -98,7 +102,7 @@ class Store:
 
     @property
     def history(self) -> str:
-        """ID of the history that the revisions belong to. It is empty until the cluster is bootstrapped."""
+        """ID of this sequence of revisions. It is empty until the cluster is bootstrapped; a restore replaces it."""
         return self._tables.history
 
     @property
@@ -143,6 +147,7 @@ class Store:
         now_ms = max(self._tables.time_ms, meta.time_ms)
         ctx = ApplyContext(self._tables, meta.term, now_ms, envelope.actor, meta.level)
         request = envelope.idempotency
+        # From feature level 6 (EXACT), read-only transactions bypass the idempotency table.
         if request is None or (meta.level >= feature_levels.EXACT and is_read_only(envelope.command)):
             return self._execute(ctx, envelope.command)
         return self._execute_once(ctx, envelope.command, request)
@@ -190,7 +195,7 @@ class Store:
         return replica.follow(self._tables, groups, told)
 
     def beside(self, groups: Sequence[Group]) -> replica.SideData:
-        """Return the side data that an edge needs along with these groups."""
+        """Return the side data (events, lease TTLs, braked leases) that an edge needs along with these groups."""
         return replica.side_data(self._tables, groups)
 
     def follow_tokens(self, tokens: Iterable[Token]) -> None:

@@ -1,6 +1,7 @@
 """The Batch command: leases, keys and instances change in one revision, or nothing changes.
 
-There is no rollback. Every rule and limit is checked in :func:`refusal`, before the first change.
+There is no rollback. Every rule and limit is checked in :func:`refusal`, before the first change. Failure texts are
+replicated state and must not change; :mod:`discovery.core.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
@@ -73,6 +74,7 @@ def _validate(batch: Batch) -> list[FieldError]:
 
 
 def _is_plain(change: Register | SetStatus | Deregister) -> bool:
+    """Return whether an instance change is allowed in a batch: it has no lease and no precondition."""
     if isinstance(change, Register) and (change.ttl_ms is not None or not change.ttl_given or change.join):
         return False
     return not change.holder and (isinstance(change, SetStatus) or change.if_revision is None)
@@ -143,7 +145,7 @@ def _capacity_refusal(ctx: ApplyContext, batch: Batch) -> Failure | None:
 
 
 def _legacy_capacity_refusal(ctx: ApplyContext, batch: Batch) -> Failure | None:
-    """Check a dry run against the limits of levels 1 to 6, where deletions earn no credit."""
+    """Check a dry run against the limits of feature levels 1 to 6, where deletions do not offset additions."""
     table = ctx.tables.catalog
     registered = [target(change) for change in batch.instances if isinstance(change, Register)]
     instances = [names for names in registered if table.instance(*names) is None]

@@ -1,4 +1,11 @@
-"""Catalog commands: register, deregister, set status, and service settings."""
+"""Catalog commands: register, deregister, set status, and service settings.
+
+The *holder* of an instance is the lease with which its client registered it. An *implicit* lease was created by a
+registration and ends with its last instance. A *drain* is a ``draining`` or ``maintenance`` status set by an operator,
+which survives the loss of the lease.
+
+Failure texts are replicated state and must not change; :mod:`discovery.core.failure_text` rewords them for users.
+"""
 
 from __future__ import annotations
 
@@ -191,7 +198,7 @@ def _renew(ctx: ApplyContext, record: InstanceRecord, lease: tuple[int, int, boo
     lease_id, ttl_ms, implicit = lease
     if lease_id:
         ctx.start_lease(lease_id, ttl_ms, implicit=implicit)
-        spec = record.spec  # releasing a brake may have changed the record's revision
+        spec = record.spec  # restarting a lease kept by the eviction brake may change the record's revision
         record = ctx.tables.catalog.instance(spec.namespace, spec.service, spec.id) or record
     return ctx.written(dns=record.mod_revision, instance=record, lease=ctx.brief_lease(lease_id))
 
@@ -280,9 +287,10 @@ def set_status(ctx: ApplyContext, command: SetStatus) -> Result:
     if refusal is not None:
         return refusal
     before = record.spec.status
-    # The nodes' own instances are exempt: a restore replaces them.
-    retains = record.lease and ctx.level >= feature_levels.RETENTION and names[:2] != OWN_SERVICE
-    status = ctx.tables.drains.on_status(command, ctx.owner) if retains else command.status
+    # Drains are retained from feature level 7 (RETENTION). The nodes' own instances are exempt: a restore replaces
+    # them.
+    retains_drain = record.lease and ctx.level >= feature_levels.RETENTION and names[:2] != OWN_SERVICE
+    status = ctx.tables.drains.on_status(command, ctx.owner) if retains_drain else command.status
     if before != status:
         spec = _with_status(record.spec, status)
         record = InstanceRecord(spec, record.lease, record.create_revision, ctx.revision, record.version + 1)

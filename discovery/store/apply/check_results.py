@@ -1,7 +1,11 @@
 """The ReportChecks command: health check results mark instances ready or not ready, or deregister them.
 
-Checks switch only between ``ready`` and ``not_ready``; they never override ``draining`` or ``maintenance``. The brake
-applies as it does to leases, because a node that cannot reach a network sees all its instances fail.
+A :class:`Verdict` is the combined result of one instance's checks. Checks switch only between ``ready`` and
+``not_ready``; they never override ``draining`` or ``maintenance``.
+
+The eviction *brake* keeps a fraction (``min_healthy``) of a service's instances ready, for at most ``brake_timeout``.
+It covers failed checks as well as expired leases, because a node that cannot reach a network sees all its instances
+fail. The checking node sets ``Verdict.overdue`` once an instance has been failing for the whole timeout.
 """
 
 from __future__ import annotations
@@ -19,11 +23,11 @@ _APPLIES_TO: dict[str, tuple[Status, ...]] = {
     "not_ready": ("ready",),
     "gone": ("ready", "not_ready", "draining"),
 }
-"""The current statuses to which each check result applies."""
+"""The current statuses to which each new status (``Verdict.to``) applies."""
 
 
 def report_checks(ctx: ApplyContext, command: ReportChecks) -> Result:
-    """Apply each result whose instance is still at the checked revision, and skip the others."""
+    """Apply each verdict whose instance is still at the checked revision, and skip the others."""
     limit = limits.VERDICTS_PER_COMMAND_MAX
     if len(command.verdicts) > limit:
         rule = f"must be at most {limit} entries"
@@ -52,7 +56,10 @@ def _apply(ctx: ApplyContext, verdict: Verdict, record: InstanceRecord) -> None:
 
 
 def _is_braked(ctx: ApplyContext, verdict: Verdict) -> bool:
-    """Return whether the service's brake protects a ready instance. If it does not, record the loss."""
+    """Return whether the brake keeps a failing instance ready. If it does not, count the instance as recently lost.
+
+    ``min_healthy`` is a fraction of the ready instances plus the recently lost ones.
+    """
     key = (verdict.namespace, verdict.service)
     brakes, policy = ctx.tables.brakes, policy_of(ctx.tables.catalog, key, ctx.level)
     if policy is None:
@@ -60,6 +67,7 @@ def _is_braked(ctx: ApplyContext, verdict: Verdict) -> bool:
     if not verdict.overdue and brakes.headroom(policy, ctx.time_ms) < 1:
         return True
     brakes.record_loss(key, 1, ctx.time_ms, policy.timeout_ms)
+    # The brake has timed out, so accept the smaller service as its new normal size.
     if verdict.overdue:
         brakes.get_or_create(key).losses.clear()
     return False

@@ -2,6 +2,16 @@
 
 A handler validates everything before its first change and cannot fail afterward. This makes ``apply`` atomic without
 rollback.
+
+Terms:
+
+- The eviction *brake* keeps an expired lease while its service would fall below ``min_healthy``. To *unbrake* a lease
+  is to make it a normal lease again. In the brake methods, ``key`` is (namespace, service).
+- The *ledger* records which token each record is charged to, for quotas.
+- A :class:`Group` is all changes of one revision.
+- ``level >= feature_levels.X`` enables a rule only when all members run a version that has it.
+
+Failure texts are replicated state and must not change; :mod:`discovery.core.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
@@ -82,7 +92,7 @@ class ApplyContext:
         self._leases = tables.leases
         self._changes: list[Change] = []
         self._events: list[Event] = []
-        self._detached: dict[int, None] = {}
+        self._detached: dict[int, None] = {}  # leases that lost an instance or key in this command
         self._published_brakes: set[tuple[str, str]] = set()
         self._touches_dns = False
 
@@ -95,6 +105,7 @@ class ApplyContext:
     def put_instance(self, record: InstanceRecord, kind: EventKind, detail: str = "") -> None:
         """Add or replace an instance and record an event."""
         spec = record.spec
+        # From feature level 6 (EXACT), an instance that becomes ready cancels one recent loss in its service's brake.
         if self.level >= feature_levels.EXACT and spec.status == "ready" and self.tables.brakes.services:
             old = self._catalog.instance(spec.namespace, spec.service, spec.id)
             if old is None or old.spec.status == "not_ready":  # a drained instance was never counted as a loss
@@ -232,6 +243,7 @@ class ApplyContext:
             self._add_event("braked", record.spec, last_heartbeat_ms, detail)
 
     def _dependents(self, lease_id: int, key: tuple[str, str]) -> list[InstanceRecord]:
+        """Return the service's instances that would leave DNS if the lease expired."""
         records = dependent_instances(self._leases.records[lease_id], self._catalog, self.level)
         return [record for record in records if (record.spec.namespace, record.spec.service) == key]
 
@@ -250,15 +262,16 @@ class ApplyContext:
         if record is not None:
             self._changes.append(Change("put", "service", *key, "", record))
         elif (
-            self.level >= feature_levels.RETENTION
+            self.level >= feature_levels.RETENTION  # level 7 adds a cluster-wide default brake
             and (state := self._catalog.find(*key))
             and state.changed != self.revision
         ):
-            # A service under the default brake has no settings to publish again, so one instance carries the change.
-            carrier = (self._dependents(lease_id, key) or [state.instances[min(state.instances)]])[0]
-            carrier = msgspec.structs.replace(carrier, mod_revision=self.revision)
-            self._catalog.put_instance(carrier)
-            self._changes.append(Change("put", "instance", *key, carrier.spec.id, carrier))
+            # A service under the default brake has no settings record to publish, so publish one of its instances again
+            # instead.
+            instance = (self._dependents(lease_id, key) or [state.instances[min(state.instances)]])[0]
+            instance = msgspec.structs.replace(instance, mod_revision=self.revision)
+            self._catalog.put_instance(instance)
+            self._changes.append(Change("put", "instance", *key, instance.spec.id, instance))
 
     def _release(self, lease_id: int) -> tuple[str, str] | None:
         """Stop holding a lease back, and return the service that held it."""
@@ -268,10 +281,12 @@ class ApplyContext:
         return key
 
     def _prune_brake(self, key: tuple[str, str]) -> None:
+        """Drop the brake state of a service that no longer exists (from feature level 7)."""
         if self.level >= feature_levels.RETENTION and self._catalog.find(*key) is None:
             self.tables.brakes.forget(key)
 
     def _drop_unused_leases(self) -> None:
+        """Remove the leases that a registration or batch created (``implicit``) and that have no attachments left."""
         for lease_id in self._detached:
             lease = self._leases.records.get(lease_id)
             if lease is not None and lease.implicit and lease.attached is None:
@@ -280,14 +295,16 @@ class ApplyContext:
                 self._release(lease_id)
                 self.effects.append(LeaseEffect("gone", lease_id))
             elif lease is not None and lease.attached is None and self.level >= feature_levels.RETENTION:
-                self.unbrake(lease_id)  # it no longer keeps an instance in DNS
+                self.unbrake(lease_id)  # from feature level 7: an empty lease keeps no instance in DNS
 
     # Results
 
     def written(self, created: bool = False, dns: int = 0, deleted: int = 0, **fields: object) -> Written:
         """Return the result of the changes so far. ``fields`` are passed on to :class:`Written`.
 
-        If nothing changed, ``dns`` is the revision that DNS must nevertheless have reached.
+        Args:
+            dns: used only if nothing changed. It is the revision of the earlier write that this command repeats, which
+                the client may still want to see in DNS.
         """
         revision, changed = self.tables.revision, bool(self._changes)
         if changed:

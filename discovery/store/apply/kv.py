@@ -1,4 +1,7 @@
-"""Key-value commands: put, delete and transactions, modeled on etcd."""
+"""Key-value commands: put, delete and transactions, modeled on etcd.
+
+Failure texts are replicated state and must not change; :mod:`discovery.core.failure_text` rewords them for users.
+"""
 
 from __future__ import annotations
 
@@ -109,13 +112,13 @@ def _check_capacity(ctx: ApplyContext, ops: Sequence[TxnOp]) -> Failure | None:
 
 
 def check_legacy_limits(ctx: ApplyContext, puts: Sequence[Put]) -> Failure | None:
-    """Apply the limits of levels 1 to 6, which all keys share."""
+    """Apply the limits of feature levels 1 to 6, which all keys share."""
     keys = ctx.tables.keys
     new = [op for op in puts if op.key not in keys.records]
     if new and len(keys.records) + len(new) > limits.KEYS_MAX:
         return limit_reached("keys", limits.KEYS_MAX)
     growth = sum(len(op.key) + len(op.value) for op in puts)
-    if ctx.level >= feature_levels.EXACT:  # replaced values free their space; older versions lack this rule
+    if ctx.level >= feature_levels.EXACT:  # from feature level 6, replaced values free their space
         growth -= sum(len(op.key) + len(keys.records[op.key].value) for op in puts if op.key in keys.records)
     if growth > 0 and keys.bytes + growth > limits.KEYS_BYTES_MAX:
         return limit_reached("bytes of keys and values", limits.KEYS_BYTES_MAX)
@@ -214,13 +217,13 @@ def _check_result_size(ctx: ApplyContext, ops: tuple[TxnOp, ...]) -> Failure | N
     Counting stops at the limit, so that a hundred reads of a million keys cannot stall every node.
     """
     records = ctx.tables.keys.records
-    row = limits.TXN_ROW_BYTES if ctx.level >= feature_levels.EXACT else 0
+    row_overhead = limits.TXN_ROW_BYTES if ctx.level >= feature_levels.EXACT else 0
     gets = [op for op in ops if isinstance(op, Get)]
     size = len(gets) * sum(len(op.value) + len(op.key) for op in ops if isinstance(op, Put))
     for key in chain.from_iterable(_matching(ctx, op) for op in gets):
         if size > limits.TXN_RESULT_BYTES_MAX:
             break
-        size += row + len(key) + len(records[key].value)
+        size += row_overhead + len(key) + len(records[key].value)
     if size <= limits.TXN_RESULT_BYTES_MAX:
         return None
     rule = f"must answer at most {limits.TXN_RESULT_BYTES_MAX} bytes"

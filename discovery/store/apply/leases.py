@@ -1,4 +1,11 @@
-"""Lease commands: grant and revoke from clients; evict, unbrake and checkpoint from the leader. Also StartHistory."""
+"""Lease commands: grant and revoke from clients; evict, unbrake and checkpoint from the leader. Also StartHistory.
+
+The eviction *brake* keeps an expired lease while its service would fall below ``min_healthy``, for at most
+``brake_timeout``. The leader marks a lease ``overdue`` when that time has passed. A *history* is the ID of one sequence
+of revisions.
+
+Failure texts are replicated state and must not change; :mod:`discovery.core.failure_text` rewords them for users.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +67,7 @@ def evict(ctx: ApplyContext, command: Evict) -> Result:
     if refusal := _check_batch_size(len(command.leases)):
         return refusal
     leases = ctx.tables.leases.records
-    current = command.term == ctx.term
+    same_term = command.term == ctx.term
     overdue = frozenset(command.overdue)
     braked: list[tuple[int, int]] = []
     expired = 0
@@ -68,7 +75,7 @@ def evict(ctx: ApplyContext, command: Evict) -> Result:
         lease = leases.get(lease_id)
         if lease is None:
             continue
-        if not current or lease.version != version:
+        if not same_term or lease.version != version:
             ctx.effects.append(LeaseEffect("kept", lease_id, lease.version, lease.ttl_ms))
         elif (left_ms := _apply_brake(ctx, lease_id, lease, last_heartbeat_ms, lease_id in overdue)) is not None:
             braked.append((lease_id, left_ms))
@@ -86,20 +93,23 @@ def _apply_brake(
     services, policies = braked_services(lease, tables.catalog, ctx.level)
     if not services:
         return None
-    limiting = next(
+    blocking_service = next(
         (key for key, count in services.items() if brakes.headroom(policies[key], ctx.time_ms) < count), None
     )
-    if limiting is not None and not overdue:
-        policy = policies[limiting]
+    if blocking_service is not None and not overdue:
+        policy = policies[blocking_service]
         if lease_id not in brakes.leases:
             min_ready, ready = brakes.min_ready(policy, ctx.time_ms), policy.service.ready
-            ctx.brake(lease_id, limiting, last_heartbeat_ms, f"held back: {ready} are ready, {min_ready} must stay")
+            ctx.brake(
+                lease_id, blocking_service, last_heartbeat_ms, f"held back: {ready} are ready, {min_ready} must stay"
+            )
         left_ms = brakes.since_ms(lease_id) + policy.timeout_ms - ctx.time_ms
         if left_ms > 0:
             return left_ms
     for key, count in services.items():
         brakes.record_loss(key, count, ctx.time_ms, policies[key].timeout_ms)
-        if limiting is not None:
+        # If the brake has timed out, accept the smaller service as its new normal size.
+        if blocking_service is not None:
             brakes.get_or_create(key).losses.clear()
     _fail_checked_instances(ctx, lease_id, lease)
     return None

@@ -49,7 +49,10 @@ _WITH_RESERVE: Final = frozenset({"leases", "consul_records", "consul_record_byt
 
 
 def fits_any_registration(tables: Tables) -> bool:
-    """Return whether a registration can skip :class:`Growth`: no share can be exceeded within half of a limit."""
+    """Return whether a registration can skip :class:`Growth`, because all resources are below half of their limits.
+
+    No token can exceed its share in that range.
+    """
     catalog = tables.catalog
     return (
         catalog.instances < limits.INSTANCES_MAX // 2
@@ -62,10 +65,10 @@ def fits_any_registration(tables: Tables) -> bool:
 class Growth:
     """The net effect that a command would have on each resource. Each record must be named at most once."""
 
-    __slots__ = ("_amounts", "_new_services", "_tables", "_work")
+    __slots__ = ("_amounts", "_ctx", "_new_services", "_tables")
 
     def __init__(self, ctx: ApplyContext) -> None:
-        self._work = ctx
+        self._ctx = ctx
         self._tables = ctx.tables
         self._amounts: dict[str, int] = {}
         self._new_services: set[tuple[str, str]] = set()
@@ -105,8 +108,8 @@ class Growth:
         self._add("leases", count, 0)
 
     def refusal(self, *, use_reserve: bool = False) -> Failure | None:
-        """Return the failure if a resource would grow beyond its limit or the token's share; never below level 7."""
-        if self._work.level >= feature_levels.QUOTAS:
+        """Return the failure if a resource would grow beyond its limit or the token's share (from feature level 7)."""
+        if self._ctx.level >= feature_levels.QUOTAS:
             for resource, amount in self._amounts.items():
                 failure = self._check(resource, amount) if amount > 0 else None
                 if failure and not (use_reserve and self._fits_reserve(resource, amount)):
@@ -114,10 +117,10 @@ class Growth:
         return None
 
     def _fits_reserve(self, resource: str, amount: int) -> bool:
-        """Check against the limit plus the reserve. A token gets a fixed half, which other clients cannot shrink."""
+        """Check against the limit plus the reserve for Consul health changes. A token may use a fixed half of that."""
         used, limit = _RESOURCES[resource].measure(self._tables)
         limit += limit * limits.CONSUL_RESERVE_PERCENT // 100
-        owner = self._work.owner
+        owner = self._ctx.owner
         within_share = not owner or self._tables.ledger.owned(resource, owner) + amount <= limit // 2
         return resource in _WITH_RESERVE and used + amount <= limit and within_share
 
@@ -126,7 +129,7 @@ class Growth:
         used, limit = measure(self._tables)
         if used + amount > limit:
             return limit_reached(description, limit)
-        owner = self._work.owner
+        owner = self._ctx.owner
         if not owner:
             return None
         owned = self._tables.ledger.owned(resource, owner)

@@ -3,6 +3,9 @@
 Every node decodes and validates each part into separate tables as it arrives. The final switch is therefore cheap, and
 a failure before it leaves the cluster unchanged. Unless the restore is forced, the cluster must contain nothing but its
 nodes' own registrations. Those are kept in either case.
+
+A restore starts a new *history*: a sequence of revisions with its own ID, so that clients can detect the switch.
+Failure texts are replicated state and must not change; :mod:`discovery.core.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
@@ -56,7 +59,7 @@ class ValidatingLoader(Loader):
         self.max_revision = 0
         self.check_ttl = validation.stored_ttl
         self._section = 0
-        self._empty: dict[tuple[str, ...], None] = {}
+        self._empty: dict[tuple[str, ...], None] = {}  # namespaces and services that have no content yet
 
     def add(self, part: bytes) -> None:
         """Load a part, which must consist of complete frames."""
@@ -163,7 +166,7 @@ def _check_limit(resource: str, count: int, limit: int) -> None:
 
 
 def _check_legacy_limits(tables: Tables) -> None:
-    """Apply the limits of levels 1 to 6. From level 7, data above a quota can be restored."""
+    """Apply the limits of feature levels 1 to 6. From level 7, data above a quota can be restored."""
     _check_limit("services", tables.catalog.services, limits.SERVICES_MAX)
     _check_limit("leases", len(tables.leases.records), limits.LEASES_MAX)
     _check_limit("instances", tables.catalog.instances, limits.INSTANCES_MAX)
@@ -188,7 +191,7 @@ def stage(ctx: ApplyContext, command: Stage) -> Result:
     loader = _loader_for(staged)
     if isinstance(loader, Failure):
         return loader
-    if (failure := _load_part(loader, command.frames, bounded=ctx.level < feature_levels.QUOTAS)) is not None:
+    if (failure := _load_part(loader, command.frames, legacy_limits=ctx.level < feature_levels.QUOTAS)) is not None:
         staged.loader = None  # it contains a partially loaded part
         return failure
     staged.add(command.frames, ctx.time_ms)
@@ -208,11 +211,11 @@ def _loader_for(staged: StagedRestore) -> ValidatingLoader | Failure:
     return loader
 
 
-def _load_part(loader: ValidatingLoader, part: bytes, *, bounded: bool = False) -> Failure | None:
-    loader.check_ttl = validation.ttl if bounded else validation.stored_ttl
+def _load_part(loader: ValidatingLoader, part: bytes, *, legacy_limits: bool = False) -> Failure | None:
+    loader.check_ttl = validation.ttl if legacy_limits else validation.stored_ttl
     try:
         loader.add(part)
-        if bounded:
+        if legacy_limits:
             _check_legacy_limits(loader.tables)
     except _INVALID_BACKUP_ERRORS as error:
         detail = f"it names what it does not hold: {error}" if isinstance(error, KeyError) else str(error)

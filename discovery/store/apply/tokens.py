@@ -1,4 +1,7 @@
-"""Token commands. They do not advance the revision, so watchers never see them."""
+"""Token commands. They do not advance the revision, so watchers never see them.
+
+Failure texts are replicated state and must not change; :mod:`discovery.core.failure_text` rewords them for users.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ def put(ctx: ApplyContext, command: PutToken) -> Result:
 
 
 def drop(ctx: ApplyContext, command: DropToken) -> Result:
-    """Revoke a token. The table is replaced instead of modified, which is how the edge feed detects the change."""
+    """Revoke a token. The table is replaced instead of modified, so that the stream to edges can detect the change."""
     tokens = ctx.tables.tokens
     if command.name in tokens:
         ctx.tables.tokens = {name: token for name, token in tokens.items() if name != command.name}

@@ -10,8 +10,8 @@ Format 1::
 Format 2 adds the required feature level to the header. It is written only if the content needs a level, so older
 versions still read the backups that they understand and reject the rest.
 
-A backup contains namespaces, services, leases, instances, keys, drains and tokens (without secrets). It does not
-contain the change log, events or idempotency results.
+A backup contains namespaces, services, leases, instances, keys, tokens (without secrets) and drains (statuses set by
+operators). It does not contain the change log, events or idempotency results.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Header(msgspec.Struct, frozen=True, kw_only=True):
     Args:
         version: version of the program that wrote it.
         node, zone: ID and DNS zone of the node that wrote it.
-        history, revision, serial: position of the state.
+        history, revision, serial: ID of the sequence of revisions, and the state's revision and zone serial.
         time_ms: when it was taken, in Unix ms.
         counts: number of rows in each section.
         level: the feature level required to restore it, or 0.

@@ -1,6 +1,7 @@
 """Snapshot loading. It yields complete, consistent tables or raises :class:`discovery.errors.CorruptData`.
 
-A restore runs :func:`frames` and the row readers inside ``apply``, so their error texts must not change.
+A restore runs :func:`frames` and the row readers inside ``apply``. Their error texts are therefore replicated state and
+must not change; :mod:`discovery.core.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.core.failure_text import SNAPSHOT_REMEDY, reword
 from discovery.errors import CorruptData
 from discovery.model import Change, Event, Group, InstanceRecord, Token
 from discovery.store.snapshot.writer import (
@@ -35,7 +37,7 @@ from discovery.store.tables.leases import LeaseRecord
 from discovery.store.tables.ledger import OwnerRow, Scope
 from discovery.store.tables.state import StagedRestore, Tables
 
-_REMEDY = "take the snapshot of another node"
+_FROZEN_REMEDY: Final = "take the snapshot of another node"  # only for errors that `apply` can return
 frame_decoder: Final = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])
 _decoders: Final = {
     section: msgspec.msgpack.Decoder(list[row])  # type: ignore[valid-type]
@@ -52,10 +54,12 @@ def load(chunks: Iterable[bytes]) -> Tables:
     """
     try:
         return Loader().load(chunks)
+    except CorruptData as error:
+        raise CorruptData(reword(error.detail)) from error
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, OverflowError) as error:
-        raise CorruptData(f"cannot decode the snapshot: {error}; {_REMEDY}") from error
+        raise CorruptData(f"cannot decode the snapshot: {error}; {SNAPSHOT_REMEDY}") from error
     except KeyError as error:
-        raise CorruptData(f"the snapshot refers to a missing record: {error}; {_REMEDY}") from error
+        raise CorruptData(f"the snapshot refers to a missing record: {error}; {SNAPSHOT_REMEDY}") from error
 
 
 def frames(chunks: Iterable[bytes]) -> Iterator[bytes]:
@@ -76,7 +80,7 @@ def frames(chunks: Iterable[bytes]) -> Iterator[bytes]:
             start = end
         del pending[:start]
     if pending:
-        raise CorruptData(f"the snapshot stops in the middle of a frame; {_REMEDY}")
+        raise CorruptData(f"the snapshot stops in the middle of a frame; {_FROZEN_REMEDY}")
 
 
 class Loader:
@@ -118,7 +122,7 @@ class Loader:
                 or last == "end"
                 or (_ORDER[section] < _ORDER[last] if last else section != "head")
             ):
-                raise CorruptData(f"the snapshot has an unexpected section {section!r}; {_REMEDY}")
+                raise CorruptData(f"the snapshot has an unexpected section {section!r}; {SNAPSHOT_REMEDY}")
             if section == "head":
                 head = self._head(head, _decoders[section].decode(raw))
             elif section == "end":
@@ -127,14 +131,14 @@ class Loader:
                 self.load_rows(section, raw)
         if head is None or section != "end":
             raise CorruptData(
-                f"the snapshot is incomplete: it ends after {count} frames without an end marker; {_REMEDY}"
+                f"the snapshot is incomplete: it ends after {count} frames without an end marker; {SNAPSHOT_REMEDY}"
             )
         self._finish(head)
         return self.tables
 
     def _head(self, seen: SnapshotHeader | None, rows: list[SnapshotHeader]) -> SnapshotHeader:
         if seen is not None or len(rows) != 1:
-            raise CorruptData(f"the snapshot has more than one header; {_REMEDY}")
+            raise CorruptData(f"the snapshot has more than one header; {SNAPSHOT_REMEDY}")
         head = rows[0]
         if head.format != FORMAT:
             text = f"the snapshot has format {head.format}, this version reads {FORMAT}: run the version that wrote it"
@@ -143,7 +147,9 @@ class Loader:
 
     def _end(self, rows: list[int], count: int) -> None:
         if rows != [count]:
-            raise CorruptData(f"the snapshot has {count} frames before its end marker, which records {rows}; {_REMEDY}")
+            raise CorruptData(
+                f"the snapshot has {count} frames before its end marker, which records {rows}; {SNAPSHOT_REMEDY}"
+            )
 
     def _namespaces(self, rows: list[NamespaceRow]) -> None:
         for name, changed in rows:
@@ -170,7 +176,7 @@ class Loader:
             record = self._intern(row, state)
             spec = record.spec
             if spec.id in state.instances:
-                raise CorruptData(f"the snapshot holds instance {spec.id} of {state.name} twice; {_REMEDY}")
+                raise CorruptData(f"the snapshot holds instance {spec.id} of {state.name} twice; {_FROZEN_REMEDY}")
             state.instances[spec.id] = record
             state.ready += spec.status == "ready"
             catalog.instances += 1
@@ -258,13 +264,13 @@ class Loader:
         for (revision, serial, time_ms), rows in groupby(self._rows, key=lambda row: row[:3]):
             changes = tuple(self._change(row) for row in rows)
             if revision != head.floor + len(tables.log.groups) + 1:
-                raise CorruptData(f"the snapshot lacks the changes before revision {revision}; {_REMEDY}")
+                raise CorruptData(f"the snapshot lacks the changes before revision {revision}; {SNAPSHOT_REMEDY}")
             tables.log.restore(Group(revision, serial, time_ms, changes))
             tables.catalog.restore_tombstones(changes, revision)
             tables.keys.restore_tombstones(changes, revision)
         tables.keys.rebuild_index()
         if head.floor + len(tables.log.groups) != head.revision:
-            raise CorruptData(f"the snapshot lacks the changes before revision {head.revision}; {_REMEDY}")
+            raise CorruptData(f"the snapshot lacks the changes before revision {head.revision}; {SNAPSHOT_REMEDY}")
 
     def _change(self, row: ChangeRow) -> Change:
         """Build a change, sharing its record with the tables if that record has not changed since."""

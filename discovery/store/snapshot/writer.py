@@ -50,7 +50,7 @@ ServiceRow = tuple[str, str, int, ServiceRecord | None]  # namespace, name, last
 LeaseRow = tuple[int, int, int, int | None, bool]  # id, ttl_ms, version, remaining_ms, implicit
 KeyRow = tuple[str, KeyRecord]
 ChangeRow = tuple[
-    int,  # revision, serial, time_ms: of the group
+    int,  # revision, serial, time_ms: of the revision
     int,
     int,
     Literal["put", "delete"],  # kind
@@ -64,7 +64,7 @@ ChangeRow = tuple[
     str,  # reason
 ]
 IdempotencyRow = tuple[str, StoredResult]
-# namespace, service, losses, (braked lease, since ms)
+# Eviction brake state: namespace, service, recent losses as (ms, count), kept leases as (ID, since ms)
 BrakeRow = tuple[str, str, list[tuple[int, int]], list[tuple[int, int]]]
 StagedRow = tuple[int, int, bytes]  # id of the restore, log time in ms, a part of a backup
 
@@ -76,17 +76,17 @@ SECTIONS: Final[dict[str, Any]] = {
     "keys": KeyRow,
     "changes": ChangeRow,
     "events": Event,
-    "dedup": IdempotencyRow,
+    "dedup": IdempotencyRow,  # the idempotency table
     "staged": StagedRow,
     "brakes": BrakeRow,
     "tokens": Token,
-    "drains": Drain,
-    "owners": OwnerRow,
+    "drains": Drain,  # draining and maintenance statuses set by operators
+    "owners": OwnerRow,  # the token that each record is charged to
 }
 CONTENT: Final = ("namespaces", "services", "leases", "instances", "keys", "tokens", "drains")
 """The sections in a backup: the current data, without changes and events."""
 NODE_ONLY: Final = frozenset({"dedup", "drains", "staged", "owners"})
-"""The sections that are not sent to edges."""
+"""The sections that are not sent to edges (read-only replicas)."""
 
 
 class Snapshot:
@@ -181,7 +181,7 @@ class Snapshot:
     def counts(self) -> dict[str, int]:
         """Return the row count of each section of :meth:`content`.
 
-        Empty newer sections are omitted for older versions.
+        The ``tokens`` and ``drains`` counts are omitted if 0, so that older versions can read the backup.
         """
         instances = sum(len(service[4]) for service in self._services)
         counts = (len(self._namespaces), len(self._services), len(self._leases), instances, len(self._keys))
@@ -248,7 +248,7 @@ def _instances(services: Iterable[tuple[Any, ...]], ordered: bool) -> Iterator[I
 
 
 def change_rows(groups: Iterable[Group]) -> Iterator[ChangeRow]:
-    """Yield one row for each change in the groups."""
+    """Yield one row for each change in the groups (one group per revision)."""
     columns = {"instance": 0, "service": 1, "key": 2}
     for group in groups:
         for change in group.changes:

@@ -4,8 +4,8 @@ A service with ``min_healthy`` keeps at least that fraction of its *base*. The b
 lost to expiry within the last ``brake_timeout``, minus one for each instance that has arrived since. Without the recent
 losses, a service whose leases expire one by one would never fall below any fraction of its previous size.
 
-A braked lease expires once the service can afford to lose it, or after ``brake_timeout``. A timeout also clears the
-recorded losses. See docs/guarantees.md, guarantee 9.
+A *braked* lease has expired but is being kept. It is removed once the service can afford to lose it, or after
+``brake_timeout``. A timeout also clears the recorded losses. See docs/guarantees.md, guarantee 9.
 """
 
 from __future__ import annotations

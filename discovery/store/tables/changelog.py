@@ -1,4 +1,7 @@
-"""The bounded change log, from which watches and feeds resume, and the bounded event log."""
+"""The bounded change log, from which watches, DNS workers and edges resume, and the bounded event log.
+
+A *group* is all changes of one revision. The *floor* is the last revision that was compacted away.
+"""
 
 from __future__ import annotations
 

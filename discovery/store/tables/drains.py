@@ -1,8 +1,11 @@
-"""Operator drains, which outlast the lease of their instance.
+"""Drains: ``draining`` and ``maintenance`` statuses set by operators, which outlast the lease of their instance.
 
-A client that lost its lease registers again without knowing that an operator took it out of service, so the store
-has to remember. A status request without a lease comes from an operator; one that names the lease comes from the
-instance's own client, the holder. A retained drain applies only to a holder that registers again.
+A client that lost its lease registers again without knowing that an operator took it out of service, so the store has
+to remember the drain.
+
+A request that names a lease (``command.holder``) comes from the instance's own client, the *holder*. A status request
+without one comes from an operator. A drain that is retained after a lost lease applies only to a registration that
+names a lease. The *owner* of a drain is unrelated: it is the token that the drain is charged to.
 """
 
 from __future__ import annotations
@@ -37,45 +40,45 @@ class Drain(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Drains:
-    """The drains of leased instances. Empty below :data:`discovery.core.feature_levels.RETENTION`."""
+    """The drains of leased instances. The table is empty below feature level 7."""
 
-    __slots__ = ("_absent", "_absent_by_owner", "_present")
+    __slots__ = ("_registered", "_retained", "_retained_by_owner")
 
     def __init__(self) -> None:
-        self._present: dict[InstanceKey, Drain] = {}
-        self._absent: dict[InstanceKey, Drain] = {}  # oldest first
-        self._absent_by_owner: dict[str, dict[InstanceKey, None]] = {}
+        self._registered: dict[InstanceKey, Drain] = {}  # the instance is in the catalog
+        self._retained: dict[InstanceKey, Drain] = {}  # the instance lost its lease; oldest first
+        self._retained_by_owner: dict[str, dict[InstanceKey, None]] = {}
 
     def rows(self) -> list[Drain]:
         """Return all drains, in an order from which :meth:`put` rebuilds the same table."""
-        return [*self._present.values(), *self._absent.values()]
+        return [*self._registered.values(), *self._retained.values()]
 
     def put(self, drain: Drain) -> None:
         """Add or replace a drain. If too many are retained, the owner with the most loses its oldest."""
         self.discard(drain.key)
         if drain.lost_ms is None:
-            self._present[drain.key] = drain
+            self._registered[drain.key] = drain
             return
-        self._absent[drain.key] = drain
-        by_owner = self._absent_by_owner
+        self._retained[drain.key] = drain
+        by_owner = self._retained_by_owner
         by_owner.setdefault(drain.owner, {})[drain.key] = None
-        if len(self._absent) > limits.DRAINS_RETAINED_MAX:
+        if len(self._retained) > limits.DRAINS_RETAINED_MAX:
             largest = max(by_owner, key=lambda owner: (len(by_owner[owner]), owner))
             self.discard(next(iter(by_owner[largest])))
 
     def discard(self, key: InstanceKey) -> None:
         """End the drain of an instance, if it has one."""
-        self._present.pop(key, None)
-        if (drain := self._absent.pop(key, None)) is not None:
-            keys = self._absent_by_owner[drain.owner]
+        self._registered.pop(key, None)
+        if (drain := self._retained.pop(key, None)) is not None:
+            keys = self._retained_by_owner[drain.owner]
             del keys[key]
             if not keys:
-                del self._absent_by_owner[drain.owner]
+                del self._retained_by_owner[drain.owner]
 
     def on_status(self, command: SetStatus, owner: str) -> Status:
         """Record an accepted status request, and return the status that the instance gets."""
         key, status = (command.namespace, command.service, command.id), command.status
-        drain = self._present.get(key)
+        drain = self._registered.get(key)
         if command.holder:
             if drain is None:
                 return status
@@ -93,20 +96,22 @@ class Drains:
         """Return the drain that an instance would have after registering with a lease. Changes nothing."""
         spec = command.instance
         key = (spec.namespace, spec.service, spec.id)
-        drain = self._present.get(key) or self._absent.get(key)
+        drain = self._registered.get(key) or self._retained.get(key)
         if drain is None:
             return None
         if drain.lost_ms is None and command.status_given and not command.holder:
             return None  # a deliberate replacement of the instance and its status
         if drain.lost_ms is not None and not command.holder:
-            return None  # a new process; any lease counts, because a client may have missed the reply with its last one
+            # A client that names no previous lease is a new process, so the drain does not apply. The lease need not
+            # be the latest one, because the client may have missed the response that contained it.
+            return None
         if drain.lost_ms is not None and now_ms - drain.lost_ms >= limits.DRAIN_RETENTION_MS:
             return None
-        reports = command.status_given or not command.holder
-        return replace(drain, reported=spec.status if reports else drain.reported, lost_ms=None)
+        sets_status = command.status_given or not command.holder
+        return replace(drain, reported=spec.status if sets_status else drain.reported, lost_ms=None)
 
     def on_removal(self, key: InstanceKey, reason: EventKind, now_ms: int) -> None:
         """Retain the drain of an instance that lost its lease. Any other removal ends it."""
-        drain = self._present.pop(key, None)
+        drain = self._registered.pop(key, None)
         if drain is not None and reason in _LEASE_LOST:
             self.put(replace(drain, lost_ms=now_ms))

@@ -1,7 +1,10 @@
 """The idempotency table: stored results by Idempotency-Key, so that a retried request is not applied twice.
 
-The table is replicated and expires by log time, so every node drops an entry at the same log position. Log time can run
-up to 25% fast, so results are kept 25% longer than the guaranteed ten minutes.
+The table is replicated and expires by *log time* (the timestamps of Raft entries), so every node drops an entry at the
+same log position. Log time can run up to 25% fast, so results are kept 25% longer than the guaranteed ten minutes.
+
+Each result is charged to its *owner*, the token that sent the request, in the quota ledger. Failure texts are
+replicated state and must not change; :mod:`discovery.core.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
@@ -65,7 +68,10 @@ def _has_large_result(command: Command) -> bool:
 
 
 def is_essential(command: Command, catalog: Catalog) -> bool:
-    """Return whether a command must pass a full table: a revocation, deregistration, failure report or restore."""
+    """Return whether a command must succeed even if the table is full.
+
+    These are revocations, deregistrations, changes to a status other than ``ready``, and restores.
+    """
     match command:
         case Guarded():
             return is_essential(command.command, catalog)
@@ -120,6 +126,7 @@ class IdempotencyTable:
         if len(self.results) >= keys_max or self.bytes >= bytes_max:
             return _FULL
         if not owner:
+            # From feature level 6 (EXACT), requests with large results may fill only half of the table.
             halved = level >= feature_levels.EXACT and _has_large_result(command)
             return _FULL if halved and self._unowned("idempotency_bytes", self.bytes) >= bytes_max // 2 else None
         if self._within_share(owner, keys_max, bytes_max):

@@ -49,7 +49,16 @@ class Tables:
     """The tables of one state machine.
 
     Only :class:`discovery.store.apply.context.ApplyContext` modifies them, or :mod:`discovery.store.replica` on an
-    edge. ``base`` is the revision at which a backup was restored; everything counts as changed at that revision.
+    edge (a read-only replica).
+
+    Attributes:
+        history: ID of this sequence of revisions; empty until the cluster is bootstrapped.
+        serial: the DNS zone's serial.
+        base: the revision at which a backup was restored. Everything counts as changed at that revision.
+        brakes: expired leases that are kept to preserve a service's ``min_healthy``.
+        drains: ``draining`` and ``maintenance`` statuses set by operators.
+        ledger: the token that each record is charged to, for quotas.
+        staged: a restore in progress.
     """
 
     __slots__ = (

@@ -18,6 +18,7 @@ from discovery.command import (
     Txn,
     encode,
 )
+from discovery.core import acl
 from discovery.core.failure_text import to_exception
 from discovery.model import Instance, Token
 from discovery.store import Store
@@ -38,8 +39,15 @@ SETUP = [Put("a", b"1"), Put("b", b"2"), Register(Instance("n", "s", "i", ("10.0
         (Guarded(Deregister("n", "s", "i"), 0, (("n", "", ""),)), "decided by", "this request depends on has changed"),
         (TOKEN, "there is a token", "token web already exists: revoke it first, or use another name"),
         (Stage(1, 1, b"", force=True), "given up", "the restore was aborted, or another one has started"),
+        (Txn((), (Put("a", b"", if_revision=1),), ()), "a compare of", "add a condition to compare instead"),
+        (PutToken(Token("db", bytes(32), ("write",))), "where it holds", acl.RULE_SYNTAX),
+        (
+            Stage(1, 0, b"\0", force=True),
+            "stops in the middle",
+            "truncated in the middle of a frame; use an intact copy",
+        ),
     ],
-    ids=["revision", "lease", "limit", "delete", "get", "holder", "guard", "token", "restore"],
+    ids=["revision", "lease", "limit", "delete", "get", "holder", "guard", "token", "restore", "txn", "rule", "frame"],
 )
 def test_failure_is_reworded_outside_the_state_machine(monkeypatch, command, stored, reworded):
     for name, value in (("KEYS_MAX", 2), ("DELETIONS_PER_COMMAND_MAX", 1), ("TXN_RESULT_BYTES_MAX", 1)):

@@ -85,12 +85,12 @@ def test_random_bytes_decode_or_raise_feed_error(data):
 
 @pytest.mark.parametrize("length", [limits.FEED_FRAME_BYTES_MAX + 1, 0xFFFFFFFF])
 def test_splitter_rejects_oversized_length_before_body(length):
-    with pytest.raises(frames.FeedError, match="above the limit"):
+    with pytest.raises(frames.FeedError, match="exceeds the limit"):
         frames.Splitter().push(struct.pack("!I", length))
 
 
 def test_encode_rejects_oversized_frame():
-    with pytest.raises(frames.FeedError, match="above the limit"):
+    with pytest.raises(frames.FeedError, match="exceeds the limit"):
         frames.encode(frames.Begin("h" * (limits.FEED_FRAME_BYTES_MAX + 1), 1, 1))
 
 

@@ -121,7 +121,7 @@ def test_own_backups_sorts_by_time_in_file_name(times, other_names):
         ({"backup_dir": "b", "backup_keep": "0"}, "--backup-keep: must be 1"),
         ({"backup_dir": "b", "backup_interval": "0"}, "--backup-interval: must be 1"),
         ({"backup_interval": "60"}, "set --backup-dir"),
-        ({"backup_dir": "b", "follow": ("http://127.0.0.1:8500",)}, "not for an edge"),
+        ({"backup_dir": "b", "follow": ("http://127.0.0.1:8500",)}, "not supported on an edge"),
     ],
 )
 def test_invalid_backup_options_are_refused(flags, message):

@@ -137,7 +137,7 @@ def frames(store):
 def test_truncated_snapshot_is_rejected(saved):
     all_frames = frames(saved)
     for count in range(len(all_frames)):
-        with pytest.raises(CorruptData, match="take the snapshot of another node"):
+        with pytest.raises(CorruptData, match="use an intact copy from another node or a backup"):
             Store.load(all_frames[:count])
 
 
