@@ -68,10 +68,10 @@ class Settings(msgspec.Struct, frozen=True):
         zone: the DNS suffix, for the ``dns`` names of instances.
         hosts: advertised host names that are accepted in the ``Host`` header.
         anonymous: the cluster-wide permission of requests without a token, or ``none``.
-        own: a token that only this node knows.
+        own: the node's local token, which is stored in its data directory and valid only on this node.
         rate_limit: requests per second and client; 0 means no limit.
         allowed: the addresses that health checks may connect to.
-        elsewhere: on an edge, returns the URL of the node to redirect to.
+        elsewhere: set only on an edge (a read-only replica); returns the URL of the node to redirect writes to.
         names: this node's own DNS names, in lower case, which are also accepted in the ``Host`` header.
     """
 
@@ -95,7 +95,7 @@ class App:
         self._is_member: Final = settings.elsewhere is None
         self.allowed: Final = settings.allowed
         self.bodies: Final = Uploads()
-        self.backups = 0
+        self.backups = 0  # downloads in progress
         self.restoring = False
         self.long_polls: Final = blocking.LongPolls()
         self._common_headers: Final[dict[str, str]] = {
@@ -181,7 +181,7 @@ class App:
         endpoint = route.methods.get("GET" if method == "HEAD" else method)
         if endpoint is None or (endpoint.kind == "stream" and method == "HEAD"):
             return self._other_method(request, route)
-        if not self.registry.store.history and self._is_member:
+        if not self.registry.store.history and self._is_member:  # no history ID: the node has no state yet
             await require_state(self.registry, route, endpoint)
         call = Call(self, request, parameters, query)
         if query and endpoint.kind != "plain":

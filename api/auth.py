@@ -98,17 +98,21 @@ class Authorizer:
     Args:
         registry: holds the tokens.
         anonymous: the permissions of requests without a token.
-        own: the node's own token, which is not in the replicated state.
-        wall: returns Unix time in seconds.
+        local_token: the node's local token, which is not in the replicated state.
+        wall_clock: returns Unix time in seconds.
     """
 
     def __init__(
-        self, registry: Registry, anonymous: Access, own: Token | None, wall: Callable[[], float] = time.time
+        self,
+        registry: Registry,
+        anonymous: Access,
+        local_token: Token | None,
+        wall_clock: Callable[[], float] = time.time,
     ) -> None:
         self._registry: Final = registry
         self._anonymous: Final = anonymous
-        self._own: Final = own
-        self._wall: Final = wall
+        self._local_token: Final = local_token
+        self._wall_clock: Final = wall_clock
         self._access_by_name: Final[dict[str, TokenAccess]] = {}
         self._streams: Final[dict[object, tuple[Access, Callable[[], object]]]] = {}
         self._recheck_timer: asyncio.TimerHandle | None = None
@@ -123,7 +127,7 @@ class Authorizer:
             return
         text = _request_token(call)
         access = call.access = await self.authenticate(text)
-        if endpoint.scope == "each":
+        if endpoint.scope == "each":  # the handler checks each resource that it touches
             if not access.allows_any(endpoint.permission):
                 raise permission_error(access, endpoint.permission, "anything")
             return
@@ -133,12 +137,12 @@ class Authorizer:
     def log_denial(self, call: Call, error: RegistryError) -> None:
         """Log a denied request. Log lines are rate limited, and each includes the total count."""
         self._denials += 1
-        now = self._wall()
+        now = self._wall_clock()
         if not 0 <= now - self._log_window_start < DENIAL_LOG_INTERVAL_S:
             self._log_window_start, self._logged = now, 0
         self._logged += 1
         if self._logged <= DENIAL_LOG_LINES_MAX:
-            log.info("access denied: %s (%d so far): %s", _describe(call), self._denials, error.detail)
+            log.info("access denied: %s (denials so far: %d): %s", _describe(call), self._denials, error.detail)
 
     async def authenticate(self, text: str) -> Access:
         """Return the permissions of a token, or the anonymous ones for an empty string.
@@ -169,7 +173,7 @@ class Authorizer:
         return self._find(token.name) == token and not self._is_expired(token)
 
     def _is_expired(self, token: Token) -> bool:
-        return bool(token.expires_ms) and token.expires_ms <= self._wall() * 1000
+        return bool(token.expires_ms) and token.expires_ms <= self._wall_clock() * 1000
 
     @contextlib.contextmanager
     def on_token_invalid(self, access: Access, end: Callable[[], object]) -> Iterator[None]:
@@ -200,7 +204,8 @@ class Authorizer:
             self._schedule_recheck()
 
     def _find(self, name: str) -> Token | None:
-        return self._own if self._own is not None and name == self._own.name else self._registry.store.token(name)
+        local = self._local_token
+        return local if local is not None and name == local.name else self._registry.store.token(name)
 
     def _verify(self, name: str, secret: str) -> Token | None:
         token = self._find(name)
@@ -215,7 +220,7 @@ class Authorizer:
             Unauthorized: the token is invalid.
             Unavailable: this node cannot catch up with the leader.
         """
-        # a node's own token (NAME@NODE) is never created elsewhere
+        # a node's local token (NAME@NODE) is never created elsewhere
         if "@" not in name and not await self._wait_for_catch_up():
             raise Unavailable("cannot verify the token: this node is not in sync with a leader; try another node")
         if (token := self._verify(name, secret)) is None:
@@ -231,10 +236,8 @@ class Authorizer:
     async def _catch_up(self) -> bool:
         loop = asyncio.get_running_loop()
         await asyncio.sleep(max(0.0, self._caught_up_at + CATCH_UP_INTERVAL_S - loop.time()))
-        self._pending_catch_up, self._caught_up_at = (
-            None,
-            loop.time(),
-        )  # later callers need a new barrier
+        self._pending_catch_up = None  # later callers need a new barrier
+        self._caught_up_at = loop.time()
         try:
             async with asyncio.timeout(limits.TOKEN_CATCH_UP_S_MAX):
                 await self._registry.tokens()
@@ -251,33 +254,33 @@ class EdgeRegistry(Protocol):
 
 
 class EdgeAuthorizer(Authorizer):
-    """An authorizer that checks tokens only while the edge's cluster refuses anonymous reads.
+    """The authorizer of an edge (a read-only replica). It checks tokens only while the cluster refuses anonymous reads.
 
     An edge redirects every other request to a node, so reading is the only permission to inherit.
     """
 
-    def __init__(self, registry: Registry, own: Token | None) -> None:
-        super().__init__(registry, acl.global_access("none"), own)
+    def __init__(self, registry: Registry, local_token: Token | None) -> None:
+        super().__init__(registry, acl.global_access("none"), local_token)
         assert isinstance(registry, EdgeRegistry)
         self._edge: Final[EdgeRegistry] = registry
 
     async def authorize(self, call: Call, endpoint: Endpoint) -> None:
-        """Authorize the request if the cluster is closed. Raises Unauthorized, Forbidden."""
+        """Authorize the request if the cluster requires a token. Raises Unauthorized, Forbidden."""
         if self._edge.token_required:
             await super().authorize(call, endpoint)
 
     def recheck(self, access: Access) -> None:
-        """Also reject a waiting request that was admitted before the cluster closed. Raises Unauthorized."""
+        """Also reject a waiting request that was admitted before tokens were required. Raises Unauthorized."""
         if access is acl.FULL and self._edge.token_required:
             raise Unauthorized("the cluster now requires a token: repeat the request with one")
         super().recheck(access)
 
 
-def make_authorizer(registry: Registry, anonymous: str, own: Token | None) -> Authorizer | None:
+def make_authorizer(registry: Registry, anonymous: str, local_token: Token | None) -> Authorizer | None:
     """Return the authorizer for an anonymous permission, or ``None`` if anonymous requests may do everything."""
     if anonymous == acl.INHERIT:
-        return EdgeAuthorizer(registry, own)
-    return None if anonymous == "operate" else Authorizer(registry, acl.global_access(anonymous), own)
+        return EdgeAuthorizer(registry, local_token)
+    return None if anonymous == "operate" else Authorizer(registry, acl.global_access(anonymous), local_token)
 
 
 _DUMMY_TOKEN: Final = Token("", bytes(32), ())

@@ -1,6 +1,7 @@
-"""Redirect the requests that an edge cannot serve to a node, with 307 (RFC 9110 section 15.4.8).
+"""Redirect the requests that an edge (a read-only replica) cannot serve to a node.
 
 These are all requests that need the ``register`` or ``operate`` permission, and reads of leases, quotas and sessions.
+The status is 307 (RFC 9110 section 15.4.8).
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ def _requiring_state(route: Route, endpoint: Endpoint) -> Endpoint:
         return endpoint
 
     async def handle(call: Call) -> web.StreamResponse:
-        if not call.store.history:
+        if not call.store.history:  # the history ID is empty until the first state arrives
             raise Unavailable("this edge has not received the cluster's state yet; try another edge or a node")
         response: web.StreamResponse = await endpoint.handler(call)
         return response

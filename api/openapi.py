@@ -37,7 +37,7 @@ QUERY_BY_KIND: Final[Mapping[str, tuple[str, ...]]] = {
 """The query parameters that all endpoints of a kind accept."""
 HEADERS: Final[Mapping[str, str]] = {
     "X-Registry-Revision": "The node's current revision",
-    "X-Registry-History": "The ID of the history that the revision belongs to",
+    "X-Registry-History": "The ID of the current sequence of revisions; a restore or recovery starts a new one",
     "X-Registry-Node": "The ID of the responding node",
 }
 

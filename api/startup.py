@@ -1,6 +1,7 @@
 """Reject requests until the node has the cluster's state.
 
-An empty state would make clients believe that their services, keys and tokens do not exist.
+An empty state would make clients believe that their services, keys and tokens do not exist. A node has a state
+once ``store.history``, the ID of the cluster's sequence of revisions, is not empty.
 """
 
 from __future__ import annotations

@@ -64,7 +64,7 @@ async def endpoints(call: Call) -> web.StreamResponse:
 
 async def _response(call: Call, request: _Request) -> web.Response:
     store = call.store
-    if not store.history:
+    if not store.history:  # empty until the node has the cluster's state
         raise Unavailable("this node has no cluster state yet; keep the current endpoints and retry")
     resources = await _resources(store, await _parse_names(call, request.resource_names))
     version = digest(resources)
@@ -75,7 +75,10 @@ async def _response(call: Call, request: _Request) -> web.Response:
 
 
 async def _parse_names(call: Call, names: list[str]) -> dict[ResourceName, str]:
-    """Parse and authorize resource names. Aliases are rejected: each would repeat a large service in the response."""
+    """Parse and authorize resource names.
+
+    Two spellings of one resource are rejected, because each would repeat a large service in the response.
+    """
     resources: dict[ResourceName, str] = {}
     async for position, name in in_slices(enumerate(dict.fromkeys(names))):
         field = f"resource_names[{position}]"

@@ -64,10 +64,12 @@ async def assignment(
     by_id = store.instances(resource.namespace, resource.service)
     records = [by_id[id] for id in store.instance_ids(resource.namespace, resource.service)]
     settings = store.service(resource.namespace, resource.service)
-    publish = settings is not None and settings.spec.publish_not_ready
+    publish_not_ready = settings is not None and settings.spec.publish_not_ready
     by_priority: dict[int, list[object]] = {}
     async for record in in_slices(records):
-        by_priority.setdefault(record.spec.priority, []).extend(map(convert, _endpoints(record, resource, publish)))
+        by_priority.setdefault(record.spec.priority, []).extend(
+            map(convert, _endpoints(record, resource, publish_not_ready))
+        )
     groups: dict[int, list[object]] = {}
     for rank, priority in enumerate(sorted(value for value, members in by_priority.items() if members)):
         groups.setdefault(min(rank, _PRIORITIES_MAX - 1), []).extend(by_priority[priority])
@@ -75,11 +77,11 @@ async def assignment(
     return {"@type": TYPE, "cluster_name": name, "endpoints": endpoint_groups}
 
 
-def _endpoints(record: InstanceRecord, resource: ResourceName, publish: bool) -> list[dict[str, Any]]:
+def _endpoints(record: InstanceRecord, resource: ResourceName, publish_not_ready: bool) -> list[dict[str, Any]]:
     port = _port(record.spec.ports, resource)
     if port is None:
         return []
-    health = "HEALTHY" if publish and record.spec.status == "not_ready" else _HEALTH[record.spec.status]
+    health = "HEALTHY" if publish_not_ready and record.spec.status == "not_ready" else _HEALTH[record.spec.status]
     return [_endpoint(record.spec, address, port, health) for address in record.spec.addresses]
 
 

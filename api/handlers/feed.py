@@ -1,4 +1,7 @@
-"""``GET /api/v1/feed``: the change feed for edges, see :mod:`discovery.feed.edge_frames`."""
+"""``GET /api/v1/feed``: the stream of changes that keeps an edge (a read-only replica) up to date.
+
+:mod:`discovery.feed.edge_frames` defines the format.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ ZONE: Final = "X-Registry-Zone"
 async def get(call: Call) -> web.StreamResponse:
     """Get the current state as a file or, with ``since``, stream all later changes. For edges."""
     since = call.number("since")
-    if not call.store.history:
+    if not call.store.history:  # empty until the node has the cluster's state
         raise Unavailable("the cluster has not formed yet")
     if since is None:
         return await _send_state(call)

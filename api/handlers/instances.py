@@ -90,7 +90,7 @@ async def put(call: Call) -> web.StreamResponse:
             if_revision=call.number("if_revision"),
         )
     )
-    # with an idempotency key, the result may be an old one
+    # With an idempotency key, the result may be that of an earlier request, so the lease may not have its full TTL.
     renewed = not registration.join and not call.has_idempotency_key
     return await call.write_response(
         result, 201 if result.created else 200, await _view_after_write(call, result, renewed)
@@ -293,7 +293,10 @@ def _full_name(record: InstanceRecord) -> str:
 
 
 def _all_after(call: Call, store: Store, after: str | None) -> Iterator[InstanceRecord | None]:
-    """Yield the instances after ``namespace/service/id`` in order; ``None`` for a service or removed instance."""
+    """Yield the instances after ``namespace/service/id`` in order.
+
+    Each service and each removed instance yields ``None``, which counts as a scanned item.
+    """
     parts = [*(after or "").split("/", 2), "", ""]
     start = (parts[0], parts[1], parts[2])
     for namespace in store.namespaces():
@@ -358,7 +361,7 @@ async def _instance_views(call: Call, records: Sequence[InstanceRecord]) -> list
     zone = call.app.zone
     items: list[views.InstanceView] = []
     for start in range(0, len(records), SLICE):
-        if len(records) > 1:  # the read of a single instance is urgent
+        if len(records) > 1:  # a read of one instance must not wait for the read budget
             await read_budget.checkpoint()
         items += [
             views.instance(record, leases.get(record.lease), remaining.get(record.lease), zone)

@@ -57,7 +57,7 @@ async def _cluster_response(call: Call) -> web.StreamResponse:
 def _raft(field: str, value: object) -> str:
     raft = codec.text(field, value)
     if not _can_be_dialed(raft):
-        codec.reject(field, f"{PEER_RULE} that the other members can dial", raft)
+        codec.reject(field, f"{PEER_RULE}, an address that the other members can connect to", raft)
     return raft
 
 

@@ -125,7 +125,7 @@ async def healthz(call: Call) -> web.Response:
 
 
 async def readyz(call: Call) -> web.Response:
-    """Check readiness: 200, or 503 with the reasons. ``?for=dns|reads|writes`` checks one function."""
+    """Check readiness: 200, or 503 with the reasons. ``?for=dns|reads|writes`` checks only that kind of request."""
     area = dict(part.partition("=")[::2] for part in call.raw_query.split("&")).get("for")
     if area is not None and area not in READY_FOR:
         codec.reject("for", f"must be one of {', '.join(READY_FOR)}", area)
@@ -153,7 +153,10 @@ def _client(call: Call) -> str:
 
 
 def _resource_of(call: Call, name: str) -> AccessTarget:
-    """Return the service or namespace that a DNS name reveals. Any other name could reveal everything."""
+    """Return the service or namespace that the client must be allowed to read to resolve ``name``.
+
+    A name outside ``svc.ZONE``, or one with escapes, could reveal any service, so it requires access to everything.
+    """
     text, suffix = codec.ascii_lower(name).removesuffix("."), f".svc.{call.app.zone.lower()}"
     if not text.endswith(suffix) or "\\" in text or not text.isascii():
         return EVERYTHING

@@ -33,7 +33,7 @@ async def targets(call: Call) -> web.StreamResponse:
     namespace = None if namespace is None else requests.label("namespace", namespace)
     service = None if service is None else requests.label("service", service)
     store = call.store
-    if not store.history:
+    if not store.history:  # empty until the node has the cluster's state
         raise Unavailable("this node has no cluster state yet; keep the current targets and retry")
     revision, index = store.revision, index_of(store, topics.events(call))
     matches = instances.apply_filters(call, _records(call, store, namespace, service))

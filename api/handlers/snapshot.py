@@ -81,7 +81,7 @@ def _next(chunks: Iterator[bytes]) -> bytes:
 
 
 async def put(call: Call) -> web.StreamResponse:
-    """Restore a backup under a new history. 409 unless the cluster is empty or ``force`` is set."""
+    """Restore a backup and start a new revision history. 409 unless the cluster is empty or ``force`` is set."""
     if call.app.restoring:
         raise Overloaded("another restore is in progress on this node")
     call.app.restoring = True
@@ -115,10 +115,10 @@ class _Restore:
         With an idempotency key, a non-empty cluster is no immediate error: an earlier attempt may have filled it.
         """
         await self._call.registry.barrier()
-        occupied = None if self._force else self._call.store.occupied()
-        if occupied is not None and self._key is None:
-            raise Conflict(occupied.detail)
-        self._staging = occupied is None
+        not_empty = None if self._force else self._call.store.occupied()
+        if not_empty is not None and self._key is None:
+            raise Conflict(not_empty.detail)
+        self._staging = not_empty is None
         head = await self._stage_body()
         result = await self._switch(head)
         body = {

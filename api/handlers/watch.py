@@ -111,7 +111,7 @@ def _since(call: Call) -> int | None:
 def _check_resumable(call: Call, since: int | None) -> None:
     """Check that the watch can start after ``since``. Raises Compacted, Unavailable."""
     store = call.store
-    if not store.history:
+    if not store.history:  # empty until the node has the cluster's state
         raise Unavailable("the cluster has not formed yet")
     _check_history(call)
     if since is not None and since < store.floor:
@@ -121,6 +121,7 @@ def _check_resumable(call: Call, since: int | None) -> None:
 
 
 def _check_history(call: Call) -> None:
+    """Raise Compacted if ``?history=`` names another sequence of revisions, such as the one before a restore."""
     requested, history = call.option("history"), call.store.history
     if requested is not None and history and requested != history:
         raise Compacted(f"history {codec.excerpt(requested)} was replaced by {history}; read the state again")

@@ -1,7 +1,7 @@
 """Spread a burst of read requests over several iterations of the event loop.
 
-A request is parsed, routed and authorized before it reaches the read budget. For thousands that arrive together, that
-alone would stall the loop. Reads are therefore recognized by their first bytes and held back unparsed.
+A request is parsed, routed and authorized before it reaches :mod:`.read_budget`. For thousands that arrive together,
+that alone would stall the loop. Reads are therefore recognized by their first bytes and held back unparsed.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Arrivals:
 
     def __init__(self) -> None:
         self.held: Final[dict[Parser, bytes]] = {}
-        self._count = 0  # reset only after it reaches the limit, which saves most reads a callback
+        self._count = 0  # reads parsed since the last reset; reset only at the limit, so most reads schedule nothing
 
     def feed(self, parser: Parser, data: bytes) -> None:
         """Pass ``data`` to ``parser``, now or in a later iteration, after any bytes already held for it."""

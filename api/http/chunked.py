@@ -1,4 +1,4 @@
-"""Send large read responses in chunks, within the read budget and at the pace of each client.
+"""Send large read responses in chunks, within :mod:`.read_budget` and at the pace of each client.
 
 A body counts once against ``limits.READ_BODIES_BYTES_MAX``, however many clients receive it. At that limit, stalled
 clients are disconnected. If that frees too little, the new read is rejected before its first byte, so a client that

@@ -22,7 +22,7 @@ from weakref import WeakKeyDictionary
 from discovery import limits
 
 WAKEUPS_PER_ITERATION: Final = 64  # reads that find the time used up keep their place
-REST_ITERATIONS: Final = 8  # without reads after the budget was used up; nearly free when there is nothing else to do
+REST_ITERATIONS: Final = 8  # loop iterations without reads after the budget was used up; short on an idle node
 
 
 class Ticket(NamedTuple):
@@ -93,7 +93,10 @@ class Budget:
         self._rest(REST_ITERATIONS if used_up else 0, now + limits.READ_TURN_S_MAX)
 
     def _rest(self, iterations: int, end: float) -> None:
-        """Pause reads for a few short iterations: a heartbeat needs several, and each accepts few connections."""
+        """Pause reads for a few loop iterations, but not beyond ``end``.
+
+        A heartbeat needs several iterations, and one iteration accepts only a few new connections.
+        """
         if iterations and self.now() < end:
             asyncio.get_running_loop().call_soon(self._rest, iterations - 1, end)
         else:

@@ -67,12 +67,12 @@ class RequestGuard:
     Args:
         names: advertised host names in lower case. They are accepted as origins too, because a proxy in front of the
             node may use another port.
-        own: this node's DNS names in lower case.
+        own_names: this node's DNS names in lower case.
     """
 
-    def __init__(self, names: frozenset[str], own: frozenset[str] = frozenset()) -> None:
+    def __init__(self, names: frozenset[str], own_names: frozenset[str] = frozenset()) -> None:
         self._origins: Final = names - {"localhost"}
-        self._names: Final = names | own | {"localhost"}
+        self._names: Final = names | own_names | {"localhost"}
         self._accepted_hosts: set[str] = set()
 
     def check(self, headers: Headers) -> None:

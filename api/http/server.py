@@ -38,7 +38,7 @@ from discovery.raft.protocol.status import CertificateStatus
 
 log: Final = logging.getLogger(__name__)
 
-SWEEP_S: Final = 0.5
+SWEEP_S: Final = 0.5  # interval between timeout checks
 ACCEPTS_PER_ITERATION: Final = 8
 BACKLOG: Final = 1024
 
@@ -407,7 +407,11 @@ class Server(web.Server):
         return True
 
     def _evict_one(self, candidates: dict[Connection, None]) -> bool:
-        """Reject a queued read, else close the oldest with an incomplete head, then body, else an idle one."""
+        """Close one of the connections to make space, and return whether there was one to close.
+
+        The order of preference is: the newest queued read, then the oldest connection with an incomplete head, then
+        with an incomplete body, then an idle one.
+        """
         if (reader := next((c for c in reversed(candidates) if c.queued or c.is_held()), None)) is not None:
             self.refused += 1
             reader.reject(Overloaded("too many connections are waiting for reads; retry later or use another node"))

@@ -35,6 +35,7 @@ class LongPolls:
     def track(self, client: str) -> Iterator[None]:
         """Count one request of ``client`` within the block. Raises Overloaded at a limit."""
         client_count = self._clients.get(client, 0)
+        # The FOLLOWERS limits count clients that wait for changes, not Raft followers.
         if self.count >= limits.FOLLOWERS_MAX or (client and client_count >= limits.FOLLOWERS_PER_CLIENT_MAX):
             self.refused += 1
             raise Overloaded(

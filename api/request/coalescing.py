@@ -1,4 +1,4 @@
-"""Admit reads to the read budget, and build one response for identical reads.
+"""Queue reads for their share of the event loop (the read budget), and build one response for identical reads.
 
 A read joins an identical one that is still queued. The response is then built after both arrived, so it is as fresh as
 a separate one: sharing cannot break read-your-writes or a consistent read.
@@ -27,7 +27,7 @@ from discovery.api.http.server import Connection
 from discovery.registry.waiters import ChangeNotifier
 
 REUSE_S: Final = 0.5  # how long a response may be reused if the revision has not changed
-RELEASE_S: Final = 1.0
+RELEASE_S: Final = 1.0  # after this time, a blocking query that got a shared response stops waiting
 WRITES_PER_ITERATION: Final = 200  # they reach the kernel after the iteration, at about 0.01 ms each
 _QUEUE_TIMEOUT: Final = "timed out waiting for other reads on this node; retry later or use another node"
 
@@ -44,7 +44,12 @@ class ResponseReady(Exception):
 
 
 class Subscriber:
-    """A blocking query that waits for its topic's index to exceed ``index``."""
+    """A blocking query that waits for its topic's index to exceed ``index``.
+
+    Attributes:
+        gone: it has stopped waiting.
+        served: a shared response was written to its connection.
+    """
 
     __slots__ = ("connection", "gone", "index", "served")
 

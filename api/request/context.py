@@ -277,7 +277,7 @@ class Call:
         return self.app.respond(200, body, content_type, headers)
 
     def etag(self, index: int) -> str:
-        """Return the ETag value. History, index and the client's read permissions determine the content."""
+        """Return the ETag value: the history ID, the index and the client's read permissions determine the content."""
         view = self.access.view
         return f"{self.store.history}-{index}-{view}" if view else f"{self.store.history}-{index}"
 

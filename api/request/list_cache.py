@@ -22,7 +22,7 @@ _LEASE: Final = '"lease":{"id":"%s","ttl":%%b,"remaining":%%b}'
 Service = tuple[str, str]
 """Namespace and name."""
 State = tuple[str, int]
-"""A history and the service's index in it. The list is unchanged as long as these are."""
+"""The store's history ID and the revision of the service's last change. Together they identify the list's content."""
 
 
 class CachedList(msgspec.Struct, frozen=True, gc=False):
@@ -66,7 +66,7 @@ class ListCache:
 
     def for_store(self, store: object) -> ListCache:
         """Return the cache, after clearing it if the store was replaced."""
-        # an edge that reloads a corrupt state sees the same revisions with other content
+        # An edge (a read-only replica) that replaces a corrupt state gets other content at the same revisions.
         if self._store() is not store:
             self._store = weakref.ref(store)
             self._entries.clear()

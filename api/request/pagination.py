@@ -16,7 +16,7 @@ from discovery.api.schema.codec import decimal
 _Item = TypeVar("_Item")
 SLICE: Final = 200  # native list items that take about a millisecond to format
 SCAN_STEP: Final = 1_000  # skipped items that take about as long to scan
-CHECKPOINT_ITEMS: Final = 32  # the same for the most expensive items, those of Consul health lists
+CHECKPOINT_ITEMS: Final = 32  # items between budget checks: about a millisecond of Consul health entries
 PAGE_QUERY: Final = frozenset({"limit", "after"})
 
 

@@ -47,7 +47,7 @@ class Endpoint(AccessRule, frozen=True):
         query: the names of its other query parameters.
         body_max: in bytes; 0 if the body must be empty.
         streams_body: the handler reads the body itself, chunk by chunk.
-        topic: for a read, ``def topic(call) -> Topic``, which determines its index.
+        topic: for a read, ``def topic(call) -> Topic``, the part of the state whose last change is its index.
         etag: its responses have an ETag, because they are equal as long as the index is.
         per_client: its responses depend on the client's address and are not shared with other addresses.
         urgent: a cheap read that must work during an overload. It skips the read queue unless a change woke it.

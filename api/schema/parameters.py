@@ -17,16 +17,23 @@ def _number(minimum: int, maximum: int = INTEGER_MAX) -> dict[str, Any]:
     return {"type": "integer", "minimum": minimum, "maximum": maximum}
 
 
+# Both tables map a parameter's name to its JSON Schema and its description.
 QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "after": (_TEXT, "Start after this item; use `next` from the previous page"),
     "client": (_TEXT, "Resolve for this client address, which selects the network (default: the requester)"),
     "consistency": ({"type": "string", "enum": ["stale", "strong"]}, "strong: a linearizable read through the leader"),
-    "detail": ({"type": "string", "maxLength": limits.EVENT_DETAIL_CHARS_MAX}, "Human-readable detail of the reason"),
-    "for": ({"type": "string", "enum": ["dns", "reads", "writes"]}, "Check readiness for this function only"),
+    "detail": (
+        {"type": "string", "maxLength": limits.EVENT_DETAIL_CHARS_MAX},
+        "Free text that is recorded in the deregistration event",
+    ),
+    "for": ({"type": "string", "enum": ["dns", "reads", "writes"]}, "Check readiness only for this kind of request"),
     "force": (_FLAG, "Replace the contents of a cluster that is not empty"),
-    "history": (_TEXT, "Fail with 410 unless this is the current history ID"),
+    "history": (
+        _TEXT,
+        "The X-Registry-History of an earlier response. Fail with 410 if it changed, as after a restore",
+    ),
     "if_revision": (_number(0), "Write only if the resource has this revision; 0: only if it does not exist"),
-    "index": (_number(0), "Block until the index of the resource exceeds this value, or until the wait ends"),
+    "index": (_number(0), "Block until the resource's X-Registry-Index exceeds this value, or `wait` ends"),
     "instances": (_TEXT, "Comma-separated list of SERVICE/ID"),
     "key_prefix": (_TEXT, "Watch the keys with this prefix"),
     "lease": ({"type": "string", "pattern": LEASE_PATTERN}, "The lease that the instance or key is attached to"),
@@ -38,7 +45,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "prefix": (_FLAG, "Apply to all keys that start with the given key"),
     "reason": (
         {"type": "string", "enum": ["deregistered", "drained", "container_died", "check_failed"]},
-        "The kind of event to record",
+        "Why the instance is deregistered; recorded as the kind of the event",
     ),
     "service": (LABEL_SCHEMA, "Only this service"),
     "since": (_number(0), "Only changes after this revision"),
@@ -46,7 +53,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "tag": ({"type": "array", "items": {"type": "string"}}, "Only instances with all of these tags"),
     "type": ({"type": "string", "pattern": "^[A-Za-z][A-Za-z0-9]{0,9}$"}, "The DNS record type (default A)"),
     "visible": ({"type": "string", "enum": ["cluster"]}, "Wait until DNS serves the change on every live node"),
-    "wait": ({"type": "string", "pattern": DURATION_PATTERN}, "How long to block with index (default 60s, up to 10m)"),
+    "wait": ({"type": "string", "pattern": DURATION_PATTERN}, "How long `index` blocks (default 60s, up to 10m)"),
 }
 PATH: Final[dict[str, tuple[Schema, str]]] = {
     "namespace": (LABEL_SCHEMA, "An RFC 1123 label, converted to lower case"),

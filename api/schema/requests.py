@@ -141,13 +141,19 @@ SERVICE: Final = Body(
         "default_ttl": Field(nullable(LEASE_TTL), "Lease TTL for registrations without one"),
         "publish_not_ready": Field(FLAG),
         "min_healthy": Field(nullable(FRACTION), "Eviction brake: the fraction of ready instances to keep"),
-        "brake_timeout": Field(nullable(DURATION), "How long the brake holds, 1 s to 1 h (default 5 min)"),
+        "brake_timeout": Field(nullable(DURATION), "How long min_healthy delays evictions, 1 s to 1 h (default 5 min)"),
     }
 )
 
 
 class Registration(msgspec.Struct, frozen=True):
-    """A parsed registration: the instance and its requested lease (see :class:`discovery.command.Register`)."""
+    """A parsed registration: the instance and its requested lease (see :class:`discovery.command.Register`).
+
+    Args:
+        status_given: the request has a status, which replaces that of an existing instance.
+        ttl_given: ``ttl_ms`` applies even if it is ``None``; otherwise the default TTL does.
+        join: the ID of an existing lease to attach to, or 0.
+    """
 
     instance: Instance
     status_given: bool

@@ -19,7 +19,7 @@ class Namespaces(TypedDict):
 
 
 class ServiceCount(TypedDict):
-    """A service in a list, with its instance counts."""
+    """A service in a list, with its instance counts. ``braked`` counts expired instances kept by ``min_healthy``."""
 
     name: str
     instances: int
@@ -160,7 +160,7 @@ Role = Literal["leader", "follower", "learner"]
 
 
 class Process(TypedDict):
-    """A process of the node: how often it was started, and the seconds by which its restart is delayed."""
+    """A process of the node. ``starts`` counts its starts, and ``held`` is the delay of its restart in seconds."""
 
     name: str
     starts: int
@@ -168,7 +168,7 @@ class Process(TypedDict):
 
 
 class DnsWorker(TypedDict):
-    """A DNS worker of the node: the revision that it serves, and whether it has every DNS change."""
+    """A DNS worker of the node. It serves ``revision``, and ``in_step`` is true if it has every DNS change."""
 
     worker: int
     revision: int | None
@@ -192,7 +192,11 @@ class Member(TypedDict):
 
 
 class Cluster(TypedDict):
-    """The cluster as the responding node sees it."""
+    """The cluster as the responding node sees it.
+
+    ``history`` identifies the sequence of revisions, ``level`` is the feature level, and ``braked`` counts the expired
+    leases that ``min_healthy`` keeps.
+    """
 
     node: str
     leader: str | None
@@ -224,7 +228,7 @@ class Quotas(TypedDict):
 
 
 class Restored(TypedDict):
-    """The revision and history after a restore."""
+    """The revision after a restore, and the ID of the new sequence of revisions."""
 
     revision: int
     history: str

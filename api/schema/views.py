@@ -98,7 +98,7 @@ def ports(items: Iterable[Port]) -> tuple[PortView, ...]:
 
 
 def lease(id: int, ttl_ms: int, remaining_ms: int | None) -> LeaseView:
-    """Return the view of a lease. An edge may not know the TTL of a lease that has just ended."""
+    """Return the view of a lease. ``ttl_ms`` is 0 if unknown, as on a read-only replica just after the lease ended."""
     return LeaseView(lease_text(id), seconds(ttl_ms or None), seconds(remaining_ms))
 
 
@@ -133,7 +133,7 @@ def instance(record: InstanceRecord, attached_lease: Lease | None, remaining_ms:
     )
 
 
-PPM: Final = 1_000_000
+PPM: Final = 1_000_000  # parts per million
 
 
 class SettingsView(TypedDict):
@@ -151,7 +151,7 @@ class SettingsView(TypedDict):
 
 
 class ServiceView(SettingsView):
-    """A service with its settings and its numbers of instances: all, ready, and held back by the brake."""
+    """A service with its settings and instance counts. ``braked`` counts expired instances kept by ``min_healthy``."""
 
     namespace: str
     name: str
@@ -168,7 +168,7 @@ def service(
 ) -> ServiceView:
     """Return the view of a service, with default settings if it has none.
 
-    ``braked`` is the number of expired instances that the brake holds back.
+    ``braked`` is the number of expired instances that the eviction brake (``min_healthy``) keeps registered.
     """
     spec = Service(namespace, name) if record is None else record.spec
     return {

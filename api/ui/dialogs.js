@@ -9,7 +9,7 @@ const EVENTS = 8;
 
 const CHANGED = "The instance has changed in the meantime, so nothing was done. Review it and try again.";
 
-/** The actions on an instance. `act` makes sure that they do not affect a replacement with the same ID. */
+/** The actions on an instance. `applyAction` makes sure that they do not affect a replacement with the same ID. */
 const ACTIONS = {
   drain: {
     label: "Drain",
@@ -36,7 +36,7 @@ const ACTIONS = {
 };
 
 /** Apply the action to the displayed instance, identified by its lease or, if it has none, by its revision. */
-async function act(action, item) {
+async function applyAction(action, item) {
   const [method, path, body] = action.send(item);
   if (item.lease) return fetchJson(`${path}?lease=${item.lease.id}`, { method, body });
   if (method === "DELETE") return fetchJson(`${path}?if_revision=${item.revision}`, { method });
@@ -144,16 +144,16 @@ export class InstanceDialog {
     setText($("confirm-title"), `${action.label} ${printable(item.id)}?`);
     setText($("confirm-text"), action.text);
     setText($("confirm-error"), "");
-    const confirmButton = button(action.label, () => this.#act(action, item, confirmButton), action.danger);
+    const confirmButton = button(action.label, () => this.#submit(action, item, confirmButton), action.danger);
     $("confirm-actions").replaceChildren($("confirm-cancel"), confirmButton);
     $("confirm").showModal();
     $("confirm-cancel").focus();
   }
 
-  async #act(action, item, confirmButton) {
+  async #submit(action, item, confirmButton) {
     confirmButton.disabled = true;
     try {
-      await act(action, item);
+      await applyAction(action, item);
       $("confirm").close();
       if (action === ACTIONS.remove) this.#dialog.close();
       this.#notify(`${printable(item.id)} ${action.done}.`);

@@ -4,8 +4,8 @@ import { now } from "./api.js";
 import { labelOf, reasonOf } from "./events.js";
 import { count, element, setText, printable, span } from "./text.js";
 
-const LATE = 0.5; // fraction of the TTL; a healthy client has sent two heartbeats by then
-const LAST = 0.2;
+const LATE_FRACTION = 0.5; // of the TTL remains; a healthy client has sent two heartbeats by then
+const CRITICAL_FRACTION = 0.2;
 
 const cell = (name, ...children) => {
   const node = element(`span.${name}`, ...children);
@@ -68,7 +68,7 @@ function fillLease(target, instance) {
   const ttl = instance.lease?.ttl;
   const part = ttl && seconds !== null ? seconds / ttl : null;
   bar.hidden = !ttl;
-  target.dataset.state = part === null ? "unknown" : part < LAST ? "last" : part < LATE ? "late" : "good";
+  target.dataset.state = part === null ? "unknown" : part < CRITICAL_FRACTION ? "last" : part < LATE_FRACTION ? "late" : "good";
   bar.firstChild.style.transform = `scaleX(${part === null ? 1 : Math.max(0, seconds - 1) / ttl})`;
   setText(left, !instance.lease ? "no expiry" : part === null ? "…" : span(Math.ceil(seconds)));
 }

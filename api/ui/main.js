@@ -21,6 +21,7 @@ const LEASES_MAX = 30; // per request, because the names go in the URL
 
 const $ = (id) => document.getElementById(id);
 const view = { selected: "", find: "", show: "all" };
+// The connection to the node. `at` is the time of its last cluster status.
 const link = { live: false, error: null, lastLineAt: performance.now(), at: 0, unreachable: false };
 
 let registry = new Registry();

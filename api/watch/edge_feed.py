@@ -1,7 +1,8 @@
-"""Encode the change feed for edges: feed frames as watch chunks, and complete states as files.
+"""Encode the change feed, the stream that keeps edges (read-only replicas) up to date.
 
-An edge is a watcher of all topics (:mod:`.manager`). Each revision is encoded once for all edges. An edge that does not
-read is skipped, and one that reconnects resumes from the change log.
+Changes are sent as frames in watch chunks, and a complete state as a file. An edge is a watcher of all topics
+(:mod:`.manager`). Each revision is encoded once for all edges. An edge that does not read is skipped, and one that
+reconnects resumes from the change log.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class ClusterView(Protocol):
 
 
 def encode_groups(store: Store, groups: Sequence[Group], format: Format) -> Iterator[Chunk]:
-    """Encode change groups as frames. A group is never split across frames."""
+    """Encode groups, each the changes of one revision, as frames. A group is never split across frames."""
     part: list[Group] = []
     size = 0
     for group in groups:
@@ -66,7 +67,7 @@ class StateFile:
     """A complete state as a file. It is encoded once, at the pace of its fastest reader.
 
     Attributes:
-        history, revision: identify the state.
+        history, revision: the ID of the sequence of revisions and the position in it, which identify the state.
         created_at: monotonic seconds.
         readers: the number of current readers.
     """

@@ -33,7 +33,7 @@ class Format(msgspec.Struct, frozen=True):
     Args:
         sse: Server-Sent Events (WHATWG HTML section 9.2) instead of NDJSON.
         chunked: chunked transfer coding (RFC 9112 section 7.1), which HTTP/1.0 lacks.
-        feed: the binary frames for edges (:mod:`.edge_feed`) instead of lines.
+        feed: the binary frames for read-only replicas (:mod:`.edge_feed`) instead of lines.
     """
 
     sse: bool
@@ -116,9 +116,9 @@ def matches(topic: Topic, change: Change) -> bool:
 
 
 def changes_of_groups(topic: Topic, groups: Iterable[Group]) -> Iterator[_Item]:
-    """Yield (revision, change, more) for each change of the topic. ``more`` is false on the last of a revision.
+    """Yield (revision, change, more) for each change of the topic. A group holds the changes of one revision.
 
-    ``None`` marks a point to pause after many changes were skipped.
+    ``more`` is false on the last change of a revision. ``None`` marks a point to pause after many changes were skipped.
     """
     scanned = 0
     for group in groups:

@@ -3,6 +3,8 @@
 :meth:`WatchGroup.step` does the work in small steps: it encodes the next chunk or writes to the next watcher. A watcher
 with a full send buffer is skipped and catches up from the group's backlog later. The backlog is bounded. A watcher that
 falls behind it resumes from the change log, or is terminated.
+
+A watch group is not a :class:`discovery.model.Group`, which holds the changes of one revision.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ class WatchGroup:
         behind: those of ``watchers`` whose send buffer is full.
         state: the initial state that some watchers are reading.
         quiet_since: when the last chunk was added.
-        tokens: the token table that was last sent to edges.
+        tokens: the token table that was last sent to edges (read-only replicas).
     """
 
     def __init__(self, topic: Topic, format: Format, encode: Encoder, now: Callable[[], float]) -> None:

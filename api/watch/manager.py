@@ -1,5 +1,7 @@
 """All watches of a node: routes each revision to the affected watch groups and runs them in short time slices.
 
+A watch group holds the watchers of one topic in one format. A ``Group`` holds the changes of one revision.
+
 However many clients watch, a slice blocks the event loop for at most ``SLICE_S``. Registrations, heartbeats and Raft
 messages run between slices.
 """
@@ -53,7 +55,7 @@ class WatchManager:
         blocked: watchers whose send buffer is full, oldest first.
         count: the number of watchers.
         ended: the number of ended watches, by reason.
-        files: complete states for edges.
+        files: complete states for edges (read-only replicas).
     """
 
     def __init__(self, node: Node, zone: str, now: Callable[[], float] = time.monotonic) -> None:

@@ -1,8 +1,9 @@
 """One watch: sends the initial state or the missed changes at the client's pace, then every new change.
 
-Nothing is queued for a slow client. It is skipped while its send buffer is full, and then resumes from its group's
-backlog or from the change log, which the node keeps anyway. A client that does not read for too long, or falls behind
-the compaction floor, is terminated. The last line gives the reason and the revision to resume after.
+Nothing is queued for a slow client. It is skipped while its send buffer is full. It then resumes from the backlog that
+it shares with other watchers of the topic (:mod:`.group`), or from the change log, which the node keeps anyway. A
+client that does not read for too long, or whose changes were compacted, is terminated. The last line gives the reason
+and the revision to resume after.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 
 log: Final = logging.getLogger(__name__)
 
-CATCH_UP_GROUPS: Final = 1_024  # revisions sent from the change log before it is read again
+CATCH_UP_REVISIONS: Final = 1_024  # revisions sent from the change log before it is read again
 SLOW: Final = "slow_reader"
 
 
@@ -33,7 +34,7 @@ class Watcher:
 
     Args:
         since: the revision that the client has, or ``None`` to start with the initial state.
-        history: the history ID when the watch started.
+        history: the ID of the sequence of revisions when the watch started. A restore changes it.
 
     Attributes:
         revision: all changes up to this one have been written.
@@ -46,7 +47,7 @@ class Watcher:
         "_history",
         "_joined_at",
         "_manager",
-        "_mid_group",
+        "_mid_revision",
         "_since",
         "_slow",
         "_wakeup",
@@ -65,7 +66,7 @@ class Watcher:
         self._history: Final = history
         self._since = since
         self._wakeup: asyncio.Future[None] | None = None
-        self._mid_group = False
+        self._mid_revision = False
         self._joined_at = 0
         self._slow = False
         self.group: Final = group
@@ -84,7 +85,7 @@ class Watcher:
             self._join()
             await self.sleep()
             await self._catch_up()
-            if self.group.format.feed:  # an edge may also have missed status and token updates
+            if self.group.format.feed:  # an edge (read-only replica) may also have missed status and token updates
                 self._send_synced()
 
     def _send_synced(self) -> None:
@@ -139,7 +140,7 @@ class Watcher:
         """Send the reason as the last message and end the watch."""
         if self.end_reason:
             return
-        log.info("terminating a watch of %s: %s (%s)", " ".join(self.group.topic), reason, detail)
+        log.info("terminating a watch (topic: %s, reason: %s): %s", " ".join(self.group.topic), reason, detail)
         transport = self._connection.transport
         if transport is not None and not transport.is_closing():
             transport.write(self._manager.end_message(self.revision, reason, detail, self.group.format))
@@ -163,7 +164,7 @@ class Watcher:
         transport.write(chunk.data)
         if chunk.complete_revision:
             self.revision = chunk.complete_revision
-        self._mid_group = chunk.complete_revision != chunk.last_revision
+        self._mid_revision = chunk.complete_revision != chunk.last_revision
 
     async def _send_state(self) -> None:
         """Send the initial state in revision order."""
@@ -199,7 +200,7 @@ class Watcher:
                 self.terminate("history", "a new history has started; read the state again")
             elif self.revision < store.floor:
                 self._compacted()
-            elif self._mid_group:
+            elif self._mid_revision:
                 self.terminate(
                     "interrupted", "the client fell behind within a revision; resume after the last complete one"
                 )
@@ -207,7 +208,7 @@ class Watcher:
                 self.revision = store.revision
                 return
             else:
-                await self._send_missed(store.changes_since(self.revision)[:CATCH_UP_GROUPS])
+                await self._send_missed(store.changes_since(self.revision)[:CATCH_UP_REVISIONS])
 
     async def _send_missed(self, groups: list[Group]) -> None:
         watch_group = self.group

@@ -226,8 +226,11 @@ async def test_audit_log_has_operator_requests_and_denials_but_no_secrets(
         await closed.request("GET", f"/v1/kv/x?token=web.{secret}x")
         await closed.request("DELETE", "/api/v1/cluster/members/n9", headers=bearer(f"web.{secret}"))
     assert "operator request: 127.0.0.1 operator@n1 POST /api/v1/tokens: 201" in caplog.messages
-    assert "access denied: 127.0.0.1 web DELETE /api/v1/cluster/members/n9 (2 so far): this token does" in caplog.text
-    assert "access denied: 127.0.0.1 GET /v1/kv/x (1 so far): invalid token" in caplog.text
+    assert (
+        "access denied: 127.0.0.1 web DELETE /api/v1/cluster/members/n9 (denials so far: 2): this token does"
+        in caplog.text
+    )
+    assert "access denied: 127.0.0.1 GET /v1/kv/x (denials so far: 1): invalid token" in caplog.text
     assert secret not in caplog.text
 
 

@@ -49,7 +49,7 @@ def _small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(encoding, "STEP", 4)
     monkeypatch.setattr(encoding, "SCAN_STEP", 5)
     monkeypatch.setattr(encoding, "SORT_STEP", 3)
-    monkeypatch.setattr(watcher, "CATCH_UP_GROUPS", 5)
+    monkeypatch.setattr(watcher, "CATCH_UP_REVISIONS", 5)
     monkeypatch.setattr(manager, "STEPS_PER_SLICE", 1)
     monkeypatch.setattr(manager, "TICK_S", 3_600)  # Node.tick replaces the timer
     monkeypatch.setattr(initial_state, "LARGE_ENTRIES", 2)
