@@ -18,6 +18,7 @@ from typing import Any, Final, NoReturn
 import msgspec
 
 from discovery import limits
+from discovery.core.failure_text import reword
 from discovery.errors import FieldError, InvalidInput
 
 EXCERPT_CHARS_MAX: Final = 100
@@ -64,7 +65,8 @@ def reject(field: str, rule: str, value: object = None) -> NoReturn:
 
 def reject_all(errors: Iterable[FieldError]) -> None:
     """Raise :class:`InvalidInput` if there are any errors. Its detail is the first one, and the list is truncated."""
-    reported = tuple(islice(errors, limits.PROBLEM_ERRORS_MAX))
+    first = islice(errors, limits.PROBLEM_ERRORS_MAX)
+    reported = tuple(FieldError(error.field, reword(error.rule), error.value) for error in first)
     if reported:
         raise InvalidInput(f"{reported[0].field} {reported[0].rule}", reported)
 

@@ -254,3 +254,9 @@ def test_queries_are_strict(raw: str, field: str, rule: str) -> None:
 def test_query_number_is_decimal_and_in_range(value: str) -> None:
     with pytest.raises(InvalidInput, match="limit must be a whole number 1"):
         codec.decimal("limit", value, 1, 10_000)
+
+
+def test_reject_all_rewords_rules_that_the_state_machine_freezes() -> None:
+    with pytest.raises(InvalidInput, match=r"^checks must probe only addresses of the instance$") as error:
+        codec.reject_all([codec.field_error("checks", "must be of addresses that the instance has", "x")])
+    assert error.value.errors[0] == codec.field_error("checks", "must probe only addresses of the instance", "x")
