@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Cluster, running_cluster
+from harness.cluster.nodes import Cluster, eventually, running_cluster
+from harness.cluster.procfile_cluster import ProcfileCluster
 from harness.containers.agents import ContainerEnv
 
 
@@ -15,6 +17,19 @@ from harness.containers.agents import ContainerEnv
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     with running_cluster(tmp_path) as cluster:
         yield cluster
+
+
+@pytest.fixture(scope="module")
+def procfile_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcfileCluster]:
+    with contextlib.closing(ProcfileCluster(tmp_path_factory.mktemp("run"))) as procfile_cluster:
+        eventually(procfile_cluster.healthy, 60, "a healthy cluster")
+        yield procfile_cluster
+
+
+@pytest.fixture
+def measured(request: pytest.FixtureRequest) -> bool:
+    """Return whether this is a ``long`` variant of the test. Only those apply bounds on speed and memory."""
+    return request.node.get_closest_marker("long") is not None
 
 
 @pytest.fixture

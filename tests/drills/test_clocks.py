@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.checkers.guarantees import ExpiringInstance, GuaranteeChecker
+from harness.checkers.guarantees import BUSY_TTL_S, ExpiringInstance, GuaranteeChecker
 from harness.cluster.clocks import ClockOffset, build
+from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import Cluster, Node, eventually
 from harness.cluster.processes import children
 
@@ -21,7 +22,7 @@ PrintResult = Callable[[str], None]
 Require = Callable[..., str]
 FAKETIME = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1"
 DAY_S = 86_400
-LATE_S_MAX = 5.0  # over ten times the cost of an election: CI only asserts safety and prints the figures
+LATE_S_MAX = 5.0  # over ten times the cost of an election
 
 
 class ClockJumpNode(Node):
@@ -83,14 +84,15 @@ def log_times(node: Node) -> list[datetime]:
 
 
 @pytest.mark.timeout(120)
+@also_measured
 async def test_wall_clock_jumps_cause_no_early_or_late_eviction(
-    cluster_with_offsets: tuple[Cluster, dict[str, ClockOffset]], print_result: PrintResult
+    cluster_with_offsets: tuple[Cluster, dict[str, ClockOffset]], print_result: PrintResult, measured: bool
 ) -> None:
     cluster, offsets = cluster_with_offsets
     leader = await asyncio.to_thread(cluster.leader)
     delays = []
     started = time.monotonic()
-    checker = GuaranteeChecker(cluster, 2.0)
+    checker = GuaranteeChecker(cluster, 2.0 if measured else BUSY_TTL_S)
     async with checker.checking():
         for ahead in (DAY_S, -DAY_S):
             victim = ExpiringInstance(1.0)
@@ -106,7 +108,8 @@ async def test_wall_clock_jumps_cause_no_early_or_late_eviction(
         f"leader's wall clock a day ahead, then behind: evictions were {delays[0]:.2f} and {delays[1]:.2f} s late"
     )
     assert min(delays) > 0, "an instance was evicted before its TTL"
-    assert max(delays) < LATE_S_MAX
+    if measured:
+        assert max(delays) < LATE_S_MAX
     assert times == sorted(times), "log time decreased"
     elapsed = time.monotonic() - started
     assert times[-1] - times[0] < timedelta(seconds=1.25 * elapsed + 1), "a jump moved log time beyond its bound"

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from discovery.drill.report.observations import distribution
+from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import Cluster, eventually
 from harness.containers.agents import ContainerEnv, running_agent
 from harness.containers.engine_api import EngineError
@@ -37,7 +38,8 @@ def watching(
         yield env
 
 
-def test_container_resolves_after_start_and_disappears_after_kill(env: ContainerEnv) -> None:
+@also_measured
+def test_container_resolves_after_start_and_disappears_after_kill(env: ContainerEnv, measured: bool) -> None:
     starts, kills = [], []
     with env.engine.api.listening() as listener:
         for name in ("web0", "web1", "web2"):
@@ -49,8 +51,9 @@ def test_container_resolves_after_start_and_disappears_after_kill(env: Container
             detail = env.wait_for_event(name, "container_died")["detail"]
             assert "137" in detail
             assert name in detail
-    assert statistics.median(starts) <= START_LATENCY_S_MAX
-    assert statistics.median(kills) <= KILL_LATENCY_S_MAX
+    if measured:
+        assert statistics.median(starts) <= START_LATENCY_S_MAX
+        assert statistics.median(kills) <= KILL_LATENCY_S_MAX
 
 
 def test_exit_code_is_reported_in_event(env: ContainerEnv) -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import Cluster, Node, eventually
 from harness.cluster.processes import traced
 
@@ -249,8 +250,9 @@ def test_failed_sync_stops_the_node_and_keeps_acknowledged_writes(
         node.close()
 
 
+@also_measured
 def test_slow_syncs_only_delay_writes(
-    tmp_path: Path, require_root: Require, require_tool: Require, print_result: PrintResult
+    tmp_path: Path, require_root: Require, require_tool: Require, print_result: PrintResult, measured: bool
 ) -> None:
     require_root()
     strace = str(require_tool("strace", "strace"))
@@ -267,7 +269,8 @@ def test_slow_syncs_only_delay_writes(
                 times.append(time.monotonic() - started)
                 assert leader.query("web.default").addresses == ["10.0.0.1"]
         print_result(f"leader with 0.3 s syncs: the slowest write took {max(times):.2f} s")
-        assert max(times) < 5
+        if measured:
+            assert max(times) < 5
         assert leader.request("GET", "cluster").json()["term"] <= term + 1, "leadership must not flap"
     finally:
         cluster.close()

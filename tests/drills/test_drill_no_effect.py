@@ -59,7 +59,7 @@ async def test_scenario_fails_when_its_command_has_no_effect(cluster: Cluster, s
     assert "the fault was not observed" in result.failure
     assert result.timeline is not None
     assert result.timeline.down == {}
-    assert [mark for mark in result.timeline.marks if mark.act] == []
+    assert [mark for mark in result.timeline.marks if mark.is_action] == []
 
 
 async def test_pause_that_ends_by_itself_fails(cluster: Cluster) -> None:

@@ -6,7 +6,6 @@ import json
 import re
 import signal
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,8 @@ import pytest
 
 from harness.checkers.guarantees import drill_leftovers
 from harness.cluster.hosts import RAFT_PORT, Hosts, cluster_on, hosts
+from harness.cluster.light_drill import drill_command
+from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import Cluster, eventually
 from harness.cluster.requirements import require_root, require_tool
 
@@ -42,15 +43,8 @@ class PartitionEnv:
             lines.append(f"heal = '{prefix} nft delete table inet drill'\n")
         self.plan.write_text("".join(lines))
 
-    def drill(self, *arguments: str) -> subprocess.Popen[str]:
-        command = [
-            str(Path(sys.executable).with_name("discovery")),
-            "drill",
-            "partition",
-            "--short",
-            "--yes",
-            *arguments,
-        ]
+    def drill(self, *arguments: str, light: bool = False) -> subprocess.Popen[str]:
+        command = [*drill_command(light=light), "partition", "--short", "--yes", *arguments]
         command += ["--config", str(self.plan), "--server", self.cluster.nodes[0].url]
         return subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
@@ -88,10 +82,11 @@ def read_report(file: Path) -> tuple[dict[str, Any], dict[str, float]]:
 
 
 @pytest.mark.timeout(180)
+@also_measured
 def test_partitioned_leader_is_replaced_and_rejoins(
-    env: PartitionEnv, tmp_path: Path, print_result: PrintResult
+    env: PartitionEnv, tmp_path: Path, print_result: PrintResult, measured: bool
 ) -> None:
-    drill = env.drill("--json", f"{tmp_path}/r.json", "--html", f"{tmp_path}/r.html")
+    drill = env.drill("--json", f"{tmp_path}/r.json", "--html", f"{tmp_path}/r.html", light=not measured)
     out, err = drill.communicate(timeout=150)
     print_result(out.strip())
     assert drill.returncode == 0, err
@@ -105,7 +100,8 @@ def test_partitioned_leader_is_replaced_and_rejoins(
     assert {None, victim} < set(leaders) or len(set(leaders)) > 1, "another node must have become leader"
     assert f"heal {victim}" in marks
     assert report["results"][0]["timeline"]["down"] == {}, "a partition must not count as downtime"
-    assert measures[f"dns_gap.{victim}"] < 10
+    if measured:
+        assert measures[f"dns_gap.{victim}"] < 10
     assert 'role="img"' in (tmp_path / "r.html").read_text()
     assert env.partitioned() == []
     assert drill_leftovers(env.cluster.nodes[0]) == ([], [])

@@ -14,9 +14,10 @@ from discovery.drill.context import SHORT
 from discovery.drill.plan import Plan
 from discovery.drill.report.model import Result
 from discovery.drill.runner import DrillOptions, run_drill
+from harness.cluster.light_drill import WIDE_LIMITS
 from harness.cluster.nodes import Node, eventually, running_cluster
 
-SCALE = replace(SHORT, ttl_s=10.0, mass=30, writes_per_second=10.0)
+SCALE = replace(SHORT, ttl_s=10.0, expiring_ttl_s=4.0, mass=30, writes_per_second=10.0)
 DRILL_PERMISSIONS = ["read:system", "register:drill", "register:key:drill/*"]
 
 
@@ -29,7 +30,7 @@ def single_node(folder: Path, *options: str) -> Iterator[Node]:
 
 
 def drill(node: Node, scenario: str, token: str = "") -> dict[str, Result]:
-    options = DrillOptions([scenario], [node.url], token, Plan(), scale=SCALE)
+    options = DrillOptions([scenario], [node.url], token, Plan(), WIDE_LIMITS, scale=SCALE)
     return {
         result.name: result
         for result in asyncio.run(run_drill(options, lambda _: None, print, asyncio.Event())).results

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import signal
 import time
-from base64 import b64decode
 from collections.abc import Callable
 
 import aiohttp
@@ -13,33 +12,20 @@ import pytest
 
 from discovery.drill.report.observations import distribution
 from discovery.drill.workload import DnsProbe, Instances, Writers, running, session
+from harness.checkers.guarantees import BUSY_TTL_S, HTTP_TIMEOUT, missing_writes, register_all
 from harness.cluster.nodes import Cluster, Node, eventually
 
 PrintResult = Callable[[str], None]
-# Ten times the goals: CI only asserts safety and prints the figures.
+# Ten times the goals. Only the long variants apply them.
 KILL_GAP_S_MAX = 10.0
 PAUSE_GAP_S_MAX = 20.0
 SILENCE_S_MAX = 2.5
 TRANSFER_GAP_S_MAX = 5.0
-READ_TIMEOUT = aiohttp.ClientTimeout(total=60)  # generous, so that a busy host does not fail the test
 
 
 def probes_of(cluster: Cluster, instances: Instances) -> dict[str, DnsProbe]:
     names = [f"svc{number}.default.svc.cluster.local" for number in range(instances.services)]
     return {node.id: DnsProbe(*node.dns, names) for node in cluster}
-
-
-async def missing_writes(http: aiohttp.ClientSession, node: Node, writers: Writers) -> list[str]:
-    """Return the acknowledged keys that are missing or have the wrong value on a node."""
-    values: dict[str, bytes] = {}
-    query = {"prefix": "true", "limit": "5000"}
-    while True:
-        async with http.get(f"{node.url}/api/v1/kv/{writers.prefix}/", params=query, timeout=READ_TIMEOUT) as response:
-            page = await response.json()
-        values |= {item["key"]: b64decode(item["value_base64"]) for item in page["items"]}
-        if "next" not in page:
-            return [key for key, value in writers.acknowledged().items() if values.get(key) != value]
-        query["after"] = page["next"]
 
 
 async def until(condition: Callable[[], bool], what: str, timeout_s: float = 30.0) -> None:
@@ -56,7 +42,7 @@ async def applied_everywhere(http: aiohttp.ClientSession, cluster: Cluster) -> N
     async def revisions() -> set[str]:
         values = set()
         for node in cluster:
-            async with http.get(f"{node.url}/api/v1/namespaces?consistency=strong", timeout=READ_TIMEOUT) as response:
+            async with http.get(f"{node.url}/api/v1/namespaces?consistency=strong", timeout=HTTP_TIMEOUT) as response:
                 values.add(response.headers["X-Registry-Revision"] if response.status == 200 else "none")
         return values
 
@@ -69,14 +55,14 @@ async def applied_everywhere(http: aiohttp.ClientSession, cluster: Cluster) -> N
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("rounds", [3, pytest.param(50, marks=pytest.mark.long)])
 async def test_leader_kills_lose_no_write_instance_or_dns_answer(
-    cluster: Cluster, rounds: int, print_result: PrintResult
+    cluster: Cluster, rounds: int, print_result: PrintResult, measured: bool
 ) -> None:
-    writers = Writers(cluster.urls)
-    instances = Instances(cluster.urls, ttl_s=6.0)  # on a busy host, a client needs two attempts to find the next node
+    writers = Writers(cluster.urls, 100 if measured else 40)
+    instances = Instances(cluster.urls, 100 if measured else 20, ttl_s=BUSY_TTL_S)
     probes = probes_of(cluster, instances)
     gaps, silences = [], []
     async with session() as http:
-        await instances.register(http)
+        await register_all(instances, http)
         async with running(writers.run(http), instances.run(http), *(probe.run() for probe in probes.values())):
             started = time.monotonic()
             await until(lambda: len(writers.acknowledged()) > 50, "50 writes")
@@ -113,21 +99,22 @@ async def test_leader_kills_lose_no_write_instance_or_dns_answer(
             )
             assert not wrong, f"{name} omitted live instances: {wrong[:2]}"
     assert not instances.re_registered, "a live instance was evicted"
-    assert max(gaps) < KILL_GAP_S_MAX
-    assert max(silences) < SILENCE_S_MAX
+    if measured:
+        assert max(gaps) < KILL_GAP_S_MAX
+        assert max(silences) < SILENCE_S_MAX
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("rounds", [2, pytest.param(15, marks=pytest.mark.long)])
 async def test_dns_keeps_answering_when_the_node_process_is_killed(
-    cluster: Cluster, rounds: int, print_result: PrintResult
+    cluster: Cluster, rounds: int, print_result: PrintResult, measured: bool
 ) -> None:
     # The supervisor holds the HTTP port while the node process is down, so clients wait there. Hence the long TTL.
-    instances = Instances(cluster.urls, ttl_s=12.0)
+    instances = Instances(cluster.urls, 100 if measured else 20, ttl_s=12.0)
     probes = probes_of(cluster, instances)
     silences, unanswered = [], 0
     async with session() as http:
-        await instances.register(http)
+        await register_all(instances, http)
         async with running(instances.run(http), *(probe.run() for probe in probes.values())):
             await until(lambda: all(len(probe.replies) == instances.services for probe in probes.values()), "answers")
             for number in range(rounds):
@@ -145,7 +132,8 @@ async def test_dns_keeps_answering_when_the_node_process_is_killed(
     print_result(f"node process killed: {unanswered} unanswered queries on that node")
     print_result(f"longest DNS silence of that node, queried every 20 ms: {distribution(silences)}")
     assert not instances.re_registered, "a live instance was evicted"
-    assert max(silences) < SILENCE_S_MAX
+    if measured:
+        assert max(silences) < SILENCE_S_MAX
 
 
 def _kill_node_process(node: Node) -> None:
@@ -221,17 +209,17 @@ async def test_leases_restart_with_their_full_ttl_after_all_nodes_are_killed(clu
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("rounds", [1, pytest.param(20, marks=pytest.mark.long)])
 async def test_paused_leader_evicts_no_live_instance_and_acknowledges_nothing(
-    cluster: Cluster, rounds: int, print_result: PrintResult
+    cluster: Cluster, rounds: int, print_result: PrintResult, measured: bool
 ) -> None:
     gaps = []
     async with session() as http:
-        instances = Instances(cluster.urls)
-        await instances.register(http)
-        writers = Writers(cluster.urls, prefix="paused")
+        instances = Instances(cluster.urls) if measured else Instances(cluster.urls, 20, ttl_s=BUSY_TTL_S)
+        await register_all(instances, http)
+        writers = Writers(cluster.urls, 100 if measured else 40, prefix="paused")
         async with running(instances.run(http), writers.run(http)):
             await until(lambda: len(writers.acknowledged()) > 50, "50 writes")
             for number in range(rounds):
-                gaps.append(await _pause(http, cluster, writers, number))
+                gaps.append(await _pause(http, cluster, writers, number, instances.ttl_s + 2))
         await applied_everywhere(http, cluster)
         for node in cluster:
             assert not await missing_writes(http, node, writers)
@@ -239,25 +227,26 @@ async def test_paused_leader_evicts_no_live_instance_and_acknowledges_nothing(
     print_result(f"write gap after SIGSTOP of the leader: {distribution(gaps)}")
     assert not [event for event in events if event["kind"] == "expired" and event["service"] != "ghost"]
     assert not instances.re_registered
-    assert max(gaps) < PAUSE_GAP_S_MAX
+    if measured:
+        assert max(gaps) < PAUSE_GAP_S_MAX
 
 
-async def _pause(http: aiohttp.ClientSession, cluster: Cluster, writers: Writers, number: int) -> float:
-    """Pause the leader for 5 s and return the write gap.
+async def _pause(http: aiohttp.ClientSession, cluster: Cluster, writers: Writers, number: int, pause_s: float) -> float:
+    """Pause the leader for at least ``pause_s`` and return the write gap.
 
     The instance "ghost" sends heartbeats only to the paused leader. They must not be acknowledged after the new leader
     has evicted it.
     """
     leader = await asyncio.to_thread(cluster.leader)
     ghost = f"{leader.url}/api/v1/namespaces/default/services/ghost/instances/g{number}"
-    async with http.put(ghost, json={"address": "10.9.8.7", "ttl": 2}) as response:
+    async with http.put(ghost, json={"address": "10.9.8.7", "ttl": 2}, timeout=HTTP_TIMEOUT) as response:
         assert response.status == 201
     paused_at = time.monotonic()
     leader.signal_processes(signal.SIGSTOP)
     try:
         # these wait in the paused leader's socket
         heartbeats = [asyncio.ensure_future(_heartbeat(http, ghost)) for _ in range(20)]
-        await asyncio.sleep(5.0)
+        await asyncio.sleep(pause_s)
         other = next(node for node in cluster if node is not leader)
         await until(lambda: _expired(other, f"g{number}"), "the eviction of the ghost by the new leader")
     finally:
@@ -275,7 +264,7 @@ def _expired(node: Node, ghost: str) -> bool:
 
 async def _heartbeat(http: aiohttp.ClientSession, url: str) -> int:
     try:
-        async with http.put(url + "/heartbeat", timeout=aiohttp.ClientTimeout(total=15)) as response:
+        async with http.put(url + "/heartbeat", timeout=HTTP_TIMEOUT) as response:
             return response.status
     except (aiohttp.ClientError, TimeoutError, OSError):
         return 0

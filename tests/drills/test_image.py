@@ -19,6 +19,7 @@ import pytest
 
 from harness.cluster.dns_query import query_dns
 from harness.cluster.hosts import in_namespace
+from harness.cluster.light_drill import WIDE_LIMIT_FLAGS
 from harness.cluster.nodes import eventually, request
 from harness.cluster.requirements import require_tool
 from harness.containers import image
@@ -179,7 +180,7 @@ def test_leader_container_kill_loses_no_write_or_answer(
     (command,) = (command for command, _ in documented_commands() if command.startswith(DRILL))
     for node in NODES:  # a drill requires a healthy cluster
         eventually(lambda n=node: deployed.is_healthy(n), TIMEOUT_S, f"{node} to be healthy")  # type: ignore[misc]
-    print_result(deployed.shell(command).strip().replace("\n", "\n    "))
+    print_result(deployed.shell(" ".join([command, *WIDE_LIMIT_FLAGS])).strip().replace("\n", "\n    "))
     report = json.loads((deployed.folder / "drill.json").read_text())
     (result,) = report["results"]
     measures = {measure["key"]: measure["value"] for measure in result["measures"]}

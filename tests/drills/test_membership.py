@@ -15,9 +15,11 @@ from typing import Any
 import pytest
 
 from discovery.drill.workload import Writers, running, session
+from harness.checkers.guarantees import missing_writes, wait_until
+from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import Cluster, Node, eventually
 
-GAP_S_MAX = 10.0  # several times the usual gap: CI only asserts safety and prints the figures
+GAP_S_MAX = 10.0  # several times the usual gap
 PLANNED_GAP_S_MAX = 5.0  # many times the goal for a planned leadership transfer
 PrintResult = Callable[[str], None]
 
@@ -53,23 +55,23 @@ async def under_load(cluster: Cluster, survivors: list[str], act: Callable[[], A
     async with session() as http:
         writers = Writers([node.url for node in cluster.running])
         async with running(writers.run(http)):
-            await asyncio.sleep(0.5)
+            await wait_until(lambda: len(writers.acknowledged()) > 25, "writes before the change")
             start = time.monotonic()
             await act()
-            await asyncio.sleep(0.5)
+            changed = time.monotonic()
+            await wait_until(lambda: writers.acknowledged_since(changed) > 25, "writes after the change")
             end = time.monotonic()
-        acknowledged = writers.acknowledged()
-        assert len(acknowledged) > 50
         for id in survivors:
             node = cluster[id]
             assert node.request("GET", "kv/none?consistency=strong").status == 404
-            for key, value in acknowledged.items():
-                async with http.get(f"{node.url}/api/v1/kv/{key}") as response:
-                    assert (response.status, await response.read()) == (200, value), f"{key} is lost at {id}"
+            assert not await missing_writes(http, node, writers), f"writes are lost at {id}"
         return writers.longest_gap(start, end)
 
 
-async def test_fourth_node_is_added_under_load(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+@also_measured
+async def test_fourth_node_is_added_under_load(
+    cluster: Cluster, capsys: pytest.CaptureFixture[str], measured: bool
+) -> None:
     fourth = new_node(cluster, "n4").start()
     eventually(lambda: "must add this node first" in fourth.log() or "to bootstrap the cluster" in fourth.log(), 30)
 
@@ -81,7 +83,8 @@ async def test_fourth_node_is_added_under_load(cluster: Cluster, capsys: pytest.
     gap = await under_load(cluster, ["n1", "n4"], act)
     with capsys.disabled():
         print(f"\n  add a fourth: write gap {gap:.3f} s")
-    assert gap < GAP_S_MAX
+    if measured:
+        assert gap < GAP_S_MAX
     fourth.wait_ready()
     assert fourth.register("web", "a", "10.0.0.1", ttl=None).status == 201
     eventually(
@@ -92,8 +95,9 @@ async def test_fourth_node_is_added_under_load(cluster: Cluster, capsys: pytest.
     eventually(lambda: fourth.request("PUT", "kv/after", b"1").status == 200, what="a write with three of four")
 
 
+@also_measured
 async def test_dead_node_is_removed_and_wiped_node_is_replaced(
-    cluster: Cluster, capsys: pytest.CaptureFixture[str]
+    cluster: Cluster, capsys: pytest.CaptureFixture[str], measured: bool
 ) -> None:
     leader = cluster.leader()
     dead, other = cluster.followers()
@@ -122,16 +126,18 @@ async def test_dead_node_is_removed_and_wiped_node_is_replaced(
     gap_replacing = await under_load(cluster, [leader.id, dead.id], replace)
     with capsys.disabled():
         print(f"\n  remove a dead node: write gap {gap:.3f} s; replace a wiped node: {gap_replacing:.3f} s")
-    assert max(gap, gap_replacing) < GAP_S_MAX
+    if measured:
+        assert max(gap, gap_replacing) < GAP_S_MAX
     dead.wait_ready()
     assert set(roles(other)) == {"n1", "n2", "n3"}
 
 
-async def test_leadership_transfer_shutdown_and_leader_removal_keep_gaps_short(
-    cluster: Cluster, capsys: pytest.CaptureFixture[str]
+@also_measured
+async def test_leadership_transfer_shutdown_and_leader_removal_under_load(
+    cluster: Cluster, capsys: pytest.CaptureFixture[str], measured: bool
 ) -> None:
     gaps = []
-    for _ in range(3):
+    for _ in range(3 if measured else 1):
         target = cluster.followers()[0]
 
         async def transfer(target: Node = target) -> None:
@@ -160,4 +166,5 @@ async def test_leadership_transfer_shutdown_and_leader_removal_keep_gaps_short(
     with capsys.disabled():
         transfer_gaps = ", ".join(f"{gap:.3f}" for gap in gaps)
         print(f"\n  write gaps: transfer {transfer_gaps} s; SIGTERM {term_gap:.3f} s; removal {removal_gap:.3f} s")
-    assert max(*gaps, term_gap, removal_gap) < PLANNED_GAP_S_MAX
+    if measured:
+        assert max(*gaps, term_gap, removal_gap) < PLANNED_GAP_S_MAX

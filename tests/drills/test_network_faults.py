@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
@@ -11,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from harness.checkers.guarantees import GuaranteeChecker
+from harness.checkers.guarantees import BUSY_TTL_S, TTL_S, GuaranteeChecker
 from harness.cluster.hosts import RAFT_PORT, Hosts, cluster_on, hosts
 from harness.cluster.nodes import Cluster, Node, eventually
 from harness.cluster.requirements import require_root, require_tool
@@ -95,20 +96,23 @@ def long(fault: Fault) -> Any:
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("fault", [loss, link_down, long(resets), long(low_bandwidth), long(small_mtu)])
 async def test_guarantees_hold_under(
-    fault: Fault, networked_cluster: tuple[Hosts, Cluster], print_result: PrintResult
+    fault: Fault, networked_cluster: tuple[Hosts, Cluster], print_result: PrintResult, measured: bool
 ) -> None:
     network, cluster = networked_cluster
     leader = await asyncio.to_thread(cluster.leader, 30)
-    checker = GuaranteeChecker(cluster)
+    checker = GuaranteeChecker(cluster, TTL_S if measured else BUSY_TTL_S)
     large = random.randbytes(40_000)
     async with checker.checking():
         with fault(network, cluster.nodes.index(leader)):
+            ttl_end = time.monotonic() + checker.live_instances.ttl_s
             during_s = await checker.wait_for_writes(20)
             status = await asyncio.to_thread(_put_elsewhere, cluster, leader.id, large)
             await checker.wait_for_writes(20)
             connected = [] if fault in (link_down, resets) else cluster.nodes
             for node in connected:
                 await asyncio.to_thread(_wait_for, node, large)
+            if not measured:  # the longer TTL must not hide an eviction
+                await asyncio.sleep(ttl_end - time.monotonic())
         after_s = await checker.wait_for_writes(20)
     for node in cluster:
         await asyncio.to_thread(_wait_for, node, large)

@@ -74,8 +74,8 @@ def test_a_stopping_leader_carries_100_000_leases_over(cluster: Cluster, tmp_pat
 
 def test_repeated_transfers_evict_only_the_dead_instance(cluster: Cluster) -> None:
     node = cluster.leader()
-    node.register("web", "dead", "10.0.0.1", ttl=4)
-    node.register("web", "live", "10.0.0.2", ttl=4)
+    node.register("web", "dead", "10.0.0.1", ttl=7)
+    node.register("web", "live", "10.0.0.2", ttl=7)
 
     def transfer_and_resolve() -> bool:
         response = node.request("POST", "heartbeats", {"instances": [["default", "web", "live"]]})

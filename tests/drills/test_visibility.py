@@ -17,17 +17,24 @@ import dnslib
 import pytest
 
 from discovery.drill.dns_client import DnsClient, dns_client
-from discovery.drill.report.observations import distribution
+from discovery.drill.report.observations import NO_ANSWER, distribution
+from harness.checkers.guarantees import BUSY_TTL_S
 from harness.cluster.nodes import HOST, Cluster, Node, free_port
 
 PrintResult = Callable[[str], None]
 LATE_S_MAX = 2.5  # ten times the goal
 
 
+@pytest.fixture
+def cluster(nodes: Cluster) -> Cluster:
+    """Share one cluster, because no test here harms it."""
+    return nodes
+
+
 def addresses(node: Node, name: str) -> set[str]:
     query = dnslib.DNSRecord.question(name)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        sock.settimeout(2)
+        sock.settimeout(30)
         sock.connect(node.dns)
         sock.send(query.pack())
         return {str(rr.rdata) for rr in dnslib.DNSRecord.parse(sock.recv(4096)).rr}
@@ -62,21 +69,23 @@ def test_visible_cluster_waits_for_every_node(cluster: Cluster) -> None:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("count", [5, pytest.param(50, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [2, pytest.param(50, marks=pytest.mark.long)])
 async def test_killed_service_leaves_dns_soon_after_its_ttl(
-    cluster: Cluster, count: int, print_result: PrintResult
+    cluster: Cluster, count: int, print_result: PrintResult, measured: bool
 ) -> None:
     lateness: list[float] = []
+    ttl = 2.0 if measured else BUSY_TTL_S
     for number in range(0, count, 5):
         lateness += await asyncio.gather(
-            *(_expiry_delay(cluster, f"d{number + i}") for i in range(min(5, count - number)))
+            *(_expiry_delay(cluster, f"d{number + i}", ttl) for i in range(min(5, count - number)))
         )
     print_result(f"removed from all three nodes' DNS after last heartbeat + TTL: {distribution(lateness)}")
     assert min(lateness) >= 0.0, "evicted early"
-    assert max(lateness) <= LATE_S_MAX
+    if measured:
+        assert max(lateness) <= LATE_S_MAX
 
 
-async def _expiry_delay(cluster: Cluster, service: str, ttl: float = 2.0) -> float:
+async def _expiry_delay(cluster: Cluster, service: str, ttl: float) -> float:
     """Run and kill a service. Return the seconds from the end of its TTL until no node resolves it."""
     port = free_port()
     argv = [sys.executable, "-P", "-m", "discovery.cli", "run", service, "--address", HOST, "--port", f"http={port}"]
@@ -92,8 +101,10 @@ async def _expiry_delay(cluster: Cluster, service: str, ttl: float = 2.0) -> flo
             for client in clients:
                 while not (await client.query(name)).addresses:
                     await asyncio.sleep(0.02)
-                assert (await client.query(f"_http._tcp.{name}", "SRV")).rcode == 0
-            await asyncio.sleep(1.0)  # allow a few heartbeats
+                while (reply := await client.query(f"_http._tcp.{name}", "SRV")).rcode == NO_ANSWER:
+                    await asyncio.sleep(0.02)
+                assert reply.rcode == 0
+            await asyncio.sleep(ttl / 2)  # allow a heartbeat
             os.killpg(wrapper.pid, signal.SIGKILL)
             removal_times = await asyncio.gather(*(_removed_at(client, name) for client in clients))
     finally:

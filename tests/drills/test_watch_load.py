@@ -1,6 +1,7 @@
 """5,000 clients follow one service on one node: how fast a change reaches them, and what that costs.
 
-The goal is a p99 of 250 ms on an idle two-core machine. The test allows ten times that.
+The goal is a p99 of 250 ms on an idle two-core machine. The long variant allows ten times that. The ordinary
+variant uses fewer clients, and only checks that every client receives every change.
 """
 
 from __future__ import annotations
@@ -57,8 +58,8 @@ class Load:
 
 
 @contextmanager
-def load(node: Node, kind: str) -> Iterator[Load]:
-    argv = [sys.executable, "-m", "harness.bench.watch_load", str(node.http_port), str(COUNT), "web", kind]
+def load(node: Node, kind: str, count: int) -> Iterator[Load]:
+    argv = [sys.executable, "-m", "harness.bench.watch_load", str(node.http_port), str(count), "web", kind]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield Load(process)
@@ -115,35 +116,39 @@ def change(node: Node, marker: str) -> int:
 
 
 @pytest.mark.parametrize("kind", ["watch", "blocking", "consul"])
-def test_change_reaches_5000_clients_quickly(node: Node, kind: str, print_result: Callable[[str], None]) -> None:
+@pytest.mark.parametrize("count", [1_000, pytest.param(COUNT, marks=pytest.mark.long)])
+def test_change_reaches_all_clients(
+    node: Node, kind: str, count: int, print_result: Callable[[str], None], measured: bool
+) -> None:
     index = change(node, "first")
     before = memory(node)
-    with load(node, kind) as send_command:
+    with load(node, kind, count) as send_command:
         send_command("connect", index)
-        eventually(lambda: followers(node) == COUNT, 60, "all clients to connect")
-        bytes_each = (memory(node) - before) // COUNT
+        eventually(lambda: followers(node) == count, 60, "all clients to connect")
+        bytes_each = (memory(node) - before) // count
         rounds, cpu_used_s = [], cpu_s(node.node_process())
         with Heartbeats(node) as heartbeats:
-            for number in range(5):
+            for number in range(5 if measured else 2):
                 marker = f"mark-{number}"
                 send_command("expect", marker)
                 heartbeats.measuring, started = True, time.monotonic()
                 change(node, marker)
                 rounds.append(send_command("measure", started))
                 heartbeats.measuring = False
-                eventually(lambda: followers(node) == COUNT, 60, "all clients to wait again")
+                eventually(lambda: followers(node) == count, 60, "all clients to wait again")
         cpu_used_s = (cpu_s(node.node_process()) - cpu_used_s) / len(rounds)
     best = {name: min(result[name] for result in rounds) for name in ("p50", "p99")}
     print_result(
-        f"{COUNT:,} {kind} clients, best of {len(rounds)}: p50 {best['p50']} ms, p99 {best['p99']} ms "
+        f"{count:,} {kind} clients, best of {len(rounds)}: p50 {best['p50']} ms, p99 {best['p99']} ms "
         f"(maximum {max(result['max'] for result in rounds)} ms); {bytes_each / 1024:.1f} KiB each; "
         f"{cpu_used_s * 1000:.0f} ms of CPU per change; slowest of {len(heartbeats.latencies_ms)} concurrent "
         f"heartbeats: {max(heartbeats.latencies_ms, default=0):.0f} ms"
     )
-    assert all((result["count"], result["lost"]) == (COUNT, 0) for result in rounds)
-    assert best["p99"] < GOAL_MS * 10
-    assert bytes_each < BYTES_EACH_MAX
-    assert (
-        not heartbeats.latencies_ms
-        or sorted(heartbeats.latencies_ms)[len(heartbeats.latencies_ms) // 2] < LOOP_STALL_MS * 10
-    )
+    assert all((result["count"], result["lost"]) == (count, 0) for result in rounds)
+    if measured:
+        assert best["p99"] < GOAL_MS * 10
+        assert bytes_each < BYTES_EACH_MAX
+        assert (
+            not heartbeats.latencies_ms
+            or sorted(heartbeats.latencies_ms)[len(heartbeats.latencies_ms) // 2] < LOOP_STALL_MS * 10
+        )

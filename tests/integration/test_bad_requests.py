@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import HOST, Node
 
 PROBLEM = "application/problem+json"
@@ -170,14 +171,16 @@ def revision(node: Node) -> int:
     return int(node.request("GET", "namespaces").headers["x-registry-revision"])
 
 
-def test_malformed_requests_are_rejected_and_change_nothing(node: Node) -> None:
+@also_measured
+def test_malformed_requests_are_rejected_and_change_nothing(node: Node, measured: bool) -> None:
     assert len(REQUESTS) >= 400
     for n in range(2):  # the first round fills the long-lived caches
         assert node.request("PUT", REGISTER, {"Name": "w", "Check": {"CheckID": "c", "TTL": "1h"}}).status == 200
         before, memory = revision(node), memory_kib(node)
         assert not_rejected(node, REQUESTS) == []
         assert revision(node) == before
-        assert n == 0 or memory_kib(node) - memory < GROWTH_KIB_MAX
+        if measured:
+            assert n == 0 or memory_kib(node) - memory < GROWTH_KIB_MAX
 
 
 @pytest.mark.parametrize(

@@ -94,11 +94,12 @@ def test_all_nodes_serve_a_and_srv_records_while_the_command_runs(cluster: Clust
 
 
 def test_heartbeats_keep_the_instance_beyond_its_ttl(cluster: Cluster, run: Run) -> None:
-    run(cluster.urls, "renewed", "sleep", "60", ttl=3)
+    run(cluster.urls, "renewed", "sleep", "60")
     wait_for_dns(cluster, "renewed", True)
-    watched_until = time.monotonic() + 6
+    watched_until = time.monotonic() + 9
     while time.monotonic() < watched_until:
         assert all(resolves(node, "renewed") for node in cluster)
+        time.sleep(0.05)
     assert events(cluster.nodes[0], "renewed") == ["registered"]
 
 
@@ -113,7 +114,7 @@ def test_instance_leaves_dns_when_the_command_exits(cluster: Cluster, run: Run, 
 
 
 def test_instance_expires_after_sigkill_of_wrapper_and_command(cluster: Cluster, run: Run) -> None:
-    process = run(cluster.urls, "killed", "sleep", "60", ttl=3)
+    process = run(cluster.urls, "killed", "sleep", "60")
     wait_for_dns(cluster, "killed", True)
     os.killpg(process.pid, signal.SIGKILL)
     wait_for_dns(cluster, "killed", False)
@@ -143,7 +144,7 @@ def test_sigterm_removes_the_instance_from_dns_before_signaling_the_command(
 
 
 def test_instance_registers_again_after_losing_its_lease(cluster: Cluster, run: Run) -> None:
-    run(cluster.urls, "lost", "sleep", "60", ttl=3)
+    run(cluster.urls, "lost", "sleep", "60")
     wait_for_dns(cluster, "lost", True)
     first = lease(cluster.nodes[0], "lost")
     assert cluster.nodes[0].request("DELETE", f"leases/{first}").status == 204
@@ -153,10 +154,10 @@ def test_instance_registers_again_after_losing_its_lease(cluster: Cluster, run: 
 
 
 def test_successor_with_the_same_id_is_not_deregistered(cluster: Cluster, run: Run) -> None:
-    first = run(cluster.urls, "same", "sleep", "60", ttl=3)
+    first = run(cluster.urls, "same", "sleep", "60")
     wait_for_dns(cluster, "same", True)
     before = lease(cluster.nodes[0], "same")
-    run(cluster.urls, "same", "sleep", "60", ttl=3)
+    run(cluster.urls, "same", "sleep", "60")
     eventually(lambda: lease(cluster.nodes[0], "same") != before, 60, "the successor")
     successor = lease(cluster.nodes[0], "same")
     first.send_signal(signal.SIGTERM)
@@ -167,15 +168,16 @@ def test_successor_with_the_same_id_is_not_deregistered(cluster: Cluster, run: R
 
 def test_command_starts_before_the_cluster_and_survives_a_server_failure(tmp_path: Path, run: Run) -> None:
     cluster = Cluster(tmp_path)
-    process = run(cluster.urls, "early", "sleep", "60", ttl=3)
+    process = run(cluster.urls, "early", "sleep", "60")
     try:
         cluster.start()
         wait_for_dns(cluster, "early", True)
         cluster.leader().kill()
         survivor = cluster.running[0]
-        watched_until = time.monotonic() + 4
+        watched_until = time.monotonic() + 7
         while time.monotonic() < watched_until:
             assert resolves(survivor, "early")
+            time.sleep(0.05)
         assert events(survivor, "early") == ["registered"]
         assert process.poll() is None
     finally:
@@ -186,7 +188,7 @@ def test_command_starts_before_the_cluster_and_survives_a_server_failure(tmp_pat
 def test_instance_registers_again_after_the_cluster_loses_its_data(tmp_path: Path, run: Run) -> None:
     with running_cluster(tmp_path, 1) as cluster:
         [node] = cluster
-        run(cluster.urls, "wiped", "sleep", "60", ttl=3)
+        run(cluster.urls, "wiped", "sleep", "60")
         wait_for_dns(cluster, "wiped", True)
         node.kill()
         shutil.rmtree(node.data)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
 
 
@@ -55,8 +56,8 @@ def test_visible_cluster_waits_for_the_dns_of_every_node(cluster: Cluster, id: s
 
 
 def test_heartbeat_on_any_node_keeps_an_instance_alive(cluster: Cluster) -> None:
-    cluster["n1"].register("roaming", "a", "10.0.0.3", ttl=3)
-    for round in range(50):
+    cluster["n1"].register("roaming", "a", "10.0.0.3", ttl=5)
+    for round in range(75):
         node = cluster.nodes[round % 3]
         path = "namespaces/default/services/roaming/instances/a/heartbeat"
         statuses = eventually(lambda node=node, path=path: {node.request("PUT", path).status} - {503}, what="a leader")
@@ -85,14 +86,16 @@ def seconds_until_write(nodes: list[Node], key: str, timeout_s: float = 30.0) ->
     return time.monotonic() - started
 
 
-def test_leader_kill_loses_nothing_and_writes_resume(own_cluster: Cluster) -> None:
+@also_measured
+def test_leader_kill_loses_nothing_and_writes_resume(own_cluster: Cluster, measured: bool) -> None:
     leader = own_cluster.leader()
     assert leader.register("web", "a", "10.0.0.1", ttl=None).status == 201
     assert leader.request("PUT", "kv/acknowledged", b"yes").status == 200
     leader.kill()
     survivors = own_cluster.running
     gap = seconds_until_write(survivors, "after")
-    assert gap < 10.0  # the distribution is measured by the drill, on a quiet machine
+    if measured:
+        assert gap < 10.0
     assert own_cluster.leader() is not leader
     for node in survivors:
         assert node.query("web.default").addresses == ["10.0.0.1"]
@@ -111,10 +114,10 @@ def test_leader_kill_loses_nothing_and_writes_resume(own_cluster: Cluster) -> No
 def test_failover_does_not_evict_a_live_instance(own_cluster: Cluster) -> None:
     leader = own_cluster.leader()
     follower = own_cluster.followers()[0]
-    follower.register("lively", "a", "10.0.0.1", ttl=3)
+    follower.register("lively", "a", "10.0.0.1", ttl=6)
     leader.kill()
     heartbeat_path = "namespaces/default/services/lively/instances/a/heartbeat"
-    for _ in range(30):
+    for _ in range(70):
         assert follower.query("lively.default").addresses == ["10.0.0.1"]
         follower.request("PUT", heartbeat_path, timeout_s=5)
         time.sleep(0.1)
@@ -135,8 +138,8 @@ def test_acknowledged_writes_survive_kill_9_of_all_nodes(own_cluster: Cluster) -
 def test_without_quorum_writes_fail_and_dns_keeps_answering(own_cluster: Cluster) -> None:
     leader = own_cluster.leader()
     survivor = own_cluster.followers()[0]
-    leader.register("web", "a", "10.0.0.1", ttl=4)
-    ttl_end = time.monotonic() + 5
+    leader.register("web", "a", "10.0.0.1", ttl=7)
+    ttl_end = time.monotonic() + 8
     wait_until_resolved(own_cluster, "web.default", ["10.0.0.1"])
     for node in list(own_cluster.running):
         if node is not survivor:
@@ -148,11 +151,14 @@ def test_without_quorum_writes_fail_and_dns_keeps_answering(own_cluster: Cluster
     assert survivor.request("GET", "/readyz?for=writes").status == 503
 
 
-def test_sigterm_of_the_leader_transfers_leadership(own_cluster: Cluster) -> None:
+@also_measured
+def test_sigterm_of_the_leader_transfers_leadership(own_cluster: Cluster, measured: bool) -> None:
     leader = own_cluster.leader()
     followers = own_cluster.followers()
     assert leader.terminate() == 0
-    assert seconds_until_write(followers, "after") < 10.0
+    gap = seconds_until_write(followers, "after")
+    if measured:
+        assert gap < 10.0
 
 
 def test_wiped_node_is_refused_and_the_others_keep_working(own_cluster: Cluster) -> None:

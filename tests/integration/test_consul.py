@@ -136,7 +136,7 @@ def test_py_consul_client(node: Node, tmp_path: Path) -> None:
 
 
 def test_expired_ttl_check_leaves_dns_until_next_pass(node: Node) -> None:
-    register(node, "expiring", Check={"TTL": "1s", "Status": "passing"})
+    register(node, "expiring", Check={"TTL": "4s", "Status": "passing"})
     assert node.query("expiring.default").addresses == ["10.0.0.7"]
     eventually(lambda: node.query("expiring.default").addresses == [], WAIT_S, "removal from DNS")
     [check] = node.request("GET", "/v1/health/checks/expiring").json()

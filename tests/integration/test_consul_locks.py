@@ -132,7 +132,7 @@ def test_lock_survives_leader_loss_and_is_freed_when_session_expires(tmp_path: P
     with running_cluster(tmp_path) as cluster:
         leader, others = cluster.leader(), cluster.followers()
         holder, successor = session(others[0]), session(others[1])
-        expiring = session(leader, TTL="2s", LockDelay="1s")
+        expiring = session(leader, TTL="5s", LockDelay="1s")
         assert locked(others[0], "lead", holder)
         assert locked(leader, "job", expiring)
         index = int(others[1].request("GET", "/v1/kv/lead").headers["x-consul-index"])

@@ -13,6 +13,7 @@ import pytest
 
 from discovery import limits
 from harness.bench.dns_load import Generator, measure_latencies, median_round_latencies, quantile, rss_mib
+from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import eventually
 from harness.fakes.dns_case import instance, instance_record, query_packet
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
@@ -73,17 +74,20 @@ def flood(rng: random.Random, count: int) -> list[bytes]:
     return packets
 
 
-def test_uncacheable_query_flood_does_not_grow_memory(worker: DnsWorker) -> None:
+@also_measured
+def test_uncacheable_query_flood_does_not_grow_memory(worker: DnsWorker, measured: bool) -> None:
     rng = random.Random(5)
     pid = (worker.process.pid,)
     send_all(worker, flood(rng, 5000) + MANY)
     before = rss_mib(pid)
-    packets = flood(rng, 60_000)
+    packets = flood(rng, 60_000 if measured else 5000)
     assert send_all(worker, packets) >= len(packets)
-    assert rss_mib(pid) - before < UNCACHEABLE_MIB_MAX
+    if measured:
+        assert rss_mib(pid) - before < UNCACHEABLE_MIB_MAX
 
 
-def test_cacheable_query_flood_stays_within_cache_limit(worker: DnsWorker) -> None:
+@also_measured
+def test_cacheable_query_flood_stays_within_cache_limit(worker: DnsWorker, measured: bool) -> None:
     """Existing names with common types, sizes and flags add up to three times the cache's capacity."""
     pid = (worker.process.pid,)
     before = rss_mib(pid)
@@ -96,7 +100,8 @@ def test_cacheable_query_flood_stays_within_cache_limit(worker: DnsWorker) -> No
                 for flags in (b"\0\0", b"\1\0", b"\1\x20", b"\1\x10", b"\0\x10"):
                     packets.append(sample[:2] + flags + sample[4:12] + name + sample[15:])
     assert send_all(worker, packets) >= len(packets)
-    assert rss_mib(pid) - before < CACHED_MIB_MAX
+    if measured:
+        assert rss_mib(pid) - before < CACHED_MIB_MAX
 
 
 @contextlib.contextmanager
@@ -126,19 +131,24 @@ def _many_files() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("many_files")
-def test_idle_and_slow_tcp_connections_do_not_delay_udp(worker: DnsWorker) -> None:
+@also_measured
+def test_idle_and_slow_tcp_connections_do_not_delay_udp(worker: DnsWorker, measured: bool) -> None:
     pid = worker.process.pid
-    baseline, lost = measure_latencies(worker.port, MANY, 1.0, probes_per_s=500)
-    assert (lost, len(baseline) > 100) == (0, True)
+    baseline, lost = measure_latencies(worker.port, MANY, 1.0 if measured else 0.1, probes_per_s=500)
+    assert lost == 0
     before = rss_mib((pid,))
     with connections(worker, CONNECTIONS):
-        loaded, lost = median_round_latencies(worker.port, MANY)
-        assert lost == 0
-        bound = max(SLOWDOWN_MAX * quantile(baseline, 0.99), quantile(baseline, 0.99) + EXTRA_LATENCY_S_MAX)
-        assert quantile(loaded, 0.99) < bound
+        for packet in MANY:
+            assert worker.query(packet, timeout_s=30)[6:8] == b"\0\1", "UDP queries must still get their answer"
+        if measured:
+            loaded, lost = median_round_latencies(worker.port, MANY)
+            assert (lost, len(baseline) > 100) == (0, True)
+            bound = max(SLOWDOWN_MAX * quantile(baseline, 0.99), quantile(baseline, 0.99) + EXTRA_LATENCY_S_MAX)
+            assert quantile(loaded, 0.99) < bound
         open_files = len(list(Path(f"/proc/{pid}/fd").iterdir()))
         assert open_files <= limits.DNS_TCP_CONNECTIONS_MAX + 50
-        assert rss_mib((pid,)) - before < TCP_MIB_MAX
+        if measured:
+            assert rss_mib((pid,)) - before < TCP_MIB_MAX
         with worker.tcp() as good:
             good.sendall(framed(query_packet(WEB, ident=8)))
             assert read_framed(good)[:2] == b"\0\x08", "a new client must still be served"

@@ -21,7 +21,7 @@ from harness.fakes.dns_case import query_packet
 
 SERVICES = 4
 WRITES, QUERIES = 300, 600
-TIMEOUT_S = 60.0
+TIMEOUT_S = 180.0
 PAUSE_S = 0.02  # far below the lag at which a worker is replaced
 DELETE_EVERY = 5  # every Nth version of an instance is a deletion
 

@@ -24,6 +24,7 @@ from discovery.model import Instance
 from discovery.security.tsig_keyfile import Key
 from harness.bench import dns_peers
 from harness.cluster import requirements
+from harness.cluster.measuring import also_measured
 from harness.fakes.dns_case import instance, instance_record, query_packet
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
 
@@ -152,19 +153,20 @@ def require_zone(server: dns_peers.Server) -> None:
 
 
 def wait_until_served(port: int, address: str) -> float:
-    """Wait until the server resolves web-7 to ``address``. Return the seconds that it took, at most 10."""
+    """Wait until the server resolves web-7 to ``address``. Return the seconds that it took, at most 30."""
     started = time.monotonic()
     while True:
         response = dns.query.udp(dns.message.make_query(f"web-7.{WEB}", "A"), "127.0.0.1", 5, port)
         took_s = time.monotonic() - started
         if [str(item) for rrset in response.answer for item in rrset] == [address]:
             return took_s
-        assert took_s < 10, "the secondary did not serve the change in time"
+        assert took_s < 30, "the secondary did not serve the change in time"
         time.sleep(0.01)
 
 
 @pytest.mark.system
-def test_queries_are_served_during_axfr(node: FeedNode, worker: DnsWorker, tmp_path: Path) -> None:
+@also_measured
+def test_queries_are_served_during_axfr(node: FeedNode, worker: DnsWorker, tmp_path: Path, measured: bool) -> None:
     """A transfer of about 39,000 records delays a query by one time slice, not until the transfer ends."""
     node.sync([instance_record(spec) for spec in specs(3000)])
     rows: list[str] = []
@@ -180,7 +182,8 @@ def test_queries_are_served_during_axfr(node: FeedNode, worker: DnsWorker, tmp_p
             waits.append(time.monotonic() - started)
     assert len(rows) > 38_000
     assert len(waits) > 20
-    assert sorted(waits)[len(waits) // 2] < 0.1
+    if measured:
+        assert sorted(waits)[len(waits) // 2] < 0.1
 
 
 @pytest.mark.parametrize("tcp", [False, True], ids=["udp", "tcp"])

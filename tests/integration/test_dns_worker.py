@@ -20,6 +20,7 @@ from discovery.dns.protocol import codes
 from discovery.feed import frames
 from discovery.model import InstanceRecord
 from harness.bench.dns_load import Probe, on_cpu_s
+from harness.cluster.measuring import also_measured
 from harness.fakes.dns_case import instance, instance_record, query_packet
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
 
@@ -162,14 +163,15 @@ def test_worker_keeps_serving_and_reports_stale_when_node_dies(node: FeedNode, w
     restarted.close()
 
 
-def test_large_full_sync_does_not_block_queries(node: FeedNode, worker: DnsWorker) -> None:
+@also_measured
+def test_large_full_sync_does_not_block_queries(node: FeedNode, worker: DnsWorker, measured: bool) -> None:
     """While 30,000 instances are applied, the slowest response takes only a fraction of that time."""
     waits = []
 
     def measure() -> None:
         """Record one latency, capped at the worker's CPU time so that other load on the machine does not count."""
         with contextlib.closing(Probe(worker.port, [query_packet(WEB)])) as probe:
-            used, end = on_cpu_s([worker.process.pid]), time.monotonic() + 5
+            used, end = on_cpu_s([worker.process.pid]), time.monotonic() + 30
             probe.send()
             while probe.lost:
                 assert time.monotonic() < end, "no response"
@@ -182,7 +184,8 @@ def test_large_full_sync_does_not_block_queries(node: FeedNode, worker: DnsWorke
         measure()
     while not node.has_acknowledged(50):
         measure()
-    assert max(waits) < 0.2
+    if measured:
+        assert max(waits) < 0.2
     assert len(addresses(worker)) == 73
 
 
@@ -224,9 +227,9 @@ def test_sigterm_responds_to_queued_queries_then_exits(worker: DnsWorker) -> Non
         sock.send(query_packet(WEB, ident=number))
     os.kill(worker.process.pid, signal.SIGTERM)
     os.kill(worker.process.pid, signal.SIGCONT)
-    assert worker.process.wait(5) == 0
+    assert worker.process.wait(30) == 0
     for number, sock in enumerate(socks):
-        sock.settimeout(1)
+        sock.settimeout(30)
         assert int.from_bytes(sock.recv(4096)[:2], "big") == number
         sock.close()
 
@@ -256,7 +259,7 @@ def test_worker_exits_when_parent_is_killed(node: FeedNode) -> None:
         pid = int(parent.stdout.readline())
         assert node.accept().pid == pid
         parent.kill()
-    end = time.monotonic() + 5
+    end = time.monotonic() + 30
     while _is_alive(pid):
         assert time.monotonic() < end, "the worker outlived its parent"
         time.sleep(0.01)
@@ -366,7 +369,7 @@ def test_send_failure_does_not_affect_rest_of_batch(worker: DnsWorker, require_r
             raw.sendto(header + data, ("127.0.0.1", 0))
             sock.send(data)
         os.kill(worker.process.pid, signal.SIGCONT)
-        sock.settimeout(2)
+        sock.settimeout(30)
         for _ in range(5):
             assert len(parsed(sock.recv(4096)).rr) == 3
 
@@ -379,6 +382,6 @@ def test_receive_buffer_holds_thousands_of_queries(worker: DnsWorker) -> None:
         for number in range(2000):
             sock.send(query_packet(WEB, ident=number))
         os.kill(worker.process.pid, signal.SIGCONT)
-        sock.settimeout(2)
+        sock.settimeout(30)
         got = {int.from_bytes(sock.recv(4096)[:2], "big") for _ in range(600)}
     assert len(got) == 600

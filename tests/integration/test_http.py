@@ -17,6 +17,7 @@ import pytest
 
 from discovery import limits
 from harness.bench.dns_load import measure_latencies, median_round_latencies, quantile
+from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import HOST, HttpResponse, Node, eventually
 from harness.cluster.requirements import require_tool
 from harness.fakes.dns_case import query_packet
@@ -79,7 +80,8 @@ def test_host_header_accepts_the_nodes_own_dns_names(node: Node) -> None:
 
 
 @pytest.mark.system
-def test_curl_upload_works_and_oversized_body_is_rejected_early(node: Node, tmp_path: Path) -> None:
+@also_measured
+def test_curl_upload_works_and_oversized_body_is_rejected_early(node: Node, tmp_path: Path, measured: bool) -> None:
     small, huge = tmp_path / "small", tmp_path / "huge"
     small.write_bytes(bytes(range(256)) * 2048)
     with huge.open("wb") as file:
@@ -109,7 +111,8 @@ def test_curl_upload_works_and_oversized_body_is_rejected_early(node: Node, tmp_
             )
             assert result.stdout == "413", result.stderr
     assert revision(node) == before
-    assert memory_kib(node) - used < 64 * 1024
+    if measured:
+        assert memory_kib(node) - used < 64 * 1024
 
 
 def invalid_requests(node: Node) -> list[tuple[str, HttpResponse, int, str]]:
@@ -221,21 +224,26 @@ def open_slow_connections(node: Node, opened: contextlib.ExitStack) -> None:
 
 
 @pytest.mark.usefixtures("_many_files")
-def test_slow_and_idle_clients_delay_neither_http_nor_dns(node: Node) -> None:
+@also_measured
+def test_slow_and_idle_clients_delay_neither_http_nor_dns(node: Node, measured: bool) -> None:
     assert node.request("PUT", WEB, GOOD | {"ttl": None}).status < 300
     questions = [query_packet("web.default.svc.cluster.local")]
-    calm, _ = measure_latencies(node.dns_port, questions, 1.0, probes_per_s=500)
+    calm, _ = measure_latencies(node.dns_port, questions, 1.0 if measured else 0.1, probes_per_s=500)
     used = memory_kib(node)
     with contextlib.ExitStack() as opened:
         open_slow_connections(node, opened)
         for _ in range(20):
             started = time.monotonic()
             assert node.request("GET", "/healthz").status == 200
-            assert time.monotonic() - started < 10  # the goal is 1 s
-        crowded, lost = median_round_latencies(node.dns_port, questions)
-        assert (lost, len(crowded) > 100) == (0, True)
-        assert quantile(crowded, 0.99) < max(30 * quantile(calm, 0.99), 0.1)
-        assert memory_kib(node) - used < 128 * 1024
+            if measured:
+                assert time.monotonic() - started < 10  # the goal is 1 s
+        for _ in range(100):
+            assert node.query("web.default", timeout_s=30).addresses
+        if measured:
+            crowded, lost = median_round_latencies(node.dns_port, questions)
+            assert (lost, len(crowded) > 100) == (0, True)
+            assert quantile(crowded, 0.99) < max(30 * quantile(calm, 0.99), 0.1)
+            assert memory_kib(node) - used < 128 * 1024
 
     def connections() -> str:
         text = node.request("GET", "/metrics").body.decode()

@@ -18,7 +18,7 @@ from harness.cluster.nodes import Node, eventually
 from harness.fakes.kubernetes import ApiServer, pod
 
 WAIT_S = 30.0
-TTL_S = 1.0
+TTL_S = 5.0
 
 
 @pytest.fixture(scope="module")
@@ -130,7 +130,7 @@ def test_api_server_outage_removes_nothing(node: Node, api: ApiServer, start: St
     api.error_status = 503
     api.end_watches()
     running.wait_for_log("the API server returned 503: unavailable; keeping the last known state")
-    deadline = time.monotonic() + 2.5 * TTL_S
+    deadline = time.monotonic() + TTL_S + 2
     eventually(lambda: time.monotonic() > deadline)  # a lease that was not renewed would have expired by now
     wait_for_dns(node, "stay.default", "10.1.3.7")
     api.put("services", {"metadata": {"name": "other"}, "spec": {"clusterIP": "None"}})

@@ -54,9 +54,7 @@ def cluster(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 
 def fully_connected(cluster: Cluster) -> bool:
     """Return whether every node reports every member as alive."""
-    return all(
-        member["alive"] for node in cluster for member in node.request("GET", "cluster", timeout_s=2).json()["members"]
-    )
+    return all(member["alive"] for node in cluster for member in node.request("GET", "cluster").json()["members"])
 
 
 def write(node: Node, key: str) -> None:
@@ -166,7 +164,7 @@ def test_sighup_loads_a_renewed_certificate_and_rejects_a_mismatched_key(cluster
     before = disconnects(cluster)
     certs(folder, "renew", node.id, "--days", "20")
     supervisor.send_signal(signal.SIGHUP)
-    eventually(lambda: "is in use for new connections" in node.log(), TIMEOUT_S, "the new certificate in use")
+    eventually(lambda: " for new connections, valid until" in node.log(), TIMEOUT_S, "the new certificate in use")
     eventually(lambda: "in 19 days. Replace it before then" in node.log(), TIMEOUT_S, "the expiry warning")
     metrics = node.request("GET", "/metrics").body.decode()
     [expiry] = re.findall(r"^discovery_tls_certificate_expiry_timestamp_seconds\{.*\} (\S+)$", metrics, re.M)
@@ -198,7 +196,7 @@ def test_certificate_of_another_node_exits_with_2_and_names_the_option(folder: P
     node.start()
     assert node.wait_exit() == 2
     assert "--tls-cert: " in node.log()
-    assert "is not for node n2, whose id must be a DNS name in it (it has n1)" in node.log()
+    assert "must list node id n2 as a DNS SAN (it lists n1)" in node.log()
 
 
 def test_certificate_suffices_for_a_non_loopback_raft_address(folder: Path, tmp_path: Path) -> None:

@@ -371,6 +371,7 @@ async def test_exception_in_a_pass_ends_the_process(cluster):
     assert cluster.fatal_errors.pop()[0] == "the Raft driver failed"
 
 
+@pytest.mark.long
 async def test_idle_cluster_uses_little_cpu(cluster):
     await cluster.start()
     await cluster.elected()

@@ -52,7 +52,7 @@ class Fakes:
     def connected(self, peer, incarnation=""):
         self.order.append("connected")
 
-    def disconnected(self, peer, hint):
+    def disconnected(self, peer, closed_by_peer):
         self.order.append("disconnected")
 
     def job_done(self, job, result):
@@ -72,7 +72,7 @@ class Fakes:
 
     # the transport
     def send(self, peer, frames):
-        kinds = messages.FrameDecoder().feed(b"".join(frames))
+        kinds = [frame[4:] for frame in frames]
         self.order += [f"{type(messages.decode(payload)).__name__} to {peer}" for payload in kinds]
         return True
 
@@ -153,7 +153,7 @@ async def test_late_messages_are_dropped_after_a_reconnect(fakes):
     fakes.outputs.append(Output(batch=b"x", late=[("n2", ACK), ("n3", ACK)]))
     fakes.driver.wake()
     await until(lambda: "sync begins" in fakes.order)
-    fakes.driver.disconnected("n2", hint=True)
+    fakes.driver.disconnected("n2", closed_by_peer=True)
     fakes.driver.connected("n2")
     fakes.disk.set()
     await until(lambda: "NextIndex to n3" in fakes.order)

@@ -14,6 +14,7 @@ import pytest
 from discovery.errors import Conflict, NotFound, RegistryError
 from discovery.raft import Raft
 from discovery.raft.protocol.types import Settings
+from harness.cluster.measuring import also_measured
 from harness.fakes.raft_member import ItemsMachine
 from tests.integration.test_raft import Cluster, eventually
 
@@ -95,7 +96,8 @@ async def cluster(tmp_path):
     await instance.close()
 
 
-async def test_added_node_catches_up_and_becomes_a_voter(cluster):
+@also_measured
+async def test_added_node_catches_up_and_becomes_a_voter(cluster, measured):
     await cluster.rafts["n1"].propose(b"before", 30.0)
     cluster.reserve("n4")
     await cluster.start("n4")
@@ -105,7 +107,8 @@ async def test_added_node_catches_up_and_becomes_a_voter(cluster):
         await cluster.wait_for_voter("n4")
         count = len(load.acknowledged)
         await eventually(lambda: len(load.acknowledged) > count + 20)
-    assert load.gap_s < 10.0
+    if measured:
+        assert load.gap_s < 10.0
     assert cluster.rafts["n4"].cluster == cluster.rafts["n1"].cluster
     await cluster.rafts["n4"].read_barrier(30.0)
     assert cluster.machines["n4"].items[0] == b"before"
@@ -130,13 +133,15 @@ async def test_membership_survives_a_restart_of_all_nodes(cluster):
     assert {raft.status().member_role for raft in cluster.rafts.values()} == {"voter"}
 
 
-async def test_member_removed_while_down_learns_of_it_after_a_restart(cluster):
+@also_measured
+async def test_member_removed_while_down_learns_of_it_after_a_restart(cluster, measured):
     await cluster.stop("n3")
     await cluster.elected()
     async with WriteLoad(cluster, "n1", "n2") as load:
         await cluster.admin("n1").remove("n3")
         assert cluster.role("n3", "n1") is None
-    assert load.gap_s < 10.0
+    if measured:
+        assert load.gap_s < 10.0
     await cluster.stop("n2")
     await cluster.start("n2")  # the removal must survive a restart of the remaining members
     await cluster.elected()
@@ -151,7 +156,8 @@ async def test_member_removed_while_down_learns_of_it_after_a_restart(cluster):
     assert cluster.rafts["n1"].status().term == term  # and no longer campaigns
 
 
-async def test_removing_the_leader_transfers_leadership_first(cluster):
+@also_measured
+async def test_removing_the_leader_transfers_leadership_first(cluster, measured):
     leader = await cluster.elected()
     other = await cluster.follower()
     async with WriteLoad(cluster, other) as load:
@@ -159,13 +165,15 @@ async def test_removing_the_leader_transfers_leadership_first(cluster):
         await eventually(lambda: cluster.rafts[leader].status().member_role == "removed")
         count = len(load.acknowledged)
         await eventually(lambda: len(load.acknowledged) > count + 20)
-    assert load.gap_s < 10.0
+    if measured:
+        assert load.gap_s < 10.0
     assert cluster.role(leader, other) is None
     with pytest.raises(NotFound):
         await cluster.admin(other).remove(leader)
 
 
-async def test_wiped_node_counts_only_after_remove_and_add(cluster):
+@also_measured
+async def test_wiped_node_counts_only_after_remove_and_add(cluster, measured):
     wiped = await cluster.follower()
     leader = await cluster.elected()
     async with WriteLoad(cluster, leader) as load:
@@ -178,7 +186,8 @@ async def test_wiped_node_counts_only_after_remove_and_add(cluster):
         await cluster.admin(leader).remove(wiped)
         await cluster.add(wiped, through=leader)
         await cluster.wait_for_voter(wiped)
-    assert load.gap_s < 10.0
+    if measured:
+        assert load.gap_s < 10.0
     await cluster.rafts[wiped].read_barrier(30.0)
 
 
@@ -296,7 +305,8 @@ async def test_learner_that_never_connects_is_harmless_and_removable(cluster):
     assert cluster.role("n9", leader) is None
 
 
-async def test_cluster_grows_from_one_to_three(tmp_path):
+@also_measured
+async def test_cluster_grows_from_one_to_three(tmp_path, measured):
     cluster = GrowingCluster(tmp_path, ids=("n1",))
     await cluster.start()
     await cluster.elected()
@@ -306,7 +316,8 @@ async def test_cluster_grows_from_one_to_three(tmp_path):
             await cluster.start(node)
             await cluster.add(node)
             await cluster.wait_for_voter(node)
-    assert load.gap_s < 10.0
+    if measured:
+        assert load.gap_s < 10.0
     await cluster.stop("n1")
     assert await cluster.elected() in ("n2", "n3")
     await cluster.rafts["n2"].propose(b"without the first", 30.0)
@@ -322,7 +333,8 @@ async def test_removal_that_would_lose_the_quorum_is_rejected(cluster):
     await cluster.admin(alive).remove(dead)
 
 
-async def test_leadership_is_transferred_to_the_requested_member(cluster):
+@also_measured
+async def test_leadership_is_transferred_to_the_requested_member(cluster, measured):
     for _ in range(5):
         target = await cluster.follower()
         async with WriteLoad(cluster, "n1", "n2", "n3") as load:
@@ -331,7 +343,8 @@ async def test_leadership_is_transferred_to_the_requested_member(cluster):
             await cluster.admin("n1").transfer_leadership(target)
             assert cluster.rafts[target].status().role == "leader"
             await asyncio.sleep(0.1)
-        assert load.gap_s < 5.0
+        if measured:
+            assert load.gap_s < 5.0
         print(f"\nwrite gap of a leadership transfer: {load.gap_s * 1000:.0f} ms")
     with pytest.raises(NotFound):
         await cluster.admin("n1").transfer_leadership("n9")

@@ -16,6 +16,8 @@ import time
 
 import pytest
 
+from harness.cluster.measuring import also_measured
+
 IDS = ("n1", "n2", "n3")
 TICKS = os.sysconf("SC_CLK_TCK")
 
@@ -64,7 +66,7 @@ class Member:
         return self.responses[number]
 
     async def status(self):
-        return (await asyncio.wait_for(self.send("status"), 5.0))["status"]
+        return (await asyncio.wait_for(self.send("status"), 30.0))["status"]
 
     async def kill(self):
         self.process.send_signal(signal.SIGKILL)
@@ -118,9 +120,10 @@ def keys(items):
     return [item.split(" ")[0] for item in items]
 
 
-async def test_leader_killed_under_load_loses_no_write(members):
+@also_measured
+async def test_leader_killed_under_load_loses_no_write(members, measured):
     gaps = []
-    for turn in range(4):
+    for turn in range(4 if measured else 2):
         leader = await leader_of(members.values())
         others = [member for member in members.values() if member is not leader]
         for member in others:
@@ -138,7 +141,8 @@ async def test_leader_killed_under_load_loses_no_write(members):
     leader = await leader_of(members.values())
     assert_no_write_lost(members, keys(await items_of(leader)))
     print(f"\nwrite gaps after kill -9 of the leader: {[f'{gap:.3f}' for gap in sorted(gaps)]} s")
-    assert max(gaps) < 8.0
+    if measured:
+        assert max(gaps) < 8.0
 
 
 async def test_all_members_killed_under_load_lose_no_acknowledged_write(members):
@@ -243,19 +247,21 @@ async def items_after(disk):
         return keys(await items_of(await leader_of(members)))
 
 
-async def test_hostile_bytes_close_the_connection_without_using_memory(members):
+@also_measured
+async def test_hostile_bytes_close_the_connection_without_using_memory(members, measured):
     leader = await leader_of(members.values())
     port = leader.sock.getsockname()[1]
     before = leader.memory_mib()
     for payload in hostile():
         assert await response_to(port, payload) == b"", payload[:40]
     idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(200)]
-    assert (await asyncio.wait_for(leader.send("propose", item="alive"), 5.0))["length"] >= 1
+    assert (await asyncio.wait_for(leader.send("propose", item="alive"), 30.0))["length"] >= 1
     for _, writer in idle:
         writer.close()
     growth_mib = leader.memory_mib() - before
     print(f"\nafter hostile bytes: {growth_mib:.1f} MiB more")
-    assert growth_mib < 16
+    if measured:
+        assert growth_mib < 16
     assert not os.path.exists("/tmp/discovery-pickle-ran")
     assert (await leader.status())["ready"]
 

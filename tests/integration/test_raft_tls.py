@@ -52,7 +52,7 @@ def connected(*nodes):
 
 
 def refused(caplog, *fragments):
-    text = "\n".join(line for line in caplog.text.splitlines() if "peer connection refused" in line)
+    text = "\n".join(line for line in caplog.text.splitlines() if "peer connection rejected" in line)
     return all(fragment in text for fragment in fragments)
 
 

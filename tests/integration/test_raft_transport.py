@@ -39,8 +39,8 @@ class Recorder:
     def peer_connected(self, peer, peer_announcement):
         self.events.append(("connected", peer))
 
-    def peer_disconnected(self, peer, hint):
-        self.events.append(("disconnected", peer, hint))
+    def peer_disconnected(self, peer, closed_by_peer):
+        self.events.append(("disconnected", peer, closed_by_peer))
 
     def peer_message(self, peer, message):
         self.events.append(("message", message.id))

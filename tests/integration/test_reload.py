@@ -78,5 +78,5 @@ def test_reload_of_an_invalid_file_logs_the_error_and_changes_nothing(node: Node
         f"SIGHUP: reload failed, keeping the current configuration: {file}: dns.ttl: must be 0..2147483647 (got -1)",
     )
     file.write_text("[dns]\nttl = 5\n")
-    send_sighup(node, "SIGHUP: no option changed; reloading any certificates")
+    send_sighup(node, "SIGHUP: no option changed; reloading TLS certificates, if configured")
     assert {*node.worker_processes(), node.node_process()} == processes

@@ -58,7 +58,7 @@ def test_checked_instance_without_ttl_returns_after_an_outage(node: Node) -> Non
 def test_drain_set_while_run_is_paused_survives_the_lost_lease(node: Node, drain: str, checked: bool) -> None:
     service = f"web-{drain}"
     line = [sys.executable, "-P", "-m", "discovery", "run", service, "--id", "a", "--address", "127.0.0.1"]
-    line += ["--ttl", "3", "--server", node.url, *(["--check-http", f"{node.url}/healthz"] if checked else [])]
+    line += ["--ttl", "6", "--server", node.url, *(["--check-http", f"{node.url}/healthz"] if checked else [])]
     with subprocess.Popen([*line, "--", "sleep", "600"], stdin=subprocess.DEVNULL) as run:
         try:
             eventually(lambda: in_dns(node, service))
@@ -75,7 +75,7 @@ def test_drain_set_while_run_is_paused_survives_the_lost_lease(node: Node, drain
 
 
 async def test_container_agent_keeps_a_drain_across_a_lost_lease(node: Node) -> None:
-    claim = Claim(("default", "container", "a"), "c1", "c1", "1", {"address": "127.0.0.1", "ttl": 3}, "ready")
+    claim = Claim(("default", "container", "a"), "c1", "c1", "1", {"address": "127.0.0.1", "ttl": 6}, "ready")
     async with AsyncClient([node.url]) as registrar:
         with contextlib.closing(BackgroundTasks()) as tasks:
             desk = Reconciler(registrar, "host", Telemetry(), tasks)

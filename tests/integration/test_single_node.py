@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import HOST, Node, eventually
 
 SLACK_S = 0.25  # guarantee 4 in docs/guarantees.md
@@ -66,21 +67,24 @@ def test_hundred_registrations_and_deregistrations_are_each_visible_immediately(
         assert node.query(f"m{number}.many.default").rcode == "NXDOMAIN"
 
 
-def test_instance_without_heartbeats_leaves_dns_after_its_ttl_and_not_before(node: Node) -> None:
-    node.register("mortal", "a", "10.0.0.8", ttl=3)
+@also_measured
+def test_instance_without_heartbeats_leaves_dns_after_its_ttl_and_not_before(node: Node, measured: bool) -> None:
+    node.register("mortal", "a", "10.0.0.8", ttl=5)
     last = time.monotonic()
     assert heartbeat(node, "mortal", "a") == 200
     eventually(lambda: node.query("mortal.default").rcode == "NXDOMAIN", 30, "the eviction")
     lifetime_s = time.monotonic() - last
-    assert 3.0 <= lifetime_s <= 3.0 + 10 * SLACK_S
+    assert lifetime_s >= 5.0, "evicted early"
+    if measured:
+        assert lifetime_s <= 5.0 + 10 * SLACK_S
     events = node.request("GET", "events?namespace=default&service=mortal").json()["events"]
     assert [event["kind"] for event in events] == ["registered", "expired"]
     assert events[-1]["last_heartbeat"] is not None
 
 
 def test_heartbeats_keep_an_instance_beyond_its_ttl(node: Node) -> None:
-    node.register("lively", "a", "10.0.0.9", ttl=3)
-    end = time.monotonic() + 6
+    node.register("lively", "a", "10.0.0.9", ttl=5)
+    end = time.monotonic() + 8
     while time.monotonic() < end:
         assert heartbeat(node, "lively", "a") == 200
         assert node.query("lively.default").addresses == ["10.0.0.9"]

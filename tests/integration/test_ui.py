@@ -19,6 +19,7 @@ from discovery.command import Meta, Register, StartHistory, encode
 from discovery.model import Instance, Port
 from discovery.store import Store
 from discovery.store.snapshot import backup
+from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import Node, eventually
 from harness.cluster.processes import freeze
 from harness.cluster.requirements import require_npm, require_package, require_tool
@@ -123,7 +124,10 @@ def row(page: Any, id: str) -> Any:
     return page.locator(f"#table .row:has(.name:text-is('{id}'))")
 
 
-def test_registration_and_expiry_appear_live_among_10000_instances(large_page: Any, large_node: Node) -> None:
+@also_measured
+def test_registration_and_expiry_appear_live_among_10000_instances(
+    large_page: Any, large_node: Node, measured: bool
+) -> None:
     large_page.evaluate("location.hash = 'default/live'")
     started = time.monotonic()
     large_node.register("live", "live-0", "10.0.0.7", ports={"http": 8080}, ttl=1)
@@ -134,7 +138,8 @@ def test_registration_and_expiry_appear_live_among_10000_instances(large_page: A
     assert [event["kind"] for event in events] == ["registered", "expired"]
     large_page.locator("#events .failure", has_text="live-0 expired").wait_for()
     print(f"seen after {delay_s:.3f} s")
-    assert delay_s < LIVE_S_MAX
+    if measured:
+        assert delay_s < LIVE_S_MAX
     large_node.register("live", "live-0", "10.0.0.7", ttl=None)
     large_page.locator("#table .instance", has_text="no expiry").wait_for()
     large_page.locator("#table .dead").wait_for(state="detached")
@@ -326,8 +331,9 @@ def test_keyboard_navigation(large_page: Any) -> None:
     assert large_page.evaluate("document.activeElement.querySelector('.name').textContent") == "i98"
 
 
-def test_frame_time_stays_low_during_300_changes(large_page: Any, large_node: Node) -> None:
-    """Measured in CPU time, which does not grow on a busy machine."""
+@also_measured
+def test_page_keeps_up_with_300_changes(large_page: Any, large_node: Node, measured: bool) -> None:
+    """The frame time is measured in CPU time, which does not grow on a busy machine."""
     session = large_page.context.new_cdp_session(large_page)
     session.send("Performance.enable", {"timeDomain": "threadTicks"})
 
@@ -349,7 +355,8 @@ def test_frame_time_stays_low_during_300_changes(large_page: Any, large_node: No
     large_page.locator("#services .entry", has_text="burst").locator(".size", has_text="300").wait_for()
     frame_ms = (spent_ms() - before_ms) / large_page.evaluate("window.frames_drawn")
     print(f"{frame_ms:.1f} ms of processor time a frame")
-    assert frame_ms < FRAME_MS_MAX
+    if measured:
+        assert frame_ms < FRAME_MS_MAX
 
 
 def test_hidden_tab_closes_its_watch_and_catches_up(page: Any, node: Node) -> None:

@@ -22,7 +22,7 @@ class RecordingHost:
     def on_connected(self, peer: str) -> None:
         self.streams += 1
 
-    def on_disconnected(self, peer: str, hint: bool) -> None:
+    def on_disconnected(self, peer: str, closed_by_peer: bool) -> None:
         pass
 
     def on_message(self, peer: str, message) -> None:

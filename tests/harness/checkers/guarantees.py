@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from base64 import b64decode
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Final
@@ -20,6 +21,8 @@ from harness.cluster.nodes import Cluster, Node
 TIMEOUT_S: Final = 45.0
 TTL_S: Final = 3.0
 POLL_S: Final = 0.02
+BUSY_TTL_S: Final = 6.0  # with a heartbeat every third of it, an instance survives a stall of 3 s
+HTTP_TIMEOUT: Final = aiohttp.ClientTimeout(total=60)  # the drill's session allows only 1 s to connect
 
 
 async def wait_until(condition: Callable[[], bool], what: str, timeout_s: float = TIMEOUT_S) -> None:
@@ -28,6 +31,31 @@ async def wait_until(condition: Callable[[], bool], what: str, timeout_s: float 
     while not condition():
         assert time.monotonic() < deadline, f"timed out after {timeout_s:g} s waiting for {what}"
         await asyncio.sleep(POLL_S)
+
+
+async def register_all(instances: Instances, http: aiohttp.ClientSession) -> None:
+    """Register the instances, and retry if a request misses the drill's short timeouts on a busy machine."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while True:
+        try:
+            return await instances.register(http)
+        except RuntimeError as error:
+            if not str(error).endswith("status 0") or time.monotonic() > deadline:
+                raise
+        await asyncio.sleep(POLL_S)
+
+
+async def missing_writes(http: aiohttp.ClientSession, node: Node, writers: Writers) -> list[str]:
+    """Return the acknowledged keys that are missing or have the wrong value on a node."""
+    values: dict[str, bytes] = {}
+    query = {"prefix": "true", "limit": "5000"}
+    while True:
+        async with http.get(f"{node.url}/api/v1/kv/{writers.prefix}/", params=query, timeout=HTTP_TIMEOUT) as response:
+            page = await response.json()
+        values |= {item["key"]: b64decode(item["value_base64"]) for item in page["items"]}
+        if "next" not in page:
+            return [key for key, value in writers.acknowledged().items() if values.get(key) != value]
+        query["after"] = page["next"]
 
 
 def drill_leftovers(node: Node) -> tuple[list[str], list[str]]:
@@ -53,7 +81,7 @@ class GuaranteeChecker:
     async def checking(self) -> AsyncIterator[GuaranteeChecker]:
         """Run the clients for the duration of the block, then check the guarantees."""
         async with session() as http:
-            await self.live_instances.register(http)
+            await register_all(self.live_instances, http)
             self.started = time.monotonic()
             clients = [
                 self.writers.run(http),
@@ -89,7 +117,7 @@ class GuaranteeChecker:
         path = f"{node.url}/api/v1/kv/guarantees?prefix=true&consistency=strong&limit=10000"
         deadline = time.monotonic() + TIMEOUT_S
         while True:
-            async with http.get(path) as response:
+            async with http.get(path, timeout=HTTP_TIMEOUT) as response:
                 status, body = response.status, await response.json()
             if status == 200:
                 break

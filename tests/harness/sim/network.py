@@ -84,7 +84,7 @@ class Host(Protocol):
     def on_connected(self, peer: str) -> None:
         """Handle a new stream."""
 
-    def on_disconnected(self, peer: str, hint: bool) -> None:
+    def on_disconnected(self, peer: str, closed_by_peer: bool) -> None:
         """Handle a closed stream."""
 
     def on_message(self, peer: str, message: codec.Message) -> None:

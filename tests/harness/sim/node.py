@@ -189,17 +189,17 @@ class SimNode:
     def on_connected(self, peer: str) -> None:
         self._event(lambda: self._peer_connected(peer))
 
-    def on_disconnected(self, peer: str, hint: bool) -> None:
-        self._event(lambda: self._peer_disconnected(peer, hint))
+    def on_disconnected(self, peer: str, closed_by_peer: bool) -> None:
+        self._event(lambda: self._peer_disconnected(peer, closed_by_peer))
 
     def _peer_connected(self, peer: str) -> None:
         self._epochs[peer] = self._epochs.get(peer, 0) + 1
         self.engine.connected(peer)
 
-    def _peer_disconnected(self, peer: str, hint: bool) -> None:
+    def _peer_disconnected(self, peer: str, closed_by_peer: bool) -> None:
         self._epochs[peer] = self._epochs.get(peer, 0) + 1
         self.raft.rpc.disconnected(peer)
-        self.engine.disconnected(peer, hint)
+        self.engine.disconnected(peer, closed_by_peer)
 
     def on_message(self, peer: str, message: Message) -> None:
         if isinstance(message, AppRequest | AppResponse):

@@ -1,0 +1,108 @@
+"""Steps and checks that the tests of ``docs/recovery.md`` and ``discovery recover`` share."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from typing import Any
+
+from harness.cluster.nodes import Cluster, Node, eventually
+
+COMMAND = [sys.executable, "-P", "-m", "discovery"]
+KEYS = 40
+
+
+def discovery(*arguments: str, server: str = "", code: int = 0) -> str:
+    """Run a ``discovery`` command and return its output."""
+    argv = [sys.executable, "-P", "-m", "discovery", *arguments]
+    env = {"DISCOVERY_SERVER": server, "PATH": "/usr/bin:/bin"}
+    result = subprocess.run(argv, env=env, capture_output=True, text=True, timeout=60, check=False)  # noqa: S603
+    assert result.returncode == code, result.stdout + result.stderr
+    return result.stdout + result.stderr
+
+
+def wait_for_status(node: Node, summary: str, code: int = 0) -> str:
+    """Repeat ``status`` until its summary matches. Nodes and their workers notice a change at different times."""
+    deadline = time.monotonic() + 60
+    while True:
+        try:
+            output = discovery("status", server=node.url, code=code)
+            assert output.splitlines()[-1].startswith(summary), output
+        except AssertionError:
+            if time.monotonic() > deadline:
+                raise
+        else:
+            return output
+
+
+def fill(node: Node) -> None:
+    """Register two instances and write some keys."""
+    assert node.register("web", "web-0", "10.0.0.7", ttl=600, ports={"http": 8080}).status == 201
+    assert node.register("db", "db-0", "10.0.0.8", ttl=None).status == 201
+    for number in range(KEYS):
+        assert node.request("PUT", f"kv/k{number}", str(number).encode()).status == 200
+
+
+def assert_filled(node: Node) -> None:
+    """Check over HTTP and DNS that the node has what :func:`fill` wrote."""
+    items = node.request("GET", "kv/k?prefix=true&consistency=strong").json()["items"]
+    assert len(items) == KEYS
+    eventually(lambda: node.query("web.default").addresses == ["10.0.0.7"], what="web-0 in DNS")
+    assert node.query("db.default").addresses == ["10.0.0.8"]
+    assert "8080" in node.query("_http._tcp.web.default", "SRV").answers[0]
+
+
+def history(node: Node) -> tuple[str, int]:
+    body = node.request("GET", "cluster").json()
+    return body["history"], body["revision"]
+
+
+def members(node: Node) -> dict[str, bool]:
+    """Return whether each member is alive, according to this node."""
+    return {member["id"]: member["alive"] for member in node.request("GET", "cluster").json()["members"]}
+
+
+def wipe(node: Node) -> None:
+    shutil.rmtree(node.data)
+
+
+def recover(node: Node, *options: str, code: int = 0) -> str:
+    argv = [*COMMAND, "recover", "--data-dir", str(node.data), *options]
+    result = subprocess.run(argv, input="y\n", capture_output=True, text=True, timeout=60, check=False)  # noqa: S603
+    assert result.returncode == code, result.stdout + result.stderr
+    return result.stdout + result.stderr
+
+
+def view(node: Node) -> Any:
+    return node.request("GET", "cluster").json()
+
+
+def register(node: Node, service: str, address: str) -> None:
+    eventually(lambda: node.register(service, "0", address, ttl=None).status < 300, what=f"a write at {node.id}")
+
+
+def wait_for_name(node: Node, service: str, address: str) -> None:
+    eventually(lambda: node.query(f"{service}.default").addresses == [address], 60, f"{service} at {node.id}")
+
+
+def wait_until_fenced(node: Node) -> None:
+    eventually(lambda: "is fenced off: `discovery recover`" in node.log(), 60, f"the fencing of {node.id}")
+    assert "discovery members add" in node.log()
+    eventually(lambda: view(node)["leader"] is None)
+    eventually(lambda: b"removed from the cluster" in node.request("GET", "/readyz").body)
+    eventually(lambda: "fenced_by" in (node.data / "identity.json").read_text(), what="the fence on disk")
+
+
+@contextlib.contextmanager
+def running_client(cluster: Cluster) -> Iterator[None]:
+    servers = [f"--server={url}" for url in cluster.urls]
+    argv = [*COMMAND, "run", "web", "--address", "10.0.0.7", *servers, "--", "sleep", "600"]
+    with subprocess.Popen(argv) as client:  # noqa: S603
+        try:
+            yield
+        finally:
+            client.terminate()
