@@ -326,7 +326,7 @@ def _audited(handler: Callable[[Call], Awaitable[web.StreamResponse]]) -> Callab
             outcome = f"{error.status}, {error.detail}"
             raise
         finally:
-            log.info("operator request: %s: %s", _describe(call), outcome)
+            log.info("operator request: %s, result: %s", _describe(call), outcome)
 
     return handle
 

@@ -108,7 +108,9 @@ class StateFile:
         except FileNotFoundError:
             return Metadata(token_required=self._has_token)
         except (OSError, ValueError, msgspec.MsgspecError) as error:
-            logger.warning("cannot read %s, requiring a token until a node answers: %s", self._metadata_path, error)
+            logger.warning(
+                "cannot read %s; rejecting anonymous reads until a node is reached: %s", self._metadata_path, error
+            )
             return Metadata(token_required=True)
 
     async def save(self, replica: Replica) -> None:

@@ -100,9 +100,9 @@ def from_kubeconfig(file: Path) -> ApiConfig:
     """
     try:
         config = json.loads(file.read_text("utf-8"))
-        context = _find_named(config["contexts"], config["current-context"])["context"]
-        cluster = _find_named(config["clusters"], context["cluster"])["cluster"]
-        user = _find_named(config["users"], context["user"])["user"]
+        context = _find_named(config, "context", config["current-context"])
+        cluster = _find_named(config, "cluster", context["cluster"])
+        user = _find_named(config, "user", context["user"])
         return _api_config(cluster, user)
     except (OSError, ValueError, LookupError, TypeError) as error:
         if isinstance(error, KubeconfigError):
@@ -110,10 +110,10 @@ def from_kubeconfig(file: Path) -> ApiConfig:
         raise KubeconfigError(f"{file} is not a valid JSON kubeconfig ({error!r}): {REMEDY}") from error
 
 
-def _find_named(items: list[Any], name: str) -> Any:
-    matches = [item for item in items if item["name"] == name]
+def _find_named(config: Any, kind: str, name: str) -> Any:
+    matches = [item[kind] for item in config[f"{kind}s"] if item["name"] == name]
     if not matches:
-        raise LookupError(f"no entry is named {name!r}")
+        raise LookupError(f"no {kind} is named {name!r}")
     return matches[0]
 
 

@@ -190,7 +190,8 @@ class Evictor:
         """Release parked leases that may or must expire, and propose Unbrake for renewed ones."""
         lessor = self._leadership.lessor
         if lessor.braked:
-            self._brakes.release_due(lessor, self._store().unbraked_leases(), now)
+            releasable = self._store().unbraked_leases()  # still held, but no brake needs them any more
+            self._brakes.release_due(lessor, releasable, now)
         if self._unbraked:
             ids = tuple(self._unbraked)[: limits.EVICTIONS_PER_COMMAND_MAX]
             for id in ids:

@@ -280,7 +280,7 @@ class HeartbeatService:
     def _handle_forwarded(self, peer: str, payload: bytes) -> Awaitable[bytes]:
         """Renew a follower's batch synchronously, so that it keeps its order in the peer's message stream."""
         if not self._leadership.ready:
-            raise NotApplied(f"{self._leadership.node} is not the leader")
+            raise NotApplied(f"cannot renew leases: {self._leadership.node} is not the leader")
         try:
             items = _beats.decode(payload)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:

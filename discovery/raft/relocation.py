@@ -23,7 +23,10 @@ _RETRY_S: Final = 1.0
 
 
 class Relocation:
-    """The updater of this node's address. It also reports ``--peer`` entries to other members that have moved."""
+    """The updater of this node's address.
+
+    It also sends each member that has moved the address that this node's ``--peer`` option lists for it.
+    """
 
     def __init__(self, raft: RaftNode, admin: Admin, members: Membership) -> None:
         self._raft, self._admin, self._members = raft, admin, members

@@ -333,7 +333,7 @@ class Registry:
         try:
             revision, dns = _revisions.decode(payload)
         except msgspec.MsgspecError as error:
-            raise InvalidInput(f"cannot decode visibility request: {error}") from error
+            raise InvalidInput(f"cannot decode a peer's request to confirm that a write is visible: {error}") from error
         return self._visible_here(revision, dns)
 
     async def _visible_here(self, revision: int, dns: int) -> bytes:
@@ -384,7 +384,7 @@ class Registry:
 
     def _handle_remaining(self, peer: str, payload: bytes) -> bytes:
         if not self.lead.ready:
-            raise NotApplied(f"{self.node_id} is not the leader")
+            raise NotApplied(f"cannot read remaining lease TTLs: {self.node_id} is not the leader")
         try:
             ids = _ids.decode(payload)
         except msgspec.MsgspecError as error:

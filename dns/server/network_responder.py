@@ -40,7 +40,7 @@ class NetworkResponder(Responder):
         self._tags: dict[int | bytes, bytes] = {}  # keyed by client address; an IPv4 address may be an integer
         self._by_network = {name: bytes((number,)) for number, name in enumerate(self._networks.names, 1)}
         self._by_tag: dict[bytes, Catalog] = {}
-        self._tag = _NO_NETWORK
+        self._key_prefix = _NO_NETWORK
 
     def install(self, catalog: Catalog) -> None:
         """Serve from ``catalog``, with a filtered view of it for each network."""
@@ -58,7 +58,7 @@ class NetworkResponder(Responder):
         return tag
 
     def _select_network(self, tag: bytes) -> None:
-        self._tag = tag
+        self._key_prefix = tag
         self.catalog = self._by_tag.get(tag)
 
     def _select_client(self, client: bytes) -> None:

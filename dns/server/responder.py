@@ -112,7 +112,7 @@ class Responder:
         self.options = EdnsOptions(settings.node, cookies, wall_clock)
         self._address_of: Callable[[Any], bytes] = packed_address  # returns the packed address of ``_sender``
         self._sender: Any = None  # the current client: a socket address or a slot
-        self._tag = b""  # prefix of cache keys; identifies the client's network
+        self._key_prefix = b""  # prefix of cache keys; identifies the client's network
         self._cache = ResponseCache()
         self._fast_path = FastPath(self._cache)
         self._chaos: dict[Labels, str] = {
@@ -206,7 +206,7 @@ class Responder:
         """Return the response to a datagram, or ``None``. Never raises."""
         self._start_batch()
         body = packet[2:]
-        next_reply = self._cache.ready.get(self._tag + body)
+        next_reply = self._cache.ready.get(self._key_prefix + body)
         try:
             if next_reply is None:
                 reply = self._on_miss(body)
@@ -227,7 +227,7 @@ class Responder:
 
     def _on_exhausted(self, body: bytes) -> bytes:
         """Replace a cache entry that has reached its use limit. Return the response without its ID."""
-        self._cache.remove(self._tag + body)
+        self._cache.remove(self._key_prefix + body)
         return self._on_miss(body)
 
     def _on_miss(self, body: bytes) -> bytes:
@@ -253,7 +253,7 @@ class Responder:
         return b"".join((reply[:_NAME_AT], name, reply[end:])) if has_question else reply
 
     def _from_cache(self, body: bytes) -> bytes:
-        key = self._tag + body
+        key = self._key_prefix + body
         next_reply = self._cache.ready.get(key)
         if next_reply is None:
             return b""
@@ -268,7 +268,7 @@ class Responder:
     def _build_reply(self, body: bytes, end: int) -> bytes:
         if end and self.catalog is not None:
             try:
-                reply = self._fast_path.respond(self.catalog, body, end, self._tag)
+                reply = self._fast_path.respond(self.catalog, body, end, self._key_prefix)
             except Exception:
                 reply = self._internal_error(b"\0\0" + body)[2:]
             if reply is not None:
@@ -324,7 +324,7 @@ class Responder:
         if idle_s is None and self.catalog is not None and is_cacheable(query):
             if response.ede is None:
                 self._fast_path.add_template(packet, query, opt, self._bytes_max(query))
-            self._store(self._tag + packet[2:], response, reply[2:], len(opt))
+            self._store(self._key_prefix + packet[2:], response, reply[2:], len(opt))
         return reply
 
     def resolve_locally(self, query: Query) -> Response:

@@ -85,5 +85,5 @@ def test_invalid_kubeconfig_error_names_the_problem(
 def test_missing_context_error_names_it(tmp_path: Path) -> None:
     file = tmp_path / "config.json"
     file.write_text('{"current-context": "c", "contexts": []}')
-    with pytest.raises(KubeconfigError, match="no entry is named 'c'"):
+    with pytest.raises(KubeconfigError, match="no context is named 'c'"):
         kubeconfig.from_kubeconfig(file)

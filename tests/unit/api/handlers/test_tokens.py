@@ -225,7 +225,7 @@ async def test_audit_log_has_operator_requests_and_denials_but_no_secrets(
         secret = (await create_token(closed, "web", "read")).rpartition(".")[2]
         await closed.request("GET", f"/v1/kv/x?token=web.{secret}x")
         await closed.request("DELETE", "/api/v1/cluster/members/n9", headers=bearer(f"web.{secret}"))
-    assert "operator request: 127.0.0.1 operator@n1 POST /api/v1/tokens: 201" in caplog.messages
+    assert "operator request: 127.0.0.1 operator@n1 POST /api/v1/tokens, result: 201" in caplog.messages
     assert (
         "access denied: 127.0.0.1 web DELETE /api/v1/cluster/members/n9 (denials so far: 2): this token does"
         in caplog.text
