@@ -32,7 +32,7 @@ PROCFILE ?= Procfile
 CORES := $(shell nproc)
 CPU_WORKERS ?= $(shell echo $$(($(CORES) < 15 ? $(CORES) + 1 : 16)))
 PROCESS_WORKERS ?= $(shell echo $$(($(CORES) < 8 ? $(CORES) + 3 : 11)))
-SYSTEM_WORKERS ?= 3
+SYSTEM_WORKERS ?= 4
 
 # Without this, `python -m` in this directory would import our `dns` package instead of dnspython.
 export PYTHONSAFEPATH := 1
@@ -44,7 +44,7 @@ unexport PYTHONDONTWRITEBYTECODE
 help:
 	@echo 'make run          Run three nodes and a sample service. Ctrl-C stops them. Data is in .run/.'
 	@echo 'make test         Run the unit, simulation and loopback cluster tests. T=PATH selects some.'
-	@echo 'make test-system  Install third-party programs and run the tests that need them or root.'
+	@echo 'make test-system  Run the fault drills and the tests that need root or third-party programs.'
 	@echo 'make test-long    Run the slow tests: latency, power loss, thousands of seeds.'
 	@echo 'make check        Run lint, types and the unit tests.'
 	@echo 'make lint         Check style, formatting and import rules.'
@@ -71,7 +71,7 @@ CPU_BOUND := tests/simulation tests/unit
 test: $(STAMP)
 ifeq ($(T),tests)
 	$(PYTEST) $(QUICK) -n $(CPU_WORKERS) --dist worksteal $(CPU_BOUND)
-	$(PYTEST) $(QUICK) -n $(PROCESS_WORKERS) --dist loadfile tests $(CPU_BOUND:%=--ignore=%)
+	$(PYTEST) $(QUICK) -n $(PROCESS_WORKERS) --dist loadfile tests/integration
 else
 	$(PYTEST) $(QUICK) $(T)
 endif

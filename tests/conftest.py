@@ -26,9 +26,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark every test that uses ``require_root`` or ``require_tool`` as a system test."""
+    """Mark the fault drills, and every test that uses ``require_root`` or ``require_tool``, as system tests."""
     for item in items:
-        if {"require_root", "require_tool"} & set(item.fixturenames):
+        if item.path.parent.name == "drills" or {"require_root", "require_tool"} & set(item.fixturenames):
             item.add_marker(pytest.mark.system)
 
 

@@ -32,6 +32,7 @@ from harness.cluster.processes import alive, children
 HOST: Final = "127.0.0.1"
 PORTS: Final = range(12_000, 32_000)
 POLL_S: Final = 0.02
+POLL_S_MAX: Final = 0.3
 _T = TypeVar("_T")
 _held_ports: Final[dict[int, int]] = {}
 
@@ -44,14 +45,15 @@ def eventually(attempt: Callable[[], _T], timeout_s: float = 30.0, what: str = "
     """
     deadline = time.monotonic() + timeout_s
     last: object = None
-    while time.monotonic() < deadline:
+    while (started := time.monotonic()) < deadline:
         try:
             if value := attempt():
                 return value
             last = value
         except (OSError, http.client.HTTPException) as error:
             last = error
-        time.sleep(POLL_S)
+        # An attempt that starts a process is expensive. Pause as long as it took, so that polling leaves CPU time.
+        time.sleep(min(max(POLL_S, time.monotonic() - started), POLL_S_MAX))
     raise TimeoutError(f"timed out after {timeout_s:.1f} s waiting for {what}; last result: {last!r}")
 
 
