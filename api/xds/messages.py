@@ -152,7 +152,7 @@ def decode_request(data: bytes) -> Request:
 def _nested_string(value: int | bytes, number: int, max_fields: int) -> str:
     """Return a string field of a nested message. Only the first ``max_fields`` fields are searched."""
     if isinstance(value, int):
-        raise Malformed("expected a message, got a number")
+        raise Malformed("wrong protobuf wire type: expected a nested message, got a number")
     for _, (field, inner) in zip(range(max_fields), fields(value, len(value)), strict=False):
         if field == number:
             return decode_string(inner)

@@ -317,7 +317,9 @@ Examples:
 `discovery oci-hook` and `discovery-cni` start the hook agent if it is not running. You can
 restart it at any time: it keeps the same leases. Leases expire while it is not running."""
 )
-@click.option("--dir", "directory", default="", metavar="DIR", help="Record directory  [/run/discovery-attend]")
+@click.option(
+    "--dir", "directory", default="", metavar="DIR", help="Directory of container records  [/run/discovery-attend]"
+)
 def attend(directory: str) -> None:
     """Run the agent for OCI hooks and the CNI plugin.
 

@@ -29,7 +29,7 @@ Usage: discovery oci-hook [--server URL]... [--token-file FILE] [--dir DIR]
   --server URL       Server to register with; repeat to add fallbacks
                      [DISCOVERY_SERVER or http://127.0.0.1:8500]
   --token-file FILE  File that contains a bearer token
-  --dir DIR          Record directory  [/run/discovery-attend]
+  --dir DIR          Directory of container records  [/run/discovery-attend]
 
   poststart:     Register the addresses in the container's network namespace.
                  The lease is renewed for as long as the container's process runs.

@@ -127,7 +127,7 @@ class ProcessTable:
         if parent is None or not is_runner(parent.arguments):
             raise InjectionError(f"process {supervisor.pid} was not started by `make run`")
         if not self.catches(parent, signal.SIGUSR1):
-            raise InjectionError(f"runner {parent.pid} cannot restart nodes: it does not handle SIGUSR1")
+            raise InjectionError(f"`make run` (process {parent.pid}) cannot restart nodes: it does not handle SIGUSR1")
         return parent
 
 
@@ -160,7 +160,7 @@ class LocalInjector:
         self._processes = processes or ProcessTable()
         runners = {node: self._processes.runner(self._processes.supervisor(node, url)) for node, url in urls.items()}
         if len(set(runners.values())) != 1:
-            raise InjectionError("the nodes belong to different runners")
+            raise InjectionError("the nodes were not all started by the same `make run`")
         self._runner = next(iter(runners.values()))
         self.processes = {node: self._processes.supervisor(node, url).pid for node, url in urls.items()}
 
@@ -204,7 +204,7 @@ class LocalInjector:
                 if await asyncio.to_thread(self._is_running, node):
                     return
                 await asyncio.sleep(SCAN_INTERVAL_S)
-        raise InjectionError(f"runner {self._runner.pid} did not restart {node}")
+        raise InjectionError(f"`make run` (process {self._runner.pid}) did not restart {node}")
 
     async def _node_processes(self, node: str) -> list[Process]:
         """Return the verified supervisor and its children. Scans in a thread, so that the workload does not stall."""

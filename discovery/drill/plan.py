@@ -87,4 +87,6 @@ def _check(plan: Plan, node: str) -> None:
     for action, undo in UNDO.items():
         if action in actions and undo not in actions:
             section = f"nodes.{node}" if node else "commands"
-            raise ValueError(f"{section}: {action!r} without {undo!r}: the drill could not restore the node")
+            raise ValueError(
+                f"{section}: {action!r} without {undo!r}: add that command, so that the drill can undo the fault"
+            )

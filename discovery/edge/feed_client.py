@@ -107,7 +107,7 @@ class FeedClient:
         """Log why the feed ended. While no node can be followed, warn at intervals."""
         now = asyncio.get_running_loop().time()
         if self._made_contact:
-            logger.info("the feed ended: %s", "; ".join(reasons))
+            logger.info("stopped receiving changes from the node, reconnecting: %s", "; ".join(reasons))
             self._warned_at = float("-inf")
         elif now - self._warned_at >= WARNING_INTERVAL_S:
             logger.warning("cannot follow any node, serving the last known state: %s", "; ".join(reasons))
@@ -235,7 +235,9 @@ class FeedClient:
         if own.history in ("", history):
             return
         if int(headers["X-Registry-Staleness-Ms"]) >= limits.STALE_AFTER_S * 1000:
-            raise FollowError("the node has a different history and no leader")
+            raise FollowError(
+                "the node has no leader, and its history ID differs from this edge's (another cluster, or a restore)"
+            )
         if history == self._accept_history:
             return
         if history in self._replica.previous_histories:
@@ -255,7 +257,7 @@ class FeedClient:
         async with self._get({"consistency": "strong"}, limits.BARRIER_TIMEOUT_S, CLUSTER_PATH) as response:
             await _check_response(response)
             if response.headers["X-Registry-History"] != history:
-                raise FollowError("the node served a history that a restore has replaced")
+                raise FollowError("the node sent outdated state from before a backup was restored")
 
     def _refuse_history(self, history: str, advice: str) -> NoReturn:
         """Raise FollowError with the remedy. Log it only the first time for each node and history."""
@@ -273,7 +275,7 @@ class FeedClient:
             async with self._get({"consistency": "strong"}, limits.BARRIER_TIMEOUT_S, CLUSTER_PATH) as response:
                 await _check_response(response)
                 if response.headers["X-Registry-History"] != self._replica.store.history:
-                    raise FollowError("the node has a different history")
+                    raise FollowError("the node's history ID differs from this edge's (another cluster, or a restore)")
                 return int(response.headers["X-Registry-Revision"])
         except _FAILURES as error:
             raise Unavailable(f"cannot confirm the latest revision with {self.url}: {describe_error(error)}") from None

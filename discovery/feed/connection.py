@@ -172,7 +172,9 @@ class WorkerConnection(asyncio.Protocol):
         if isinstance(frame, frames.Hello):
             self._handle_hello(frame)
         elif self.phase == "new":
-            raise frames.FeedError(f"{type(frame).__name__} before Hello")
+            raise frames.FeedError(
+                f"the worker sent {type(frame).__name__} before Hello, which must be the first frame"
+            )
         elif isinstance(frame, frames.Ack):
             self._handle_ack(frame.revision)
         elif isinstance(frame, frames.Stats):

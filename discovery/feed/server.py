@@ -420,7 +420,7 @@ class FeedHub:
     def _kill_lagging(self, pid: int) -> None:
         connection = self._by_pid().get(pid)
         logger.error(
-            "killing lagging DNS worker %d (pid %d), which serves revision %s of %d; it will be replaced",
+            "killing lagging DNS worker %d (pid %d), which is at revision %s instead of %d; it will be replaced",
             (self._supervised or {}).get(pid, -1) if connection is None else connection.worker,
             pid,
             "unknown" if connection is None else connection.acked,

@@ -140,9 +140,9 @@ class Carryover:
                 await self._raft.request(leader, KIND, msgspec.msgpack.encode(batch), STEP_TIMEOUT_S)
                 await asyncio.sleep(0)  # a request to this node itself does not yield
         except RegistryError as error:
-            logger.warning("failed to send the remaining TTLs to the new leader: %s", error.detail)
+            logger.warning("failed to send the remaining lease TTLs to the new leader: %s", error.detail)
         else:
-            logger.info("sent the remaining TTLs to the new leader %s", leader)
+            logger.info("sent the remaining lease TTLs to the new leader %s", leader)
 
     # At the new leader
 
@@ -150,11 +150,13 @@ class Carryover:
         try:
             batch = msgspec.msgpack.decode(payload, type=_Batch)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise InvalidInput(f"cannot decode the remaining TTLs: {error}") from error
+            raise InvalidInput(f"cannot decode the remaining lease TTLs from the previous leader: {error}") from error
         if not self._is_successor(batch.term):
-            raise NotApplied(f"{self._leadership.node} is not the leader of term {batch.term + 1}")
+            raise NotApplied(
+                f"cannot accept lease TTLs: {self._leadership.node} is not the leader of term {batch.term + 1}"
+            )
         if batch.history != self._store().history:
-            raise NotApplied("a backup was restored during the transfer")
+            raise NotApplied("a backup was restored during the leadership transfer")
         self._leadership.lessor.shorten(batch.leases, self._leadership.now())
         self._evictions.wake()
         return b""

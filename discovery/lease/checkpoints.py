@@ -58,7 +58,7 @@ class Checkpointer:
     async def _clear(self) -> None:
         pending, self._pending, self._clear_task = self._pending, {}, None
         if not self._leadership.ready:  # the clocks are gone, and the next leader has not seen these heartbeats
-            raise NotApplied("leadership was lost before the lease checkpoints were cleared")
+            raise NotApplied("cannot renew leases: leadership was lost before their TTL checkpoints were cleared")
         lessor = self._leadership.lessor
         full = []
         for id in pending:

@@ -120,7 +120,7 @@ class BackupScheduler:
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         temporary = self._directory / f".discovery-{node}-{head.history}.part"
         backup_file.write_atomically(file, temporary, backup.write(snapshot, head))
-        logger.info("saved revision %d to %s", head.revision, file)
+        logger.info("saved a scheduled backup of revision %d to %s", head.revision, file)
 
     def _prune(self, history: str) -> None:
         for _, name in self._list(history)[: -self._config.keep]:

@@ -57,7 +57,9 @@ def choose_source(offers: Mapping[str, Offer]) -> str | None:
     """Return the member that restores its backup, or ``None`` to start empty. Raises NotApplied to keep waiting."""
     backups = {node: offer.backup for node, offer in sorted(offers.items()) if offer.pending}
     if unverified := [node for node, name in backups.items() if not name]:
-        raise NotApplied(f"the backup on {', '.join(unverified)} has not been verified: see the log there")
+        raise NotApplied(
+            f"the backup on {', '.join(unverified)} has not passed verification yet: see the log of each node named"
+        )
     if len(set(backups.values())) > 1:
         listing = ", ".join(f"{node} has {name}" for node, name in backups.items())
         raise NotApplied(

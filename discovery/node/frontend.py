@@ -143,7 +143,7 @@ def _create_local_token(config: Config) -> Token | None:
     try:
         return tokens.write_local_token(Path(config.data_dir), config.id)
     except OSError as error:
-        logger.warning("cannot write operator-token, cluster tokens still work: %s", error)
+        logger.warning("cannot write this node's operator-token file; other API tokens still work: %s", error)
         return None
 
 

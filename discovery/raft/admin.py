@@ -176,7 +176,7 @@ class Admin:
 
     async def _transfer(self, node: str) -> bytes:
         if not self._is_leader():
-            raise Unavailable("this node is not the leader")
+            raise Unavailable("cannot transfer leadership: this node is not the leader")
         if node != self._raft.node and await self._raft.hand_over(node) != node:
             raise Unavailable(f"leadership transfer to {node} failed: it is unreachable or too far behind")
         return b""

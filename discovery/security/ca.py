@@ -167,7 +167,10 @@ def _dns_names(subject: Subject) -> list[str]:
         if len(name) > 253 or not all(model.is_label(label) for label in name.split(".")):
             raise InvalidInput(f"a host name must be DNS labels joined by dots (got {name!r})")
         if "." not in name and name != subject.node:
-            raise InvalidInput(f"a host name needs a dot, or {subject.node} could impersonate node {name!r}")
+            raise InvalidInput(
+                f"a host name must contain a dot; otherwise {subject.node} could use the certificate to "
+                f"impersonate node {name!r}"
+            )
     return [subject.node, *names]
 
 

@@ -217,7 +217,7 @@ class Supervisor:
             self._notifier.stopping()
             self._drain()
         elif now >= self._force_stop_from:
-            logger.info("%s again: stopping immediately", number.name)
+            logger.info("received %s during shutdown: stopping immediately", number.name)
             self._children.node.signal(signal.SIGKILL)
             self._stop_workers()
 

@@ -117,7 +117,9 @@ def check_upgrade_exposure(bound: Mapping[str, Sequence[str]], config: Config) -
     try:
         check_exposure(effective_config(retained, config), RawConfig())
     except ConfigError as error:
-        raise ConfigError(f"{error.detail}; an upgrade keeps this address: restart instead") from error
+        raise ConfigError(
+            f"{error.detail}; an upgrade keeps listening on this address: restart the daemon instead"
+        ) from error
 
 
 def _addresses_match(configured: Sequence[str], bound: Sequence[str]) -> bool:

@@ -169,5 +169,5 @@ def read(daemon: Daemon) -> Progress:
         raise RegistryError(f"{error.filename}: not readable by this user; run this as the daemon's user") from error
     except (OSError, msgspec.MsgspecError) as error:
         raise Unavailable(
-            f"cannot read the progress of the supervisor (process {daemon.supervisor}): {error}"
+            f"cannot read the upgrade status of the supervisor (process {daemon.supervisor}): {error}"
         ) from error

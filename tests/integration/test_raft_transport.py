@@ -152,7 +152,7 @@ async def test_injected_message_closes_the_connection(pair, protection, caplog):
     one.transport._connections["n2"]._transport.write(frame(666) + bytes(16))
     await eventually(lambda: ("disconnected", "n1", True) in other.events)
     assert ("message", 666) not in other.events
-    fragment = "message with an invalid tag" if protection == "secret" else "sent an invalid TLS record"
+    fragment = "message with an invalid authentication tag" if protection == "secret" else "sent an invalid TLS record"
     await eventually(lambda: fragment in caplog.text)
 
 

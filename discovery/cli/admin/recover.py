@@ -120,7 +120,7 @@ def _describe(survivor: Survivor, path: Path, copy: Path) -> None:
     }
     click.echo(output.fields(summary.items()))
     if identity.recovering:
-        click.echo("Resuming an interrupted recovery; the copy was already made.")
+        click.echo("Resuming an interrupted recovery; the data directory was already copied.")
     if not survivor.is_voter:
         click.echo("warning: this node was not a voting member, so its data may be out of date", err=True)
 

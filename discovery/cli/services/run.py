@@ -91,7 +91,7 @@ The exit code is that of CMD, 128+N if signal N terminated it, or 126 or 127 if 
     type=options.Duration(),
     default=0,
     metavar="TIME",
-    help="Delay between leaving DNS and signaling CMD, for clients with cached answers  [default: 0]",
+    help="Delay between removal from DNS and signaling CMD, so that cached answers can expire  [default: 0]",
 )
 @click.option(
     "--grace",

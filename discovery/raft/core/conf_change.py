@@ -78,7 +78,7 @@ class ConfChanges:
     def _check_can_change(self) -> None:
         core = self._core
         if not core.ready:
-            raise NotApplied("this node is not the leader, or was only just elected")
+            raise NotApplied("cannot change members: this node is not the leader, or was only just elected")
         if core.configurations.active.index > core.commit:
             raise NotApplied("another membership change is not committed yet; only one at a time is allowed")
 
@@ -136,7 +136,10 @@ class ConfChanges:
         # After the removal every write waits for the remaining voters, so they must be responsive and caught up.
         in_sync = sum(1 for peer in voters if peer == core.node_id or _is_in_sync(core, self._settings, peer))
         if 2 * in_sync <= len(voters):
-            raise NotApplied(f"only {in_sync} of {len(voters)} voters without {node} are in sync; try again later")
+            raise NotApplied(
+                f"cannot remove {node}: only {in_sync} of the {len(voters)} remaining voters are in "
+                "sync, which is not a quorum; try again later"
+            )
 
     def _is_reachable(self, peer: str) -> bool:
         core = self._core

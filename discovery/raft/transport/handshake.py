@@ -129,7 +129,7 @@ class FrameMac:
             Refused: the tag is wrong.
         """
         if not hmac.compare_digest(self.tag(frame), tag):
-            raise Refused("sent a message with an invalid tag: a message was altered or lost in transit")
+            raise Refused("sent a message with an invalid authentication tag: a message was altered or lost in transit")
 
 
 class Handshake(abc.ABC):

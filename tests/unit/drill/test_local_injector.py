@@ -114,7 +114,7 @@ def test_nodes_of_different_runners_are_rejected(proc: Proc) -> None:
     proc.process(11, 10, NODE, 77)
     proc.socket("0100007F:2135", 78)
     proc.process(12, 20, (*NODE[:4], "n2"), 78)
-    with pytest.raises(InjectionError, match="different runners"):
+    with pytest.raises(InjectionError, match="not all started by the same `make run`"):
         LocalInjector({"n1": URL, "n2": "http://127.0.0.1:8501"}, ProcessTable(proc.root))
 
 

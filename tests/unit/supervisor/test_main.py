@@ -287,7 +287,7 @@ def test_preflight_fails_if_an_inherited_address_would_be_unprotected(
     for name in (upgrade.PREFLIGHT_VARIABLE, upgrade.ADDRESSES_VARIABLE):
         monkeypatch.setenv(name, environment[name])
     assert serve(load(None, {}, {"data_dir": str(tmp_path)})) == code
-    assert ("an upgrade keeps this address: restart instead" in caplog.text) is bool(code)
+    assert ("an upgrade keeps listening on this address: restart the daemon instead" in caplog.text) is bool(code)
 
 
 @pytest.mark.parametrize(

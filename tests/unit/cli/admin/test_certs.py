@@ -120,7 +120,10 @@ def test_verify_rejects_expiring_expired_and_untrusted_certificates(issued: Path
     ("words", "message"),
     [
         (("issue", "N_1"), "a node id must be a DNS label"),
-        (("issue", "n2", "--dns-name", "n1"), "a host name needs a dot, or n2 could impersonate node 'n1'"),
+        (
+            ("issue", "n2", "--dns-name", "n1"),
+            "a host name must contain a dot; otherwise n2 could use the certificate to impersonate node 'n1'",
+        ),
         (("issue", "n2", "--dns-name", "*.example.net"), "a host name must be DNS labels joined by dots"),
         (("issue", "n2", "--address", "10.0.0"), "an address must be IPv4 or IPv6 (got '10.0.0')"),
         (("issue", "n2", "--days", "0"), "days must be 1..36500 (got 0)"),

@@ -119,7 +119,7 @@ def test_unreadable_data_directory_is_reported(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_missing_progress_file_is_reported(tmp_path: Path) -> None:
-    with pytest.raises(Unavailable, match="cannot read the progress of the supervisor"):
+    with pytest.raises(Unavailable, match="cannot read the upgrade status of the supervisor"):
         upgrade_status.read(Daemon(9, tmp_path, 10))
 
 

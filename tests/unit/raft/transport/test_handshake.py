@@ -169,7 +169,7 @@ def test_altered_frame_or_tag_is_refused(frame, position, flip):
     (sender, receiver), _ = connect_macs(dialer(), listener())
     data = bytearray(frame + sender.tag(frame))
     data[position % len(data)] ^= flip
-    with pytest.raises(Refused, match="invalid tag"):
+    with pytest.raises(Refused, match="invalid authentication tag"):
         receiver.check(bytes(data[:-16]), bytes(data[-16:]))
 
 
