@@ -67,7 +67,7 @@ class ReadPipeline:
         return waited
 
     async def _read_within_budget(self, call: Call, endpoint: Endpoint, woken: bool) -> web.StreamResponse:
-        """Build the response within the read budget, for identical reads too. Raises as ``Coalescer.admit``."""
+        """Wait for admission, build the response and share it with identical reads. See ``Coalescer.admit``."""
         flight = await self._coalescer.admit(call.request, lambda: _key(call, endpoint), woken)
         try:
             call.app.recheck_token(call)

@@ -100,7 +100,7 @@ def remove(id: str, as_json: bool, **connection: Any) -> None:
 @members.command()
 @click.argument("id")
 @click.option("--raft", required=True, metavar="HOST:PORT", help="Raft address that the other members connect to")
-@click.option("--http", default="", metavar="URL", help="URL of the node's API, used until it reports its own")
+@click.option("--http", default="", metavar="URL", help="API URL of the member, used until the member advertises one")
 @options.client
 def update(id: str, raft: str, http: str, as_json: bool, **connection: Any) -> None:
     """Change the stored address of a member.

@@ -99,7 +99,7 @@ Exit codes: 0 all scenarios passed; 1 a scenario failed, the cluster was not hea
     help="Longest acceptable eviction delay after the TTL",
 )
 @click.option(
-    "--strict", is_flag=True, help="Fail if a built-in goal is missed, instead of allowing ten times the goal"
+    "--strict", is_flag=True, help="Fail if a measurement exceeds its goal; by default it may be ten times the goal"
 )
 @options.servers
 def drill(scenarios: Sequence[str], **flags: Any) -> None:

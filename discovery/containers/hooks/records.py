@@ -49,9 +49,9 @@ class Record(NamedTuple):
         servers: the servers to register with, tried in order.
         addresses: the addresses to register. If empty, they are read from the network namespace.
         pid: the pid of the main process, or 0 if unknown.
-        began: read it as :attr:`start_time`.
+        began: the main process's start time; use :attr:`start_time`.
         netns: the path of the network namespace, or empty.
-        space: read it as :attr:`netns_id`. Empty if ``netns`` is.
+        space: the network namespace's device and inode; use :attr:`netns_id`. Empty if ``netns`` is.
     """
 
     id: str

@@ -607,7 +607,8 @@ class Core(SyncObj):  # type: ignore[misc]
         raise RuntimeError("PySyncObj's message handler must not be called directly")
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:
-        raise RuntimeError("PySyncObj's snapshot loader must not run: it would clear the log (hazard 19)")
+        # Hazard 19.
+        raise RuntimeError("internal error: PySyncObj's snapshot loader was called, and would clear the Raft log")
 
     def _SyncObj__tryLogCompaction(self) -> None:
         """Do nothing: the engine decides when to take a snapshot."""
