@@ -20,7 +20,7 @@ from discovery.api.http.problem import ReadRejected
 from discovery.api.http.server import Connection
 
 SINGLE_WRITE_BYTES: Final = 64 * 1024  # a transport buffers this much without pausing
-CHUNK_BYTES: Final = 128 * 1024  # uvloop sends this much at once, so the budget sees the time that it takes
+CHUNK_BYTES: Final = 128 * 1024  # uvloop writes this much synchronously, so the time counts against the budget
 
 
 def is_large(response: web.StreamResponse) -> bool:

@@ -374,7 +374,7 @@ class Membership:
             and announcement.index > identity.removed_at
         ):
             self.identity = msgspec.structs.replace(identity, removed_at=announcement.index)
-            _log.warning("removal reported by %s: this node %s", announcement.node, self.removal_message)
+            _log.warning("peer %s reports a membership change: this node %s", announcement.node, self.removal_message)
 
     def _fence(self, successor: Announcement) -> None:
         """Leave the superseded cluster, and stop dialing once the new one has a member with this id."""

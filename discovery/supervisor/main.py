@@ -88,7 +88,7 @@ def _run_preflight(config: Config) -> int:
             # Imported here, because only the preflight process may import Raft.
             importlib.import_module("discovery.node.main").check_compatibility(config)
     except (ConfigError, CorruptData) as error:
-        logger.error("preflight check failed: %s", error.detail)
+        logger.error("upgrade preflight check failed: %s", error.detail)
         return 2
     return 0
 

@@ -382,8 +382,10 @@ def _check_conflicts(key: _InstanceKey, updates: Iterable[Record], source: Sourc
     namespace, service, id = key
     settings = source.service(namespace, service)
     others = [other.spec for other in source.instances(namespace, service).values() if not _has_name(other.spec, id)]
-    is_unique = id.startswith(name.UNIQUE_PREFIX) and any(name.unique_label(spec.id) == id.encode() for spec in others)
-    if (namespace, service) == OWN_SERVICE or is_unique:
+    matches_generated_label = id.startswith(name.UNIQUE_PREFIX) and any(
+        name.unique_label(spec.id) == id.encode() for spec in others
+    )
+    if (namespace, service) == OWN_SERVICE or matches_generated_label:
         raise UpdateRejected(codes.REFUSED)
     if id == SERVICE_INSTANCE_ID and settings is not None and settings.spec.type != "headless":
         raise UpdateRejected(codes.REFUSED)

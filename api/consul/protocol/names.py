@@ -15,9 +15,7 @@ from discovery import limits, model
 from discovery.core import consul_names
 
 NAMESPACE: Final = consul_names.NAMESPACE
-CLUSTER_NODE: Final = (
-    consul_names.CLUSTER_NODE
-)  # the virtual node, or agent, as which Consul clients see the whole cluster
+CLUSTER_NODE: Final = consul_names.CLUSTER_NODE  # Consul clients see the cluster as one node (agent) with this name
 
 # Key prefixes. They are a stored format; :mod:`.records` describes the values.
 ALL: Final = consul_names.ALL
