@@ -28,7 +28,7 @@ from discovery.registry.waiters import ChangeNotifier
 
 REUSE_S: Final = 0.5  # how long a response may be reused if the revision has not changed
 RELEASE_S: Final = 1.0  # after this time, a blocking query that got a shared response stops waiting
-WRITES_PER_ITERATION: Final = 200  # they reach the kernel after the iteration, at about 0.01 ms each
+WRITES_PER_ITERATION: Final = 200  # each write takes about 0.01 ms when it is flushed afterwards
 _QUEUE_TIMEOUT: Final = "timed out waiting for other reads on this node; retry later or use another node"
 
 Key = tuple[object, ...]

@@ -107,7 +107,7 @@ def from_kubeconfig(file: Path) -> ApiConfig:
     except (OSError, ValueError, LookupError, TypeError) as error:
         if isinstance(error, KubeconfigError):
             raise
-        raise KubeconfigError(f"{file} is not a valid JSON kubeconfig ({error!r}): {REMEDY}") from error
+        raise KubeconfigError(f"cannot load {file} as a JSON kubeconfig ({error!r}): {REMEDY}") from error
 
 
 def _find_named(config: Any, kind: str, name: str) -> Any:

@@ -146,7 +146,7 @@ class HeartbeatService:
         return self._forward(items)
 
     async def _retry(self, items: Sequence[Beat], error: NotApplied, term: int) -> list[int]:
-        """Retry while a new leader takes over. It may continue the old TTLs, so a lost heartbeat could cost the lease.
+        """Retry while a new leader takes over. It may continue the old TTLs, so a lost heartbeat could expire a lease.
 
         A node that is cut off sees no new term and fails after one pause, so that its clients can try another node.
 

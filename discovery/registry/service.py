@@ -333,7 +333,7 @@ class Registry:
         try:
             revision, dns = _revisions.decode(payload)
         except msgspec.MsgspecError as error:
-            raise InvalidInput(f"cannot decode a peer's request to confirm that a write is visible: {error}") from error
+            raise InvalidInput(f"cannot decode a peer's request to wait until DNS serves a write: {error}") from error
         return self._visible_here(revision, dns)
 
     async def _visible_here(self, revision: int, dns: int) -> bytes:

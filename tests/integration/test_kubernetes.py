@@ -206,7 +206,7 @@ def test_rejected_token_is_logged_and_rotated_token_is_used(
     [
         ([], "no API server configured: run in a pod with a service account, or pass --kubeconfig or --api"),
         (["--api", "ftp://x"], "use https://HOST:PORT"),
-        (["--kubeconfig", "pyproject.toml"], "is not a valid JSON kubeconfig"),
+        (["--kubeconfig", "pyproject.toml"], "as a JSON kubeconfig"),
         (["--api", "http://127.0.0.1:1", "--cluster", "No_Label"], "RFC 1123 label"),
         (["--api", "http://127.0.0.1:1", "--ttl", "1ms"], "must be 1 s to 24 h"),
     ],

@@ -83,7 +83,7 @@ def _data_dir_errors(config: Config) -> Iterator[str]:
     for key, configured, stored in pairs:
         if configured != stored:
             yield (
-                f"{config.data_dir}: {key}: belongs to {key} {stored}; "
+                f"{config.data_dir}: {key}: this data directory was created with {key} {stored}; "
                 f"use that {key} or another data_dir (got {configured!r})"
             )
 

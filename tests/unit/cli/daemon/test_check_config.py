@@ -80,7 +80,7 @@ def test_data_directory_of_another_node_is_an_error(tmp_path: Path) -> None:
     assert json_report("--data-dir", str(tmp_path / "data"))["faults"] == []
     [error] = json_report("--data-dir", str(tmp_path / "data"), "--id", "n2")["faults"]
     directory.close()
-    assert "belongs to id n1" in error
+    assert "was created with id n1" in error
 
 
 @pytest.mark.parametrize(("days", "expected"), [(90, []), (9, ["expires on"])])
