@@ -21,9 +21,10 @@ STAMP := $(VENV)/.installed-$(call digest,$(LOCK))
 CLIENTS_STAMP := $(CLIENTS)/.installed-$(call digest,$(CLIENTS_LOCK) $(OLDEST_LOCK) $(NPM_LOCK))
 WHEELS_STAMP := $(WHEELS)/.fetched-$(call digest,requirements/run.txt $(IMAGE_LOCK))
 
-# $(call install,VENV) installs packages into a virtual environment.
+# $(call install,VENV) installs packages into a virtual environment. PySyncObj's setup.py imports from its own
+# directory, so PYTHONSAFEPATH must be off while pip builds it.
 HAVE_UV := $(shell uv --version 2>/dev/null)
-install = $(if $(HAVE_UV),uv pip install --python $(1)/bin/python,$(1)/bin/python -m pip install --disable-pip-version-check) --quiet --no-deps
+install = PYTHONSAFEPATH= $(if $(HAVE_UV),uv pip install --python $(1)/bin/python,$(1)/bin/python -m pip install --disable-pip-version-check) --quiet --no-deps
 
 SEEDS ?= 1..200
 T ?= tests
@@ -170,6 +171,6 @@ wheels: $(WHEELS_STAMP)
 
 $(WHEELS_STAMP): $(STAMP)
 	@rm -rf $(WHEELS) && mkdir $(WHEELS)
-	@$(BIN)/python -m pip download --quiet --disable-pip-version-check --require-hashes --no-deps --dest $(WHEELS) \
+	@PYTHONSAFEPATH= $(BIN)/python -m pip download --quiet --disable-pip-version-check --require-hashes --no-deps --dest $(WHEELS) \
 		-r requirements/run.txt -r $(IMAGE_LOCK)
 	@touch $@

@@ -42,7 +42,7 @@ _IGNORED_SIZE: Final = 2  # shorter than a header, so the server drops the datag
 
 
 class Action(Enum):
-    """What to do with a query."""
+    """The action to take for a query."""
 
     ANSWER = "answer"
     SLIP = "slip"
