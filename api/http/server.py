@@ -154,7 +154,7 @@ class Connection(web.RequestHandler):
             self.parse(data)
 
     def is_held(self) -> bool:
-        """Return whether a read has arrived that is not parsed yet."""
+        """Return whether a read request is buffered, to be parsed in a later loop iteration."""
         held = self.server.arrivals.held
         return bool(held) and self.parse in held
 

@@ -174,7 +174,7 @@ class CheckReaper:
         try:
             await process(key)
         except ClientError as error:
-            log.warning("skipping Consul key %s after a rejected write: %s", key, error.detail)
+            log.warning("cannot update the Consul check or service stored at %s, skipping it: %s", key, error.detail)
         except RegistryError:
             raise
         except Exception:
