@@ -43,6 +43,7 @@ from discovery.api.schema.codec import parse_query, reject
 from discovery.api.startup import require_state
 from discovery.api.watch.manager import WatchManager
 from discovery.checks.allowlist import Allowlist
+from discovery.core.agents import AgentInfo, Caller
 from discovery.errors import Forbidden, MethodNotAllowed, NotFound, RegistryError, Unauthorized
 from discovery.model import Token
 from discovery.registry.metrics import Exposition, HttpCounters, ReadCounts, XdsStats
@@ -73,6 +74,7 @@ class Settings(msgspec.Struct, frozen=True):
         allowed: the addresses that health checks may connect to.
         elsewhere: set only on an edge (a read-only replica); returns the URL of the node to redirect writes to.
         names: this node's own DNS names, in lower case, which are also accepted in the ``Host`` header.
+        agent: this node or edge as an agent; ``None`` for one that has the node's ID and a loopback address.
     """
 
     zone: str = "cluster.local"
@@ -83,6 +85,7 @@ class Settings(msgspec.Struct, frozen=True):
     allowed: Allowlist = Allowlist()
     elsewhere: NodeUrl | None = None
     names: frozenset[str] = frozenset()
+    agent: AgentInfo | None = None
 
 
 class App:
@@ -92,6 +95,7 @@ class App:
         self.registry: Final = registry
         self.resolver: Final = resolver
         self.zone: Final = settings.zone
+        self.agent = settings.agent or AgentInfo(registry.node_id, "127.0.0.1")
         self._is_member: Final = settings.elsewhere is None
         self.allowed: Final = settings.allowed
         self.bodies: Final = Uploads()
@@ -230,6 +234,14 @@ class App:
         call.body = await read_body(self.bodies, call.request, endpoint.body_max or limits.HTTP_BODY_BYTES_MAX)
         if call.body and not endpoint.body_max and call.body.strip() not in (b"", b"{}", b"null"):
             reject("body", "must be empty for this endpoint")
+
+    def caller(self, call: Call) -> Caller:
+        """Identify the client of a request, and the agent that it called."""
+        connection = call.request.protocol
+        assert isinstance(connection, Connection)
+        address = (call.request.remote or "127.0.0.1").removeprefix("::ffff:")
+        on_host = address.startswith("127.") or address in ("::1", connection.local)
+        return Caller(self.agent.name, self.agent.address, address, "host" if on_host else "remote")
 
     def recheck_token(self, call: Call) -> None:
         """Check the token again after a wait. Raises Unauthorized if it has expired or was revoked."""

@@ -26,8 +26,9 @@ from discovery.api.schema import codec
 from discovery.api.watch.manager import WatchManager
 from discovery.checks.allowlist import Allowlist
 from discovery.command import Command, Delete, Deregister, Idempotency, Put, Register, SetService, TxnDone, Written
-from discovery.core import acl, consul_names
+from discovery.core import acl, consul_names, feature_levels
 from discovery.core.acl import Access, AccessTarget, Permission
+from discovery.core.agents import AgentInfo, Caller, read_settings
 from discovery.errors import Forbidden, RegistryError, Unauthorized
 from discovery.lease.heartbeats import Beat, HeartbeatResult, Records
 from discovery.lease.leadership import Consensus
@@ -148,6 +149,13 @@ class Application(Protocol):
     def zone(self) -> str:
         """The DNS suffix."""
 
+    @property
+    def agent(self) -> AgentInfo:
+        """The description of this node or edge as an agent."""
+
+    def caller(self, call: Call) -> Caller:
+        """Identify the client of a request, and the agent that it called."""
+
     def recheck_token(self, call: Call) -> None:
         """Check the token again after a wait. Raises Unauthorized if it has expired or was revoked."""
 
@@ -208,6 +216,21 @@ class Call:
     def store(self) -> Store:
         """The current state machine. A snapshot from the leader can replace it, so do not keep it across a wait."""
         return self.registry.store
+
+    @property
+    def caller(self) -> Caller:
+        """The client, and the agent that it called: this one, or the edge that forwarded the request."""
+        return self.app.caller(self)
+
+    @property
+    def agent_scoped(self) -> bool:
+        """Whether Consul IDs belong to the agent that takes a request, rather than to the whole cluster."""
+        stored = self.store.key(consul_names.SETTINGS)
+        return (
+            stored is not None
+            and read_settings(stored.value).consul_ids == "agent"
+            and self.registry.status().level >= feature_levels.AGENTS
+        )
 
     # Permissions
 

@@ -87,6 +87,12 @@ OPTIONS: Final[tuple[Option, ...]] = (
            default_note="n1 for a node, edge for an edge"),
     Option("data_dir", "text", NODE, "DIR", "Data directory", default_note="$STATE_DIRECTORY or ./discovery-data"),
     Option("zone", "text", NODE, "ZONE", "DNS zone to serve. Must be the same on all nodes"),
+    Option("datacenter", "text", NODE, "NAME",
+           "Datacenter name in the Consul API and the Consul zone. Must be the same on all nodes and edges"),
+    Option("agent.address", "text", NODE, "ADDRESS",
+           "Address of this host. Local services that register without an address inherit it",
+           default_note="the advertised address of a node; for an edge, the address that reaches the cluster"),
+    Option("agent.meta", "table", NODE, "KEY=VALUE", "Metadata of this host, shown as Consul node metadata"),
     Option("peers", "table", CLUSTER, "ID=HOST:PORT", "Id and Raft address of a member of the initial cluster",
            short="peer"),
     Option("restore", "text", BACKUPS, "FILE",
@@ -100,6 +106,8 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("http.listen", "list", HTTP, "IP:PORT", "Address of the HTTP API and web UI", short="http"),
     Option("http.advertise", "text", HTTP, "URL", "URL at which other hosts reach this node's API",
            default_note="the listen address"),
+    Option("http.hosts", "list", HTTP, "NAME", "Additional name that clients may use in the Host header",
+           short="http.host"),
     Option("http.cert", "text", HTTP, "FILE", "Server certificate. Setting it enables HTTPS"),
     Option("http.key", "text", HTTP, "FILE", "Private key for --http-cert"),
     Option("http.client_ca", "text", HTTP, "FILE",
@@ -172,7 +180,7 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("log.level", "text", LOGGING, "LEVEL", "Minimum log level: debug, info, warning or error"),
 )  # fmt: skip
 BY_KEY: Final = {option.key: option for option in OPTIONS}
-SECTIONS: Final = ("http", "dns", "containers", "checks", "backup", "xds", "edge", "raft", "tls", "log")
+SECTIONS: Final = ("agent", "http", "dns", "containers", "checks", "backup", "xds", "edge", "raft", "tls", "log")
 FORWARD_CLIENTS: Final = (
     "127.0.0.0/8", "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "169.254.0.0/16",
     "::1/128", "fc00::/7", "fe80::/10",
@@ -187,6 +195,13 @@ CHECKS_ALLOW: Final = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/
 """The loopback entries apply only to nodes that listen on loopback themselves."""
 
 
+class Agent(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Section ``[agent]``: how this node or edge describes its host."""
+
+    address: str = ""
+    meta: dict[str, str] = {}
+
+
 class Http(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Section ``[http]``."""
 
@@ -198,6 +213,7 @@ class Http(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     anonymous: str = "operate"
     rate_limit: int = 0
     insecure: bool = False
+    hosts: tuple[str, ...] = ()
 
 
 class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -307,6 +323,8 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     raft: Raft = Raft()
     tls: Tls = Tls()
     log: Log = Log()
+    datacenter: str = "dc1"
+    agent: Agent = Agent()
 
 
 def value_of(config: Config, key: str) -> Any:

@@ -14,7 +14,7 @@ from discovery import limits, model
 from discovery.core.acl import EVERYTHING, AccessTarget, Permission
 
 DATACENTER: Final = "dc1"
-"""The only datacenter."""
+"""The default name of the datacenter."""
 NAMESPACE: Final = "default"
 """The namespace of all services registered through the Consul API."""
 CLUSTER_NODE: Final = "discovery"
@@ -31,6 +31,8 @@ QUERIES: Final = "consul/query/"
 """Prefix of the prepared queries."""
 ALIVE: Final = "consul/alive/"
 """Prefix of the keys ``SERVICE/INSTANCE/CHECK`` that exist while the lease of a TTL check lives."""
+SETTINGS: Final = "consul/settings"
+"""The key of :class:`discovery.core.agents.ClusterSettings`."""
 DNS_LOCATIONS: Final = {NODES: ("", "node"), QUERIES: ("", "query")}
 """The namespace and service under which DNS workers store the keys of each prefix, as pseudo-instances.
 

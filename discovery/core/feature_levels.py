@@ -45,7 +45,12 @@ Also: the eviction brake (``min_healthy``) covers Consul TTL checks and has a cl
 """
 HANDOVER: Final = 7
 """A planned leadership transfer carries the remaining TTLs over."""
-LEVEL: Final = 7
+AGENTS: Final = 8
+"""Nodes and edges register as agents, and Consul IDs can be scoped to them.
+
+Also: an instance's address can be a host name, checks have more types and options, and Consul keys can be longer.
+"""
+LEVEL: Final = 8
 """The highest level that this version supports."""
 
 _VARIABLE: Final = "DISCOVERY_TESTING_LEVEL"

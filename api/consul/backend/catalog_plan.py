@@ -20,6 +20,7 @@ from discovery.api.consul.backend.plan import Plan
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.parsing import ServiceRegistration
 from discovery.api.consul.protocol.records import (
+    LIVENESS,
     MAINTENANCE,
     CheckRecord,
     NodeRecord,
@@ -397,7 +398,7 @@ class CatalogPlan:
 
 
 def _needs_lease(check: CheckRecord) -> bool:
-    return check.kind == "ttl" and check.status != "critical"
+    return check.kind in ("ttl", LIVENESS) and check.status != "critical"
 
 
 def _liveness_key(check: CheckRecord) -> str:

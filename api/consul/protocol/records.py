@@ -13,20 +13,26 @@ import msgspec
 
 from discovery import limits, model
 from discovery.api.consul.protocol import names
+from discovery.core.agents import Locality
 from discovery.model import KeyRecord
 
 Status = Literal["passing", "warning", "critical"]
 STATUSES: Final[tuple[Status, ...]] = ("passing", "warning", "critical")
 MAINTENANCE: Final = "maintenance"
+LIVENESS: Final = "serf"
+"""The kind of an agent's ``serfHealth`` check. Like a TTL check it has a lease, but only its agent renews it."""
+ACTIVE_KINDS: Final = frozenset({"http", "tcp", "grpc", "alias"})
 LOCK_DELAY_MS_MAX: Final = 60_000
 """The same limit as in Consul."""
 _SEVERITY: Final[dict[str, int]] = {"passing": 0, "warning": 1, "critical": 2}
 
 
 class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A node registered through ``catalog/register`` (key ``consul/node/NODE``).
+    """An agent, or a node registered through ``catalog/register`` (key ``consul/node/NODE``).
 
     Args:
+        role: ``node`` or ``edge`` for an agent, otherwise empty.
+        url, version: the API URL and the release of an agent.
         create, modify: the revisions of the key, filled in by :func:`read`.
     """
 
@@ -35,6 +41,9 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     id: str = ""
     tagged_addresses: dict[str, str] = {}
     meta: dict[str, str] = {}
+    role: str = ""
+    url: str = ""
+    version: str = ""
     create: int = 1
     modify: int = 1
 
@@ -47,6 +56,9 @@ class ServiceRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         name: the service name as the client spelled it.
         passing, warning: the DNS weights for these statuses.
         tagged_addresses: in Consul's JSON form.
+        inherits_address: the registration had no address, so the instance follows that of its node.
+        local: a local client of the agent registered it, so it fails with the agent's liveness check.
+        origin: the host of the client that registered it (:attr:`discovery.core.agents.Caller.origin`).
     """
 
     node: str
@@ -59,6 +71,9 @@ class ServiceRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     warning: int = 1
     enable_tag_override: bool = False
     tagged_addresses: dict[str, Any] = {}
+    inherits_address: bool = False
+    local: bool = False
+    origin: str = ""
 
 
 class CheckRecord(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -66,13 +81,16 @@ class CheckRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Args:
         instance: the instance ID, or the node name if ``label`` is empty.
-        kind: ``ttl``, ``script``, ``maintenance``, or empty if an external monitor reports the status.
+        kind: ``ttl``, one of :data:`ACTIVE_KINDS`, ``script``, ``maintenance``, :data:`LIVENESS`, or empty if an
+            external monitor reports the status.
         ttl_ms: the TTL of a TTL check.
         output: the output at the last status change. Later outputs have their own key (``consul/says/…``), so that they
             do not wake blocking queries on the service.
         lease: the lease that times a TTL check; 0 while the check is critical.
         deregister_after_ms: how long the check may be critical before its service is removed; 0 means no limit.
         definition: fields of the client's definition, with lower-case names and times as Go durations.
+        agent: the agent that runs an active check; empty if no agent does.
+        locality: where the client that registered an active check runs, relative to ``agent``.
     """
 
     node: str
@@ -90,6 +108,8 @@ class CheckRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     lease: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] = 0
     deregister_after_ms: Annotated[int, msgspec.Meta(ge=0, le=2**53)] = 0
     definition: dict[str, Any] = {}
+    agent: str = ""
+    locality: Locality = "remote"
     create: int = 1
     modify: int = 1
 

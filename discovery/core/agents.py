@@ -1,0 +1,98 @@
+"""Host agents, the clients that call them, and the cluster setting that scopes Consul IDs to them. No I/O.
+
+Every node and every edge is an *agent*: a Consul node with a name, an address and a liveness lease. Its records are
+keys under ``consul/``. See ``docs/guides/agents.md``.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+import msgspec
+
+from discovery.core import consul_names
+from discovery.core.acl import AccessTarget
+
+PERMISSION_TARGET: Final = AccessTarget("system", "agents")
+"""An edge needs the ``register`` permission on this to be an agent."""
+LIVENESS_CHECK: Final = "serfHealth"
+"""The ID of the node check that shows an agent's liveness lease."""
+SETTINGS_KEY: Final = consul_names.SETTINGS
+
+Role = Literal["node", "edge"]
+Locality = Literal["host", "container", "remote"]
+"""Where a client runs: in the agent's network namespace, behind a container bridge of its host, or elsewhere."""
+
+
+class AgentInfo(msgspec.Struct, frozen=True):
+    """The description that an agent registers.
+
+    Args:
+        name: the ID of the node or edge, which is a DNS label.
+        address: the IP address or host name at which other hosts reach the agent's host.
+        id: a UUID that tells two agents of one name apart; empty to derive it from the name.
+        url: the advertised URL of its API.
+    """
+
+    name: str
+    address: str
+    role: Role = "node"
+    id: str = ""
+    meta: dict[str, str] = {}
+    url: str = ""
+    version: str = ""
+    datacenter: str = consul_names.DATACENTER
+
+
+class Caller(msgspec.Struct, frozen=True):
+    """The client of a request, and the agent that received the request from it.
+
+    Args:
+        agent: the agent's name. For a request that an edge forwarded, this is the edge.
+        agent_address: the agent's advertised address.
+        address: the client's IP address as the agent saw it.
+    """
+
+    agent: str
+    agent_address: str
+    address: str
+    locality: Locality
+
+    @property
+    def is_local(self) -> bool:
+        """Whether the client runs on the agent's host, and so dies with it."""
+        return self.locality != "remote"
+
+    @property
+    def origin(self) -> str:
+        """The address of the client's host. It is the same whichever agent the client calls."""
+        return self.agent_address if self.is_local else self.address
+
+
+class ClusterSettings(msgspec.Struct, frozen=True):
+    """The replicated settings. The defaults are those of a cluster that was created before they existed.
+
+    Args:
+        consul_ids: whether Consul service and check IDs are unique per agent or in the whole cluster.
+        consul_zone: whether DNS serves ``.consul`` where ``dns.consul_zone`` is not configured.
+    """
+
+    consul_ids: Literal["agent", "cluster"] = "cluster"
+    consul_zone: bool = False
+
+
+NEW_CLUSTER: Final = ClusterSettings("agent", consul_zone=True)
+_decode_settings: Final = msgspec.json.Decoder(ClusterSettings).decode
+
+
+def read_settings(value: bytes | None) -> ClusterSettings:
+    """Decode the value of :data:`SETTINGS_KEY`. A missing or invalid value gives the defaults."""
+    try:
+        return ClusterSettings() if value is None else _decode_settings(value)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return ClusterSettings()
+
+
+def liveness_key(name: str) -> str:
+    """Return the key that is attached to an agent's lease. It exists while the agent is alive."""
+    return f"{consul_names.ALIVE}/{name}/{LIVENESS_CHECK}"
