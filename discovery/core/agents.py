@@ -18,6 +18,9 @@ PERMISSION_TARGET: Final = AccessTarget("system", "agents")
 LIVENESS_CHECK: Final = "serfHealth"
 """The ID of the node check that shows an agent's liveness lease."""
 SETTINGS_KEY: Final = consul_names.SETTINGS
+TTL_MS: Final = 12_000
+"""The TTL of a liveness lease. A new leader restarts it, so with an election a dead host is detected within 15 s."""
+HEARTBEAT_S: Final = 3.0
 
 Role = Literal["node", "edge"]
 Locality = Literal["host", "container", "remote"]
@@ -42,6 +45,18 @@ class AgentInfo(msgspec.Struct, frozen=True):
     url: str = ""
     version: str = ""
     datacenter: str = consul_names.DATACENTER
+
+
+class Registration(msgspec.Struct, frozen=True):
+    """The response to an agent's registration.
+
+    Args:
+        registration: a digest of the stored description. Heartbeats repeat it, which shows when it was replaced.
+        ttl: the TTL of the liveness lease, in seconds.
+    """
+
+    registration: str
+    ttl: float = TTL_MS / 1000
 
 
 class Caller(msgspec.Struct, frozen=True):

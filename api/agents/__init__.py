@@ -1,0 +1,1 @@
+"""The routes of host agents (registration, heartbeats, listing and check results) and of the cluster settings."""

@@ -1,0 +1,128 @@
+"""Keep a node or an edge registered as an agent. A node uses its own registry for this, and an edge uses HTTP.
+
+Stopping is not leaving: the lease outlives a restart, and registering an unchanged description writes nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from typing import Final, Protocol
+
+from discovery.core.agents import HEARTBEAT_S, PERMISSION_TARGET, AgentInfo
+from discovery.errors import ClientError, Forbidden, MethodNotAllowed, NotFound, RegistryError, Unauthorized
+
+logger: Final = logging.getLogger(__name__)
+
+RETRY_S: Final = 0.25
+RETRY_S_MAX: Final = 1.0
+UNSUPPORTED_RETRY_S: Final = 10.0
+"""The pause after a refusal that only an operator can resolve."""
+LAST_RENEWAL_TIMEOUT_S: Final = 1.0
+READY_WAIT_S: Final = 2.0
+
+
+class Transport(Protocol):
+    """The connection to the cluster. Both methods raise RegistryError, and must give up within a few seconds."""
+
+    async def register(self, agent: AgentInfo) -> str:
+        """Register the agent and renew its lease. Return :attr:`discovery.core.agents.Registration.registration`."""
+
+    async def renew(self, name: str, registration: str) -> None:
+        """Renew the lease. Raises NotFound if the agent must register again."""
+
+
+class AgentLoop:
+    """The registration of one agent. Run :meth:`run` as a task.
+
+    Args:
+        describe: returns the description, or ``None`` while it is too early to register. A change is registered.
+
+    Attributes:
+        refusal: why the cluster refuses this agent, with the remedy; empty if it does not.
+    """
+
+    def __init__(self, describe: Callable[[], AgentInfo | None], transport: Transport) -> None:
+        self._describe = describe
+        self._transport = transport
+        self._agent: AgentInfo | None = None
+        self._registration = ""
+        self._decided = asyncio.Event()
+        self._wake = asyncio.Event()
+        self.refusal = ""
+
+    @property
+    def registered(self) -> bool:
+        """Whether the cluster accepted this agent and has not reported its loss. An outage does not change this."""
+        return bool(self._registration)
+
+    def wake(self) -> None:
+        """Register or renew at once, for example after a restore."""
+        self._wake.set()
+
+    async def wait_decided(self) -> None:
+        """Wait briefly until the first registration is accepted or refused. Call this before reporting readiness."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(READY_WAIT_S):
+                if not self._decided.is_set():
+                    self.wake()
+                await self._decided.wait()
+
+    async def run(self) -> None:
+        """Register and renew until canceled."""
+        retry_s = RETRY_S
+        while True:
+            self._wake.clear()
+            try:
+                pause_s, retry_s = await self._step(), RETRY_S
+            except ClientError as error:
+                pause_s = self._on_refusal(error)
+            except RegistryError as error:
+                logger.debug("cannot renew this agent's lease, will retry: %s", error.detail)
+                pause_s, retry_s = retry_s, min(2 * retry_s, RETRY_S_MAX)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await self._wake.wait()
+
+    async def renew_last(self) -> None:
+        """Renew once more at shutdown, so that a restart has the whole TTL."""
+        if self._agent is not None and self._registration:
+            with contextlib.suppress(RegistryError, TimeoutError):
+                async with asyncio.timeout(LAST_RENEWAL_TIMEOUT_S):
+                    await self._transport.renew(self._agent.name, self._registration)
+
+    async def _step(self) -> float:
+        """Renew or register, and return the seconds until the next step."""
+        agent = self._describe()
+        if agent is None:
+            return RETRY_S
+        if self._registration and agent == self._agent:
+            try:
+                await self._transport.renew(agent.name, self._registration)
+                return HEARTBEAT_S
+            except NotFound:
+                logger.info("the registration of agent %s was lost; registering again", agent.name)
+                self._registration = ""
+        self._registration, self._agent = await self._transport.register(agent), agent
+        self.refusal = ""
+        self._decided.set()
+        logger.info("registered as agent %s with the address %s", agent.name, agent.address)
+        return HEARTBEAT_S
+
+    def _on_refusal(self, error: ClientError) -> float:
+        """Log a refusal once, and return the seconds until the next attempt."""
+        if error.status in (408, 429):  # the request was not refused, only not served
+            return RETRY_S_MAX
+        refusal, pause_s = error.detail, HEARTBEAT_S
+        if isinstance(error, Unauthorized | Forbidden):
+            remedy = f"give it a token with the rule register:{PERMISSION_TARGET} (--token-file)"
+            refusal, pause_s = f"{error.detail}; {remedy}", UNSUPPORTED_RETRY_S
+        elif isinstance(error, NotFound | MethodNotAllowed):
+            refusal, pause_s = "the cluster runs a release without agents; upgrade its nodes", UNSUPPORTED_RETRY_S
+        if refusal != self.refusal:
+            logger.warning("cannot register as an agent: %s", refusal)
+        self._registration, self.refusal = "", refusal
+        self._decided.set()
+        return pause_s
