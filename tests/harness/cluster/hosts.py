@@ -169,8 +169,8 @@ def hosts(count: int = 3) -> Iterator[Hosts]:
         network.remove()
 
 
-def cluster_on(network: Hosts, folder: Path) -> Cluster:
-    """Return an unstarted cluster with one node per host: n1 on host 0, and so on."""
+def cluster_on(network: Hosts, folder: Path, size: int | None = None) -> Cluster:
+    """Return an unstarted cluster with one node on each host, or on the first ``size``: n1 on host 0, and so on."""
     folder.mkdir(parents=True, exist_ok=True)
     secret = folder / "secret"
     secret.write_text(SECRET)
@@ -186,6 +186,6 @@ def cluster_on(network: Hosts, folder: Path) -> Cluster:
             prefix=network.prefix(number),
             host=network.address(number),
         )
-        for number in range(network.count)
+        for number in range(size or network.count)
     ]
     return Cluster.of(nodes)

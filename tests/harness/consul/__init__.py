@@ -1,0 +1,1 @@
+"""A five-host deployment of discovery or of real Consul, for programs that were written for Consul."""
