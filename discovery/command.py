@@ -16,8 +16,19 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from discovery import limits
 from discovery.core import feature_levels
-from discovery.model import Instance, InstanceRecord, KeyRecord, Lease, Service, ServiceRecord, Token, Verdict
+from discovery.model import (
+    Instance,
+    InstanceRecord,
+    KeyRecord,
+    Lease,
+    Service,
+    ServiceRecord,
+    Token,
+    Verdict,
+    host_name,
+)
 
 COMMAND_VERSION: Final = 1
 
@@ -73,6 +84,11 @@ class ReportChecks(msgspec.Struct, frozen=True, array_like=True, tag="judge"):
     """Command that applies one node's health check results (``verdicts``) to many instances at once."""
 
     verdicts: tuple[Verdict, ...]
+
+    @property
+    def is_extended(self) -> bool:
+        """Whether a result needs feature level 8."""
+        return any(verdict.to == "warning" for verdict in self.verdicts)
 
 
 class SetService(msgspec.Struct, frozen=True, array_like=True, tag="set_service"):
@@ -259,6 +275,11 @@ class Guarded(msgspec.Struct, frozen=True, array_like=True, tag="guarded"):
     revision: int
     places: tuple[tuple[str, str, str], ...]
 
+    @property
+    def is_extended(self) -> bool:
+        """Whether the instance has a field of feature level 8."""
+        return isinstance(self.command, Register) and self.command.instance.is_extended
+
 
 class Guards(msgspec.Struct, frozen=True, array_like=True):
     """The reads that a :class:`Batch` depends on. Revision 0 means absent.
@@ -290,6 +311,11 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, tag="batch"):
     instances: tuple[Register | SetStatus | Deregister, ...] = ()
     use_reserve: bool = False
 
+    @property
+    def is_extended(self) -> bool:
+        """Whether an instance has a field of feature level 8."""
+        return any(isinstance(change, Register) and change.instance.is_extended for change in self.instances)
+
 
 _CatalogCommand = Register | Deregister | Guarded | Batch | SetStatus | ReportChecks | SetService | DeleteService
 _LeaseCommand = Grant | Revoke | Evict | Unbrake | Checkpoint
@@ -315,7 +341,14 @@ SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
     Delete: (("limit", feature_levels.BOUNDED),),
     Stage: (("force", feature_levels.RECOVERY),),
     Switch: (("force", feature_levels.RECOVERY),),
-    Register: (("instance.networks", feature_levels.NETWORKS), ("instance.checks", feature_levels.CHECKS)),
+    Register: (
+        ("instance.networks", feature_levels.NETWORKS),
+        ("instance.checks", feature_levels.CHECKS),
+        ("instance.is_extended", feature_levels.AGENTS),
+    ),
+    Guarded: (("is_extended", feature_levels.AGENTS),),
+    Batch: (("is_extended", feature_levels.AGENTS),),
+    ReportChecks: (("is_extended", feature_levels.AGENTS),),
 }
 """Fields added to existing command types, and the level required when such a field is not 0 or empty."""
 _FIELD_LEVELS: Final = {
@@ -325,6 +358,39 @@ _FIELD_LEVELS: Final = {
 
 def level_of(command: Command) -> int:
     """Return the feature level that must be in force before this command may enter the log."""
+    return feature_levels.AGENTS if _has_extended_value(command) else format_level(command)
+
+
+def _has_extended_value(command: Command | TxnOp | Compare) -> bool:
+    """Return whether a command has a host name, key or value that is invalid below feature level 8."""
+    match command:
+        case Register():
+            return host_name(command.instance) is not None
+        case Put() if len(command.value) > limits.VALUE_BYTES_MAX:
+            return True
+        case Put() | Delete() | Get() | Compare():
+            return is_long_key(command.key)
+        case Guarded():
+            return _has_extended_value(command.command)
+        case Txn():
+            return any(map(_has_extended_value, (*command.compare, *command.then, *command.orelse)))
+        case Batch():
+            return any(map(_has_extended_value, (*command.puts, *command.instances)))
+        case _:
+            return False
+
+
+def is_long_key(key: str) -> bool:
+    """Return whether a key is too long for feature levels 1 to 7."""
+    return len(key.encode("utf-8", "surrogatepass")) > limits.KEY_BYTES_MAX
+
+
+def format_level(command: Command) -> int:
+    """Return the feature level that introduced the command's type and the fields that it uses.
+
+    Below that level, ``apply`` ignores the command. A value that a later level allows in an existing field is a
+    different case: older versions decode it and store a validation failure, so ``apply`` must do the same.
+    """
     kind = type(command)
     needed = SINCE.get(kind, feature_levels.BASE)
     for value_of, level in _FIELD_LEVELS.get(kind, ()):

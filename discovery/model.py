@@ -13,16 +13,17 @@ time* is the timestamp that the leader puts on Raft entries; it never decreases.
 from __future__ import annotations
 
 import re
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 import msgspec
+from msgspec.structs import astuple
 
 from discovery import limits
 
 Protocol = Literal["tcp", "udp", "sctp"]
 Status = Literal["ready", "not_ready", "draining", "maintenance"]
 ServiceType = Literal["headless", "virtual", "external"]
-CheckType = Literal["http", "tcp", "grpc"]
+CheckType = Literal["http", "tcp", "grpc", "https", "alias"]
 OnFailure = Literal["not_ready", "deregister"]
 
 OWN_SERVICE: Final = ("system", "discovery")
@@ -31,7 +32,7 @@ DEFAULTS_SERVICE: Final = ("system", "defaults")
 """Namespace and name of the service whose brake settings are the default for all other services."""
 STATUSES: Final[tuple[Status, ...]] = ("ready", "not_ready", "draining", "maintenance")
 PROTOCOLS: Final[tuple[Protocol, ...]] = ("tcp", "udp", "sctp")
-CHECK_TYPES: Final[tuple[CheckType, ...]] = ("http", "tcp", "grpc")
+CHECK_TYPES: Final[tuple[CheckType, ...]] = ("http", "tcp", "grpc", "https", "alias")
 ON_FAILURE: Final[tuple[OnFailure, ...]] = ("not_ready", "deregister")
 
 LABEL: Final = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
@@ -54,14 +55,22 @@ class Port(msgspec.Struct, frozen=True, gc=False, array_like=True):
 class Check(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """An active health check that the nodes run against an instance (docs/guides/checks.md).
 
+    The types ``https`` and ``alias``, and the fields from ``method`` on, need feature level 8.
+
     Args:
         place: index of the address to probe in the instance's addresses.
-        port: port to probe. It need not be one of the instance's ports.
-        path: request path of an ``http`` check.
+        port: port to probe. It need not be one of the instance's ports. 0 for an ``alias`` check.
+        path: request path of an ``http`` or ``https`` check.
         service: service name of a ``grpc`` check; empty for the whole server.
         interval_ms, timeout_ms: time between probes, and the timeout of one probe.
         successes, failures: consecutive results needed to change the status.
         on_failure: whether a failing instance is marked not ready or deregistered.
+        method, headers, body: the request of an ``http`` or ``https`` check. An empty method means GET.
+        tls: whether a ``grpc`` check uses TLS.
+        tls_server_name: the name to send and to verify; empty for the host that is probed.
+        target: the IP address or host name to probe instead of the address at ``place``.
+        alias: the namespace, service and instance ID whose health an ``alias`` check follows. An empty ID means
+            the whole service.
     """
 
     type: CheckType
@@ -74,25 +83,56 @@ class Check(msgspec.Struct, frozen=True, gc=False, array_like=True):
     successes: int = 1
     failures: int = limits.CHECK_FAILURES_DEFAULT
     on_failure: OnFailure = "not_ready"
+    method: str = ""
+    headers: tuple[tuple[str, str], ...] = ()
+    body: str = ""
+    tls: bool = False
+    tls_server_name: str = ""
+    tls_skip_verify: bool = False
+    target: str = ""
+    alias: tuple[str, str, str] | None = None
+
+    @property
+    def is_extended(self) -> bool:
+        """Whether the check has a type or field of feature level 8."""
+        return self.type in ("https", "alias") or any(astuple(self)[_BASIC_CHECK_FIELDS:])
 
 
 class Checks(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The checks of an instance, and the node that accepted the registration and runs them while it is alive."""
+    """The checks of an instance, and the agent that runs them.
+
+    Args:
+        node: the node or edge that accepted the registration. It runs the checks while it is alive.
+        loopback: a client on that agent's host registered them, so they may probe its loopback addresses.
+    """
 
     node: str
     items: tuple[Check, ...]
+    loopback: bool = False
+
+    @property
+    def is_extended(self) -> bool:
+        """Whether the checks have a type or field of feature level 8."""
+        return self.loopback or any(check.is_extended for check in self.items)
 
 
 class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The specification of one instance of a service, as registered, without lease and revisions.
 
+    A host name as the address, and the fields from ``node`` on, need feature level 8.
+
     Args:
-        addresses: IPv4 and IPv6 literals in canonical form (:mod:`ipaddress`), in the client's order.
+        addresses: IPv4 and IPv6 literals in canonical form (:mod:`ipaddress`), in the client's order, or exactly one
+            lower-case host name (see :func:`host_name`).
         hostname: the instance's DNS label, or ``None`` to derive one (see ``dns/protocol/name.py``).
         dns_ttl: seconds, or ``None`` for the service's or the zone's default.
         meta: sorted (key, value) pairs.
         networks: the network of each address, where ``None`` means all networks. Empty if no address has a network.
         checks: ``None`` if only the instance's own client reports its health.
+        node: the Consul node that the instance is on. Empty for native instances and for the cluster's virtual node.
+        inherits_address: the address is that of the Consul node, because the registration gave none.
+        warning: a check warns. This does not make the instance unready.
+        local: a client on the host of the agent ``node`` registered it, so it fails when that agent's lease expires.
     """
 
     namespace: str
@@ -109,6 +149,21 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     status: Status = "ready"
     networks: tuple[str | None, ...] = ()
     checks: Checks | None = None
+    node: str = ""
+    inherits_address: bool = False
+    warning: bool = False
+    local: bool = False
+
+    @property
+    def is_extended(self) -> bool:
+        """Whether a field of feature level 8 is set. A host name does not count, because it needs no new field."""
+        if self.node or self.inherits_address or self.warning or self.local:
+            return True
+        return self.checks is not None and self.checks.is_extended
+
+
+_BASIC_CHECK_FIELDS: Final = Check.__struct_fields__.index("method")
+_BASIC_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("node")
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True):
@@ -116,7 +171,8 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True):
 
     Args:
         revision: the instance revision that was checked. The result is ignored for any other revision.
-        to: the new status, or ``gone`` to deregister the instance.
+        to: the new status, or ``gone`` to deregister the instance. ``warning`` (feature level 8) is ``ready`` with
+            :attr:`Instance.warning` set.
         detail: human-readable reason for a failure.
         overdue: the instance has been failing for the whole brake timeout of its service.
     """
@@ -125,7 +181,7 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True):
     service: str
     id: str
     revision: int
-    to: Literal["ready", "not_ready", "gone"]
+    to: Literal["ready", "not_ready", "gone", "warning"]
     detail: str = ""
     overdue: bool = False
 
@@ -279,6 +335,37 @@ class Event(msgspec.Struct, frozen=True, gc=False, array_like=True):
     actor: str
     last_heartbeat_ms: int | None = None
     detail: str = ""
+
+
+def is_host_name(address: str) -> bool:
+    """Return whether a valid address is a host name rather than an IP address."""
+    return ":" not in address and not address.rpartition(".")[2].isdigit()
+
+
+def host_name(spec: Instance) -> str | None:
+    """Return the host name that is the instance's only address, or ``None`` if it has IP addresses."""
+    addresses = spec.addresses
+    return addresses[0] if len(addresses) == 1 and is_host_name(addresses[0]) else None
+
+
+def canonical_checks(checks: Checks | None) -> Any:
+    """Return a value that encodes ``checks`` as :func:`canonical_record` does."""
+    if checks is None or checks.is_extended:
+        return checks
+    return checks.node, [astuple(check)[:_BASIC_CHECK_FIELDS] for check in checks.items]
+
+
+def canonical_record(record: InstanceRecord) -> Any:
+    """Return a value that encodes ``record`` without the fields of feature level 8, unless one of them is set.
+
+    Sizes and digests are computed from this form, so they equal those of versions that lack the fields. Everything
+    else may encode the record itself, because decoders ignore trailing fields that they do not know.
+    """
+    spec = record.spec
+    if spec.is_extended:
+        return record
+    fields = (*astuple(spec)[: _BASIC_INSTANCE_FIELDS - 1], canonical_checks(spec.checks))
+    return fields, *astuple(record)[1:]
 
 
 def lease_text(lease_id: int) -> str:

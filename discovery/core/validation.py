@@ -14,9 +14,21 @@ from ipaddress import AddressValueError, IPv6Address
 from typing import Any, Final
 
 from discovery import limits
-from discovery.core import acl
+from discovery.core import acl, consul_names
+from discovery.core.feature_levels import AGENTS, LEVEL
 from discovery.errors import FieldError
-from discovery.model import Check, Checks, Instance, Port, Service, Token, is_instance_id, is_label, is_port_name
+from discovery.model import (
+    Check,
+    Checks,
+    Instance,
+    Port,
+    Service,
+    Token,
+    is_host_name,
+    is_instance_id,
+    is_label,
+    is_port_name,
+)
 
 LEASE_ID_MAX: Final = 2**63 - 1
 PORT_MAX: Final = 65_535
@@ -35,6 +47,7 @@ BRAKE_TIMEOUT_RULE: Final = (
 )
 KEY_RULE: Final = f"must be 1..{limits.KEY_BYTES_MAX} bytes of UTF-8"
 ADDRESS_RULE: Final = "must be an IPv4 or IPv6 address"
+HOST_RULE: Final = "must be an IPv4 address, an IPv6 address or a host name"
 _FROZEN_RULE_SYNTAX: Final = (  # the frozen wording of acl.RULE_SYNTAX
     "must be read, register or operate, alone or with where it holds: read:NAMESPACE, register:NAMESPACE/SERVICE, "
     "read:key:KEY; a name may end in *"
@@ -50,6 +63,12 @@ _GRPC_SERVICE = re.compile(rf"[A-Za-z0-9._/-]{{0,{limits.CHECK_SERVICE_CHARS_MAX
 _OCTET = "(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
 _IPV4 = re.compile(rf"{_OCTET}(?:\.{_OCTET}){{3}}")
 _IPV4_MULTICAST = re.compile(r"2(?:2[4-9]|3[0-9])\.")
+_HOST_LABEL = "[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?"  # container runtimes put underscores in host names
+_HOST_NAME = re.compile(rf"{_HOST_LABEL}(?:\.{_HOST_LABEL})*")
+_MISTYPED_IPV4 = re.compile(r"(?:[0-9]+\.){3}[^.]*")
+_HTTP_TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,255}")  # RFC 9110 section 5.6.2
+_HEADER_CONTROLS = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
+_FRAMING_HEADERS = frozenset({"content-length", "transfer-encoding"})
 _IPV6_CHARS_MAX = 45
 _ERROR_VALUE_CHARS_MAX = 128
 
@@ -115,6 +134,36 @@ def _ipv6_rule(text: str) -> str | None:
     return None if ip.compressed == text else f"must be in canonical form: {ip.compressed}"
 
 
+def canonical_host(text: str) -> str:
+    """Return the canonical form of an IP address or host name. A host name is lower case and has no trailing dot."""
+    name = text.lower().removesuffix(".")
+    return name if text.isascii() and _is_valid_host_name(name) else canonical_address(text)
+
+
+def _is_valid_host_name(text: str) -> bool:
+    if len(text) > HOST_NAME_CHARS_MAX or not is_host_name(text):
+        return False
+    return _HOST_NAME.fullmatch(text) is not None and _MISTYPED_IPV4.fullmatch(text) is None
+
+
+def host_rule(text: str) -> str | None:
+    """Return the rule that a canonical IP address or host name violates, if any."""
+    if _is_valid_host_name(text):
+        return None
+    rule = address_rule(text)
+    return HOST_RULE if rule == ADDRESS_RULE else rule
+
+
+def hosts(hosts: tuple[str, ...]) -> list[FieldError]:
+    """Validate an instance's addresses from feature level 8: those that :func:`addresses` allows, or one host name."""
+    if len(hosts) == 1:
+        rule = host_rule(hosts[0])
+        return [_error("addresses[0]", rule, hosts[0])] if rule else []
+    if name := next(filter(_is_valid_host_name, hosts), None):
+        return [_error("addresses", "must be IP addresses, or a single host name", name)]
+    return addresses(hosts)
+
+
 def addresses(addresses: tuple[str, ...]) -> list[FieldError]:
     """Validate an instance's addresses: at least one, all canonical IP literals, no duplicates."""
     if not addresses:
@@ -177,11 +226,14 @@ def checks(checks: Checks) -> list[FieldError]:
 
 
 def _check(field: str, check: Check) -> list[FieldError]:
-    errors = _check_range(f"{field}.port", check.port, 1, PORT_MAX)
+    errors = [] if check.type == "alias" else _check_range(f"{field}.port", check.port, 1, PORT_MAX)
+    protocol = "http" if check.type == "https" else check.type
     for name, kind, value in (("path", "http", check.path), ("service", "grpc", check.service)):
-        if value and check.type != kind:
+        if value and protocol != kind:
             errors.append(_error(f"{field}.{name}", f"is only for type {kind}"))
-    if check.type == "http" and not _PATH.fullmatch(check.path):
+    if check.is_extended:
+        errors += _check_options(field, check) + _check_request(field, check)
+    if protocol == "http" and not _PATH.fullmatch(check.path):
         errors.append(_error(f"{field}.path", PATH_RULE, check.path))
     if not _GRPC_SERVICE.fullmatch(check.service):
         errors.append(_error(f"{field}.service", GRPC_SERVICE_RULE, check.service))
@@ -194,6 +246,61 @@ def _check(field: str, check: Check) -> list[FieldError]:
             errors.append(_error(f"{field}.{name}", rule, milliseconds / 1000))
     errors += _check_range(f"{field}.success_threshold", check.successes, 1, limits.CHECK_THRESHOLD_MAX)
     return errors + _check_range(f"{field}.failure_threshold", check.failures, 1, limits.CHECK_THRESHOLD_MAX)
+
+
+def _check_options(field: str, check: Check) -> list[FieldError]:
+    """Validate the fields of feature level 8, except for the content of an HTTP request."""
+    is_alias, uses_tls = check.type == "alias", check.type == "https" or check.tls
+    errors = [
+        _error(f"{field}.{name}", rule)
+        for names, allowed, rule in (
+            (("method", "headers", "body"), check.type in ("http", "https"), "is only for types http and https"),
+            (("tls",), check.type == "grpc", "is only for type grpc"),
+            (("tls_server_name", "tls_skip_verify"), uses_tls, "is only for type https, and for type grpc with tls"),
+            (("port", "target"), not is_alias, "is not for type alias"),
+            (("alias",), is_alias, "is only for type alias"),
+        )
+        for name in names
+        if not allowed and getattr(check, name)
+    ]
+    for name, host in (("target", check.target), ("tls_server_name", check.tls_server_name)):
+        if host and (rule := host_rule(host)):
+            errors.append(_error(f"{field}.{name}", rule, host))
+    if check.alias is not None:
+        namespace, service, instance_id = check.alias
+        alias_errors = names(namespace, service, instance_id or None)
+        errors += [_error(f"{field}.alias.{error.field}", error.rule, error.value) for error in alias_errors]
+    elif is_alias:
+        errors.append(_error(f"{field}.alias", "must be given for type alias"))
+    return errors
+
+
+def _check_request(field: str, check: Check) -> list[FieldError]:
+    """Validate the request of an HTTP check. Header values and the body may be secret, so errors omit them."""
+    errors = []
+    if check.method and not _HTTP_TOKEN.fullmatch(check.method):
+        errors.append(_error(f"{field}.method", "must be an HTTP method such as GET or POST", check.method))
+    if len(check.body.encode("utf-8", "surrogatepass")) > limits.CHECK_BODY_BYTES_MAX:
+        errors.append(_error(f"{field}.body", f"must be at most {limits.CHECK_BODY_BYTES_MAX} bytes"))
+    field += ".headers"
+    if too_many := _check_count(field, check.headers, limits.CHECK_HEADERS_MAX):
+        return errors + too_many
+    if sum(len(name) + len(value) for name, value in check.headers) > limits.CHECK_HEADERS_CHARS_MAX:
+        errors.append(_error(field, f"must be at most {limits.CHECK_HEADERS_CHARS_MAX} characters in total"))
+    for name, value in check.headers:
+        if not _HTTP_TOKEN.fullmatch(name):
+            errors.append(_error(field, "must have names without spaces, colons or control characters"))
+        elif name.lower() in _FRAMING_HEADERS:
+            errors.append(_error(field, "must not include Content-Length or Transfer-Encoding", name))
+        elif _HEADER_CONTROLS.search(value):
+            errors.append(_error(field, "must have values without line breaks or control characters", name))
+    return errors
+
+
+def node(name: str) -> list[FieldError]:
+    """Validate the name of the Consul node that an instance is on."""
+    limit = limits.INSTANCE_NODE_CHARS_MAX
+    return [_error("node", f"must be at most {limit} characters", name)] if len(name) > limit else []
 
 
 def tags(tags: tuple[str, ...]) -> list[FieldError]:
@@ -249,7 +356,7 @@ def label(text: str, field: str) -> list[FieldError]:
 
 def instance(spec: Instance) -> list[FieldError]:
     """Validate a complete instance. Errors use the field names of the API."""
-    lists = addresses(spec.addresses) + ports(spec.ports) + tags(spec.tags) + meta(spec.meta)
+    lists = hosts(spec.addresses) + ports(spec.ports) + tags(spec.tags) + meta(spec.meta) + node(spec.node)
     return identity(spec) + lists + networks(spec.networks) + (checks(spec.checks) if spec.checks else [])
 
 
@@ -262,6 +369,8 @@ def identity(spec: Instance) -> list[FieldError]:
         errors.append(_error("addresses", f"must be as many as their networks, {len(spec.networks)}"))
     if spec.checks and any(not 0 <= check.place < len(spec.addresses) for check in spec.checks.items):
         errors.append(_error("checks", "must be of addresses that the instance has"))
+    if spec.local and not spec.node:
+        errors.append(_error("node", "must name the agent of a local instance"))
     if not 0 <= spec.weight <= UINT16_MAX:
         errors += _check_range("weight", spec.weight, 0, UINT16_MAX)
     if not 0 <= spec.priority <= UINT16_MAX:
@@ -337,14 +446,22 @@ def lease_id(number: int, field: str = "lease") -> list[FieldError]:
     )
 
 
-def key(text: str, *, prefix: bool = False) -> list[FieldError]:
-    """Validate a key: 1..512 bytes of UTF-8, no NUL, no ``.`` or ``..`` segment. A prefix may be empty."""
+def key(text: str, *, prefix: bool = False, level: int = LEVEL) -> list[FieldError]:
+    """Validate a key: 1..512 bytes of UTF-8, no NUL, no ``.`` or ``..`` segment. A prefix may be empty.
+
+    From feature level 8, keys under ``consul/`` may be longer.
+    """
     try:
         size = len(text.encode())
     except UnicodeEncodeError:
         return [_error("key", KEY_RULE)]
-    if size > limits.KEY_BYTES_MAX or not (size or prefix):
+    if not (size or prefix):
         return [_error("key", KEY_RULE, text)]
+    if size > limits.KEY_BYTES_MAX:
+        if not _has_consul_limits(text, level):
+            return [_error("key", KEY_RULE, text)]
+        if size > limits.CONSUL_STORED_KEY_BYTES_MAX:
+            return [_error("key", f"must be 1..{limits.CONSUL_STORED_KEY_BYTES_MAX} bytes of UTF-8", text)]
     if "\0" in text:
         return [_error("key", "must not contain NUL", text)]
     if "." in text and not {".", ".."}.isdisjoint(text.split("/")):
@@ -352,9 +469,18 @@ def key(text: str, *, prefix: bool = False) -> list[FieldError]:
     return []
 
 
-def value(data: bytes) -> list[FieldError]:
+def _has_consul_limits(key: str, level: int) -> bool:
+    return level >= AGENTS and key.startswith(consul_names.ALL)
+
+
+def value_limit(key: str, level: int = LEVEL) -> int:
+    """Return the size in bytes of the largest value that a key can have."""
+    return limits.CONSUL_STORED_VALUE_BYTES_MAX if _has_consul_limits(key, level) else limits.VALUE_BYTES_MAX
+
+
+def value(data: bytes, key: str = "", level: int = LEVEL) -> list[FieldError]:
     """Validate the size of a key's value."""
-    limit = limits.VALUE_BYTES_MAX
+    limit = value_limit(key, level)
     return [_error("value", f"must be at most {limit} bytes", len(data))] if len(data) > limit else []
 
 

@@ -141,7 +141,7 @@ class Store:
         envelope = commands.decode(command)
         if isinstance(envelope, Failure):
             return Outcome(envelope)
-        if (needed := commands.level_of(envelope.command)) > meta.level:
+        if (needed := commands.format_level(envelope.command)) > meta.level:
             # Behave like a version that does not know this command: change nothing, not even the log time.
             return Outcome(Failure("invalid_input", f"needs feature level {needed}, the cluster is at {meta.level}"))
         now_ms = max(self._tables.time_ms, meta.time_ms)

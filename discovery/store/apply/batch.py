@@ -42,7 +42,7 @@ def apply(ctx: ApplyContext, batch: Batch) -> Result:
 
 def refusal(ctx: ApplyContext, batch: Batch) -> Failure | None:
     """Return the reason why a batch cannot be applied, or ``None``. Changes nothing."""
-    if errors := _validate(batch):
+    if errors := _validate(batch, ctx.level):
         return invalid(errors)
     if not _guards_hold(ctx.tables, batch.guards):
         return Failure("precondition_failed", "the state changed after it was read: read it again and retry")
@@ -55,12 +55,12 @@ def target(change: Register | SetStatus | Deregister) -> tuple[str, str, str]:
     return subject.namespace, subject.service, subject.id
 
 
-def _validate(batch: Batch) -> list[FieldError]:
+def _validate(batch: Batch, level: int) -> list[FieldError]:
     errors: list[FieldError] = []
     for grant in batch.grants:
         errors += validation.lease_id(grant.id, "id") + validation.stored_ttl(grant.ttl_ms)
     for put in batch.puts:
-        errors += validation.key(put.key) + validation.value(put.value)
+        errors += validation.key(put.key, level=level) + validation.value(put.value, put.key, level)
     for change in batch.instances:
         errors += validation.names(*target(change))
     if any(put.if_revision is not None for put in batch.puts) or not all(map(_is_plain, batch.instances)):

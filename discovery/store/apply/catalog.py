@@ -105,12 +105,14 @@ def _resolve_spec(
         if command.join:
             errors.append(FieldError("lease", "must not be given together with ttl"))
     namespace, service = (requested.namespace, requested.service) if state is None else (state.namespace, state.name)
-    spec = ctx.tables.interner.instance(requested, namespace, service, errors)
+    spec = ctx.tables.interner.instance(requested, namespace, service, errors, ctx.level)
     if record is not None and not command.status_given and record.spec.status != spec.status:
         spec = _with_status(spec, record.spec.status)
     if record is not None and spec.checks and record.spec.checks and spec.checks.items == record.spec.checks.items:
-        # Registering the same checks through another node does not change which node runs them.
-        spec = msgspec.structs.replace(spec, checks=record.spec.checks)
+        # Registering the same checks keeps their result. It changes which agent runs them only if they may probe
+        # loopback addresses, because those are different on every host.
+        checks = spec.checks if spec.checks.loopback or record.spec.checks.loopback else record.spec.checks
+        spec = msgspec.structs.replace(spec, checks=checks, warning=record.spec.warning)
     return spec, errors
 
 

@@ -32,7 +32,7 @@ _TARGETS: Final[dict[str, Callable[[KeyRecord], int | bytes]]] = {
 
 def put(ctx: ApplyContext, command: Put) -> Result:
     """Write a key."""
-    if errors := _put_errors(command) + validation.revision(command.if_revision):
+    if errors := _put_errors(command, ctx.level) + validation.revision(command.if_revision):
         return invalid(errors)
     old = ctx.tables.keys.records.get(command.key)
     refusal = check_revision(command.if_revision, old.mod_revision if old else 0) or _check_capacity(ctx, [command])
@@ -44,7 +44,8 @@ def put(ctx: ApplyContext, command: Put) -> Result:
 
 def delete(ctx: ApplyContext, command: Delete) -> Result:
     """Delete a key, or all keys with a prefix. A missing key is not an error."""
-    errors = validation.key(command.key, prefix=command.prefix) + validation.revision(command.if_revision)
+    errors = validation.key(command.key, prefix=command.prefix, level=ctx.level)
+    errors += validation.revision(command.if_revision)
     if command.prefix and command.if_revision is not None:
         errors.append(FieldError("if_revision", "must not be given together with prefix"))
     if errors := errors + _limit_errors(command):
@@ -90,8 +91,8 @@ def _delete(ctx: ApplyContext, op: Delete) -> int:
     return len(keys)
 
 
-def _put_errors(op: Put) -> list[FieldError]:
-    errors = validation.key(op.key) + validation.value(op.value)
+def _put_errors(op: Put, level: int) -> list[FieldError]:
+    errors = validation.key(op.key, level=level) + validation.value(op.value, op.key, level)
     return errors + validation.lease_id(op.lease) if op.lease else errors
 
 
@@ -140,7 +141,7 @@ def _check_leases(ctx: ApplyContext, puts: list[Put]) -> Failure | None:
 
 def txn(ctx: ApplyContext, command: Txn) -> Result:
     """Evaluate the conditions and run one branch atomically, in one revision."""
-    if errors := _txn_errors(command):
+    if errors := _txn_errors(command, ctx.level):
         return invalid(errors)
     succeeded = all(_holds(ctx, compare) for compare in command.compare)
     ops = command.then if succeeded else command.orelse
@@ -152,7 +153,7 @@ def txn(ctx: ApplyContext, command: Txn) -> Result:
     return TxnDone(written.revision, written.changed, succeeded, results)
 
 
-def _txn_errors(command: Txn) -> list[FieldError]:
+def _txn_errors(command: Txn, level: int) -> list[FieldError]:
     errors: list[FieldError] = []
     for field, items in (("compare", command.compare), ("then", command.then), ("else", command.orelse)):
         if len(items) > limits.TXN_OPS_MAX:
@@ -160,30 +161,30 @@ def _txn_errors(command: Txn) -> list[FieldError]:
     if errors:
         return errors
     for position, compare in enumerate(command.compare):
-        errors += _prefix_fields(f"compare[{position}]", _compare_errors(compare))
-    return errors + _branch_errors("then", command.then) + _branch_errors("else", command.orelse)
+        errors += _prefix_fields(f"compare[{position}]", _compare_errors(compare, level))
+    return errors + _branch_errors("then", command.then, level) + _branch_errors("else", command.orelse, level)
 
 
 def _prefix_fields(path: str, errors: Iterable[FieldError]) -> list[FieldError]:
     return [FieldError(f"{path}.{error.field}", error.rule, error.value) for error in errors]
 
 
-def _compare_errors(compare: Compare) -> list[FieldError]:
-    errors = validation.key(compare.key)
+def _compare_errors(compare: Compare, level: int) -> list[FieldError]:
+    errors = validation.key(compare.key, level=level)
     if isinstance(compare.value, bytes) != (compare.target == "value"):
         errors.append(FieldError("value", "must be bytes for target value, a number for any other target"))
     return errors
 
 
-def _branch_errors(branch: str, ops: tuple[TxnOp, ...]) -> list[FieldError]:
+def _branch_errors(branch: str, ops: tuple[TxnOp, ...], level: int) -> list[FieldError]:
     errors: list[FieldError] = []
     for position, op in enumerate(ops):
-        errors += _prefix_fields(f"{branch}[{position}]", _op_errors(op))
+        errors += _prefix_fields(f"{branch}[{position}]", _op_errors(op, level))
     return errors or _overlaps(branch, ops)
 
 
-def _op_errors(op: TxnOp) -> list[FieldError]:
-    errors = _put_errors(op) if isinstance(op, Put) else validation.key(op.key, prefix=op.prefix)
+def _op_errors(op: TxnOp, level: int) -> list[FieldError]:
+    errors = _put_errors(op, level) if isinstance(op, Put) else validation.key(op.key, prefix=op.prefix, level=level)
     if not isinstance(op, Get) and op.if_revision is not None:
         errors.append(FieldError("if_revision", "must be a compare of the transaction"))
     if isinstance(op, Delete) and op.limit:

@@ -57,7 +57,7 @@ class ValidatingLoader(Loader):
     def __init__(self) -> None:
         super().__init__()
         self.max_revision = 0
-        self.check_ttl = validation.stored_ttl
+        self.level = feature_levels.LEVEL
         self._section = 0
         self._empty: dict[tuple[str, ...], None] = {}  # namespaces and services that have no content yet
 
@@ -101,8 +101,9 @@ class ValidatingLoader(Loader):
     def _leases(self, rows: list[LeaseRow]) -> None:
         leases = self.tables.leases.records
         count = len(leases) + len(rows)
+        check_ttl = validation.stored_ttl if self.level >= feature_levels.QUOTAS else validation.ttl
         for number, ttl_ms, *_ in rows:
-            _raise_if_invalid(validation.lease_id(number, "id") + self.check_ttl(ttl_ms))
+            _raise_if_invalid(validation.lease_id(number, "id") + check_ttl(ttl_ms))
         super()._leases([(number, ttl_ms, version, None, implicit) for number, ttl_ms, version, _, implicit in rows])
         _check_unique("lease", len(leases), count)
 
@@ -112,13 +113,15 @@ class ValidatingLoader(Loader):
             self._empty.pop((spec.namespace, spec.service), None)
             self._track_revision(record.mod_revision)
             _raise_if_invalid(validation.identity(spec))
+            if self.level < feature_levels.AGENTS and spec.is_extended:
+                raise InvalidInput(f"instance {spec.id} needs feature level {feature_levels.AGENTS}")
         super()._instances(rows)
         for record in rows:
             self._check_attachments(record.lease)
 
     def _intern(self, row: InstanceRecord, state: ServiceState) -> InstanceRecord:
         errors: list[FieldError] = []
-        self.tables.interner.instance(row.spec, state.namespace, state.name, errors)
+        self.tables.interner.instance(row.spec, state.namespace, state.name, errors, self.level)
         _raise_if_invalid(errors)
         if state.record is not None and state.record.spec.type == "external":
             raise CorruptData(f"service {state.name} is external and has instances")
@@ -128,7 +131,7 @@ class ValidatingLoader(Loader):
         keys = self.tables.keys
         count = len(keys.records) + len(rows)
         for key, record in rows:
-            _raise_if_invalid(validation.key(key) + validation.value(record.value))
+            _raise_if_invalid(validation.key(key, level=self.level) + validation.value(record.value, key, self.level))
             self._track_revision(record.mod_revision)
         super()._keys(rows)
         for _, record in rows:
@@ -191,7 +194,7 @@ def stage(ctx: ApplyContext, command: Stage) -> Result:
     loader = _loader_for(staged)
     if isinstance(loader, Failure):
         return loader
-    if (failure := _load_part(loader, command.frames, legacy_limits=ctx.level < feature_levels.QUOTAS)) is not None:
+    if (failure := _load_part(loader, command.frames, ctx.level)) is not None:
         staged.loader = None  # it contains a partially loaded part
         return failure
     staged.add(command.frames, ctx.time_ms)
@@ -211,11 +214,11 @@ def _loader_for(staged: StagedRestore) -> ValidatingLoader | Failure:
     return loader
 
 
-def _load_part(loader: ValidatingLoader, part: bytes, *, legacy_limits: bool = False) -> Failure | None:
-    loader.check_ttl = validation.ttl if legacy_limits else validation.stored_ttl
+def _load_part(loader: ValidatingLoader, part: bytes, level: int = feature_levels.LEVEL) -> Failure | None:
+    loader.level = level
     try:
         loader.add(part)
-        if legacy_limits:
+        if level < feature_levels.QUOTAS:
             _check_legacy_limits(loader.tables)
     except _INVALID_BACKUP_ERRORS as error:
         detail = f"it names what it does not hold: {error}" if isinstance(error, KeyError) else str(error)

@@ -17,7 +17,7 @@ import msgspec
 
 from discovery import limits
 from discovery.core import feature_levels
-from discovery.model import Event, Group, InstanceRecord, KeyRecord, ServiceRecord, Token
+from discovery.model import Event, Group, InstanceRecord, KeyRecord, ServiceRecord, Token, canonical_record
 from discovery.store.tables.drains import Drain
 from discovery.store.tables.idempotency import StoredResult
 from discovery.store.tables.leases import LeaseRecord
@@ -208,7 +208,9 @@ class Snapshot:
         namespaces, services = self._namespaces, self._services
         leases: Iterable[tuple[int, LeaseRecord]] = self._leases.items()
         keys: Iterable[KeyRow] = self._keys.items()
+        changes: Iterable[tuple[Any, ...]] = change_rows(self._groups)
         if ordered:
+            changes = ((*row[:8], row[8] and canonical_record(row[8]), *row[9:]) for row in changes)
             namespaces = sorted(namespaces)
             services = sorted(services, key=lambda service: service[:2])
             leases, keys = sorted(leases, key=_first), sorted(keys, key=_first)
@@ -220,7 +222,7 @@ class Snapshot:
             ),
             "instances": _instances(services, ordered),
             "keys": keys,
-            "changes": change_rows(self._groups),
+            "changes": changes,
             "events": self._events,
             "dedup": self._idempotency.items(),
             "staged": self._staged,
@@ -242,7 +244,7 @@ def _first(row: tuple[Any, ...]) -> Any:
 def _instances(services: Iterable[tuple[Any, ...]], ordered: bool) -> Iterator[InstanceRecord]:
     for *_, instances in services:
         if ordered:
-            yield from (instances[instance_id] for instance_id in sorted(instances))
+            yield from (canonical_record(instances[instance_id]) for instance_id in sorted(instances))
         else:
             yield from instances.values()
 

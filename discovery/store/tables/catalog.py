@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.model import Change, Instance, InstanceRecord, Service, ServiceRecord
+from discovery.model import Change, Instance, InstanceRecord, Service, ServiceRecord, canonical_checks
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -20,11 +20,11 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 def instance_size(spec: Instance) -> int:
     """Return the bytes that an instance counts for in quotas. Changing the result requires a new feature level.
 
-    Status and weight are left out, so that a health change never needs capacity.
+    Status, weight and flags are left out, so that a health change never needs capacity.
     """
-    return len(_encode((
+    return len(spec.node) + len(_encode((
         spec.namespace, spec.service, spec.id, spec.addresses, spec.ports,
-        spec.hostname, spec.tags, spec.meta, spec.networks, spec.checks,
+        spec.hostname, spec.tags, spec.meta, spec.networks, spec.checks and canonical_checks(spec.checks),
     )))  # fmt: skip
 
 

@@ -22,9 +22,11 @@ def _estimated_size(change: Change) -> int:
         return _CHANGE_BYTES + len(change.name) + len(record.value)
     if isinstance(record, InstanceRecord):
         spec = record.spec
-        if not (spec.tags or spec.meta):
+        if not (spec.tags or spec.meta or spec.checks or spec.node):
             return _CHANGE_BYTES
-        size = _CHANGE_BYTES + sum(map(len, spec.tags))
+        size = _CHANGE_BYTES + sum(map(len, spec.tags)) + len(spec.node)
+        for check in spec.checks.items if spec.checks else ():
+            size += len(check.body) + sum(len(name) + len(value) for name, value in check.headers)
         for pair in spec.meta:
             size += len(pair[0]) + len(pair[1])
         return size

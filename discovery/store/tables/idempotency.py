@@ -30,8 +30,10 @@ from discovery.command import (
     SetStatus,
     Switch,
     Txn,
+    Written,
 )
 from discovery.core import feature_levels
+from discovery.model import canonical_record
 from discovery.store.tables.catalog import Catalog
 from discovery.store.tables.ledger import IDEMPOTENCY_KEYS, Ledger, share
 
@@ -49,6 +51,13 @@ class StoredResult(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Result] = msgspec.msgpack.Decoder(Result)
+
+
+def canonical_result(result: Result) -> Result:
+    """Return a result in the form that is stored and counted (see :func:`discovery.model.canonical_record`)."""
+    if isinstance(result, Written) and result.instance is not None:
+        return msgspec.structs.replace(result, instance=canonical_record(result.instance))
+    return result
 
 
 def is_read_only(command: Command) -> bool:
@@ -173,7 +182,7 @@ class IdempotencyTable:
 
     def store(self, request: Idempotency, now_ms: int, result: Result, owner: str) -> None:
         """Remember the result of a request for ``limits.IDEMPOTENCY_AGE_MS`` and charge it to ``owner``."""
-        encoded = _encoder.encode(result)
+        encoded = _encoder.encode(canonical_result(result))
         self.add(request.key, StoredResult(request.digest, now_ms, encoded))
         self._ledger.add(IDEMPOTENCY_KEYS, request.key, owner, len(encoded))
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Generic, TypeVar
 
 from discovery import limits
-from discovery.core import validation
+from discovery.core import feature_levels, validation
 from discovery.errors import FieldError
 from discovery.model import Checks, Instance, Port
 
@@ -59,10 +59,12 @@ class InternPool(Generic[T]):
 class Interner:
     """The pools for all instance fields and lease TTLs."""
 
-    __slots__ = ("addresses", "checks", "meta", "networks", "ports", "tags", "ttls")
+    __slots__ = ("addresses", "checks", "hosts", "meta", "networks", "nodes", "ports", "tags", "ttls")
 
     def __init__(self) -> None:
         self.addresses: InternPool[tuple[str, ...]] = InternPool(validation.addresses, limits.SHARED_ADDRESSES_MAX)
+        self.hosts: InternPool[tuple[str, ...]] = InternPool(validation.hosts, limits.SHARED_ADDRESSES_MAX)
+        self.nodes: InternPool[str] = InternPool(validation.node, limits.SHARED_ADDRESSES_MAX)
         self.ports: InternPool[tuple[Port, ...]] = InternPool(validation.ports, limits.SHARED_VALUES_MAX)
         self.tags: InternPool[tuple[str, ...]] = InternPool(validation.tags, limits.SHARED_VALUES_MAX)
         self.meta: InternPool[tuple[tuple[str, str], ...]] = InternPool(
@@ -74,7 +76,9 @@ class Interner:
         )
         self.ttls: InternPool[int] = InternPool(validation.ttl, limits.SHARED_ADDRESSES_MAX)
 
-    def instance(self, spec: Instance, namespace: str, service: str, errors: list[FieldError]) -> Instance:
+    def instance(
+        self, spec: Instance, namespace: str, service: str, errors: list[FieldError], level: int = feature_levels.LEVEL
+    ) -> Instance:
         """Return ``spec`` with interned fields, and append the validation errors of its lists to ``errors``.
 
         ``namespace`` and ``service`` equal those in ``spec``, but are the string objects that the catalog holds.
@@ -83,7 +87,7 @@ class Interner:
             namespace,
             service,
             spec.id,
-            self.addresses.intern(spec.addresses, errors),
+            (self.hosts if level >= feature_levels.AGENTS else self.addresses).intern(spec.addresses, errors),
             self.ports.intern(spec.ports, errors) if spec.ports else (),
             spec.hostname,
             spec.weight,
@@ -94,4 +98,8 @@ class Interner:
             spec.status,
             self.networks.intern(spec.networks, errors) if spec.networks else (),
             self.checks.intern(spec.checks, errors) if spec.checks else None,
+            self.nodes.intern(spec.node, errors) if spec.node else "",
+            spec.inherits_address,
+            spec.warning,
+            spec.local,
         )

@@ -7,9 +7,12 @@ import lzma
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery.command import Failure, Meta
+from discovery.model import Change, InstanceRecord, canonical_record
 from discovery.store import Outcome
+from discovery.store.tables.idempotency import canonical_result
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
@@ -35,8 +38,14 @@ class LevelLog(msgspec.Struct, frozen=True):
 
 def fingerprint(outcome: Outcome) -> bytes:
     """Hash the result, changes and lease effects of a command. The wording of an error is not included."""
-    result = outcome.result.code if isinstance(outcome.result, Failure) else outcome.result
-    return hashlib.sha256(msgspec.msgpack.encode((result, outcome.group, outcome.leases))).digest()[:4]
+    result = outcome.result.code if isinstance(outcome.result, Failure) else canonical_result(outcome.result)
+    group = outcome.group and replace(outcome.group, changes=tuple(map(_canonical_change, outcome.group.changes)))
+    return hashlib.sha256(msgspec.msgpack.encode((result, group, outcome.leases))).digest()[:4]
+
+
+def _canonical_change(change: Change) -> Change:
+    record = change.record
+    return replace(change, record=canonical_record(record)) if isinstance(record, InstanceRecord) else change
 
 
 def read(path: Path) -> list[LevelLog]:
