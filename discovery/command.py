@@ -17,7 +17,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from discovery import limits
-from discovery.core import feature_levels
+from discovery.core import feature_levels, validation
 from discovery.model import (
     Instance,
     InstanceRecord,
@@ -27,7 +27,6 @@ from discovery.model import (
     ServiceRecord,
     Token,
     Verdict,
-    host_name,
 )
 
 COMMAND_VERSION: Final = 1
@@ -362,27 +361,23 @@ def level_of(command: Command) -> int:
 
 
 def _has_extended_value(command: Command | TxnOp | Compare) -> bool:
-    """Return whether a command has a host name, key or value that is invalid below feature level 8."""
+    """Return whether a command has an address, tag, key, value or TTL that is valid only from feature level 8."""
     match command:
         case Register():
-            return host_name(command.instance) is not None
-        case Put() if len(command.value) > limits.VALUE_BYTES_MAX:
-            return True
-        case Put() | Delete() | Get() | Compare():
-            return is_long_key(command.key)
+            return validation.has_extended_value(command.instance)
+        case Put():
+            return validation.is_extended_key(command.key, command.value)
+        case Delete() | Get() | Compare():
+            return validation.is_extended_key(command.key)
         case Guarded():
             return _has_extended_value(command.command)
         case Txn():
             return any(map(_has_extended_value, (*command.compare, *command.then, *command.orelse)))
         case Batch():
-            return any(map(_has_extended_value, (*command.puts, *command.instances)))
+            long_lease = any(grant.ttl_ms > limits.SESSION_LEASE_MS_MAX for grant in command.grants)
+            return long_lease or any(map(_has_extended_value, (*command.puts, *command.instances)))
         case _:
             return False
-
-
-def is_long_key(key: str) -> bool:
-    """Return whether a key is too long for feature levels 1 to 7."""
-    return len(key.encode("utf-8", "surrogatepass")) > limits.KEY_BYTES_MAX
 
 
 def format_level(command: Command) -> int:

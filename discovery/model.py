@@ -71,6 +71,7 @@ class Check(msgspec.Struct, frozen=True, gc=False, array_like=True):
         target: the IP address or host name to probe instead of the address at ``place``.
         alias: the namespace, service and instance ID whose health an ``alias`` check follows. An empty ID means
             the whole service.
+        warning_statuses: the HTTP statuses that are a warning rather than a failure.
     """
 
     type: CheckType
@@ -91,6 +92,7 @@ class Check(msgspec.Struct, frozen=True, gc=False, array_like=True):
     tls_skip_verify: bool = False
     target: str = ""
     alias: tuple[str, str, str] | None = None
+    warning_statuses: tuple[int, ...] = ()
 
     @property
     def is_extended(self) -> bool:
@@ -104,16 +106,18 @@ class Checks(msgspec.Struct, frozen=True, gc=False, array_like=True):
     Args:
         node: the node or edge that accepted the registration. It runs the checks while it is alive.
         loopback: a client on that agent's host registered them, so they may probe its loopback addresses.
+        local: a client on that host or in one of its containers registered them, so they may probe the agent's address.
     """
 
     node: str
     items: tuple[Check, ...]
     loopback: bool = False
+    local: bool = False
 
     @property
     def is_extended(self) -> bool:
         """Whether the checks have a type or field of feature level 8."""
-        return self.loopback or any(check.is_extended for check in self.items)
+        return self.loopback or self.local or any(check.is_extended for check in self.items)
 
 
 class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):

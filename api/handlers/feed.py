@@ -13,7 +13,9 @@ from discovery.api.handlers import watch
 from discovery.api.http import read_budget
 from discovery.api.request.context import REVISION, Call
 from discovery.api.request.router import Endpoint, Route
+from discovery.api.schema import codec
 from discovery.api.watch.encoding import Format
+from discovery.core import feature_levels
 from discovery.errors import Unavailable
 from discovery.feed import edge_frames
 from discovery.registry import topics
@@ -29,15 +31,21 @@ async def get(call: Call) -> web.StreamResponse:
         raise Unavailable("the cluster has not formed yet")
     if since is None:
         return await _send_state(call)
-    format = Format(sse=False, chunked=call.request.version >= HttpVersion11, feed=True)
+    format = Format(sse=False, chunked=call.request.version >= HttpVersion11, feed=True, legacy=_is_legacy(call))
     return await watch.stream_changes(
         call, topics.ANYTHING, format, since, {hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE}
     )
 
 
+def _is_legacy(call: Call) -> bool:
+    """Return whether the edge predates feature level 8. Such an edge announces no level."""
+    level = call.request.headers.get(edge_frames.LEVEL_HEADER)
+    return level is None or codec.decimal(edge_frames.LEVEL_HEADER, level) < feature_levels.AGENTS
+
+
 async def _send_state(call: Call) -> web.StreamResponse:
     files = call.app.watches.files
-    file = files.open(call.store)
+    file = files.open(call.store, _is_legacy(call))
     try:
         headers = {**call.read_headers(file.revision), REVISION: str(file.revision), ZONE: call.app.zone}
         response = call.app.stream(edge_frames.STATE_TYPE, headers)

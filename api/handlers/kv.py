@@ -29,6 +29,7 @@ from discovery.core import validation
 from discovery.core.acl import AccessTarget, Permission
 from discovery.errors import NotFound, TooLarge
 from discovery.model import lease_text
+from discovery.store.tables.agent_records import hides_own_records
 
 GET_QUERY: Final = frozenset({"prefix", "limit", "after"})
 PUT_QUERY: Final = frozenset({"lease", "if_revision"})
@@ -75,7 +76,7 @@ async def delete(call: Call) -> web.StreamResponse:
     result = await call.write(Delete(key, prefix, call.number("if_revision"), limit or 0))
     body: Deleted = {"deleted": result.deleted, "revision": result.revision}
     if limit is not None:
-        body["more"] = bool(call.store.keys(key, None, 1))
+        body["more"] = bool(call.store.client_keys(key, None, 1))
     return await call.write_response(result, 200, body)
 
 
@@ -106,7 +107,8 @@ async def _list(call: Call) -> web.StreamResponse:
     store = call.store
     page = page_of(call)
     index, revision = store.index_of_prefix(prefix), store.revision
-    candidates = store.keys(prefix, page.after, page.limit + 1)
+    list_keys = store.client_keys if hides_own_records(prefix) else store.keys
+    candidates = list_keys(prefix, page.after, page.limit + 1)
     items, next_after = await take_page(candidates, page.limit, lambda item: item[0], lambda item: len(item[1].value))
     key_views = [views.key(name, record) async for name, record in in_slices(items)]
     return call.read_response(views.page("items", key_views, next_after, revision), index, revision)

@@ -42,9 +42,8 @@ def encode_groups(store: Store, groups: Sequence[Group], format: Format) -> Iter
         part.append(group)
         size += len(group.changes)
         if size >= STEP or group is groups[-1]:
-            yield Chunk(
-                encoding.transfer_encode(edge_frames.groups_frame(store, part), format), group.revision, group.revision
-            )
+            frame = edge_frames.groups_frame(store, part, format.legacy)
+            yield Chunk(encoding.transfer_encode(frame, format), group.revision, group.revision)
             part, size = [], 0
 
 
@@ -68,16 +67,18 @@ class StateFile:
 
     Attributes:
         history, revision: the ID of the sequence of revisions and the position in it, which identify the state.
+        legacy: the file is for edges that predate feature level 8.
         created_at: monotonic seconds.
         readers: the number of current readers.
     """
 
-    def __init__(self, store: Store, now: float) -> None:
+    def __init__(self, store: Store, now: float, legacy: bool = False) -> None:
+        self.legacy: Final = legacy
         self.history: Final = store.history
         self.revision: Final = store.revision
         self.created_at: Final = now
         self.readers = 0
-        self._source: Iterator[bytes] | None = edge_frames.pack(store.snapshot())
+        self._source: Iterator[bytes] | None = edge_frames.pack(store.snapshot(), legacy)
         self._chunks: Final[list[bytes]] = []
         self._lock: Final = asyncio.Lock()
 
@@ -107,15 +108,15 @@ class StateFiles:
         self._now: Final = now
         self._files: list[StateFile] = []
 
-    def open(self, store: Store) -> StateFile:
+    def open(self, store: Store, legacy: bool = False) -> StateFile:
         """Return a recent file. The caller must :meth:`close` it. Raises Overloaded."""
         self._prune()
-        newest = self._files[-1] if self._files else None
+        newest = next((file for file in reversed(self._files) if file.legacy == legacy), None)
         resumable = newest is not None and newest.history == store.history and newest.revision >= store.floor
         if newest is None or not resumable or not self._is_recent(newest):
             if len(self._files) >= limits.FEED_STATES_MAX:
                 raise Overloaded(f"at least {len(self._files)} edges are already downloading the state; retry later")
-            newest = StateFile(store, self._now())
+            newest = StateFile(store, self._now(), legacy)
             self._files.append(newest)
         newest.readers += 1
         return newest

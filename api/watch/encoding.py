@@ -16,6 +16,7 @@ import msgspec
 from discovery.api.schema import codec, views
 from discovery.model import Change, Group, InstanceRecord, KeyRecord, Lease, ServiceRecord, lease_text
 from discovery.registry.topics import Topic
+from discovery.store.tables.agent_records import hides_own_records, is_own_record
 
 CHUNK_BYTES: Final = 32 * 1024
 STEP: Final = 100  # lines encoded before yielding to the event loop: about a millisecond
@@ -34,11 +35,13 @@ class Format(msgspec.Struct, frozen=True):
         sse: Server-Sent Events (WHATWG HTML section 9.2) instead of NDJSON.
         chunked: chunked transfer coding (RFC 9112 section 7.1), which HTTP/1.0 lacks.
         feed: the binary frames for read-only replicas (:mod:`.edge_feed`) instead of lines.
+        legacy: the replica predates feature level 8.
     """
 
     sse: bool
     chunked: bool
     feed: bool = False
+    legacy: bool = False
 
 
 class Chunk(msgspec.Struct, frozen=True, gc=False):
@@ -109,10 +112,16 @@ def matches(topic: Topic, change: Change) -> bool:
     """Return whether the change belongs to a ``catalog``, ``namespace``, ``service`` or ``prefix`` topic."""
     kind = topic[0]
     if change.resource == "key":
-        return kind == "prefix" and change.name.startswith(topic[1])
+        return kind == "prefix" and change.name.startswith(topic[1]) and not _is_hidden(topic[1], change)
     if kind == "service":
         return change.service == topic[2] and change.namespace == topic[1]
     return kind == "catalog" or (kind == "namespace" and change.namespace == topic[1])
+
+
+def _is_hidden(prefix: str, change: Change) -> bool:
+    """Return whether a key is one of the cluster's own records, which a listing of the prefix omits too."""
+    value = change.record.value if isinstance(change.record, KeyRecord) else b""
+    return hides_own_records(prefix) and is_own_record(change.name, value)
 
 
 def changes_of_groups(topic: Topic, groups: Iterable[Group]) -> Iterator[_Item]:

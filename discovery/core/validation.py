@@ -67,8 +67,8 @@ _HOST_LABEL = "[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?"  # container runtimes pu
 _HOST_NAME = re.compile(rf"{_HOST_LABEL}(?:\.{_HOST_LABEL})*")
 _MISTYPED_IPV4 = re.compile(r"(?:[0-9]+\.){3}[^.]*")
 _HTTP_TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,255}")  # RFC 9110 section 5.6.2
-_HEADER_CONTROLS = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
-_FRAMING_HEADERS = frozenset({"content-length", "transfer-encoding"})
+_HEADER_VALUE = re.compile(r"[\t -~]*")
+_FRAMING_HEADERS = frozenset({"connection", "content-length", "transfer-encoding"})
 _IPV6_CHARS_MAX = 45
 _ERROR_VALUE_CHARS_MAX = 128
 
@@ -220,12 +220,13 @@ def checks(checks: Checks) -> list[FieldError]:
         errors.append(_error("checks", "must name at least one check, or not be there"))
     if not errors:
         errors.extend(
-            error for position, check in enumerate(checks.items) for error in _check(f"checks[{position}]", check)
+            error for position, item in enumerate(checks.items) for error in check(f"checks[{position}]", item)
         )
     return errors
 
 
-def _check(field: str, check: Check) -> list[FieldError]:
+def check(field: str, check: Check) -> list[FieldError]:
+    """Validate one check, except for its address index. ``field`` is its name in errors."""
     errors = [] if check.type == "alias" else _check_range(f"{field}.port", check.port, 1, PORT_MAX)
     protocol = "http" if check.type == "https" else check.type
     for name, kind, value in (("path", "http", check.path), ("service", "grpc", check.service)):
@@ -250,11 +251,12 @@ def _check(field: str, check: Check) -> list[FieldError]:
 
 def _check_options(field: str, check: Check) -> list[FieldError]:
     """Validate the fields of feature level 8, except for the content of an HTTP request."""
-    is_alias, uses_tls = check.type == "alias", check.type == "https" or check.tls
+    is_alias, is_http = check.type == "alias", check.type in ("http", "https")
+    uses_tls = check.type == "https" or check.tls
     errors = [
         _error(f"{field}.{name}", rule)
         for names, allowed, rule in (
-            (("method", "headers", "body"), check.type in ("http", "https"), "is only for types http and https"),
+            (("method", "headers", "body", "warning_statuses"), is_http, "is only for types http and https"),
             (("tls",), check.type == "grpc", "is only for type grpc"),
             (("tls_server_name", "tls_skip_verify"), uses_tls, "is only for type https, and for type grpc with tls"),
             (("port", "target"), not is_alias, "is not for type alias"),
@@ -277,7 +279,10 @@ def _check_options(field: str, check: Check) -> list[FieldError]:
 
 def _check_request(field: str, check: Check) -> list[FieldError]:
     """Validate the request of an HTTP check. Header values and the body may be secret, so errors omit them."""
-    errors = []
+    statuses = check.warning_statuses
+    errors = _check_count(f"{field}.warning_statuses", statuses, limits.CHECK_WARNING_STATUSES_MAX)
+    if not all(100 <= status <= 599 for status in statuses):
+        errors.append(_error(f"{field}.warning_statuses", "must be HTTP statuses 100..599"))
     if check.method and not _HTTP_TOKEN.fullmatch(check.method):
         errors.append(_error(f"{field}.method", "must be an HTTP method such as GET or POST", check.method))
     if len(check.body.encode("utf-8", "surrogatepass")) > limits.CHECK_BODY_BYTES_MAX:
@@ -291,9 +296,9 @@ def _check_request(field: str, check: Check) -> list[FieldError]:
         if not _HTTP_TOKEN.fullmatch(name):
             errors.append(_error(field, "must have names without spaces, colons or control characters"))
         elif name.lower() in _FRAMING_HEADERS:
-            errors.append(_error(field, "must not include Content-Length or Transfer-Encoding", name))
-        elif _HEADER_CONTROLS.search(value):
-            errors.append(_error(field, "must have values without line breaks or control characters", name))
+            errors.append(_error(field, "must not include Connection, Content-Length or Transfer-Encoding", name))
+        elif not _HEADER_VALUE.fullmatch(value):
+            errors.append(_error(field, "must have values of printable ASCII characters", name))
     return errors
 
 
@@ -314,6 +319,17 @@ def tags(tags: tuple[str, ...]) -> list[FieldError]:
             if not 1 <= len(tag) <= limits.TAG_CHARS_MAX
         )
     return errors
+
+
+def stored_tags(tags: tuple[str, ...]) -> list[FieldError]:
+    """Validate tags like :func:`tags`, but allow those of a Consul service (from feature level 8)."""
+    errors = _check_count("tags", tags, limits.CONSUL_TAGS_MAX)
+    limit = limits.CONSUL_TAG_CHARS_MAX
+    return errors or [
+        _error(f"tags[{position}]", f"must be at most {limit} characters", tag)
+        for position, tag in enumerate(tags)
+        if len(tag) > limit
+    ]
 
 
 def meta(meta: tuple[tuple[str, str], ...]) -> list[FieldError]:
@@ -425,9 +441,24 @@ def ttl(ttl_ms: int, field: str = "ttl") -> list[FieldError]:
     return [_error(field, TTL_RULE, ttl_ms / 1000)]
 
 
-def stored_ttl(ttl_ms: int) -> list[FieldError]:
-    """Validate a TTL like :func:`ttl`, but allow the longer lease of a Consul session (from feature level 7)."""
-    return [] if limits.LEASE_TTL_MS_MAX < ttl_ms <= limits.SESSION_LEASE_MS_MAX else ttl(ttl_ms)
+def stored_ttl(ttl_ms: int, level: int = LEVEL) -> list[FieldError]:
+    """Validate a TTL like :func:`ttl`, but allow the lease of a Consul session (feature level 7) or check (level 8)."""
+    maximum = limits.CONSUL_CHECK_TTL_MS_MAX if level >= AGENTS else limits.SESSION_LEASE_MS_MAX
+    return [] if limits.LEASE_TTL_MS_MAX < ttl_ms <= maximum else ttl(ttl_ms)
+
+
+def has_extended_value(spec: Instance) -> bool:
+    """Return whether an instance has an address or tags that are valid only from feature level 8."""
+    if len(spec.addresses) == 1 and _is_valid_host_name(spec.addresses[0]):
+        return True
+    return bool(spec.tags and tags(spec.tags))
+
+
+def is_extended_key(key: str, value: bytes = b"") -> bool:
+    """Return whether a key or its value has a size that is valid only from feature level 8."""
+    return key.startswith(consul_names.ALL) and (
+        len(value) > limits.VALUE_BYTES_MAX or len(key.encode("utf-8", "surrogatepass")) > limits.KEY_BYTES_MAX
+    )
 
 
 def brake_timeout(timeout_ms: int) -> list[FieldError]:

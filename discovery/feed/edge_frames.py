@@ -8,7 +8,8 @@ same format. Frames are length-prefixed msgpack arrays, as in :mod:`discovery.fe
 * :class:`State`: sent when the edge has caught up, and then once a second;
 * :class:`End`: the last frame, if the node has time to give a reason.
 
-Unknown trailing fields are ignored, so either side can be upgraded first.
+Unknown trailing fields are ignored, so either side can be upgraded first. An edge announces its feature level in
+:data:`LEVEL_HEADER`; below level 8 it is *legacy*, and gets instances as :mod:`.edge_compat` describes.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import Final
 import msgspec
 
 from discovery.errors import CorruptData
-from discovery.feed import frames
+from discovery.feed import edge_compat, frames
 from discovery.model import Group, Token
 from discovery.raft.protocol.status import MemberStatus
 from discovery.store import Snapshot, Store
@@ -29,6 +30,7 @@ from discovery.store.snapshot.writer import NODE_ONLY, ChangeRow, change_rows
 
 CONTENT_TYPE: Final = "application/vnd.discovery.feed"
 STATE_TYPE: Final = "application/gzip"
+LEVEL_HEADER: Final = "X-Registry-Level"
 _GZIP: Final = 16 + zlib.MAX_WBITS
 _COMPRESSION_LEVEL: Final = 1  # compresses to a fifth; higher levels save only another 10%
 _CHUNK_BYTES: Final = 256 * 1024
@@ -68,9 +70,10 @@ Frame = Groups | State | End
 _decoder: Final[msgspec.msgpack.Decoder[Frame]] = msgspec.msgpack.Decoder(Frame)
 
 
-def groups_frame(store: Store, groups: Sequence[Group]) -> bytes:
+def groups_frame(store: Store, groups: Sequence[Group], legacy: bool = False) -> bytes:
     """Encode a :class:`Groups` frame."""
-    return frames.encode(Groups(tuple(change_rows(groups)), store.beside(groups)))
+    rows = change_rows(groups, edge_compat.downgrade if legacy else None)
+    return frames.encode(Groups(tuple(rows), store.beside(groups)))
 
 
 def decode(body: bytes) -> Frame:
@@ -81,11 +84,11 @@ def decode(body: bytes) -> Frame:
         raise frames.FeedError(f"cannot decode frame from node: {error}") from error
 
 
-def pack(snapshot: Snapshot) -> Iterator[bytes]:
+def pack(snapshot: Snapshot, legacy: bool = False) -> Iterator[bytes]:
     """Yield a compressed full state in chunks. Safe to run in any thread."""
     packer = zlib.compressobj(_COMPRESSION_LEVEL, wbits=_GZIP)
     pending = b""
-    for chunk in snapshot.chunks(without=NODE_ONLY):
+    for chunk in snapshot.chunks(NODE_ONLY, edge_compat.downgrade if legacy else None):
         pending += packer.compress(chunk)
         if len(pending) >= _CHUNK_BYTES:
             yield pending

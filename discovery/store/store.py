@@ -28,6 +28,7 @@ from discovery.store.apply import catalog, check_results, kv, leases, quotas, re
 from discovery.store.apply.context import ApplyContext
 from discovery.store.snapshot import reader
 from discovery.store.snapshot.writer import Snapshot
+from discovery.store.tables.agent_records import lease_agent
 from discovery.store.tables.brakes import policy_of
 from discovery.store.tables.idempotency import is_essential, is_read_only
 from discovery.store.tables.leases import LeaseRecord
@@ -179,6 +180,9 @@ class Store:
 
     def refusal(self, batch: commands.Batch, actor: str, level: int) -> Failure | None:
         """Check a batch against this state without applying it; return the reason it would fail, if any."""
+        if level < feature_levels.AGENTS <= commands.level_of(batch):
+            text = f"this request needs feature level {feature_levels.AGENTS}, but the cluster is at level {level}"
+            return Failure("invalid_input", f"{text}: upgrade all members (see `discovery members`)")
         return batches.refusal(ApplyContext(self._tables, 0, self.time_ms, actor, level), batch)
 
     # Replication to an edge
@@ -221,6 +225,11 @@ class Store:
         """Return the service's sorted instance IDs. The list is shared and must not be modified."""
         return self._tables.catalog.instance_ids(namespace, service)
 
+    def local_instances(self, agent: str) -> list[InstanceRecord]:
+        """Return the instances that fail with an agent, sorted by namespace, service and ID."""
+        table = self._tables.catalog
+        return [record for names in sorted(table.local.get(agent, ())) if (record := table.instance(*names))]
+
     def service(self, namespace: str, service: str) -> ServiceRecord | None:
         """Return the service's settings, or ``None``."""
         state = self._tables.catalog.find(namespace, service)
@@ -261,6 +270,11 @@ class Store:
         records = self._tables.keys.records
         return [(key, records[key]) for key in islice(self._tables.keys.with_prefix(prefix, after), limit)]
 
+    def client_keys(self, prefix: str, after: str | None, limit: int) -> list[tuple[str, KeyRecord]]:
+        """Return :meth:`keys` without the records of agents and the cluster settings."""
+        records = self._tables.keys.records
+        return [(key, records[key]) for key in islice(self._tables.keys.client_keys(prefix, after), limit)]
+
     def all_keys(self) -> Iterable[tuple[str, KeyRecord]]:
         """Return a live view of all keys and records, in no particular order. Listing 100,000 takes a few ms."""
         return self._tables.keys.records.items()
@@ -279,8 +293,11 @@ class Store:
         return lease is not None and 0 < self._tables.base == lease.version
 
     def lease_weight(self, lease_id: int) -> int:
-        """Return the number of instances and keys attached to a lease in O(1); 0 if it does not exist."""
-        return self._tables.leases.count(lease_id) if lease_id in self._tables.leases.records else 0
+        """Return the number of instances and keys that change when a lease ends, in O(1); 0 if it does not exist."""
+        lease = self._tables.leases.records.get(lease_id)
+        if lease is None:
+            return 0
+        return self._tables.leases.count(lease_id) + len(self._tables.catalog.local.get(lease_agent(lease), ()))
 
     def leases(self) -> Iterable[Lease]:
         """Return all leases, without their attachments."""

@@ -58,7 +58,7 @@ def target(change: Register | SetStatus | Deregister) -> tuple[str, str, str]:
 def _validate(batch: Batch, level: int) -> list[FieldError]:
     errors: list[FieldError] = []
     for grant in batch.grants:
-        errors += validation.lease_id(grant.id, "id") + validation.stored_ttl(grant.ttl_ms)
+        errors += validation.lease_id(grant.id, "id") + validation.stored_ttl(grant.ttl_ms, level)
     for put in batch.puts:
         errors += validation.key(put.key, level=level) + validation.value(put.value, put.key, level)
     for change in batch.instances:

@@ -109,9 +109,10 @@ def _resolve_spec(
     if record is not None and not command.status_given and record.spec.status != spec.status:
         spec = _with_status(spec, record.spec.status)
     if record is not None and spec.checks and record.spec.checks and spec.checks.items == record.spec.checks.items:
-        # Registering the same checks keeps their result. It changes which agent runs them only if they may probe
-        # loopback addresses, because those are different on every host.
-        checks = spec.checks if spec.checks.loopback or record.spec.checks.loopback else record.spec.checks
+        # Registering the same checks keeps their result. It changes which agent runs them only if they probe
+        # the agent's own host.
+        old, new = record.spec.checks, spec.checks
+        checks = new if old.loopback or old.local or new.loopback or new.local else old
         spec = msgspec.structs.replace(spec, checks=checks, warning=record.spec.warning)
     return spec, errors
 
@@ -130,6 +131,8 @@ def _registration_refusal(
     if state is not None and state.record is not None and state.record.spec.type == "external":
         text = f"service {state.name} is external and has no instances: change its type first"
         return Failure("conflict", text, "type", "must not be external")
+    if command.instance.local and (refusal := _agent_refusal(ctx, command.instance)):
+        return refusal
     if ctx.level >= feature_levels.QUOTAS:
         return None
     catalog = ctx.tables.catalog
@@ -138,6 +141,15 @@ def _registration_refusal(
     if state is None and catalog.services >= limits.SERVICES_MAX:
         return limit_reached("services", limits.SERVICES_MAX)
     return None
+
+
+def _agent_refusal(ctx: ApplyContext, spec: Instance) -> Failure | None:
+    """Bound the number of instances that change when one agent's lease expires."""
+    names, limit = ctx.tables.catalog.local.get(spec.node, ()), limits.AGENT_INSTANCES_MAX
+    if len(names) < limit or (spec.namespace, spec.service, spec.id) in names:
+        return None
+    text = f"agent {spec.node} already has {limit} local services: deregister some first"
+    return Failure("conflict", text, "node", f"must have at most {limit} local services")
 
 
 def _resolve_lease(

@@ -18,6 +18,7 @@ from discovery.model import KeyRecord
 from discovery.store.apply.catalog import check_attachment_limit
 from discovery.store.apply.context import ApplyContext, check_revision, invalid, limit_reached, unknown_lease
 from discovery.store.apply.quotas import Growth
+from discovery.store.tables.agent_records import hides_own_records
 
 _OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {"==": eq, "!=": ne, "<": lt, ">": gt}
 _ABSENT: Final = KeyRecord(b"", 0, 0, 0, 0)
@@ -70,18 +71,31 @@ def _check_delete_limit(ctx: ApplyContext, ops: Iterable[TxnOp]) -> Failure | No
         return None
     limit = limits.DELETIONS_PER_COMMAND_MAX
     matching = chain.from_iterable(_matching(ctx, op) for op in ops if isinstance(op, Delete))
-    if next(islice(matching, limit, None), None) is None:
-        return None
+    keys = list(islice(matching, limit + 1))
+    if len(keys) <= limit:
+        return _check_deleted_size(keys)
     remedy = f"repeat DELETE with ?prefix=true&limit={limit}, or use longer prefixes"
     text = f"more than {limit} keys would go at once: {remedy}"
     return Failure("too_large", text, "prefix", f"must be of at most {limit} keys")
 
 
+def _check_deleted_size(keys: list[str]) -> Failure | None:
+    """Return a failure if the keys are too long for one revision. Only the keys of feature level 8 can be."""
+    limit = limits.DELETED_KEYS_CHARS_MAX
+    if sum(map(len, keys)) <= limit:
+        return None
+    text = f"the keys to delete have more than {limit} characters in total: use a longer prefix or a smaller limit"
+    return Failure("too_large", text, "prefix", f"must match keys of at most {limit} characters in total")
+
+
 def _matching(ctx: ApplyContext, op: Delete | Get) -> Iterable[str]:
-    if op.prefix:
-        limit = op.limit or None if isinstance(op, Delete) else None
-        return islice(ctx.tables.keys.with_prefix(op.key), limit)
-    return [op.key] if op.key in ctx.tables.keys.records else []
+    """Return the keys that an operation covers. From feature level 8, a prefix never deletes agents or settings."""
+    keys = ctx.tables.keys
+    if not op.prefix:
+        return [op.key] if op.key in keys.records else []
+    skips_own = ctx.level >= feature_levels.AGENTS and (isinstance(op, Delete) or hides_own_records(op.key))
+    limit = op.limit or None if isinstance(op, Delete) else None
+    return islice(keys.client_keys(op.key) if skips_own else keys.with_prefix(op.key), limit)
 
 
 def _delete(ctx: ApplyContext, op: Delete) -> int:

@@ -16,10 +16,11 @@ import msgspec
 
 from discovery import limits
 from discovery.command import Checkpoint, Evict, Failure, Grant, LeaseEffect, Result, Revoke, StartHistory, Unbrake
-from discovery.core import validation
+from discovery.core import feature_levels, validation
 from discovery.store.apply.catalog import lease_exists
 from discovery.store.apply.context import ApplyContext, invalid, limit_reached
 from discovery.store.apply.quotas import Growth
+from discovery.store.tables.agent_records import lease_agent
 from discovery.store.tables.brakes import braked_services, dependent_instances
 from discovery.store.tables.leases import LeaseRecord
 
@@ -116,15 +117,17 @@ def _apply_brake(
 
 
 def _fail_checked_instances(ctx: ApplyContext, lease_id: int, lease: LeaseRecord) -> None:
-    """Mark the instances whose Consul TTL check expires with this lease as not ready.
+    """Mark the instances whose Consul TTL check or agent expires with this lease as not ready.
 
     The leader marks the check itself in a later command. Until then, the brake must not count the instance as ready.
     """
+    agent = lease_agent(lease) if ctx.level >= feature_levels.AGENTS else ""
+    detail = f"agent {agent} stopped renewing its lease" if agent else "TTL expired"
     for record in dependent_instances(lease, ctx.tables.catalog, ctx.level):
         if record.lease != lease_id and record.spec.status == "ready":
             spec = msgspec.structs.replace(record.spec, status="not_ready")
             failed = msgspec.structs.replace(record, spec=spec, mod_revision=ctx.revision, version=record.version + 1)
-            ctx.put_instance(failed, "check_failed", "TTL expired")
+            ctx.put_instance(failed, "check_failed", detail)
             if record.lease:
                 ctx.attach(record.lease, spec)
 

@@ -2,7 +2,8 @@
 
 Every node decodes and validates each part into separate tables as it arrives. The final switch is therefore cheap, and
 a failure before it leaves the cluster unchanged. Unless the restore is forced, the cluster must contain nothing but its
-nodes' own registrations. Those are kept in either case.
+nodes' own registrations, its agents' records and its settings. The backup's settings replace the cluster's; the
+registrations and records are kept in either case.
 
 A restore starts a new *history*: a sequence of revisions with its own ID, so that clients can detect the switch.
 Failure texts are replicated state and must not change; :mod:`discovery.core.failure_text` rewords them for users.
@@ -17,13 +18,14 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.command import Failure, Result, Stage, Switch, Unstage, Written
-from discovery.core import feature_levels, validation
+from discovery.core import consul_names, feature_levels, validation
 from discovery.errors import CorruptData, FieldError, InvalidInput
-from discovery.model import OWN_SERVICE, InstanceRecord, Token
+from discovery.model import OWN_SERVICE, InstanceRecord, KeyRecord, Token
 from discovery.store.apply.context import ApplyContext, invalid
 from discovery.store.apply.leases import check_history_id
 from discovery.store.snapshot.reader import Loader, frame_decoder, frames
 from discovery.store.snapshot.writer import CONTENT, KeyRow, LeaseRow, NamespaceRow, ServiceRow
+from discovery.store.tables import agent_records
 from discovery.store.tables.catalog import ServiceState
 from discovery.store.tables.changelog import ChangeLog
 from discovery.store.tables.state import StagedRestore, Tables
@@ -101,9 +103,10 @@ class ValidatingLoader(Loader):
     def _leases(self, rows: list[LeaseRow]) -> None:
         leases = self.tables.leases.records
         count = len(leases) + len(rows)
-        check_ttl = validation.stored_ttl if self.level >= feature_levels.QUOTAS else validation.ttl
         for number, ttl_ms, *_ in rows:
-            _raise_if_invalid(validation.lease_id(number, "id") + check_ttl(ttl_ms))
+            is_legacy = self.level < feature_levels.QUOTAS
+            ttl_errors = validation.ttl(ttl_ms) if is_legacy else validation.stored_ttl(ttl_ms, self.level)
+            _raise_if_invalid(validation.lease_id(number, "id") + ttl_errors)
         super()._leases([(number, ttl_ms, version, None, implicit) for number, ttl_ms, version, _, implicit in rows])
         _check_unique("lease", len(leases), count)
 
@@ -249,6 +252,8 @@ def switch(ctx: ApplyContext, command: Switch) -> Result:
     if command.force:
         _supersede(tables, fresh)
     _keep_node_instances(tables, fresh)
+    if ctx.level >= feature_levels.AGENTS:
+        _keep_agents(tables, fresh)
     _keep_tokens(tables, fresh, ctx.level)
     ctx.tables = fresh
     return Written(fresh.revision, True, True, fresh.revision)
@@ -315,6 +320,31 @@ def _keep_node_instances(old: Tables, fresh: Tables) -> None:
     fresh.catalog.tombstones.clear()
 
 
+def _keep_agents(old: Tables, fresh: Tables) -> None:
+    """Keep the live agents that the backup does not know.
+
+    For the others, the backup's records stay, because they agree with the health and addresses of its services. Their
+    leases restart with the full TTL, which leaves the agents time to renew them or to register again.
+    """
+    for lease_id, agent in _live_agents(old).items():
+        keys = agent_records.keys_of(agent)
+        if lease_id in fresh.leases.records or any(key in fresh.keys.records for key in keys):
+            continue
+        fresh.leases.records[lease_id] = replace(old.leases.records[lease_id], attached=None)
+        for key in keys:
+            if (record := old.keys.records.get(key)) is not None:
+                lease = lease_id if record.lease == lease_id else 0
+                fresh.keys.put(key, KeyRecord(record.value, lease, fresh.revision, fresh.revision, 1))
+                if lease:
+                    fresh.leases.attach(lease, key)
+
+
+def _live_agents(tables: Tables) -> dict[int, str]:
+    """Return the names of the agents that have a lease, by lease ID."""
+    leases = (tables.keys.records[key].lease for key in tables.keys.with_prefix(f"{consul_names.ALIVE}/"))
+    return {id: agent for id in leases if id and (agent := agent_records.lease_agent(tables.leases.records[id]))}
+
+
 def _keep_tokens(old: Tables, fresh: Tables, level: int) -> None:
     """Keep the restoring cluster's tokens. On a name clash the backup's token wins, since many clients may hold it."""
     if level >= feature_levels.EXACT:
@@ -338,16 +368,25 @@ def _node_instances(tables: Tables) -> list[InstanceRecord]:
 
 
 def occupied(tables: Tables, level: int = feature_levels.LEVEL) -> Failure | None:
-    """Return a failure if the cluster contains anything but its nodes' own registrations."""
+    """Return a failure if the cluster contains anything but what its nodes and agents wrote about themselves."""
     state = tables.catalog.find(*OWN_SERVICE)
     others = tables.catalog.services - (state is not None and state.record is None)
     leases = len(tables.leases.records) - sum(map(bool, map(_lease, _node_instances(tables))))
-    counts: dict[str, Any] = {"service(s)": others, "key(s)": len(tables.keys.records), "lease(s)": leases}
+    keys = len(tables.keys.records)
+    if level >= feature_levels.AGENTS:
+        keys -= _count_own_records(tables)
+        leases -= len(_live_agents(tables))
+    counts: dict[str, Any] = {"service(s)": others, "key(s)": keys, "lease(s)": leases}
     contents = ", ".join(f"{count} {kind}" for kind, count in counts.items() if count)
     if not contents and all(_has_exclusive_lease(tables, record) for record in _node_instances(tables)):
         return None
     remedy = FORCE_HINT if level >= feature_levels.RECOVERY else "a backup is restored into a new cluster only"
     return Failure("conflict", f"the cluster is not empty, it holds {contents or 'shared leases'}: {remedy}")
+
+
+def _count_own_records(tables: Tables) -> int:
+    keys = (key for prefix in agent_records.PREFIXES for key in tables.keys.with_prefix(prefix))
+    return sum(agent_records.is_own_record(key, tables.keys.records[key].value) for key in keys)
 
 
 def _lease(record: InstanceRecord) -> int:

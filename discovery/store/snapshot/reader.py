@@ -181,6 +181,8 @@ class Loader:
             state.ready += spec.status == "ready"
             catalog.instances += 1
             catalog.bytes += instance_size(spec)
+            if spec.local:
+                catalog.index_local(spec)
             if record.lease:
                 leases.attach(record.lease, spec)
 

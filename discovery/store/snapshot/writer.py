@@ -16,8 +16,9 @@ from typing import Any, Final, Literal
 import msgspec
 
 from discovery import limits
-from discovery.core import feature_levels
+from discovery.core import consul_names, feature_levels, validation
 from discovery.model import Event, Group, InstanceRecord, KeyRecord, ServiceRecord, Token, canonical_record
+from discovery.store.tables.agent_records import is_own_record
 from discovery.store.tables.drains import Drain
 from discovery.store.tables.idempotency import StoredResult
 from discovery.store.tables.leases import LeaseRecord
@@ -67,6 +68,7 @@ IdempotencyRow = tuple[str, StoredResult]
 # Eviction brake state: namespace, service, recent losses as (ms, count), kept leases as (ID, since ms)
 BrakeRow = tuple[str, str, list[tuple[int, int]], list[tuple[int, int]]]
 StagedRow = tuple[int, int, bytes]  # id of the restore, log time in ms, a part of a backup
+Converter = Callable[[InstanceRecord], Any]
 
 SECTIONS: Final[dict[str, Any]] = {
     "namespaces": NamespaceRow,
@@ -141,14 +143,15 @@ class Snapshot:
             for key, brake in sorted(tables.brakes.services.items(), key=_first)
         ]
 
-    def chunks(self, without: frozenset[str] = frozenset()) -> Iterator[bytes]:
+    def chunks(self, without: frozenset[str] = frozenset(), convert: Converter | None = None) -> Iterator[bytes]:
         """Yield the snapshot in chunks of at most ``limits.SNAPSHOT_CHUNK_BYTES``. May be called repeatedly.
 
         Args:
             without: sections to omit, such as :data:`NODE_ONLY`.
+            convert: applied to every instance before it is written.
         """
         pending = bytearray()
-        for frame in self._frames(ordered=False, without=without):
+        for frame in self._frames(ordered=False, without=without, convert=convert):
             pending += frame
             while len(pending) >= limits.SNAPSHOT_CHUNK_BYTES:
                 yield bytes(pending[: limits.SNAPSHOT_CHUNK_BYTES])
@@ -159,15 +162,17 @@ class Snapshot:
     def digest(self) -> str:
         """Return the SHA-256 of the content in canonical order, so that equal states have equal digests."""
         checksum = hashlib.sha256()
-        for frame in self._frames(ordered=True):
+        for frame in self._frames(ordered=True, convert=canonical_record):
             checksum.update(frame)
         return checksum.hexdigest()
 
-    def _frames(self, *, ordered: bool, without: frozenset[str] = frozenset()) -> Iterator[bytes]:
+    def _frames(
+        self, *, ordered: bool, convert: Converter | None, without: frozenset[str] = frozenset()
+    ) -> Iterator[bytes]:
         encode = msgspec.msgpack.Encoder().encode
         count = 1
         yield _framed(encode(("head", [self.head])))
-        sections = self._sections(ordered)
+        sections = self._sections(ordered, convert)
         for frame in _framed_sections({name: sections[name] for name in sections if name not in without}):
             yield frame
             count += 1
@@ -191,6 +196,8 @@ class Snapshot:
 
     def level(self) -> int:
         """Return the feature level required to restore the content, or 0."""
+        if self._has_extended_data():
+            return feature_levels.AGENTS
         if any(lease.ttl_ms > limits.LEASE_TTL_MS_MAX for lease in self._leases.values()):
             return feature_levels.ATOMIC
         if self._drains:
@@ -204,25 +211,34 @@ class Snapshot:
                     needed = max(needed, feature_levels.NETWORKS)
         return needed
 
-    def _sections(self, ordered: bool) -> dict[str, Iterable[Any]]:
+    def _has_extended_data(self) -> bool:
+        """Return whether anything needs feature level 8."""
+        specs = (record.spec for service in self._services for record in service[4].values())
+        keys = ((key, record.value) for key, record in self._keys.items() if key.startswith(consul_names.ALL))
+        return (
+            any(is_own_record(*item) or validation.is_extended_key(*item) for item in keys)
+            or any(spec.is_extended or validation.has_extended_value(spec) for spec in specs)
+            or any(lease.ttl_ms > limits.SESSION_LEASE_MS_MAX for lease in self._leases.values())
+        )
+
+    def _sections(self, ordered: bool, convert: Converter | None = None) -> dict[str, Iterable[Any]]:
         namespaces, services = self._namespaces, self._services
         leases: Iterable[tuple[int, LeaseRecord]] = self._leases.items()
         keys: Iterable[KeyRow] = self._keys.items()
-        changes: Iterable[tuple[Any, ...]] = change_rows(self._groups)
         if ordered:
-            changes = ((*row[:8], row[8] and canonical_record(row[8]), *row[9:]) for row in changes)
             namespaces = sorted(namespaces)
             services = sorted(services, key=lambda service: service[:2])
             leases, keys = sorted(leases, key=_first), sorted(keys, key=_first)
+        instances = _instances(services, ordered)
         return {
             "namespaces": namespaces,
             "services": (service[:4] for service in services),
             "leases": (
                 (number, lease.ttl_ms, lease.version, lease.remaining_ms, lease.implicit) for number, lease in leases
             ),
-            "instances": _instances(services, ordered),
+            "instances": instances if convert is None else map(convert, instances),
             "keys": keys,
-            "changes": changes,
+            "changes": change_rows(self._groups, convert),
             "events": self._events,
             "dedup": self._idempotency.items(),
             "staged": self._staged,
@@ -244,18 +260,20 @@ def _first(row: tuple[Any, ...]) -> Any:
 def _instances(services: Iterable[tuple[Any, ...]], ordered: bool) -> Iterator[InstanceRecord]:
     for *_, instances in services:
         if ordered:
-            yield from (canonical_record(instances[instance_id]) for instance_id in sorted(instances))
+            yield from (instances[instance_id] for instance_id in sorted(instances))
         else:
             yield from instances.values()
 
 
-def change_rows(groups: Iterable[Group]) -> Iterator[ChangeRow]:
-    """Yield one row for each change in the groups (one group per revision)."""
+def change_rows(groups: Iterable[Group], convert: Converter | None = None) -> Iterator[ChangeRow]:
+    """Yield one row for each change in the groups (one group per revision). ``convert`` is applied to instances."""
     columns = {"instance": 0, "service": 1, "key": 2}
     for group in groups:
         for change in group.changes:
             records: list[Any] = [None, None, None]
             records[columns[change.resource]] = change.record
+            if convert is not None and records[0] is not None:
+                records[0] = convert(records[0])
             yield (
                 group.revision,
                 group.serial,

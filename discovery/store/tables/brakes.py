@@ -18,6 +18,7 @@ import msgspec
 from discovery import limits
 from discovery.core import consul_names, feature_levels
 from discovery.model import DEFAULTS_SERVICE, OWN_SERVICE, Instance, InstanceRecord
+from discovery.store.tables.agent_records import lease_agent
 from discovery.store.tables.catalog import Catalog, ServiceState
 from discovery.store.tables.leases import LeaseRecord, sorted_attachments
 
@@ -159,10 +160,15 @@ def policy_of(catalog: Catalog, key: ServiceKey, level: int) -> Policy | None:
 
 
 def dependent_instances(lease: LeaseRecord, catalog: Catalog, level: int) -> list[InstanceRecord]:
-    """Return the instances that leave DNS when a lease expires: attached to it, or through a Consul TTL check."""
+    """Return the instances that leave DNS when a lease expires.
+
+    They are attached to it, have a Consul TTL check that it times, or are local to the agent that holds it.
+    """
     names, keys = sorted_attachments(lease)
     if keys and level >= feature_levels.RETENTION:
-        names = sorted({*names, *filter(None, map(consul_names.checked_instance, keys))})
+        checked = filter(None, map(consul_names.checked_instance, keys))
+        local = catalog.local.get(lease_agent(lease), ())  # no instance is local below level 8
+        names = sorted({*names, *checked, *local})
     return [record for name in names if (record := catalog.instance(*name)) is not None]
 
 

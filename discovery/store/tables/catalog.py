@@ -62,13 +62,18 @@ class NamespaceState(msgspec.Struct, gc=False):
 
 
 class Catalog:
-    """All services in all namespaces. A read is O(size of the result), and a change is O(1)."""
+    """All services in all namespaces. A read is O(size of the result), and a change is O(1).
 
-    __slots__ = ("bytes", "changed", "instances", "namespaces", "services", "tombstones")
+    Attributes:
+        local: for each agent, the namespace, service and ID of the instances that fail with it.
+    """
+
+    __slots__ = ("bytes", "changed", "instances", "local", "namespaces", "services", "tombstones")
 
     def __init__(self) -> None:
         self.namespaces: dict[str, NamespaceState] = {}
         self.tombstones: dict[tuple[str, ...], int] = {}
+        self.local: dict[str, set[tuple[str, str, str]]] = {}
         self.changed = 0
         self.instances = 0
         self.services = 0
@@ -116,6 +121,10 @@ class Catalog:
             state.ready -= 1
         if spec.status == "ready":
             state.ready += 1
+        if old is not None and old.spec.local:
+            self._unindex_local(old.spec)
+        if spec.local:
+            self.index_local(spec)
         state.instances[spec.id] = record
         before, after = None if old is None else instance_size(old.spec), instance_size(spec)
         self.bytes += after - (before or 0)
@@ -126,6 +135,8 @@ class Catalog:
         spec = record.spec
         state = self._touch(spec.namespace, spec.service, revision)
         del state.instances[spec.id]
+        if spec.local:
+            self._unindex_local(spec)
         state.order = None
         self.instances -= 1
         if spec.status == "ready":
@@ -136,6 +147,16 @@ class Catalog:
         size = instance_size(spec)
         self.bytes -= size
         return size
+
+    def index_local(self, spec: Instance) -> None:
+        """Record that an instance fails with its agent."""
+        self.local.setdefault(spec.node, set()).add((spec.namespace, spec.service, spec.id))
+
+    def _unindex_local(self, spec: Instance) -> None:
+        names = self.local[spec.node]
+        names.remove((spec.namespace, spec.service, spec.id))
+        if not names:
+            del self.local[spec.node]
 
     def put_service(self, record: ServiceRecord) -> None:
         """Add or replace a service's settings."""

@@ -59,7 +59,7 @@ class InternPool(Generic[T]):
 class Interner:
     """The pools for all instance fields and lease TTLs."""
 
-    __slots__ = ("addresses", "checks", "hosts", "meta", "networks", "nodes", "ports", "tags", "ttls")
+    __slots__ = ("addresses", "checks", "hosts", "meta", "networks", "nodes", "ports", "stored_tags", "tags", "ttls")
 
     def __init__(self) -> None:
         self.addresses: InternPool[tuple[str, ...]] = InternPool(validation.addresses, limits.SHARED_ADDRESSES_MAX)
@@ -67,6 +67,9 @@ class Interner:
         self.nodes: InternPool[str] = InternPool(validation.node, limits.SHARED_ADDRESSES_MAX)
         self.ports: InternPool[tuple[Port, ...]] = InternPool(validation.ports, limits.SHARED_VALUES_MAX)
         self.tags: InternPool[tuple[str, ...]] = InternPool(validation.tags, limits.SHARED_VALUES_MAX)
+        self.stored_tags: InternPool[tuple[str, ...]] = InternPool(
+            validation.stored_tags, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
+        )
         self.meta: InternPool[tuple[tuple[str, str], ...]] = InternPool(
             validation.meta, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
         )
@@ -83,17 +86,18 @@ class Interner:
 
         ``namespace`` and ``service`` equal those in ``spec``, but are the string objects that the catalog holds.
         """
+        extended = level >= feature_levels.AGENTS  # allows a host name, and more tags
         return Instance(
             namespace,
             service,
             spec.id,
-            (self.hosts if level >= feature_levels.AGENTS else self.addresses).intern(spec.addresses, errors),
+            (self.hosts if extended else self.addresses).intern(spec.addresses, errors),
             self.ports.intern(spec.ports, errors) if spec.ports else (),
             spec.hostname,
             spec.weight,
             spec.priority,
             spec.dns_ttl,
-            self.tags.intern(spec.tags, errors) if spec.tags else (),
+            (self.stored_tags if extended else self.tags).intern(spec.tags, errors) if spec.tags else (),
             self.meta.intern(spec.meta, errors) if spec.meta else (),
             spec.status,
             self.networks.intern(spec.networks, errors) if spec.networks else (),

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from discovery.core import consul_names
 from discovery.model import Change, KeyRecord
+from discovery.store.tables.agent_records import is_own_record
 from discovery.store.tables.ledger import CONSUL_RECORDS, KEYS, Scope
 from discovery.store.tables.sorted_index import SortedIndex
 
@@ -77,6 +78,10 @@ class Keyspace:
     def with_prefix(self, prefix: str, after: str | None = None) -> Iterator[str]:
         """Yield the existing keys that start with ``prefix`` and sort after ``after``, in order."""
         return (key for key in self._sorted.names(prefix, after) if key in self.records)
+
+    def client_keys(self, prefix: str, after: str | None = None) -> Iterator[str]:
+        """Yield the keys of :meth:`with_prefix`, except for the records of agents and the cluster settings."""
+        return (key for key in self.with_prefix(prefix, after) if not is_own_record(key, self.records[key].value))
 
     def index(self, key: str, floor: int) -> int:
         """Return the revision of a key's last change or deletion, or the floor."""

@@ -1,0 +1,30 @@
+"""Conversion of instances for edges that predate feature level 8. No I/O.
+
+Edges do not vote on the feature level, so an older edge may follow a newer cluster. It ignores fields that it does not
+know, but it cannot decode a new check type or serve a host name. Every instance is still sent, because an edge treats
+the deletion of an unknown instance as corruption.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from discovery.model import Checks, InstanceRecord, host_name
+
+_PLACEHOLDER_LABEL = "unsupported"
+
+
+def downgrade(record: InstanceRecord) -> InstanceRecord:
+    """Return an instance in a form that an older edge serves safely.
+
+    Checks that it would misread are omitted. An instance with a host name is ``draining`` and has no ports, which keeps
+    it out of DNS, Envoy, Prometheus and the healthy instances of the Consul API.
+    """
+    spec = record.spec
+    if spec.checks is not None and spec.checks.is_extended:
+        items = tuple(check for check in spec.checks.items if not check.is_extended)
+        spec = replace(spec, checks=Checks(spec.checks.node, items) if items else None)
+    if host_name(spec) is not None:
+        # Without a label, the edge would try to derive one from an IP address.
+        spec = replace(spec, status="draining", ports=(), hostname=spec.hostname or _PLACEHOLDER_LABEL)
+    return record if spec is record.spec else replace(record, spec=spec)

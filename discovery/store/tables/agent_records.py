@@ -1,0 +1,66 @@
+"""The keys that a cluster writes about itself: the records of its agents, and its settings. No I/O.
+
+From feature level 8 every cluster has these keys, even if no client has written anything. They therefore do not make
+it "not empty" for a restore, and operations on all keys skip them. The Consul API defines their layout.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import msgspec
+
+from discovery.core import consul_names
+from discovery.core.agents import LIVENESS_CHECK, SETTINGS_KEY
+from discovery.store.tables.leases import LeaseRecord
+
+_CHECKS: Final = "consul/check//"  # node checks have an empty service label
+_CHECK_PREFIXES: Final = (_CHECKS, f"{consul_names.ALIVE}/", "consul/check-id/", "consul/says//")
+PREFIXES: Final = (SETTINGS_KEY, consul_names.NODES, *_CHECK_PREFIXES)
+"""Disjoint prefixes that cover all of these keys, among others."""
+_LIVENESS_KEY: Final = re.compile(rf"{consul_names.ALIVE}/([^/]+)/{LIVENESS_CHECK}")
+
+
+class _Record(msgspec.Struct):
+    """The fields that mark a stored node or check as an agent's."""
+
+    role: str = ""
+    kind: str = ""
+
+
+_decode: Final = msgspec.json.Decoder(_Record).decode
+
+
+def _read(value: bytes) -> _Record:
+    try:
+        return _decode(value)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return _Record()
+
+
+def keys_of(agent: str) -> list[str]:
+    """Return the keys that an agent can have. The first is that of its node."""
+    return [consul_names.NODES + agent, *(f"{prefix}{agent}/{LIVENESS_CHECK}" for prefix in _CHECK_PREFIXES)]
+
+
+def lease_agent(lease: LeaseRecord) -> str:
+    """Return the name of the agent whose liveness key is the lease's only attachment, or an empty string."""
+    attached = lease.attached
+    key = next(iter(attached)) if isinstance(attached, dict) and len(attached) == 1 else attached
+    match = _LIVENESS_KEY.fullmatch(key) if isinstance(key, str) else None
+    return match[1] if match else ""
+
+
+def is_own_record(key: str, value: bytes) -> bool:
+    """Return whether a key holds the cluster settings, or the node or liveness check of an agent."""
+    if key.startswith(consul_names.NODES):
+        return bool(_read(value).role)
+    if key.endswith(f"/{LIVENESS_CHECK}") and key.startswith(_CHECK_PREFIXES):
+        return not key.startswith(_CHECKS) or _read(value).kind == "serf"
+    return key == SETTINGS_KEY
+
+
+def hides_own_records(prefix: str) -> bool:
+    """Return whether a read of a prefix omits the cluster's own records. A prefix under ``consul/`` shows them."""
+    return len(prefix) < len(consul_names.ALL) and consul_names.ALL.startswith(prefix)
