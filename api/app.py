@@ -20,7 +20,9 @@ from aiohttp import HttpVersion10, HttpVersion11, hdrs, web
 from multidict import istr
 
 from discovery import limits
-from discovery.api.auth import audited, make_authorizer
+from discovery.api import caller as callers
+from discovery.api.auth import Authorizer, audited, make_authorizer
+from discovery.api.caller import CLIENT
 from discovery.api.consul import routes as consul
 from discovery.api.consul.protocol.request import TEXT, problem_text
 from discovery.api.edge_redirect import NodeUrl, edge_routes
@@ -31,7 +33,7 @@ from discovery.api.http.compression import Compressor
 from discovery.api.http.problem import BadRequest, ReadRejected
 from discovery.api.http.raw_response import RawEncoder, is_keep_alive
 from discovery.api.http.request_guard import RateLimiter, RequestGuard
-from discovery.api.http.server import Connection, Runner, Server
+from discovery.api.http.server import Connection, Runner, Server, client_of
 from discovery.api.request import blocking
 from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.context import JSON, REVISION, Call, Registry, Resolver
@@ -43,6 +45,7 @@ from discovery.api.schema.codec import parse_query, reject
 from discovery.api.startup import require_state
 from discovery.api.watch.manager import WatchManager
 from discovery.checks.allowlist import Allowlist
+from discovery.core import acl
 from discovery.core.agents import AgentInfo, Caller
 from discovery.errors import Forbidden, MethodNotAllowed, NotFound, RegistryError, Unauthorized
 from discovery.model import Token
@@ -73,8 +76,10 @@ class Settings(msgspec.Struct, frozen=True):
         rate_limit: requests per second and client; 0 means no limit.
         allowed: the addresses that health checks may connect to.
         elsewhere: set only on an edge (a read-only replica); returns the URL of the node to redirect writes to.
-        names: this node's own DNS names, in lower case, which are also accepted in the ``Host`` header.
+        names: other names that are accepted in the ``Host`` header, in lower case. ``*.ZONE`` stands for all names
+            in a zone.
         agent: this node or edge as an agent; ``None`` for one that has the node's ID and a loopback address.
+        certificate_names: returns the DNS names in the current HTTPS certificate.
     """
 
     zone: str = "cluster.local"
@@ -86,6 +91,7 @@ class Settings(msgspec.Struct, frozen=True):
     elsewhere: NodeUrl | None = None
     names: frozenset[str] = frozenset()
     agent: AgentInfo | None = None
+    certificate_names: Callable[[], Iterable[str]] = tuple
 
 
 class App:
@@ -119,8 +125,16 @@ class App:
         self.watches: Final = WatchManager(registry, settings.zone, now)
         self.counters: Final = HttpCounters()
         self._exposition: Exposition | None = None
-        self._guard: Final = RequestGuard(frozenset(host.lower() for host in settings.hosts), settings.names)
+        self._guard: Final = RequestGuard(
+            frozenset(host.lower() for host in settings.hosts), settings.names, settings.certificate_names
+        )
         self._authorizer: Final = make_authorizer(registry, settings.anonymous, settings.own)
+        self._stricter_authorizers: Final = {
+            anonymous: make_authorizer(registry, anonymous, settings.own)
+            for anonymous in ("none", "read", "register")
+            if acl.LEVEL.get(anonymous, 0) < acl.LEVEL.get(settings.anonymous, 0)
+        }
+        self._callers: Final = callers.Callers(now)
         self._rate_limiter: Final = RateLimiter(settings.rate_limit) if settings.rate_limit else None
         routes = (*ROUTES, *consul.ROUTES)
         served_routes = routes if settings.elsewhere is None else edge_routes(routes, settings.elsewhere)
@@ -137,7 +151,7 @@ class App:
         try:
             if request.protocol.writing_paused:
                 await _drain(request)
-            if self._rate_limiter is not None:
+            if self._rate_limiter is not None and CLIENT not in request.headers:
                 self._rate_limiter.check(_peer(request), started)
             path, query = self._target(request)
             self._guard.check(request.headers)
@@ -191,9 +205,12 @@ class App:
         if query and endpoint.kind != "plain":
             call.query = parse_query(query, endpoint.query | _QUERY_BY_KIND[endpoint.kind], {})
         response: web.StreamResponse
+        authorizer = self._authorizer
         try:
-            if self._authorizer is not None:
-                await self._authorizer.authorize(call, endpoint)
+            if CLIENT in request.headers:
+                authorizer = await self._admit_forwarded(call)
+            if authorizer is not None:
+                await authorizer.authorize(call, endpoint)
             if endpoint.kind in ("read", "stream"):
                 response = await self._reads.respond(call, endpoint)
             else:
@@ -203,12 +220,26 @@ class App:
                     await read_budget.wait_in_lane(route.name)
                 response = await endpoint.handler(call)
         except (Unauthorized, Forbidden) as error:
-            if self._authorizer is not None:
-                self._authorizer.log_denial(call, error)
+            if authorizer is not None:
+                authorizer.log_denial(call, error)
             raise
         if endpoint.permission == "read" and method != "HEAD" and is_large(response):
             return await self.transfers.send(request, response)
         return response
+
+    async def _admit_forwarded(self, call: Call) -> Authorizer | None:
+        """Apply the headers with which an edge describes its client, and return the authorizer for that client.
+
+        An edge that receives them passes them on, and the node decides.
+        """
+        headers = call.request.headers
+        trusted = await callers.is_from_edge(call, self._authorizer)
+        if self._rate_limiter is not None:
+            client = f" {client_of(callers.described_client(call)[0])}" if trusted else ""
+            self._rate_limiter.check(_peer(call.request) + client, self._now())
+        if self._is_member:
+            call.forwarded = await callers.forwarded_caller(call, trusted)
+        return self._stricter_authorizers.get(headers.get(callers.ANONYMOUS, ""), self._authorizer)
 
     def _no_route(self, method: str, path: str) -> web.Response:
         if method == "OPTIONS" and path == "*":  # the server as a whole (RFC 9110 section 9.3.7)
@@ -236,12 +267,10 @@ class App:
             reject("body", "must be empty for this endpoint")
 
     def caller(self, call: Call) -> Caller:
-        """Identify the client of a request, and the agent that it called."""
-        connection = call.request.protocol
-        assert isinstance(connection, Connection)
-        address = (call.request.remote or "127.0.0.1").removeprefix("::ffff:")
-        on_host = address.startswith("127.") or address in ("::1", connection.local)
-        return Caller(self.agent.name, self.agent.address, address, "host" if on_host else "remote")
+        """Identify the client of a request, and the agent that it called. Raises NotApplied."""
+        if call.forwarded is not None:
+            return callers.require_registered(call.forwarded)
+        return self._callers.direct(call, self.agent)
 
     def recheck_token(self, call: Call) -> None:
         """Check the token again after a wait. Raises Unauthorized if it has expired or was revoked."""

@@ -125,7 +125,7 @@ class Authorizer:
         """Check the endpoint's permission and set ``call.access``. Raises Unauthorized, Forbidden."""
         if endpoint.permission == "open":
             return
-        text = _request_token(call)
+        text = request_token(call)
         access = call.access = await self.authenticate(text)
         if endpoint.scope == "each":  # the handler checks each resource that it touches
             if not access.allows_any(endpoint.permission):
@@ -256,7 +256,7 @@ class EdgeRegistry(Protocol):
 class EdgeAuthorizer(Authorizer):
     """The authorizer of an edge (a read-only replica). It checks tokens only while the cluster refuses anonymous reads.
 
-    An edge redirects every other request to a node, so reading is the only permission to inherit.
+    A node authorizes every other request when the edge forwards it, so reading is the only permission to inherit.
     """
 
     def __init__(self, registry: Registry, local_token: Token | None) -> None:
@@ -286,7 +286,7 @@ def make_authorizer(registry: Registry, anonymous: str, local_token: Token | Non
 _DUMMY_TOKEN: Final = Token("", bytes(32), ())
 
 
-def _request_token(call: Call) -> str:
+def request_token(call: Call) -> str:
     """Return the request's token, or an empty string. Consul clients can send it in three ways."""
     headers = call.request.headers
     if text := bearer_token(headers.get(hdrs.AUTHORIZATION, "")):

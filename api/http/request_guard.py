@@ -1,14 +1,15 @@
 """Checks before routing: cross-site requests, ``Host``, body encodings and the rate limit.
 
 A page on another site can make a browser send requests to a daemon on loopback and, with DNS rebinding, read the
-responses. The guard therefore rejects a foreign ``Origin``, ``Sec-Fetch-Site: cross-site``, and any ``Host`` other than
-an IP address, ``localhost`` or a name of this node (``docs/reference/api.md``).
+responses. The guard therefore rejects a foreign ``Origin``, ``Sec-Fetch-Site: cross-site``, and any ``Host`` that a
+stranger could control in public DNS (``docs/reference/api.md``).
 """
 
 from __future__ import annotations
 
 import ipaddress
 import re
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from aiohttp import hdrs
@@ -20,6 +21,12 @@ Headers = CIMultiDict[str] | CIMultiDictProxy[str]
 
 SEC_FETCH_SITE: Final = istr("Sec-Fetch-Site")
 HOST_CACHE_MAX: Final = 256
+
+PRIVATE_DOMAINS: Final = (
+    ".consul", ".corp", ".example", ".home", ".home.arpa", ".internal", ".invalid", ".lan", ".local", ".localhost",
+    ".test",
+)  # fmt: skip
+"""Domains in which no name can be registered publicly."""
 
 _AUTHORITY: Final = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9._-]+))(?::[0-9]{1,5})?")
 
@@ -39,6 +46,17 @@ def is_address(host: str) -> bool:
     return True
 
 
+def zone_patterns(zone: str, subdomains: Iterable[str]) -> set[str]:
+    """Return the patterns of the accepted names in a zone that this server answers for.
+
+    Under a public domain, other servers may answer for parts of the zone, so only our own ``subdomains`` count. A zone
+    that may be a public top-level domain yields nothing: anyone could register such a subdomain.
+    """
+    if f".{zone}".endswith(PRIVATE_DOMAINS):
+        return {f"*.{zone}"}
+    return {f"*.{subdomain}.{zone}" for subdomain in subdomains} if "." in zone else set()
+
+
 class RateLimiter:
     """A per-client request limit with a fixed one-second window.
 
@@ -55,7 +73,7 @@ class RateLimiter:
         """Count a request at ``now`` (monotonic seconds), or raise TooManyRequests."""
         if int(now) != self._second:
             self._second = int(now)
-            self._counts = {}  # bounded by the number of connections
+            self._counts = {}  # bounded by the requests of one second
         count = self._counts[client] = self._counts.get(client, 0) + 1
         if count > self._limit:
             raise TooManyRequests(f"rate limit exceeded: at most {self._limit} requests per second per address", (), 1)
@@ -67,12 +85,20 @@ class RequestGuard:
     Args:
         names: advertised host names in lower case. They are accepted as origins too, because a proxy in front of the
             node may use another port.
-        own_names: this node's DNS names in lower case.
+        own_names: other accepted names in lower case. ``*.ZONE`` stands for all names in a zone.
+        certificate_names: returns the DNS names in the HTTPS certificate, where ``*`` stands for one label.
     """
 
-    def __init__(self, names: frozenset[str], own_names: frozenset[str] = frozenset()) -> None:
+    def __init__(
+        self,
+        names: frozenset[str],
+        own_names: frozenset[str] = frozenset(),
+        certificate_names: Callable[[], Iterable[str]] = tuple,
+    ) -> None:
         self._origins: Final = names - {"localhost"}
         self._names: Final = names | own_names | {"localhost"}
+        self._suffixes: Final = tuple(name[1:] for name in own_names if name.startswith("*."))
+        self._certificate_names: Final = certificate_names
         self._accepted_hosts: set[str] = set()
 
     def check(self, headers: Headers) -> None:
@@ -102,7 +128,11 @@ class RequestGuard:
     def _check_host(self, authority: str) -> None:
         """Check ``Host`` and cache the result. The cache is bounded because a client can send any port."""
         if not self.accepts(authority):
-            raise Forbidden("the Host header must be an IP address, localhost or a name of this node (http.advertise)")
+            name = (host_of(authority) or "NAME")[:253]
+            raise Forbidden(
+                "the Host header is not an IP address or a known name of this server; "
+                f"to accept it, start the server with --http-host {name} (key http.hosts)"
+            )
         if len(self._accepted_hosts) >= HOST_CACHE_MAX:
             self._accepted_hosts.clear()
         self._accepted_hosts.add(authority)
@@ -110,7 +140,14 @@ class RequestGuard:
     def accepts(self, authority: str) -> bool:
         """Return whether ``authority`` is an accepted ``Host`` value."""
         host = host_of(authority)
-        return host is not None and (host.removesuffix(".") in self._names or is_address(host))
+        if host is None:
+            return False
+        if is_address(host) or ("." not in host and not authority.startswith("[")):  # "label." is a top-level domain
+            return True
+        name = host.removesuffix(".")
+        if name in self._names or name.endswith(self._suffixes):
+            return True
+        return not {name, f"*.{name.partition('.')[2]}"}.isdisjoint(self._certificate_names())
 
     def _check_origin(self, origin: str, host: str | None) -> None:
         """Accept an origin that equals ``Host`` or is an advertised name (of a proxy in front of the node)."""

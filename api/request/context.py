@@ -190,6 +190,7 @@ class Call:
         "allow_raw",
         "app",
         "body",
+        "forwarded",
         "parameters",
         "query",
         "raw_query",
@@ -211,6 +212,7 @@ class Call:
         self.with_etag = False
         self.allow_raw = False  # whether a small response may be serialized at once
         self.access: Access = acl.FULL
+        self.forwarded: Caller | None = None  # set if an edge forwarded the request
 
     @property
     def store(self) -> Store:
@@ -219,7 +221,10 @@ class Call:
 
     @property
     def caller(self) -> Caller:
-        """The client, and the agent that it called: this one, or the edge that forwarded the request."""
+        """The client, and the agent that it called: this one, or the edge that forwarded the request.
+
+        Raises NotApplied if that edge is not registered.
+        """
         return self.app.caller(self)
 
     @property
@@ -330,8 +335,9 @@ class Call:
 
     @property
     def actor(self) -> str:
-        """The client's address and token name, for events and the log."""
-        remote = self.request.remote or ""
+        """The client's address and token name, for events and the log. A local client of an edge has its address."""
+        forwarded = self.forwarded
+        remote = (self.request.remote or "") if forwarded is None else (forwarded.origin or forwarded.address)
         return f"{remote} {self.access.name}" if self.access.name else remote
 
     async def _write(self, command: Command) -> Written | TxnDone:

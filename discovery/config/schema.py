@@ -17,6 +17,8 @@ from discovery.errors import ConfigError, FieldError
 
 Kind = Literal["text", "integer", "boolean", "list", "table", "lists"]
 
+AUTO: Final = "auto"
+"""The value of ``dns.consul_zone`` that leaves the decision to the cluster's settings."""
 
 NODE: Final = "Node"
 CLUSTER: Final = "Cluster"
@@ -84,7 +86,7 @@ class Option(msgspec.Struct, frozen=True):
 
 OPTIONS: Final[tuple[Option, ...]] = (
     Option("id", "text", NODE, "ID", "Unique node id, a DNS label. Required with --peer",
-           default_note="n1 for a node, edge for an edge"),
+           default_note="n1 for a node, the host name for an edge"),
     Option("data_dir", "text", NODE, "DIR", "Data directory", default_note="$STATE_DIRECTORY or ./discovery-data"),
     Option("zone", "text", NODE, "ZONE", "DNS zone to serve. Must be the same on all nodes"),
     Option("datacenter", "text", NODE, "NAME",
@@ -106,7 +108,7 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("http.listen", "list", HTTP, "IP:PORT", "Address of the HTTP API and web UI", short="http"),
     Option("http.advertise", "text", HTTP, "URL", "URL at which other hosts reach this node's API",
            default_note="the listen address"),
-    Option("http.hosts", "list", HTTP, "NAME", "Additional name that clients may use in the Host header",
+    Option("http.hosts", "list", HTTP, "NAME", "Additional name, or *.DOMAIN, that clients may use in the Host header",
            short="http.host"),
     Option("http.cert", "text", HTTP, "FILE", "Server certificate. Setting it enables HTTPS"),
     Option("http.key", "text", HTTP, "FILE", "Private key for --http-cert"),
@@ -145,7 +147,8 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("dns.update_keys", "list", TRANSFERS, "NAME", "Name of a TSIG key that may also send dynamic updates",
            short="dns.update_key"),
     Option("dns.notify", "list", TRANSFERS, "ADDRESS", "Secondary server to notify of changes: IP, IP:PORT or KEY=IP"),
-    Option("dns.consul_zone", "text", DNS, "ZONE", "Additional zone with Consul-style names, such as consul"),
+    Option("dns.consul_zone", "text", DNS, "ZONE",
+           "Zone with Consul-style names: a name, off, or auto to serve consul if the cluster settings enable it"),
     Option("containers.engines", "list", CONTAINERS, "URL",
            "Socket of a Docker or Podman engine whose containers are registered, as unix:///PATH",
            short="containers.engine"),
@@ -158,11 +161,12 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("containers.listen", "text", CONTAINERS, "IP:PORT",
            "Address of the container agent's /metrics, /healthz and /events"),
     Option("checks.allow", "list", INTEGRATIONS, "CIDR",
-           "Network that health checks may connect to. Loopback applies only if the node itself listens on loopback"),
+           "Network that health checks may connect to. Loopback applies only to checks registered from this host"),
     Option("xds.listen", "list", INTEGRATIONS, "IP:PORT",
            "Address of the xDS server, which pushes clusters and endpoints to Envoy", short="xds"),
     Option("edge.follow", "list", EDGE, "URL", "API URL of a node to follow. At least one is required", short="follow"),
-    Option("edge.token_file", "text", EDGE, "FILE", "File with a token that has permission to read everything",
+    Option("edge.token_file", "text", EDGE, "FILE",
+           "File with a token that may read everything and, for the edge to be an agent, register system/agents",
            short="token_file"),
     Option("edge.accept_history", "text", EDGE, "ID",
            "History id of an unrelated cluster to follow, discarding this edge's state. The edge logs the id",
@@ -192,7 +196,7 @@ RATE_EXEMPT: Final = FORWARD_CLIENTS
 
 
 CHECKS_ALLOW: Final = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7", "127.0.0.0/8", "::1/128")
-"""The loopback entries apply only to nodes that listen on loopback themselves."""
+"""The loopback entries apply only to checks that a client on the agent's own host registered."""
 
 
 class Agent(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -236,11 +240,11 @@ class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     tsig_keys: dict[str, str] = {}
     notify: tuple[str, ...] = ()
     update_keys: tuple[str, ...] = ()
-    consul_zone: str = ""
+    consul_zone: str = AUTO
 
 
 class Containers(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Section ``[containers]``: the node's container agent, enabled by ``engines``."""
+    """Section ``[containers]``: the container agent of a node or an edge, enabled by ``engines``."""
 
     engines: tuple[str, ...] = ()
     host: str = ""
@@ -250,7 +254,7 @@ class Containers(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Checks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Section ``[checks]``: the health checks that nodes run against instances."""
+    """Section ``[checks]``: the health checks that this node or edge runs."""
 
     allow: tuple[str, ...] = CHECKS_ALLOW
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import ipaddress
 import json
 import re
+import socket
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
@@ -19,10 +20,12 @@ import msgspec
 
 from discovery import limits, model
 from discovery.config import upstreams
-from discovery.config.schema import OPTIONS, Config, RawConfig, value_of, with_value
+from discovery.config.schema import AUTO, OPTIONS, Config, RawConfig, value_of, with_value
 from discovery.core.acl import INHERIT
+from discovery.core.validation import canonical_host, host_rule
 from discovery.errors import ConfigError
 from discovery.security import client_tls, server_tls, tsig_keyfile
+from discovery.system.host import label as host_label
 
 SECRET_BYTES_MIN: Final = 16  # a shorter secret could be brute-forced from one recorded handshake
 HOST_NAME: Final = re.compile(
@@ -32,6 +35,9 @@ WILDCARDS: Final = ("0.0.0.0", "::")  # noqa: S104 -- only compared, never bound
 LEVELS: Final = ("debug", "info", "warning", "error")
 ANONYMOUS: Final = ("none", "read", "register", "operate")
 FORMATS: Final = ("text", "json")
+DATACENTER: Final = re.compile(r"[a-z0-9_-]{1,63}")
+RESERVED_DATACENTERS: Final = ("service", "node", "query", "addr")  # they would be ambiguous in DNS names
+META_KEY: Final = re.compile(rf"[A-Za-z0-9_-]{{1,{limits.META_KEY_CHARS_MAX}}}")
 LISTEN_RULE: Final = "must be an IP address and a port, such as 127.0.0.1:8500 or [::1]:8500"
 PEER_RULE: Final = "must be HOST:PORT"
 
@@ -141,12 +147,47 @@ def _check_identity(config: Config, raw: RawConfig) -> None:
 
 def _check_zones(config: Config, raw: RawConfig) -> None:
     _check_zone_name("zone", config.zone, raw)
-    if not config.dns.consul_zone:
+    if not _named_consul_zone(config):
         return
     _check_zone_name("dns.consul_zone", config.dns.consul_zone, raw)
     zone, consul = _canonical(config.zone), _canonical(config.dns.consul_zone)
     if f".{zone}".endswith(f".{consul}") or f".{consul}".endswith(f".{zone}"):
         raw.reject("dns.consul_zone", "must not contain the main zone or be part of it", config.dns.consul_zone)
+
+
+def _named_consul_zone(config: Config) -> str:
+    """Return the Consul zone if the configuration names one, or else an empty string."""
+    return "" if config.dns.consul_zone.lower() in (AUTO, "off") else config.dns.consul_zone
+
+
+def _check_agent(config: Config, raw: RawConfig) -> None:
+    if not DATACENTER.fullmatch(config.datacenter.lower()):
+        raw.reject("datacenter", "must have 1..63 letters, digits, hyphens or underscores", config.datacenter)
+    if config.datacenter.lower() in RESERVED_DATACENTERS:
+        raw.reject("datacenter", f"must not be one of {', '.join(RESERVED_DATACENTERS)}", config.datacenter)
+    address = canonical_host(config.agent.address)
+    if config.agent.address and (address in WILDCARDS or host_rule(address) is not None):
+        raw.reject(
+            "agent.address",
+            "must be an IP address or a host name that other hosts can reach, without a port",
+            config.agent.address,
+        )
+    if len(config.agent.meta) > limits.META_PAIRS_MAX:
+        raw.reject("agent.meta", f"must have at most {limits.META_PAIRS_MAX} entries", len(config.agent.meta))
+    for key, value in config.agent.meta.items():
+        if not META_KEY.fullmatch(key):
+            rule = f"must have keys of 1..{limits.META_KEY_CHARS_MAX} letters, digits, hyphens or underscores"
+            raw.reject("agent.meta", rule, key)
+        if len(value) > limits.META_VALUE_CHARS_MAX:
+            raw.reject("agent.meta", f"must have values of at most {limits.META_VALUE_CHARS_MAX} characters", key)
+
+
+def _check_http_hosts(config: Config, raw: RawConfig) -> None:
+    for name in config.http.hosts:
+        if not HOST_NAME.fullmatch(name.removeprefix("*.")):
+            raw.reject(
+                "http.hosts", "must be host names without a port, such as consul.example.com or *.example.com", name
+            )
 
 
 def _canonical(zone: str) -> str:
@@ -426,7 +467,7 @@ def _check_forward(config: Config, raw: RawConfig) -> None:
             targets += upstreams.parse_excluding_self(entry, own)
         except upstreams.InvalidTarget as error:
             raw.reject("dns.forward", str(error), entry)
-    zones = [f".{_canonical(zone)}" for zone in (config.zone, config.dns.consul_zone) if zone]
+    zones = [f".{_canonical(zone)}" for zone in (config.zone, _named_consul_zone(config)) if zone]
     for target in targets:
         if f".{target.zone}".endswith(tuple(zones)):
             raw.reject("dns.forward", "must not forward a zone that this server serves, or part of one", target.zone)
@@ -525,7 +566,6 @@ def _check_node_only_options(config: Config, raw: RawConfig) -> None:
     for key, value, remedy in (
         ("peers", config.peers, "an edge is not a cluster member"),
         ("dns.update_keys", config.dns.update_keys, "send dynamic updates to a node"),
-        ("containers.engines", config.containers.engines, "run discovery agent separately"),
         ("xds.listen", config.xds.listen, "connect Envoy to a node"),
     ):
         if config.edge.follow and value:
@@ -561,6 +601,8 @@ def _check_choices(config: Config, raw: RawConfig) -> None:
 _RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (
     _check_identity,
     _check_zones,
+    _check_agent,
+    _check_http_hosts,
     _check_peers,
     _check_listeners,
     _check_advertised,
@@ -594,13 +636,19 @@ def _normalize(config: Config, raw: RawConfig) -> Config:
     """
     others = {peer: address for peer, address in config.peers.items() if peer != config.id}
     own = config.peers.get(config.id, "") if is_wildcard(config.raft.listen) else ""
+    consul_zone = AUTO if config.dns.consul_zone.lower() == AUTO else _canonical(_named_consul_zone(config))
+    hosts = tuple(map(_canonical, config.http.hosts))
     return msgspec.structs.replace(
         config,
-        id="edge" if config.edge.follow and "id" not in raw.origins else config.id,
+        datacenter=config.datacenter.lower(),
+        agent=msgspec.structs.replace(config.agent, address=canonical_host(config.agent.address)),
+        id=(host_label(socket.gethostname()) or "edge")
+        if config.edge.follow and "id" not in raw.origins
+        else config.id,
         zone=_canonical(config.zone),
-        dns=msgspec.structs.replace(config.dns, consul_zone=_canonical(config.dns.consul_zone)),
+        dns=msgspec.structs.replace(config.dns, consul_zone=consul_zone),
         peers=others,
         raft=msgspec.structs.replace(config.raft, advertise=config.raft.advertise or own),
-        http=msgspec.structs.replace(config.http, advertise=config.http.advertise.rstrip("/")),
+        http=msgspec.structs.replace(config.http, advertise=config.http.advertise.rstrip("/"), hosts=hosts),
         data_dir=str(Path(config.data_dir).absolute()),
     )

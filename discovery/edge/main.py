@@ -170,7 +170,7 @@ class Edge:
         self._stop = asyncio.Event()
         self._tasks = BackgroundTasks(self._on_fatal)
         self._state_file = StateFile(config)
-        self._hub = FeedHub(nodes=bool(config.dns.consul_zone))
+        self._hub = FeedHub()
         self._replica = Replica(config.id, self._hub)
         self._frontend = Frontend(settings, self._replica)
         self._feed_client = FeedClient(

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import socket
 from collections.abc import Callable
+from ipaddress import ip_address
 from pathlib import Path
 from ssl import SSLContext
 from typing import Any, Final
@@ -14,14 +15,18 @@ from urllib.parse import urlsplit
 import msgspec
 from aiohttp import web
 
-from discovery import limits
+import discovery
+from discovery import limits, model
 from discovery.api import app
 from discovery.api.http import tls
+from discovery.api.http.request_guard import zone_patterns
 from discovery.api.http.server import Server
 from discovery.api.request.context import Registry
 from discovery.checks.allowlist import Allowlist
-from discovery.config.schema import Config
-from discovery.config.validation import advertised_host
+from discovery.config.schema import AUTO, Config
+from discovery.config.validation import WILDCARDS, advertised_host, is_wildcard, split_address
+from discovery.core.agents import AgentInfo
+from discovery.core.validation import canonical_host, host_rule
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone.settings import Settings as DnsSettings
 from discovery.model import Token
@@ -33,12 +38,13 @@ from discovery.security.cert_reloader import CertReloader
 from discovery.security.server_tls import TlsFiles, load_https
 from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings
-from discovery.system import liveness, log
+from discovery.system import host, liveness, log
 
 logger: Final = logging.getLogger(__name__)
 
 DRAIN_TIMEOUT_S: Final = 5.0
-EMPTY_ALLOWLIST: Final = Allowlist(())  # for an edge, which runs no checks
+EMPTY_ALLOWLIST: Final = Allowlist(())
+LOOPBACK: Final = "127.0.0.1"
 SHUTDOWN_TIMEOUT_S: Final = 1.0  # for requests that are still running after the drain
 DRAIN_POLL_S: Final = 0.02
 
@@ -51,6 +57,7 @@ class Frontend:
         registry: the registry to serve.
 
     Attributes:
+        agent: this node or edge as an agent.
         cert_reloader: holds the HTTPS certificate; ``None`` for plain HTTP.
         local_token: the token in the data directory; ``None`` if requests need no token.
     """
@@ -61,6 +68,7 @@ class Frontend:
         self._resolver = _create_resolver(settings, registry)
         self._server: Server | None = None
         self._runner: web.ServerRunner | None = None
+        self.agent = describe_agent(settings)
         self.cert_reloader = _https_reloader(settings.config)
         self.local_token = _create_local_token(settings.config)
 
@@ -72,12 +80,17 @@ class Frontend:
     ) -> None:
         """Serve on the sockets inherited from the supervisor. The arguments are passed to :mod:`discovery.api.app`."""
         config = self._settings.config
-        host = urlsplit(self._settings.http_url).hostname
-        hosts = frozenset([host] if host else [])
-        names = own_names(config.id, config.zone, config.dns.consul_zone)
-        http = config.http
         api_settings = app.Settings(
-            config.zone, hosts, http.anonymous, self.local_token, http.rate_limit, allowlist, redirect_target, names
+            zone=config.zone,
+            hosts=frozenset(filter(None, [urlsplit(self._settings.http_url).hostname])),
+            anonymous=config.http.anonymous,
+            own=self.local_token,
+            rate_limit=config.http.rate_limit,
+            allowed=allowlist,
+            elsewhere=redirect_target,
+            names=accepted_names(self._settings) | host.names(),
+            agent=self.agent,
+            certificate_names=self._certificate_names,
         )
         self._server = app.make_app(self._registry, resolver=self._resolver, settings=api_settings, streams=streams)
         self._server.certificate = lambda: certificate_status(self.cert_reloader)
@@ -85,6 +98,10 @@ class Frontend:
         self._runner = await app.serve(
             self._server, listeners, ssl_context=self.tls_context(), shutdown_timeout_s=SHUTDOWN_TIMEOUT_S
         )
+
+    def _certificate_names(self) -> tuple[str, ...]:
+        credentials = None if self.cert_reloader is None else self.cert_reloader.current
+        return () if credentials is None else credentials.names
 
     def tls_context(self) -> SSLContext | None:
         """Return the TLS context for listening sockets, or ``None`` for plain HTTP."""
@@ -124,6 +141,56 @@ class Frontend:
             if not self._server.is_busy():
                 break
         await self._runner.cleanup()
+
+
+def describe_agent(settings: NodeSettings) -> AgentInfo:
+    """Describe a node or an edge as an agent. An edge adds its UUID and refines its address."""
+    config = settings.config
+    return AgentInfo(
+        name=config.id,
+        address=config.agent.address or _default_address(settings),
+        role="edge" if config.edge.follow else "node",
+        meta=config.agent.meta,
+        url=settings.http_url,
+        version=discovery.__version__,
+        datacenter=config.datacenter,
+    )
+
+
+def _default_address(settings: NodeSettings) -> str:
+    """Return the first advertised address that other hosts can reach.
+
+    IP addresses come first, because an advertised name may be that of a load balancer. A server that listens on all
+    addresses and advertises none has the source address of its default route.
+    """
+    hosts = sorted(filter(_is_external, _advertised_hosts(settings)), key=model.is_host_name)
+    if hosts:
+        return hosts[0]
+    listens_on_all = any(map(is_wildcard, (*settings.config.http.listen, *settings.config.dns.listen)))
+    return (host.default_address() if listens_on_all else None) or LOOPBACK
+
+
+def _advertised_hosts(settings: NodeSettings) -> list[str]:
+    raft, dns = ((split_address(text) or ("",))[0] for text in (settings.raft_address, settings.dns_address))
+    hosts = (urlsplit(settings.http_url).hostname, raft, settings.config.dns.advertise, dns)
+    return [canonical_host(text) for text in hosts if text]
+
+
+def _is_external(address: str) -> bool:
+    if address in ("localhost", *WILDCARDS) or host_rule(address) is not None:
+        return False
+    return model.is_host_name(address) or not ip_address(address).is_loopback
+
+
+def accepted_names(settings: NodeSettings) -> frozenset[str]:
+    """Return the configured names, and those in our own zones, that clients may use in the ``Host`` header."""
+    config = settings.config
+    consul_zone = "consul" if config.dns.consul_zone == AUTO else config.dns.consul_zone
+    names = {*config.http.hosts, *own_names(config.id, config.zone, consul_zone), *zone_patterns(config.zone, ["svc"])}
+    if consul_zone:
+        kinds = ("service", "node", "query")
+        names |= zone_patterns(consul_zone, [*kinds, *(f"{kind}.{config.datacenter}" for kind in kinds)])
+    return frozenset(filter(None, (*names, *_advertised_hosts(settings), config.agent.address)))
 
 
 async def report_liveness(slot: liveness.LivenessSlot) -> None:

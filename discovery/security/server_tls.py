@@ -43,7 +43,8 @@ class InvalidCertificate(Exception):
 class Credentials(msgspec.Struct, frozen=True):
     """TLS contexts for both roles, and their validity period in Unix time.
 
-    ``verifiers`` names the side that verifies the certificate, "peers" or "clients", for use in warnings.
+    ``verifiers`` names the side that verifies the certificate, "peers" or "clients", for use in warnings. ``names``
+    are the DNS names of an HTTPS certificate, in lower case.
     """
 
     server: ssl.SSLContext
@@ -51,6 +52,7 @@ class Credentials(msgspec.Struct, frozen=True):
     not_before: float
     expires: float
     verifiers: str = "peers"
+    names: tuple[str, ...] = ()
 
     def validity_warning(self, now: float) -> str:
         """Return a warning if the certificate is not yet valid, expired or expiring, otherwise an empty string."""
@@ -123,7 +125,9 @@ def load_https(files: TlsFiles, host: str) -> Credentials:
     client_authorities = server.get_ca_certs()
     not_before, expires = _validity(certificate, client.get_ca_certs(), client_authorities)
     expires = min(expires, max(map(_not_after, client_authorities), default=expires))
-    return Credentials(server, client, not_before, expires, "clients")
+    alternatives: Any = certificate.get("subjectAltName", ())
+    names = tuple(name.lower() for kind, name in alternatives if kind == "DNS")
+    return Credentials(server, client, not_before, expires, "clients", names)
 
 
 def _context(protocol: ssl._SSLMethod, files: TlsFiles) -> ssl.SSLContext:

@@ -20,9 +20,10 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.config.schema import Config
+from discovery.config.schema import AUTO, Config, value_of
 from discovery.config.validation import is_loopback, is_wildcard, listen_address, read_secret
 from discovery.containers.model.settings import Settings as AgentSettings
+from discovery.model import is_host_name
 from discovery.security import tokens
 from discovery.supervisor.sockets import Sockets, bound_address, preferred_address
 from discovery.system import liveness, process
@@ -33,6 +34,8 @@ CommandLine = tuple[Sequence[str], Sequence[int]]
 FEED_SOCKET: Final = "feed"
 NODE_SLOT: Final = 0  # in the liveness table; the workers use the following slots
 _COOKIE_SECRET_BYTES: Final = 32
+_OPTIONAL_KEYS: Final = ("datacenter", "agent", "http.hosts", "dns.consul_zone")
+"""Keys that are left out while they have their default, because children of release 0.2 reject or misread them."""
 
 
 class NodeSettings(msgspec.Struct, frozen=True):
@@ -64,6 +67,15 @@ class NodeSettings(msgspec.Struct, frozen=True):
     xds_fds: tuple[int, ...] = ()
 
 
+def _encode(settings: NodeSettings) -> str:
+    document = msgspec.to_builtins(settings)
+    for key in _OPTIONAL_KEYS:
+        if value_of(settings.config, key) == value_of(Config(), key):
+            section, _, name = key.rpartition(".")
+            del (document["config"][section] if section else document["config"])[name]
+    return msgspec.json.encode(document).decode()
+
+
 def dns_settings(config: Config, addresses: Sequence[str]) -> dict[str, Any]:
     """Return the settings of the DNS server, except for its zone.
 
@@ -85,7 +97,9 @@ def dns_settings(config: Config, addresses: Sequence[str]) -> dict[str, Any]:
         "forward": list(config.dns.forward),
         "forward_clients": list(config.dns.forward_clients),
         "ns_addresses": [config.dns.advertise] if config.dns.advertise else list(dict.fromkeys(own)),
-        "consul_zone": config.dns.consul_zone,
+        "consul_zone": "" if config.dns.consul_zone == AUTO else config.dns.consul_zone,
+        "consul_auto": config.dns.consul_zone == AUTO,
+        "datacenter": config.datacenter,
         "tsig_keys": config.dns.tsig_keys,
         "notify": list(config.dns.notify),
         "update_keys": list(config.dns.update_keys),
@@ -175,7 +189,7 @@ class Launcher:
         )
         module = "discovery.edge" if self.config.edge.follow else "discovery.node"
         raft = [sock.fileno() for sock in self.sockets.raft]
-        arguments = (module, "--settings", msgspec.json.encode(settings).decode())
+        arguments = (module, "--settings", _encode(settings))
         return arguments, (*settings.http_fds, *settings.xds_fds, *raft, control_fd, self._liveness.fd)
 
     def worker(self, index: int, join: str) -> CommandLine:
@@ -235,7 +249,8 @@ class Launcher:
         """Return a configured address at which other hosts reach this one, or an empty string."""
         candidates = (self.http_url.partition("://")[2], self.raft_address, self.dns_address)
         external = [parts[0] for text in candidates if (parts := listen_address(text)) and not is_loopback(text)]
-        return next(iter([*([self.config.dns.advertise] if self.config.dns.advertise else []), *external]), "")
+        own = "" if is_host_name(self.config.agent.address) else self.config.agent.address
+        return next(filter(None, (own, self.config.dns.advertise, *external)), "")
 
     def ready_line(self) -> str:
         """Return the line that ``serve`` prints when it is ready. Other programs parse it."""

@@ -15,6 +15,7 @@ from discovery.client.registration import HEARTBEATS_PER_TTL, Registration
 from discovery.containers.hooks.records import Record, RecordDirectory
 from discovery.containers.linux import liveness, netns
 from discovery.containers.model import labels, services
+from discovery.system.host import source_address
 
 IDLE_S: Final = 3600.0  # the delay when there is nothing to do
 ADDRESS_RETRY_S_MIN: Final = 0.05
@@ -173,7 +174,7 @@ class TrackedContainer:
         netns_path = self.record.netns or f"/proc/{self.record.pid}/ns/net"
         if spec.address_mode == labels.HOST or liveness.netns_id(netns_path) == liveness.netns_id("/proc/self/ns/net"):
             server = urlsplit((self.record.servers or [DEFAULT_SERVER])[0])
-            host_address = netns.source_address(server.hostname or "", server.port or 80)
+            host_address = source_address(server.hostname or "", server.port or 80)
             reason = "the host has no non-loopback route to the server; set discovery.address"
             return [host_address] if host_address else [], reason
         try:

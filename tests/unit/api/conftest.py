@@ -20,8 +20,9 @@ import uvloop
 from discovery import errors, limits
 from discovery.api import Settings, make_app, serve
 from discovery.api.http.server import Server
-from discovery.command import Command, Failure, Idempotency, Meta, StartHistory, TxnDone, Written, encode
+from discovery.command import Command, Failure, Idempotency, Meta, Put, StartHistory, TxnDone, Written, encode
 from discovery.core import feature_levels
+from discovery.core.agents import NEW_CLUSTER, SETTINGS_KEY, AgentInfo, ClusterSettings, Locality
 from discovery.errors import FieldError
 from discovery.feed.frames import Sample
 from discovery.lease.heartbeats import Beat, Records
@@ -90,6 +91,7 @@ class FakeRegistry:
         )
         self.index = 0
         self.apply_level = feature_levels.LEVEL
+        self.level = 2  # the feature level that status() reports
         self.now_ms = START_MS
         self.failure: errors.RegistryError | None = None
         self.visibility = (True, list[str]())
@@ -170,7 +172,13 @@ class FakeRegistry:
         return self.stale_ms
 
     def status(self) -> Status:
-        return Status("n1", 1, 7, 7, [Member("n1", "127.0.0.1:8300", "http://127.0.0.1:8500", "leader", True, 0, 7)])
+        members = [Member("n1", "127.0.0.1:8300", "http://127.0.0.1:8500", "leader", True, 0, 7)]
+        return Status("n1", 1, 7, 7, members, level=self.level)
+
+    def enable_agents(self, settings: ClusterSettings = NEW_CLUSTER) -> None:
+        """Put the feature level of agents in force. By default, Consul IDs are then scoped to agents."""
+        self.level = self.apply_level = feature_levels.AGENTS
+        assert isinstance(self._apply(encode(Put(SETTINGS_KEY, msgspec.json.encode(settings)))), Written)
 
     def readiness(self) -> list[ReadinessProblem]:
         return self.unready
@@ -208,10 +216,29 @@ class Response(msgspec.Struct):
 class Client:
     """An HTTP client of one node, with access to its server object."""
 
-    def __init__(self, session: aiohttp.ClientSession, port: int, server: Server) -> None:
+    def __init__(
+        self, session: aiohttp.ClientSession, port: int, server: Server, headers: dict[str, str] | None = None
+    ) -> None:
         self.session = session
         self.port = port
         self.server = server
+        self.headers = headers or {}
+
+    def via(self, agent: str | None, address: str = "127.0.0.1", locality: Locality = "host") -> Client:
+        """Return a client whose requests look as if the edge ``agent`` had forwarded them from ``address``."""
+        headers = {"X-Registry-Client": f"{address} {locality}"} | ({"X-Registry-Agent": agent} if agent else {})
+        return Client(self.session, self.port, self.server, headers)
+
+    def remote(self, address: str) -> Client:
+        """Return a client that this node sees on another host."""
+        return self.via(None, address, "remote")
+
+    async def add_edge(self, name: str, address: str) -> Client:
+        """Register an edge as an agent, and return a client on its host."""
+        agent = msgspec.json.encode(AgentInfo(name, address, "edge"))
+        response = await self.request("PUT", f"/api/v1/agents/{name}", agent)
+        assert response.status == 200, response.body
+        return self.via(name)
 
     async def request(
         self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None
@@ -219,6 +246,7 @@ class Client:
         """Send one request with the path unmodified. A ``body`` other than bytes is sent as JSON."""
         data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
         url = aiohttp.client.URL(f"http://127.0.0.1:{self.port}{path}", encoded=True)
+        headers = self.headers | (headers or {})
         payload = io.BytesIO(data) if data is not None and len(data) > 2**20 else data
         async with self.session.request(method, url, data=payload, headers=headers, allow_redirects=False) as response:
             return Response(response.status, response.headers, await response.read())
@@ -295,6 +323,12 @@ def bound_socket() -> socket.socket:
 def registry() -> FakeRegistry:
     """The registry behind the API."""
     return FakeRegistry()
+
+
+@pytest.fixture
+def agent_scope(registry: FakeRegistry) -> None:
+    """Give the registry the feature level and the settings of a new cluster."""
+    registry.enable_agents()
 
 
 @pytest.fixture(params=[feature_levels.ATOMIC - 1, feature_levels.LEVEL], ids="level{}".format)

@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.containers.linux import netns
+from discovery.system import host, netlink
 from harness.cluster.requirements import require_root, require_tool
 
 SCRIPT = """
@@ -59,14 +60,14 @@ def address(text: str, scope: int = 0, flags: int = 0) -> bytes:
 def test_only_usable_global_addresses_are_parsed() -> None:
     link_local, failed = address("fe80::1", scope=253), address("fd00::1", flags=0x08)
     data = address("10.0.0.7") + link_local + failed + address("fd00::7")
-    assert list(netns.parse_addresses(data)) == [(3, "10.0.0.7"), (3, "fd00::7")]
-    assert not netns.is_last_message(data)
-    assert netns.is_last_message(data + struct.pack("=IHHIIi", 20, 3, 2, 1, 0, 0))
+    assert [entry[:2] for entry in netlink.parse_addresses(data)] == [(3, "10.0.0.7"), (3, "fd00::7")]
+    assert not netlink.is_last_message(data)
+    assert netlink.is_last_message(data + struct.pack("=IHHIIi", 20, 3, 2, 1, 0, 0))
 
 
 def test_netlink_error_raises() -> None:
     with pytest.raises(PermissionError):
-        netns.is_last_message(struct.pack("=IHHIIi", 20, 2, 2, 1, 0, -1))
+        netlink.is_last_message(struct.pack("=IHHIIi", 20, 2, 2, 1, 0, -1))
 
 
 def test_usable_addresses_drop_loopback_and_duplicates_and_put_ipv4_first() -> None:
@@ -78,10 +79,10 @@ def test_usable_addresses_drop_loopback_and_duplicates_and_put_ipv4_first() -> N
 
 @given(st.binary(max_size=200))
 def test_arbitrary_bytes_parse_without_error(data: bytes) -> None:
-    list(netns.parse_addresses(data))
-    list(netns.parse_addresses(address("10.0.0.7") + data))
+    list(netlink.parse_addresses(data))
+    list(netlink.parse_addresses(address("10.0.0.7") + data))
 
 
 def test_source_address_is_none_for_loopback() -> None:
-    assert netns.source_address("127.0.0.1", 8500) is None
-    assert netns.source_address("", 8500) is None
+    assert host.source_address("127.0.0.1", 8500) is None
+    assert host.source_address("", 8500) is None

@@ -1,0 +1,159 @@
+"""Identify the client of a request and the agent that it called, also if an edge forwarded the request.
+
+An edge describes its client in the headers below. A node believes them only if the edge's own token has the
+``register`` permission on ``system/agents``. See ``docs/edge.md``.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from ipaddress import ip_address
+from typing import Final, cast, get_args
+
+from multidict import istr
+
+from discovery.api.auth import Authorizer
+from discovery.api.consul.protocol import names, records
+from discovery.api.http.problem import BadRequest
+from discovery.api.http.server import Connection
+from discovery.api.request.context import Call
+from discovery.api.request.locality import HostNetworks
+from discovery.core.agents import PERMISSION_TARGET, AgentInfo, Caller, Locality
+from discovery.errors import Forbidden, NotApplied, Unauthorized
+from discovery.model import is_label
+from discovery.system import netlink
+
+log: Final = logging.getLogger(__name__)
+
+CLIENT: Final = istr("X-Registry-Client")
+"""``ADDRESS LOCALITY`` of the edge's client. Every forwarded request has it."""
+AGENT: Final = istr("X-Registry-Agent")
+"""The name of the edge, if it is an agent."""
+AGENT_TOKEN: Final = istr("X-Registry-Agent-Token")
+"""The edge's own token, if it has one."""
+ANONYMOUS: Final = istr("X-Registry-Anonymous")
+"""The most that the edge permits without a token. It can only lower the client's permissions."""
+HOPS: Final = istr("X-Registry-Hops")
+"""The number of edges that the request has passed."""
+
+NETWORKS_TTL_S: Final = 1.0
+_LOCALITIES: Final = frozenset(get_args(Locality))
+
+
+class Callers:
+    """Identifies the clients that connect to this process.
+
+    Args:
+        now: returns monotonic seconds.
+    """
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now: Final = now
+        self._networks = HostNetworks((), (), "")
+        self._read_at = float("-inf")
+        self._warned = False
+
+    def direct(self, call: Call, agent: AgentInfo) -> Caller:
+        """Describe the other end of the request's connection."""
+        connection = call.request.protocol
+        assert isinstance(connection, Connection)
+        address = peer_address(call)
+        on_host = address.startswith("127.") or address in ("::1", _plain(connection.local))
+        locality = "host" if on_host else self._host_networks(agent).locality(address)
+        return Caller(agent.name, agent.address, address, locality)
+
+    def _host_networks(self, agent: AgentInfo) -> HostNetworks:
+        if self._now() - self._read_at >= NETWORKS_TTL_S:
+            self._read_at = self._now()
+            try:
+                self._networks = HostNetworks(netlink.links(), netlink.addresses(), agent.address)
+            except OSError as error:
+                if not self._warned:
+                    log.warning(
+                        "cannot list the network interfaces, so containers count as remote clients; "
+                        "allow AF_NETLINK in the service's RestrictAddressFamilies: %s",
+                        error,
+                    )
+                self._warned = True
+        return self._networks
+
+
+def peer_address(call: Call) -> str:
+    """Return the IP address of the other end of the request's connection."""
+    return _plain(call.request.remote or "127.0.0.1")
+
+
+def _plain(address: str) -> str:
+    return address.removeprefix("::ffff:").partition("%")[0]
+
+
+def described_client(call: Call) -> tuple[str, Locality]:
+    """Parse the :data:`CLIENT` header. Raises BadRequest."""
+    address, _, locality = call.request.headers[CLIENT].partition(" ")
+    try:
+        address = _plain(str(ip_address(address)))
+    except ValueError:
+        locality = ""
+    if locality not in _LOCALITIES:
+        raise BadRequest(f"{CLIENT} must be an IP address followed by host, container or remote")
+    return address, cast(Locality, locality)
+
+
+async def is_from_edge(call: Call, authorizer: Authorizer | None) -> bool:
+    """Return whether the sender of a request may describe its client. Raises Unavailable."""
+    if authorizer is None:
+        return True
+    try:
+        access = await authorizer.authenticate(call.request.headers.get(AGENT_TOKEN, ""))
+    except Unauthorized:
+        return False
+    return access.allows("register", PERMISSION_TARGET)
+
+
+async def forwarded_caller(call: Call, trusted: bool) -> Caller:
+    """Return the caller of a request that has the :data:`CLIENT` header, on a node.
+
+    The client of an edge that is no agent is a remote client of this node, even if that edge runs on this host. If the
+    named agent is not registered, the result has no ``agent_address``; see :func:`require_registered`.
+
+    Raises:
+        BadRequest: a header is malformed.
+        Forbidden: the request names an agent, but is not ``trusted`` or names one that is not an edge.
+        Unavailable: this node cannot find out whether the agent is registered.
+    """
+    own, name = call.app.agent, call.request.headers.get(AGENT)
+    address, locality = described_client(call)
+    if name is None:
+        return Caller(own.name, own.address, address if trusted else peer_address(call), "remote")
+    if not trusted:
+        raise missing_permission()
+    if not is_label(name):
+        raise BadRequest(f"{AGENT} must be the name of an edge, which is a DNS label")
+    members = (own.name, names.CLUSTER_NODE, *(member.id for member in call.registry.status().members))
+    if name not in members and _node_record(call, name) is None:
+        await call.registry.barrier()  # the edge may just have registered at another node
+    record = _node_record(call, name)
+    if name in members or (record is not None and record.role != "edge"):
+        raise Forbidden(f"{name} is the name of a cluster member or a catalog node; give the edge another --id")
+    return Caller(name, "" if record is None else record.address, address, locality)
+
+
+def missing_permission() -> Forbidden:
+    """Return the error for a request that names an agent without the permission to."""
+    return Forbidden(
+        f"only an edge may send {AGENT}: its token (--token-file) needs the rule "
+        f"register:{PERMISSION_TARGET.namespace}/{PERMISSION_TARGET.service}"
+    )
+
+
+def require_registered(caller: Caller) -> Caller:
+    """Return a forwarded caller. Raises NotApplied if its agent is not registered, as just after a restore."""
+    if not caller.agent_address:
+        raise NotApplied(f"the edge {caller.agent} is not registered as an agent yet; retry in a few seconds")
+    return caller
+
+
+def _node_record(call: Call, name: str) -> records.NodeRecord | None:
+    stored = call.store.key(names.key(names.NODES, name))
+    return None if stored is None else records.read(stored, records.NodeRecord)

@@ -1,0 +1,55 @@
+"""Decide from its IP address whether a client runs on this host, in one of its containers, or elsewhere. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from ipaddress import ip_address, ip_network
+from typing import Final, Protocol
+
+from discovery.core.agents import Locality
+
+VIRTUAL_PORTS: Final = frozenset({"veth", "netkit", "dummy"})
+"""The kinds of bridge ports that lead only to namespaces of this host. Any other port may lead to other machines."""
+
+
+class Link(Protocol):
+    """A network interface, as in :class:`discovery.system.netlink.Link`."""
+
+    @property
+    def id(self) -> int:
+        """Its index."""
+
+    @property
+    def kind(self) -> str:
+        """Its driver; empty for hardware."""
+
+    @property
+    def master(self) -> int:
+        """The index of the bridge that it is a port of, or 0."""
+
+
+class HostNetworks:
+    """The addresses of a host, and the networks of its container bridges.
+
+    A container bridge has only virtual ports and does not carry the agent's address, like ``docker0``.
+
+    Args:
+        addresses: the interface index, IP address and prefix length of each address.
+    """
+
+    def __init__(self, links: Sequence[Link], addresses: Sequence[tuple[int, str, int]], agent_address: str) -> None:
+        bridges = {link.id for link in links if link.kind == "bridge"}
+        bridges -= {link.master for link in links if link.kind not in VIRTUAL_PORTS}
+        bridges -= {link for link, ip, _ in addresses if ip == agent_address}
+        self._own: Final = frozenset(ip for _, ip, _ in addresses)
+        networks = [(ip_network((ip, prefix), strict=False), link in bridges) for link, ip, prefix in addresses]
+        # The longest prefix decides, as in routing. A bridge loses a tie with another link.
+        self._networks: Final = sorted(networks, key=lambda entry: (-entry[0].prefixlen, entry[1]))
+
+    def locality(self, address: str) -> Locality:
+        """Return where the client with this IP address runs."""
+        ip = ip_address(address)
+        if ip.is_loopback or address in self._own:
+            return "host"
+        on_bridge = next((is_bridge for network, is_bridge in self._networks if ip in network), False)
+        return "container" if on_bridge else "remote"

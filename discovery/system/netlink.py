@@ -1,0 +1,126 @@
+"""Read the links and addresses of a network namespace through rtnetlink(7), without running another program."""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import struct
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+_RTM_NEWLINK, _RTM_GETLINK, _RTM_NEWADDR, _RTM_GETADDR = 16, 18, 20, 22  # linux/rtnetlink.h
+_NLM_F_REQUEST_DUMP: Final = 0x301
+_NLMSG_ERROR, _NLMSG_DONE = 2, 3
+_NLA_TYPE_MASK: Final = 0x3FFF
+_IFA_ADDRESS, _IFA_LOCAL = 1, 2  # linux/if_addr.h; on a point-to-point link, IFA_LOCAL is the local end
+_IFA_F_DADFAILED: Final = 0x08
+_IFLA_MASTER, _IFLA_LINKINFO, _IFLA_INFO_KIND = 10, 18, 1  # linux/if_link.h
+_SCOPE_UNIVERSE: Final = 0
+_HEADER: Final = struct.Struct("=IHHII")  # struct nlmsghdr
+_ADDRESS: Final = struct.Struct("=BBBBI")  # struct ifaddrmsg
+_LINK: Final = struct.Struct("=BxHiII")  # struct ifinfomsg
+_ATTRIBUTE: Final = struct.Struct("=HH")
+_INDEX: Final = struct.Struct("=I")
+_RECV_BYTES: Final = 65_536
+
+
+class Link(NamedTuple):
+    """A network interface.
+
+    Args:
+        kind: its driver, such as ``bridge`` or ``veth``; empty for hardware.
+        master: the index of the bridge or bond that it is a port of, or 0.
+    """
+
+    id: int
+    kind: str
+    master: int = 0
+
+
+class Address(NamedTuple):
+    """An IP address and its prefix length, on the interface with the index ``link``."""
+
+    link: int
+    ip: str
+    prefix: int
+
+
+def links() -> list[Link]:
+    """Return the interfaces in the calling thread's namespace. Raises OSError."""
+    return [link for data in _dump(_RTM_GETLINK, _LINK.size) for link in parse_links(data)]
+
+
+def addresses() -> list[Address]:
+    """Return the global-scope addresses in the calling thread's namespace. Raises OSError."""
+    return [address for data in _dump(_RTM_GETADDR, _ADDRESS.size) for address in parse_addresses(data)]
+
+
+def _dump(request: int, size: int) -> Iterator[bytes]:
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as sock:
+        sock.settimeout(1)
+        sock.send(_HEADER.pack(_HEADER.size + size, request, _NLM_F_REQUEST_DUMP, 1, 0) + bytes(size))
+        while True:
+            yield (data := sock.recv(_RECV_BYTES))
+            if is_last_message(data):
+                return
+
+
+def _messages(data: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and payload of each netlink message."""
+    while len(data) >= _HEADER.size:
+        length, kind = _HEADER.unpack_from(data)[:2]
+        if not _HEADER.size <= length <= len(data):
+            return
+        yield kind, data[_HEADER.size : length]
+        data = data[(length + 3) & ~3 :]
+
+
+def is_last_message(data: bytes) -> bool:
+    """Return whether ``data`` ends the netlink dump. Raises :class:`OSError` if the kernel returned an error."""
+    terminators = [(kind, payload) for kind, payload in _messages(data) if kind in (_NLMSG_ERROR, _NLMSG_DONE)]
+    for kind, payload in terminators:
+        code = -struct.unpack_from("=i", payload)[0] if kind == _NLMSG_ERROR else 0
+        if code:
+            raise OSError(code, os.strerror(code))
+    if not data:
+        raise OSError(errno.ENODATA, os.strerror(errno.ENODATA))
+    return bool(terminators)
+
+
+def parse_addresses(data: bytes) -> Iterator[Address]:
+    """Yield each global-scope address that did not fail duplicate detection."""
+    for kind, payload in _messages(data):
+        if kind != _RTM_NEWADDR or len(payload) < _ADDRESS.size:
+            continue
+        family, prefix, flags, scope, index = _ADDRESS.unpack_from(payload)
+        if scope != _SCOPE_UNIVERSE or flags & _IFA_F_DADFAILED or family not in (socket.AF_INET, socket.AF_INET6):
+            continue
+        attributes = dict(_attributes(payload[_ADDRESS.size :]))
+        packed = attributes.get(_IFA_LOCAL) or attributes.get(_IFA_ADDRESS)
+        if packed is not None:
+            yield Address(index, socket.inet_ntop(family, packed), prefix)
+
+
+def parse_links(data: bytes) -> Iterator[Link]:
+    """Yield each interface."""
+    for kind, payload in _messages(data):
+        if kind != _RTM_NEWLINK or len(payload) < _LINK.size:
+            continue
+        attributes = dict(_attributes(payload[_LINK.size :]))
+        driver = dict(_attributes(attributes.get(_IFLA_LINKINFO, b""))).get(_IFLA_INFO_KIND, b"")
+        master = attributes.get(_IFLA_MASTER, b"")
+        yield Link(
+            _LINK.unpack_from(payload)[2],
+            driver.rstrip(b"\0").decode("ascii", "replace"),
+            _INDEX.unpack(master)[0] if len(master) == _INDEX.size else 0,
+        )
+
+
+def _attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
+    while len(data) >= _ATTRIBUTE.size:
+        length, kind = _ATTRIBUTE.unpack_from(data)
+        if not _ATTRIBUTE.size <= length <= len(data):
+            return
+        yield kind & _NLA_TYPE_MASK, data[_ATTRIBUTE.size : length]
+        data = data[(length + 3) & ~3 :]
