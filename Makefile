@@ -40,7 +40,7 @@ export PYTHONSAFEPATH := 1
 # The tests start hundreds of processes. Without cached bytecode, each would take twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-system test-long check lint types coverage simulate bench fmt man pictures packages clients wheels lock clean
+.PHONY: help run test test-system test-long check lint types coverage simulate bench fmt man pictures packages clients programs slow-programs wheels lock clean
 
 help:
 	@echo 'make run          Run three nodes and a sample service. Ctrl-C stops them. Data is in .run/.'
@@ -77,10 +77,10 @@ else
 	$(PYTEST) $(QUICK) $(T)
 endif
 
-test-system: $(STAMP) packages clients wheels
+test-system: $(STAMP) packages clients programs wheels
 	$(PYTEST) -q -m "system and not long" -n $(SYSTEM_WORKERS) --dist loadfile $(T)
 
-test-long: $(STAMP) packages clients wheels
+test-long: $(STAMP) packages clients programs slow-programs wheels
 	$(PYTEST) -m long -s $(T)
 
 check: lint types
@@ -165,6 +165,17 @@ $(CLIENTS_STAMP): | packages
 		echo 'npm is not installed. Tests that need its packages will be skipped.'; \
 	fi
 	@rm -f $(CLIENTS)/.installed-* && touch $@
+
+# Programs that were written for Consul, and Consul itself. Only the long tests use the slow builds.
+programs: $(CLIENTS)/bin/consul $(CLIENTS)/bin/consul-go-client
+slow-programs: $(CLIENTS)/bin/consul-template $(CLIENTS)/bin/orders.jar
+
+$(CLIENTS)/bin/consul: requirements/conda.txt
+$(CLIENTS)/bin/consul-go-client: $(wildcard tests/drills/programs/go/*)
+$(CLIENTS)/bin/consul-template: $(wildcard requirements/consul-template/*)
+$(CLIENTS)/bin/orders.jar: $(shell find tests/drills/programs/spring -type f 2>/dev/null)
+$(addprefix $(CLIENTS)/bin/,consul consul-go-client consul-template orders.jar): | packages
+	@tests/install-programs $(@F)
 
 # The packages from which the tests build the container image without network access.
 wheels: $(WHEELS_STAMP)

@@ -1,13 +1,13 @@
-"""Real Patroni and PostgreSQL with default timings: a partition never leaves two writable primaries.
+"""Real Patroni and PostgreSQL with default timings: failover, service registration, and never two writable primaries.
 
-Each Patroni uses the node on its own host. The test runs on the bridge, so it can write to both sides.
+Each Patroni uses the agent on its own host. The test runs on the bridge, so it can write to both sides of a partition.
+With ``CONSUL_PROGRAMS_SYSTEM=consul``, the failover test runs against real Consul.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
-import subprocess
 import threading
 import time
 import unittest
@@ -18,9 +18,12 @@ from typing import NamedTuple
 
 import pytest
 
-from harness.cluster.hosts import NETWORK, Hosts, cluster_on, hosts
-from harness.cluster.nodes import Cluster, Node, eventually
-from harness.cluster.requirements import require_client, require_package, require_root, require_tool
+from harness.cluster.hosts import NETWORK
+from harness.cluster.nodes import Node, eventually
+from harness.cluster.requirements import require_client, require_package
+from harness.consul.deployment import Deployment, deployment
+from harness.consul.host import Host
+from harness.consul.services import wait_passing
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -37,18 +40,9 @@ class Commit(NamedTuple):
 
 
 @pytest.fixture
-def network() -> Iterator[Hosts]:
-    require_root()
-    require_tool("ip", "iproute2")
-    require_tool("nft", "nftables")
-    with hosts(3) as network, network.inside():
-        yield network
-
-
-@pytest.fixture
-def cluster(network: Hosts, tmp_path: Path) -> Iterator[Cluster]:
-    with contextlib.closing(cluster_on(network, tmp_path)) as cluster:
-        yield cluster.start()
+def site(tmp_path: Path) -> Iterator[Deployment]:
+    with deployment(tmp_path) as site, site.network.inside():
+        yield site
 
 
 def postgres_bin() -> Path:
@@ -59,20 +53,19 @@ def postgres_bin() -> Path:
 
 
 @contextlib.contextmanager
-def patroni(node: Node) -> Iterator[None]:
-    """Run Patroni on the node's host. No timing is configured, and no watchdog device is used."""
-    folder = node.folder / f"patroni-{node.id}"
-    folder.mkdir()
+def patroni(host: Host) -> Iterator[None]:
+    """Run Patroni on a host. No timing is configured, and no watchdog device is used."""
+    folder = host.folder
     config = {
         "scope": "pg",
-        "name": node.id,
-        "consul": {"url": node.url},
-        "restapi": {"listen": f"{node.host}:8008", "connect_address": f"{node.host}:8008"},
+        "name": host.name,
+        "consul": {"host": "127.0.0.1:8500", "register_service": True},
+        "restapi": {"listen": f"{host.address}:8008", "connect_address": f"{host.address}:8008"},
         "watchdog": {"mode": "off"},
         "bootstrap": {"dcs": {}, "initdb": ["no-locale"]},
         "postgresql": {
-            "listen": f"{node.host}:5432",
-            "connect_address": f"{node.host}:5432",
+            "listen": f"{host.address}:5432",
+            "connect_address": f"{host.address}:5432",
             "data_dir": str(folder / "data"),
             "bin_dir": str(postgres_bin()),
             "pgpass": str(folder / "pgpass"),
@@ -82,19 +75,15 @@ def patroni(node: Node) -> Iterator[None]:
         },
     }
     (folder / "patroni.yml").write_text(json.dumps(config))
-    command = [*node.prefix, require_tool("unshare", "util-linux"), *UNSHARE, require_client("patroni"), "patroni.yml"]
-    with (folder / "log").open("w") as log, subprocess.Popen(command, cwd=folder, stdout=log, stderr=log) as process:
-        try:
-            yield
-        finally:
-            process.kill()
+    with host.running("unshare", *UNSHARE, require_client("patroni"), "patroni.yml"):
+        yield
 
 
-def sql(node: Node, statement: str) -> object:
-    """Run a statement on the node's host; return its first value, or ``None`` if it failed or found no row."""
+def sql(address: str, statement: str) -> object:
+    """Run a statement on a server; return its first value, or ``None`` if it failed or found no row."""
     psycopg = require_package("psycopg2")
     try:
-        with contextlib.closing(psycopg.connect(host=node.host, port=5432, user="postgres", connect_timeout=5)) as db:
+        with contextlib.closing(psycopg.connect(host=address, port=5432, user="postgres", connect_timeout=5)) as db:
             db.autocommit = True
             cursor = db.cursor()
             cursor.execute(statement)
@@ -105,7 +94,7 @@ def sql(node: Node, statement: str) -> object:
 
 
 @contextlib.contextmanager
-def inserting(node: Node) -> Iterator[list[Commit]]:
+def inserting(host: Host) -> Iterator[list[Commit]]:
     """Try to insert rows throughout the block, and collect the commits."""
     commits: list[Commit] = []
     stop = threading.Event()
@@ -113,7 +102,7 @@ def inserting(node: Node) -> Iterator[list[Commit]]:
     def insert() -> None:
         while not stop.wait(0.05):
             sent = time.monotonic()
-            if sql(node, "INSERT INTO writes DEFAULT VALUES RETURNING true"):
+            if sql(host.address, "INSERT INTO writes DEFAULT VALUES RETURNING true"):
                 commits.append(Commit(sent, time.monotonic()))
 
     with ThreadPoolExecutor(1) as pool:
@@ -133,29 +122,65 @@ def seconds_since_renewal(node: Node) -> float:
     return lease["ttl"] - (lease["remaining"] or 0)
 
 
-@pytest.mark.parametrize(("raft_role", "cut_after_s"), [("follower", 1), ("follower", 8), ("leader", 1)])
-def test_old_primary_stops_before_the_new_one_commits(
-    network: Hosts, cluster: Cluster, print_result: Callable[[str], None], raft_role: str, cut_after_s: int
-) -> None:
-    new, follower = cluster.followers()
-    old = cluster.leader() if raft_role == "leader" else follower
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(patroni(old))
-        eventually(lambda: old.request("GET", "/v1/kv/service/pg/leader").status == 200, WAIT_S, "the first primary")
-        eventually(lambda: sql(old, "CREATE TABLE IF NOT EXISTS writes (id serial); SELECT true"), WAIT_S, "the table")
-        stack.enter_context(patroni(new))
-        old_commits, new_commits = stack.enter_context(inserting(old)), stack.enter_context(inserting(new))
-        eventually(lambda: sql(new, "SELECT status = 'streaming' FROM pg_stat_wal_receiver"), WAIT_S, "replication")
+@contextlib.contextmanager
+def replicating(primary: Host, replica: Host) -> Iterator[None]:
+    """Run a primary that has the table ``writes``, and a streaming replica."""
+    with patroni(primary):
+        eventually(lambda: primary.request("GET", "/v1/kv/service/pg/leader").status == 200, WAIT_S, "the primary")
+        create = "CREATE TABLE IF NOT EXISTS writes (id serial); SELECT true"
+        eventually(lambda: sql(primary.address, create), WAIT_S, "the table")
+        with patroni(replica):
+            streams = "SELECT status = 'streaming' FROM pg_stat_wal_receiver"
+            eventually(lambda: sql(replica.address, streams), WAIT_S, "replication")
+            yield
 
-        eventually(lambda: 0 <= seconds_since_renewal(old) - cut_after_s < 1, WAIT_S, "the moment to cut")
-        network.isolate(cluster.nodes.index(old))
+
+@pytest.mark.parametrize(("old_name", "new_name"), [("n4", "n2"), ("n2", "n4")], ids=["edge-to-node", "node-to-edge"])
+def test_registered_service_follows_a_failover(
+    site: Deployment, print_result: Callable[[str], None], old_name: str, new_name: str
+) -> None:
+    old, new, reader = site[old_name], site[new_name], site["n5"]
+
+    def resolve(role: str) -> list[str]:
+        return reader.query(f"{role}.pg.service.consul").addresses
+
+    with replicating(old, new):
+        wait_passing(reader, "pg", old, query="tag=primary")
+        wait_passing(reader, "pg", new, query="tag=replica")
+        eventually(lambda: (resolve("primary"), resolve("replica")) == ([old.address], [new.address]), WAIT_S, "DNS")
+        assert sql(resolve("primary")[0], "INSERT INTO writes DEFAULT VALUES RETURNING true")
+        eventually(lambda: sql(new.address, "SELECT count(*) FROM writes"), WAIT_S, "the row at the replica")
+
+        old.kill()
+        killed_at = time.monotonic()
+        eventually(lambda: resolve("primary") == [new.address], WAIT_S, "the new primary in DNS")
+        print_result(
+            f"{old_name} killed at {site.system}: new primary in DNS after {time.monotonic() - killed_at:.1f} s"
+        )
+        eventually(lambda: sql(new.address, "INSERT INTO writes DEFAULT VALUES RETURNING true"), WAIT_S, "a commit")
+        assert sql(new.address, "SELECT count(*) FROM writes") == 2
+        assert resolve("replica") == []
+
+
+@pytest.mark.parametrize(("role", "cut_after_s"), [("follower", 1), ("follower", 8), ("leader", 1), ("edge", 1)])
+def test_old_primary_stops_before_the_new_one_commits(
+    site: Deployment, print_result: Callable[[str], None], role: str, cut_after_s: int
+) -> None:
+    if site.system == "consul":
+        pytest.skip("this test reads the time of a renewal from the native API")
+    leader = site.leader()
+    new, follower = (host for host in site.servers if host is not leader)
+    old = {"leader": leader, "follower": follower, "edge": site["n4"]}[role]
+    with replicating(old, new), inserting(old) as old_commits, inserting(new) as new_commits:
+        eventually(lambda: 0 <= seconds_since_renewal(leader.agent) - cut_after_s < 1, WAIT_S, "the moment to cut")
+        site.network.isolate(old.number)
         cut_at = time.monotonic()
         eventually(lambda: new_commits, WAIT_S, "a commit at the new primary")
-        eventually(lambda: sql(old, "SELECT pg_is_in_recovery()"), WAIT_S, "the demotion of the old primary")
+        eventually(lambda: sql(old.address, "SELECT pg_is_in_recovery()"), WAIT_S, "the demotion of the old primary")
 
     last_s, first_s = old_commits[-1].acknowledged - cut_at, new_commits[0].sent - cut_at
     print_result(
-        f"Raft {raft_role} cut off {cut_after_s} s after a renewal: "
+        f"{role} cut off {cut_after_s} s after a renewal: "
         f"old primary's last commit at {last_s:.1f} s, new primary's first at {first_s:.1f} s"
     )
     assert 0 < last_s < first_s
