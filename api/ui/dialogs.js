@@ -181,8 +181,10 @@ function stateOf(item) {
   return `${nameOf(item.status)}, lease TTL ${span(item.lease.ttl)}${left}`;
 }
 
-const checkOf = ({ type, address, port, path, service, interval }) =>
-  `${type} ${address.includes(":") ? `[${address}]` : address}:${port}${path ?? ""}${service ? ` ${service}` : ""} every ${span(interval)}`;
+function checkOf({ type, address, port, path, service, instance, interval }) {
+  if (type === "alias") return `alias of ${[service, instance].filter(Boolean).join("/")}`;
+  return `${type} ${address.includes(":") ? `[${address}]` : address}:${port}${path ?? ""}${service ? ` ${service}` : ""} every ${span(interval)}`;
+}
 
 function factsOf(item) {
   if (!item.addresses) return [];
@@ -191,6 +193,7 @@ function factsOf(item) {
   return [
     ["DNS", item.dns],
     ["Address", item.addresses.map((address, place) => address + network(place))],
+    ["Host", item.node ? [item.node] : []],
     ["Ports", item.ports.map(port)],
     ["Checks", (item.checks ?? []).map(checkOf)],
     ["Weight", item.weight === 1 && item.priority === 0 ? [] : [`${item.weight}, priority ${item.priority}`]],

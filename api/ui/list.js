@@ -55,9 +55,10 @@ function fillInstance(target, instance) {
   const [name, address, status, lease, about] = target.children;
   setText(name, printable(instance.id));
   setText(address, formatEndpoint(instance));
-  setText(status, nameOf(instance.status));
+  const state = instance.warning && instance.status === "ready" ? "warning" : instance.status;
+  setText(status, nameOf(state));
   setText(about, printable(instance.tags.join(" · "), 120));
-  target.dataset.status = instance.status;
+  target.dataset.status = state;
   fillLease(lease, instance);
 }
 

@@ -5,6 +5,7 @@ import { Cluster } from "./cluster.js";
 import { InstanceDialog, TokenDialog } from "./dialogs.js";
 import { Events } from "./events.js";
 import { Watch } from "./watch.js";
+import { Hosts } from "./hosts.js";
 import { Keys } from "./keys.js";
 import * as list from "./list.js";
 import { Registry, rowsOf } from "./registry.js";
@@ -15,7 +16,7 @@ import { element, setText } from "./text.js";
 
 const TICK_MS = 1000;
 const SILENT_MS = 40_000; // the node sends a line at least every 15 s, so a connection this quiet is dead
-const KEYS = "#/keys";
+const PAGES = new Map([["#/hosts", "hosts"], ["#/keys", "keys"]]); // any other URL is the page of services
 const TOAST_MS = 6000;
 const LEASES_MAX = 30; // per request, because the names go in the URL
 
@@ -32,6 +33,7 @@ let drawing = false;
 const cluster = new Cluster($("cluster"));
 const events = new Events($("events").querySelector("ol"));
 const tokens = new TokenDialog(restart);
+const hosts = new Hosts();
 const keys = new Keys();
 const dialog = new InstanceDialog({ events, token: tokens, notify: showToast });
 
@@ -146,7 +148,7 @@ const loadCluster = serialized(async () => {
   draw();
 });
 
-const readKeys = serialized(() => keys.read($("find").value));
+const readPage = serialized(async () => ({ hosts, keys })[currentPage()]?.read($("find").value));
 
 /** Refresh the remaining lease times of the visible instances. */
 const loadLeases = serialized(async () => {
@@ -177,16 +179,18 @@ function showView(name) {
   for (const each of $("views").children) each.ariaPressed = String(each.dataset.view === name);
 }
 
-const atKeys = () => location.hash === KEYS;
+const pageOf = (hash) => PAGES.get(hash) ?? "services";
+const currentPage = () => pageOf(location.hash);
+const atServices = () => currentPage() === "services";
 
 function selectedNow() {
-  const page = atKeys() ? "keys" : "services";
+  const page = currentPage();
   if (document.body.dataset.page !== page) $("find").value = view.find = "";
   document.body.dataset.page = page;
-  for (const section of document.querySelectorAll("main > section")) section.hidden = (section.id === "keys") !== atKeys();
-  for (const each of $("pages").children) each.ariaCurrent = (each.hash === KEYS) === atKeys() ? "page" : null;
-  $("find").placeholder = atKeys() ? "Key prefix …" : "Search by name, address, tag …";
-  if (atKeys()) return readKeys();
+  for (const section of document.querySelectorAll("main > section")) section.hidden = pageOf(`#/${section.id}`) !== page;
+  for (const each of $("pages").children) each.ariaCurrent = pageOf(each.hash) === page ? "page" : null;
+  $("find").placeholder = page === "keys" ? "Key prefix …" : "Search by name, address, tag …";
+  if (!atServices()) return readPage();
   view.selected = location.hash.slice(1);
   showView("instances");
   table.toTop();
@@ -234,7 +238,7 @@ function tick() {
   }
   if (registry.forget(now())) draw();
   if (!link.live) return;
-  if (atKeys()) return readKeys();
+  if (!atServices()) return readPage();
   table.refresh();
   loadLeases();
 }
@@ -243,7 +247,7 @@ function listen() {
   addEventListener("hashchange", selectedNow);
   document.addEventListener("visibilitychange", () => (document.hidden ? watch.stop() : (watch.start(), loadCluster())));
   $("find").addEventListener("input", () => {
-    if (atKeys()) return readKeys();
+    if (!atServices()) return readPage();
     view.find = $("find").value.toLowerCase();
     table.toTop();
     draw();

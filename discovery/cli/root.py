@@ -12,7 +12,7 @@ import click
 
 from discovery import __version__
 from discovery.cli import attend
-from discovery.cli.admin import certs, cluster, completion, drill, manual, recover, snapshot, status, tokens
+from discovery.cli.admin import certs, cluster, completion, drill, manual, recover, settings, snapshot, status, tokens
 from discovery.cli.common.command import Group
 from discovery.cli.daemon import agent, check_config, edge, health, serve, sync, upgrade
 from discovery.cli.services import catalog, instance, kv, run, watch
@@ -38,7 +38,8 @@ COMMANDS: Final[dict[str, tuple[click.Command, ...]]] = {
     # `attend` runs the agent that registers the containers reported by OCI hooks and the CNI plugin.
     "Containers": (agent.agent, sync.sync, attend.hook, attend.attend),
     "Cluster": (
-        status.status, cluster.members, cluster.leader, snapshot.snapshot, recover.recover, drill.drill,
+        status.status, cluster.members, cluster.leader, settings.settings, snapshot.snapshot, recover.recover,
+        drill.drill,
     ),
     "Security": (certs.certs, tokens.tokens),
     "Other": (completion.completion, manual.manual),

@@ -305,6 +305,18 @@ def test_hostile_keys_and_values_are_rendered_as_text(page: Any, node: Node) -> 
     page.locator("#table .row").first.wait_for()
 
 
+def test_hosts_page_lists_agents_and_renders_their_metadata_as_text(page: Any, node: Node) -> None:
+    edge = {"name": "web-7", "address": "10.0.0.7", "role": "edge", "meta": {"rack": HOSTILE[0]}}
+    assert node.request("PUT", "agents/web-7", edge).status == 200
+    page.get_by_role("link", name="Hosts").click()
+    page.locator("#hosts .host", has_text="n1").get_by_text("in sync").wait_for()
+    page.locator("#hosts .host", has_text=f"rack={HOSTILE[0]}").wait_for()
+    assert page.evaluate("document.querySelectorAll('main img').length") == 0
+    page.locator("#find").fill("10.0.0.7 edge")
+    page.locator("#hosts .host", has_text="n1").wait_for(state="hidden")
+    page.locator("#hosts .host[data-state=bad]", has_text="failed").wait_for()  # it never renews its lease
+
+
 def test_search_among_10000_instances_renders_few_rows(large_page: Any) -> None:
     assert large_page.locator("#table .row").count() < 60
     started = time.monotonic()

@@ -10,7 +10,7 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
-from discovery.cli.common import options, output
+from discovery.cli.common import agents, options, output
 from discovery.cli.common.command import Command, Group
 from discovery.client.http import API, path
 
@@ -34,7 +34,7 @@ other members, and add it again.""",
 @options.client
 @click.pass_context
 def members(context: click.Context, /, as_json: bool, **connection: Any) -> None:
-    """List, add, update or remove cluster members."""
+    """List the nodes and edges, or add, update or remove a member."""
     if context.invoked_subcommand is None:
         _list_members(as_json, connection)
     else:
@@ -86,11 +86,14 @@ def _role(body: Mapping[str, Any], id: str) -> str | None:
 @click.argument("id")
 @options.client
 def remove(id: str, as_json: bool, **connection: Any) -> None:
-    """Remove a node from the cluster.
+    """Remove a node, or an edge that has failed, from the cluster.
 
-    If the node is the leader, it transfers leadership first. Empty its data directory before you use it again.
+    If the node is the leader, it transfers leadership first. Empty its data directory before you use it again. An edge
+    is removed together with the services of its host.
     """
-    options.request("DELETE", path("cluster", "members", id), **connection)
+    response = options.request("DELETE", path("cluster", "members", id), allow_status=404, **connection)
+    if not response.ok and not options.request("DELETE", path("agents", id), allow_status=404, **connection).ok:
+        output.require_success(response)
     if as_json:
         output.print_json({"removed": id})
     else:
@@ -116,9 +119,11 @@ def update(id: str, raft: str, http: str, as_json: bool, **connection: Any) -> N
 
 
 def _list_members(as_json: bool, connection: Mapping[str, Any]) -> None:
-    body = options.get_cluster(**connection).json()
+    response = options.get_cluster(**connection)
+    body = response.json()
+    all_agents = agents.fetch(body, response.server, connection["token"], connection["timeout_s"])
     if as_json:
-        output.print_json({"members": body["members"]})
+        output.print_json({"members": body["members"], **({} if all_agents is None else {"agents": all_agents})})
         return
     rows = [
         (
@@ -128,20 +133,14 @@ def _list_members(as_json: bool, connection: Mapping[str, Any]) -> None:
             member["raft"],
             member["http"],
             member["applied"],
-            _last_contact(member),
+            agents.last_contact(member),
             member.get("version"),
             member.get("level"),
         )
         for member in body["members"]
     ]
-    click.echo(
-        output.table(("MEMBER", "ROLE", "ALIVE", "RAFT", "HTTP", "APPLIED", "LAST CONTACT", "VERSION", "LEVEL"), rows)
-    )
-
-
-def _last_contact(member: Mapping[str, Any]) -> str | None:
-    age_ms = member.get("last_contact_ms")
-    return None if age_ms is None else f"{age_ms:g} ms ago"
+    headings = ("MEMBER", "ROLE", "ALIVE", "RAFT", "HTTP", "APPLIED", "LAST CONTACT", "VERSION", "LEVEL")
+    click.echo("\n\n".join([output.table(headings, rows), *agents.edge_table(all_agents)]))
 
 
 @click.command(cls=Command)

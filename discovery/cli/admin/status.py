@@ -15,7 +15,7 @@ import click
 import msgspec
 
 from discovery import limits
-from discovery.cli.common import options, output
+from discovery.cli.common import agents, options, output
 from discovery.cli.common.command import Command
 from discovery.cli.common.diagnosis import ClusterView, Finding, NodeReport, Samples, diagnose, summarize
 from discovery.client.http import API, Client, Response, Unreachable
@@ -24,8 +24,8 @@ PATH: Final = f"{API}cluster"
 NODE_TIMEOUT_S: Final = 3.0  # per request, so that a hung node does not delay the report
 EPILOG: Final = """\
 Checks reachability, readiness, leadership, fault tolerance, disks, certificates, backups, quotas, versions, clocks, DNS
-workers and eviction brakes. A problem needs action now; advice can wait. A certificate is reported as advice 30 days
-before it expires, and as a problem 7 days before.
+workers, edges and eviction brakes. A problem needs action now; advice can wait. A certificate is reported as advice
+30 days before it expires, and as a problem 7 days before.
 
 Exit codes: 0 healthy, with or without advice; 1 there is a problem, or no server is reachable.
 
@@ -57,11 +57,9 @@ def _collect_view(cluster: Mapping[str, Any], server: str, token: str, timeout_s
     """Build the view from the node at ``server``. If that node has no leader but another does, use the other node."""
     nodes = _probe_members(cluster, server, token, timeout_s)
     connected = None if cluster["leader"] else next((node for node in nodes if node.cluster.get("leader")), None)
-    return (
-        ClusterView(cluster, nodes)
-        if connected is None
-        else _collect_view(connected.cluster, connected.url, token, timeout_s)
-    )
+    if connected is not None:
+        return _collect_view(connected.cluster, connected.url, token, timeout_s)
+    return ClusterView(cluster, nodes, agents.fetch(cluster, server, token, timeout_s) or ())
 
 
 def _probe_members(cluster: Mapping[str, Any], server: str, token: str, timeout_s: float) -> list[NodeReport]:
@@ -107,7 +105,7 @@ def _probe_node(id: str, url: str, token: str, timeout_s: float) -> NodeReport:
 def _fetch_quotas(node: Client) -> Sequence[Mapping[str, Any]]:
     try:
         response = node.get(f"{API}quotas")
-    except Unreachable:  # an edge redirects to a node, which may be down
+    except Unreachable:  # an edge forwards to a node, which may be down
         return ()
     return response.json()["quotas"] if response.ok else ()
 
@@ -150,6 +148,7 @@ def _to_json(view: ClusterView, findings: Sequence[Finding]) -> dict[str, Any]:
         "ready": not (responder.readiness_failures or responder.error),
         "missing": [{"field": name, "rule": detail} for name, detail in responder.readiness_failures],
         "backup_age_seconds": _backup_ages(view),
+        "agents": view.agents,
         **view.cluster,
     }
 
@@ -159,6 +158,7 @@ def _format_status(view: ClusterView, findings: Sequence[Finding]) -> str:
     pairs = [(name, cluster[name]) for name in ("node", "leader", "term", "revision", "history")]
     pairs += [("level", cluster.get("level")), ("backup", _newest_backup(view))]
     parts = [output.fields(pairs), output.table(HEADINGS, [_row(view, node) for node in view.nodes])]
+    parts += agents.edge_table(view.agents)
     if findings:
         parts.append("\n".join(map(_format_finding, findings)))
     return "\n\n".join([*parts, summarize(view, findings)])

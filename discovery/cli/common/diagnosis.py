@@ -98,10 +98,11 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 class ClusterView(msgspec.Struct, frozen=True):
-    """The cluster status from one node, together with every node's report on itself."""
+    """The cluster status from one node, together with every node's report on itself and the list of agents."""
 
     cluster: Mapping[str, Any]
     nodes: Sequence[NodeReport]
+    agents: Sequence[Mapping[str, Any]] = ()
 
     @property
     def members(self) -> Sequence[Mapping[str, Any]]:
@@ -440,6 +441,17 @@ def _check_upstreams(view: ClusterView) -> Iterator[Finding]:
             yield Finding("advice", node.id, what, "check that server, or remove it from dns.forward")
 
 
+def _check_edges(view: ClusterView) -> Iterator[Finding]:
+    """Report failed and lagging edges as advice, because the cluster does not depend on them."""
+    for agent in view.agents:
+        name, lag = agent["name"], agent["lag_revisions"] or 0
+        if agent["role"] == "edge" and agent["status"] != "alive":
+            remedy = f"start the edge, or run `discovery members remove {name}` if its host is gone"
+            yield Finding("advice", name, "has failed, so the Consul services of its host are out of DNS", remedy)
+        elif agent["role"] == "edge" and lag > LAG_ENTRIES_MAX:
+            yield Finding("advice", name, f"is {lag} revisions behind", "check the load and the network of its host")
+
+
 RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
     _check_addresses,
     _check_leader,
@@ -453,6 +465,7 @@ RULES: Final[tuple[Callable[[ClusterView], Iterator[Finding]], ...]] = (
     _check_processes,
     _check_cluster_size,
     _check_replication_lag,
+    _check_edges,
     _check_backups,
     _check_clocks,
     _check_quotas,

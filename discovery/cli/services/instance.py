@@ -32,7 +32,8 @@ def registration_options(command: Callback) -> Callback:
     for option in reversed(
         (
             click.option("--address", "-a", "addresses", multiple=True, required=True, type=options.Address(),
-                         metavar="IP[@NET]", help="IP address, optionally limited to one network (repeatable)"),
+                         metavar="IP[@NET]",
+                         help="IP address, optionally limited to one network (repeatable), or one host name"),
             click.option("--port", "-p", "ports", multiple=True, type=options.Port(), metavar="NAME=N",
                          help="Port as NAME=N, NAME=N/udp or N (repeatable). Only named ports get an SRV record"),
             options.namespace,

@@ -139,7 +139,7 @@ def run(
 
 def _parse_checks(http: Sequence[str], tcp: Sequence[str], fields: dict[str, Any]) -> list[run_check.Check]:
     """Parse the ``--check-*`` options. Raises :class:`click.UsageError`."""
-    address, ports = validation.canonical_address(fields["addresses"][0]), fields["ports"]
+    address, ports = validation.canonical_host(fields["addresses"][0]), fields["ports"]
     try:
         checks: list[run_check.Check] = [run_check.parse_http(text, address, ports) for text in http]
         checks += [run_check.parse_tcp(text, address, ports) for text in tcp]
@@ -159,7 +159,7 @@ def _validate_instance(service: str, namespace: str, name: str, ttl: float | Non
         namespace.lower(),
         service.lower(),
         name,
-        tuple(validation.canonical_address(address) for address, _ in addresses),
+        tuple(validation.canonical_host(address) for address, _ in addresses),
         tuple(Port(port.get("name", "").lower() or None, port["port"], port["protocol"]) for port in fields["ports"]),
         networks=networks if any(networks) else (),
     )

@@ -280,7 +280,7 @@ def test_leader_exits_1_without_a_leader(cli, server) -> None:
         ("nothing", "No such command"),
         ("run web -a 10.0.0.7", "CMD"),
         ("run Web_1 -a 10.0.0.7 -- true", "RFC 1123"),
-        ("run web -a 10.0.0 -- true", "must be an IPv4 or IPv6 address"),
+        ("run web -a 10.0.0 -- true", "an IPv6 address or a host name"),
         ("run web -a 10.0.0.7 --ttl 0.5 -- true", "must be 1 s to 24 h"),
         ("run web -a 10.0.0.7 -p http=70000 -- true", "must be 1..65535"),
     ],

@@ -1,0 +1,74 @@
+"""Agents in ``discovery members`` and ``discovery status``, and ``discovery settings``."""
+
+import json
+
+import pytest
+
+from discovery.cli.common.diagnosis import ClusterView, NodeReport, diagnose
+
+MEMBER = {"id": "n1", "role": "leader", "alive": True, "raft": "127.0.0.1:8300", "http": "", "applied": 9, "level": 8}
+CLUSTER = {"node": "n1", "leader": "n1", "term": 1, "revision": 9, "history": "h", "level": 8, "members": [MEMBER]}
+
+
+def agent(name, role="edge", status="alive", lag=0):
+    fields = {"address": "10.0.0.4", "version": "0.3.0", "last_contact_ms": 700}
+    return {"name": name, "role": role, "status": status, "lag_revisions": lag, **fields}
+
+
+AGENTS = [agent("n1", "node"), agent("web-1", lag=3), agent("web-2", status="failed", lag=None)]
+
+
+def test_members_lists_edges_with_their_lag(cli, server):
+    server.respond_with((200, CLUSTER), (200, {"agents": AGENTS}))
+    assert cli("members").stdout.partition("\n\n")[2].splitlines() == [
+        "EDGE   ALIVE  ADDRESS   LAG  LAST CONTACT  VERSION",
+        "web-1  yes    10.0.0.4  3    700 ms ago    0.3.0",
+        "web-2  no     10.0.0.4  -    700 ms ago    0.3.0",
+    ]
+    server.respond_with((200, CLUSTER), (200, {"agents": AGENTS}))
+    assert json.loads(cli("members", "--json").stdout) == {"members": [MEMBER], "agents": AGENTS}
+
+
+def test_members_works_if_the_agents_cannot_be_listed(cli, server):
+    server.respond_with((200, CLUSTER), (403, {"detail": "no permission"}))
+    result = cli("members")
+    assert (result.exit_code, len(result.stdout.splitlines())) == (0, 2)
+
+
+@pytest.mark.parametrize(
+    ("response", "code", "text"),
+    [
+        ((204, b""), 0, "removed web-2"),
+        ((409, {"detail": "web-2 is alive"}), 1, "web-2 is alive"),
+        ((404, {"detail": "no such agent"}), 1, "web-2 is not a member"),
+    ],
+)
+def test_members_remove_also_removes_an_edge(cli, server, response, code, text):
+    server.respond_with((404, {"detail": "web-2 is not a member"}), response)
+    result = cli("members", "remove", "web-2")
+    assert (result.exit_code, server.requests[-1].path) == (code, "/api/v1/agents/web-2")
+    assert text in result.output
+
+
+def test_status_lists_edges(cli, server):
+    probe = (200, {}), (200, CLUSTER), (200, b"")
+    server.respond_with((200, CLUSTER), *probe, (200, {"agents": AGENTS}))
+    result = cli("status")
+    assert result.exit_code == 0, result.output
+    assert "web-1  yes    10.0.0.4  3" in result.stdout
+    assert "-> start the edge, or run `discovery members remove web-2`" in result.stdout
+
+
+def test_failed_and_lagging_edges_are_advice():
+    view = ClusterView(CLUSTER, [NodeReport("n1", cluster=CLUSTER)], [*AGENTS, agent("web-3", lag=5_000)])
+    findings = [(finding.kind, finding.node) for finding in diagnose(view) if finding.node.startswith("web")]
+    assert findings == [("advice", "web-2"), ("advice", "web-3")]
+
+
+def test_settings_sends_only_the_given_options(cli, server):
+    server.respond_with((200, {"consul_ids": "agent", "consul_zone": False}))
+    assert cli("settings").stdout == "consul_ids   agent\nconsul_zone  false\n"
+    assert cli("settings", "--consul-ids", "Agent").exit_code == 0
+    assert cli("settings", "--no-consul-zone").exit_code == 0
+    assert [request.method for request in server.requests] == ["GET", "PUT", "PUT"]
+    assert [request.json() for request in server.requests[1:]] == [{"consul_ids": "agent"}, {"consul_zone": False}]
