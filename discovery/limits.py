@@ -55,6 +55,7 @@ BRAKE_TIMEOUT_MS_MAX: Final = 3600 * 1000
 BRAKE_TIMEOUT_MS_DEFAULT: Final = 300_000
 LEASE_ATTACHMENTS_MAX: Final = 10_000  # instances and keys per lease
 AGENT_INSTANCES_MAX: Final = 10_000  # instances that fail with one agent
+AGENTS_MAX: Final = 10_000  # registered nodes and edges, alive or failed
 DNS_TTL_S_MAX: Final = 2**31 - 1  # RFC 2181 section 8; answers are capped at dns.ttl anyway
 IDEMPOTENCY_KEY_CHARS_MAX: Final = 255
 

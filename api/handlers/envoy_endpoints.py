@@ -79,7 +79,8 @@ async def assignment(
 
 def _endpoints(record: InstanceRecord, resource: ResourceName, publish_not_ready: bool) -> list[dict[str, Any]]:
     port = _port(record.spec.ports, resource)
-    if port is None:
+    # EDS carries only IP addresses. Envoy would reject the entire response if it contained a host name.
+    if port is None or model.host_name(record.spec) is not None:
         return []
     health = "HEALTHY" if publish_not_ready and record.spec.status == "not_ready" else _HEALTH[record.spec.status]
     return [_endpoint(record.spec, address, port, health) for address in record.spec.addresses]

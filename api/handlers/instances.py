@@ -15,7 +15,7 @@ from discovery.api.http import read_budget
 from discovery.api.request.context import JSON, Call, new_lease_id
 from discovery.api.request.list_cache import CachedList, build_list
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, names_after, page_of, take_page
-from discovery.api.schema import codec, requests, views
+from discovery.api.schema import checks, codec, requests, views
 from discovery.api.schema.responses import Heartbeats
 from discovery.api.schema.types import Body, Field, Kind, list_of
 from discovery.command import Deregister, DeregisterReason, Register, SetStatus, Written
@@ -23,7 +23,7 @@ from discovery.core import acl, validation
 from discovery.core.acl import AccessTarget
 from discovery.errors import FieldError, HolderConflict, NotFound
 from discovery.lease.heartbeats import Beat, Records
-from discovery.model import InstanceRecord, Lease
+from discovery.model import Instance, InstanceRecord, Lease
 from discovery.store import Store
 
 LIST_QUERY: Final = frozenset({"status", "tag", "meta"})
@@ -74,13 +74,13 @@ async def put(call: Call) -> web.StreamResponse:
     """Register, replace or renew an instance."""
     parameters = call.parameters
     registration = requests.registration(
-        parameters["namespace"], parameters["service"], parameters["id"], call.body, call.registry.node_id
+        parameters["namespace"], parameters["service"], parameters["id"], call.body, lambda: call.caller
     )
-    codec.reject_all(call.app.allowed.errors(registration.instance))
+    instance = _admit_checks(call, registration.instance)
     await call.require_lease(registration.join)
     result = await call.write(
         Register(
-            instance=registration.instance,
+            instance=instance,
             status_given=registration.status_given,
             ttl_ms=registration.ttl_ms,
             ttl_given=registration.ttl_given,
@@ -95,6 +95,17 @@ async def put(call: Call) -> web.StreamResponse:
     return await call.write_response(
         result, 201 if result.created else 200, await _view_after_write(call, result, renewed)
     )
+
+
+def _admit_checks(call: Call, spec: Instance) -> Instance:
+    """Return the instance to store, if the client may run its checks. Raises InvalidInput, Forbidden."""
+    if spec.checks is None:
+        return spec
+    for check in spec.checks.items:
+        if check.alias is not None:  # the check reveals the health of that service
+            call.require("read", AccessTarget(*check.alias[:2]))
+    level = call.registry.status().level
+    return checks.admit(spec, call.caller, call.app.allowed, own_agent=call.app.agent.name, level=level)
 
 
 async def _view_after_write(call: Call, result: Written, renewed: bool) -> views.InstanceView:
@@ -284,7 +295,7 @@ async def list_all(call: Call) -> web.StreamResponse:
 def _size(record: InstanceRecord) -> int:
     """Estimate the size of an instance as JSON, in bytes."""
     spec = record.spec
-    lists_size = 40 * (len(spec.addresses) + len(spec.ports)) + sum(map(len, spec.tags))
+    lists_size = 40 * (len(spec.addresses) + len(spec.ports)) + sum(map(len, spec.tags)) + len(spec.node)
     return 500 + lists_size + sum([len(name) + len(value) for name, value in spec.meta])
 
 

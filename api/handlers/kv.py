@@ -24,15 +24,17 @@ from discovery.api.schema.types import (
     list_of,
     nullable,
 )
+from discovery.checks import redaction
 from discovery.command import Compare, Delete, Get, Put, Txn, TxnOp
 from discovery.core import validation
-from discovery.core.acl import AccessTarget, Permission
+from discovery.core.acl import EVERYTHING, AccessTarget, Permission
 from discovery.errors import NotFound, TooLarge
 from discovery.model import lease_text
 from discovery.store.tables.agent_records import hides_own_records
 
 GET_QUERY: Final = frozenset({"prefix", "limit", "after"})
 PUT_QUERY: Final = frozenset({"lease", "if_revision"})
+BODY_BYTES_MAX: Final = limits.CONSUL_STORED_VALUE_BYTES_MAX  # the largest value of any key
 DELETE_QUERY: Final = frozenset({"prefix", "if_revision", "limit"})
 
 
@@ -47,6 +49,13 @@ def validate_key(field: str, key: str, prefix: bool) -> str:
     return key
 
 
+def _check_size(field: str, key: str, value: bytes) -> bytes:
+    """Return ``value`` if the key can hold it. Raises TooLarge."""
+    if len(value) > (limit := validation.value_limit(key)):
+        raise TooLarge(f"{field} must be at most {limit} bytes")
+    return value
+
+
 def is_prefix(call: Call) -> bool:
     """Return whether the request applies to all keys with the given prefix."""
     value = call.option("prefix")
@@ -58,7 +67,7 @@ async def put(call: Call) -> web.StreamResponse:
     key = key_of(call, prefix=False)
     lease = call.lease_option()
     await call.require_lease(lease)
-    result = await call.write(Put(key, call.body, lease, call.number("if_revision")))
+    result = await call.write(Put(key, _check_size("the value", key, call.body), lease, call.number("if_revision")))
     return await call.write_response(result, 200, {"revision": result.revision})
 
 
@@ -99,7 +108,7 @@ async def get(call: Call) -> web.StreamResponse:
     }
     if record.lease:
         headers["X-Key-Lease"] = lease_text(record.lease)
-    return call.bytes_response(record.value, index, store.revision, BYTES, headers)
+    return call.bytes_response(redaction.public_value(key, record.value), index, store.revision, BYTES, headers)
 
 
 async def _list(call: Call) -> web.StreamResponse:
@@ -124,15 +133,8 @@ def _single_key(field: str, value: object) -> str:
     return validate_key(field, codec.text(field, value), prefix=False)
 
 
-def _value(field: str, value: object) -> bytes:
-    decoded = codec.decode_base64(field, value)
-    if len(decoded) > limits.VALUE_BYTES_MAX:
-        raise TooLarge(f"{field} must be at most {limits.VALUE_BYTES_MAX} bytes")
-    return decoded
-
-
 KEY: Final = Kind(_single_key, TEXT.schema)
-VALUE: Final = Kind(_value, BASE64.schema)
+VALUE: Final = Kind(codec.decode_base64, BASE64.schema)
 _PUT: Final = Body(
     {
         "key": Field(KEY, required=True),
@@ -161,6 +163,8 @@ async def transact(call: Call) -> web.StreamResponse:
     for op in (*txn.compare, *txn.then, *txn.orelse):
         permission: Permission = "read" if isinstance(op, Compare | Get) else "register"
         call.require(permission, AccessTarget(key=op.key, prefix=not isinstance(op, Compare | Put) and op.prefix))
+    if any(compare.target == "value" and redaction.may_hold_secrets(compare.key) for compare in txn.compare):
+        call.require("operate", EVERYTHING)  # repeated comparisons would reveal the hidden value
     for lease in {op.lease for op in (*txn.then, *txn.orelse) if isinstance(op, Put)}:
         await call.require_lease(lease)
     result = await call.transact(txn)
@@ -188,13 +192,13 @@ def transaction(body: bytes) -> Txn:
 def _compare(field: str, value: object) -> Compare:
     fields = _COMPARE.read_value(field, value)
     target = fields["target"]
-    operand = _operand(target, f"{field}.value", fields["value"])
+    operand = _operand(fields["key"], target, f"{field}.value", fields["value"])
     return Compare(fields["key"], cast(Any, "value" if target == "value_base64" else target), fields["op"], operand)
 
 
-def _operand(target: str, field: str, value: object) -> int | bytes:
+def _operand(key: str, target: str, field: str, value: object) -> int | bytes:
     if target == "value_base64":
-        return _value(field, value)
+        return _check_size(field, key, codec.decode_base64(field, value))
     if target == "lease":
         return 0 if value is None or value == 0 else codec.lease_id(field, value)
     return codec.integer(field, value, 0, codec.INTEGER_MAX)
@@ -202,7 +206,8 @@ def _operand(target: str, field: str, value: object) -> int | bytes:
 
 def _put(field: str, value: object) -> TxnOp:
     fields = _PUT.read_value(field, value)
-    return Put(fields["key"], fields["value_base64"], fields.get("lease") or 0)
+    data = _check_size(f"{field}.value_base64", fields["key"], fields["value_base64"])
+    return Put(fields["key"], data, fields.get("lease") or 0)
 
 
 def _key_range(field: str, value: object) -> tuple[str, bool]:

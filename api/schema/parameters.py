@@ -61,6 +61,6 @@ PATH: Final[dict[str, tuple[Schema, str]]] = {
     "file": (_TEXT, "A file of the web UI"),
     "id": ({"type": "string", "pattern": f"^{INSTANCE_ID.pattern}$"}, "The ID of the instance or member"),
     "lease": ({"type": "string", "pattern": LEASE_PATTERN}, "A lease ID of 16 hexadecimal digits"),
-    "name": (LABEL_SCHEMA, "The name of the token"),
+    "name": (LABEL_SCHEMA, "The name of the token or agent"),
     "key": ({"type": "string", "minLength": 1}, "The rest of the path, percent-decoded once; may contain slashes"),
 }

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Annotated, Any, Final, TypedDict, cast
 
@@ -12,7 +13,7 @@ import msgspec
 
 from discovery import limits
 from discovery.api.schema import codec, views
-from discovery.api.schema.checks import parse_checks
+from discovery.api.schema.checks import CHECK, parse_checks
 from discovery.api.schema.codec import reject, reject_all, text
 from discovery.api.schema.types import (
     DURATION,
@@ -31,12 +32,12 @@ from discovery.api.schema.types import (
     list_of,
     map_of,
     nullable,
-    number_or_text,
     object_or,
 )
 from discovery.core import validation
+from discovery.core.agents import Caller
 from discovery.errors import FieldError
-from discovery.model import CHECK_TYPES, ON_FAILURE, PROTOCOLS, STATUSES, Instance, Port, Service, ServiceType, Status
+from discovery.model import PROTOCOLS, STATUSES, Instance, Port, Service, ServiceType, Status
 
 
 def _lower(field: str, value: object) -> str:
@@ -62,6 +63,10 @@ def _canonical(field: str, value: object) -> str:
     return validation.canonical_address(text(field, value))
 
 
+def _canonical_host(field: str, value: object) -> str:
+    return validation.canonical_host(text(field, value))
+
+
 def _label(field: str, value: object) -> str:
     return label(field, text(field, value))
 
@@ -76,6 +81,7 @@ PORT_NAME: Final = described(
 HOST_NAME: Final = described(Kind(_lower, TEXT.schema), "A host name, converted to lower case")
 _LITERAL: Final = {"type": "string", "anyOf": [{"format": "ipv4"}, {"format": "ipv6"}]}
 ADDRESS: Final = described(Kind(_canonical, _LITERAL), "An IPv4 or IPv6 address")
+HOST: Final = described(Kind(_canonical_host, TEXT.schema), "An IPv4 address, an IPv6 address or a host name")
 DNS_TTL: Final = Kind(_dns_ttl, {**DURATION_SCHEMA, "description": "DNS record TTL in whole seconds"})
 FRACTION: Final = Kind(_fraction, {"type": "number", "minimum": 0, "maximum": 1})
 PORT: Final = Body(
@@ -89,30 +95,12 @@ PORTS: Final = object_or(
     described(map_of(integer_range(1, validation.PORT_MAX), limits.PORTS_PER_INSTANCE_MAX), "TCP ports by name"),
     list_of(PORT.kind, limits.PORTS_PER_INSTANCE_MAX),
 )
-NETWORK_ADDRESS: Final = Body({"address": Field(ADDRESS, required=True), "network": Field(nullable(LABEL))})
-_THRESHOLD: Final = integer_range(1, limits.CHECK_THRESHOLD_MAX)
-CHECK: Final = Body(
-    {
-        "type": Field(choice(*CHECK_TYPES), required=True),
-        "address": Field(ADDRESS, "One of the instance's IP addresses (default: the first)"),
-        "port": Field(
-            number_or_text(integer_range(1, validation.PORT_MAX), PORT_NAME),
-            "A port number or the name of one of the instance's ports (default: its first TCP port)",
-        ),
-        "path": Field(TEXT, "For http: the request path (default /). Only 2xx passes; redirects fail"),
-        "service": Field(TEXT, "For grpc: the grpc.health.v1 service name (default: the entire server)"),
-        "interval": Field(DURATION, "Time between probes, 1 s to 1 h (default 10 s)"),
-        "timeout": Field(DURATION, "Probe timeout, at most the interval and 60 s (default 2 s)"),
-        "success_threshold": Field(_THRESHOLD, "Consecutive passes after which the check passes (default 1)"),
-        "failure_threshold": Field(_THRESHOLD, "Consecutive failures after which the check fails (default 3)"),
-        "on_failure": Field(choice(*ON_FAILURE), "The action when the check fails (default not_ready)"),
-    }
-)
+NETWORK_ADDRESS: Final = Body({"address": Field(HOST, required=True), "network": Field(nullable(LABEL))})
 STATUS: Final = choice(*STATUSES)
 INSTANCE: Final = Body(
     {
-        "address": Field(ADDRESS, "Required unless addresses is given"),
-        "addresses": Field(list_of(object_or(NETWORK_ADDRESS.kind, ADDRESS), limits.ADDRESSES_PER_INSTANCE_MAX)),
+        "address": Field(HOST, "An IP address or host name (default: the address of the client's host)"),
+        "addresses": Field(list_of(object_or(NETWORK_ADDRESS.kind, HOST), limits.ADDRESSES_PER_INSTANCE_MAX)),
         "ports": Field(PORTS),
         "ttl": Field(nullable(LEASE_TTL), "Lease TTL; null means no expiry (default 15 s, or null with checks)"),
         "lease": Field(nullable(LEASE_ID), "Attach to this existing lease instead of setting ttl"),
@@ -125,10 +113,10 @@ INSTANCE: Final = Body(
         "status": Field(STATUS, "If omitted: ready for a new instance, unchanged for an existing one"),
         "checks": Field(
             list_of(CHECK.kind, limits.CHECKS_PER_INSTANCE_MAX),
-            "Health checks run by the nodes. While all pass, they renew the instance's own lease",
+            "Health checks run by the agent. While all pass, they renew the instance's own lease",
         ),
     },
-    extra_schema={"oneOf": [{"required": ["address"]}, {"required": ["addresses"]}]},
+    extra_schema={"not": {"required": ["address", "addresses"]}},
 )
 SET_STATUS: Final = Body({"status": Field(STATUS, required=True)})
 SERVICE: Final = Body(
@@ -193,14 +181,19 @@ def label(field: str, raw: str) -> str:
     return name
 
 
-def registration(namespace: str, service: str, instance_id: str, body: bytes, node: str) -> Registration:
-    """Parse the path and body of ``PUT …/instances/{id}``. ``node`` is the node that received the request.
+def registration(
+    namespace: str, service: str, instance_id: str, body: bytes, caller: Callable[[], Caller]
+) -> Registration:
+    """Parse the path and body of ``PUT …/instances/{id}``.
+
+    Args:
+        caller: identifies the client. It is called only if the body has checks or lacks an address.
 
     Raises:
         InvalidInput: names every invalid field.
     """
     return _parse_fast(namespace, service, instance_id, body) or _parse_strict(
-        namespace, service, instance_id, body, node
+        namespace, service, instance_id, body, caller
     )
 
 
@@ -246,10 +239,12 @@ def _cached_ports(pairs: tuple[tuple[str, int], ...]) -> tuple[Port, ...] | None
     return None if validation.ports(ports) else ports
 
 
-def _parse_strict(namespace: str, service: str, instance_id: str, body: bytes, node: str) -> Registration:
+def _parse_strict(
+    namespace: str, service: str, instance_id: str, body: bytes, caller: Callable[[], Caller]
+) -> Registration:
     fields = INSTANCE.read(body)
     ttl_ms, ttl_given, join = _lease(fields)
-    addresses, networks = _addresses(fields)
+    addresses, networks = _addresses(fields, caller)
     ports = _ports(fields.get("ports", ()))
     spec = Instance(
         namespace=codec.ascii_lower(namespace),
@@ -265,7 +260,7 @@ def _parse_strict(namespace: str, service: str, instance_id: str, body: bytes, n
         meta=tuple(sorted(fields.get("meta", {}).items())),
         status=fields.get("status", "ready"),
         networks=networks,
-        checks=parse_checks(fields.get("checks", ()), addresses, ports, node),
+        checks=parse_checks(fields["checks"], addresses, ports, caller().agent) if fields.get("checks") else None,
     )
     reject_all(_rename_address_errors(validation.instance(spec), "address" in fields))
     return Registration(spec, "status" in fields, ttl_ms, ttl_given, join)
@@ -283,17 +278,25 @@ def _lease(fields: dict[str, Any]) -> tuple[int | None, bool, int]:
     return None, True, join
 
 
-def _addresses(fields: dict[str, Any]) -> tuple[tuple[str, ...], tuple[str | None, ...]]:
+def _addresses(fields: dict[str, Any], caller: Callable[[], Caller]) -> tuple[tuple[str, ...], tuple[str | None, ...]]:
     """Return the addresses and their networks. The networks are empty if no address has one."""
     if "address" in fields:
         if "addresses" in fields:
             reject("addresses", "cannot be combined with address; use one of them")
         return (fields["address"],), ()
     if "addresses" not in fields:
-        reject("address", "is required (or addresses)")
+        return (_default_address(caller()),), ()
     pairs = [_address_and_network(item) for item in fields["addresses"]]
     networks = tuple([network for _, network in pairs])
     return tuple([address for address, _ in pairs]), networks if any(networks) else ()
+
+
+def _default_address(caller: Caller) -> str:
+    """Return the agent's address for a local client, and its own for a remote one."""
+    address = validation.canonical_host(caller.origin)
+    if validation.host_rule(address):
+        reject("address", "is required, because the address of the client's host is unknown")
+    return address
 
 
 def _address_and_network(item: str | dict[str, Any]) -> tuple[str, str | None]:

@@ -6,6 +6,7 @@ The class names are public OpenAPI schema names, and the docstrings are their de
 from __future__ import annotations
 
 import datetime
+import hashlib
 import ipaddress
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, TypedDict
@@ -14,6 +15,7 @@ import msgspec
 
 from discovery.api.schema.checks import CheckView, check_views
 from discovery.api.schema.codec import encode_base64, seconds
+from discovery.checks.redaction import public_value
 from discovery.command import OpResult
 from discovery.model import (
     Event,
@@ -26,6 +28,7 @@ from discovery.model import (
     Service,
     ServiceRecord,
     ServiceType,
+    host_name,
     is_label,
     lease_text,
 )
@@ -34,13 +37,16 @@ from discovery.model import (
 def host_label(spec: Instance) -> str:
     """Return an instance's DNS label: its hostname, else its ID if that is a valid label, else its dashed address.
 
-    See the Kubernetes DNS specification 1.1.0, section 2.4.1. An IPv6 address is written with all eight groups.
+    See the Kubernetes DNS specification 1.1.0, section 2.4.1. An IPv6 address is written with all eight groups. A
+    host name is replaced by a digest of the ID.
     """
     if spec.hostname is not None:
         return spec.hostname
     lowered = spec.id.lower()
     if is_label(lowered):
         return lowered
+    if host_name(spec) is not None:
+        return f"i-{hashlib.sha256(spec.id.encode()).hexdigest()[:8]}"
     return ipaddress.ip_address(spec.addresses[0]).exploded.replace(".", "-").replace(":", "-")
 
 
@@ -69,8 +75,9 @@ class LeaseView(msgspec.Struct, gc=False):
 class InstanceView(msgspec.Struct, gc=False):
     """An instance with its lease (null if it has none) and DNS names.
 
-    ``networks`` has the network of each address, and is omitted if no address has one. ``checks`` is omitted if there
-    are none.
+    ``addresses`` are IP addresses, or one host name. ``networks`` has the network of each address, and is omitted if no
+    address has one. ``checks`` is omitted if there are none. ``warning`` is present if a check warns, and ``node`` if
+    the instance is on a Consul node.
     """
 
     namespace: str
@@ -91,6 +98,8 @@ class InstanceView(msgspec.Struct, gc=False):
     dns: tuple[str, str]
     networks: tuple[str | None, ...] | msgspec.UnsetType = msgspec.UNSET
     checks: tuple[CheckView, ...] | msgspec.UnsetType = msgspec.UNSET
+    warning: bool | msgspec.UnsetType = msgspec.UNSET
+    node: str | msgspec.UnsetType = msgspec.UNSET
 
 
 def ports(items: Iterable[Port]) -> tuple[PortView, ...]:
@@ -130,6 +139,8 @@ def instance(record: InstanceRecord, attached_lease: Lease | None, remaining_ms:
         (name, f"{host_label(spec)}.{name}"),
         spec.networks or msgspec.UNSET,
         check_views(spec) if spec.checks else msgspec.UNSET,
+        spec.warning or msgspec.UNSET,
+        spec.node or msgspec.UNSET,
     )
 
 
@@ -214,7 +225,7 @@ def key(name: str, record: KeyRecord) -> KeyView:
     """Return the view of a key in a list."""
     return {
         "key": name,
-        "value_base64": encode_base64(record.value),
+        "value_base64": encode_base64(public_value(name, record.value)),
         "revision": record.mod_revision,
         "create_revision": record.create_revision,
         "version": record.version,

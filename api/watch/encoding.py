@@ -14,6 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.api.schema import codec, views
+from discovery.checks.redaction import public_value
 from discovery.model import Change, Group, InstanceRecord, KeyRecord, Lease, ServiceRecord, lease_text
 from discovery.registry.topics import Topic
 from discovery.store.tables.agent_records import hides_own_records, is_own_record
@@ -91,7 +92,7 @@ class ChangeEncoder:
         if isinstance(record, InstanceRecord):
             fields["instance"] = self._instance(record)
         elif isinstance(record, KeyRecord):
-            fields["value_base64"] = codec.encode_base64(record.value)
+            fields["value_base64"] = codec.encode_base64(public_value(fields["key"], record.value))
             fields["lease"] = lease_text(record.lease) if record.lease else None
             fields["create_revision"], fields["version"] = record.create_revision, record.version
         elif isinstance(record, ServiceRecord):

@@ -159,9 +159,12 @@ def hosts(hosts: tuple[str, ...]) -> list[FieldError]:
     if len(hosts) == 1:
         rule = host_rule(hosts[0])
         return [_error("addresses[0]", rule, hosts[0])] if rule else []
-    if name := next(filter(_is_valid_host_name, hosts), None):
-        return [_error("addresses", "must be IP addresses, or a single host name", name)]
-    return addresses(hosts)
+    return [
+        _error(error.field, f"{ADDRESS_RULE}: a host name must be the only address", error.value)
+        if error.rule == ADDRESS_RULE and _is_valid_host_name(error.value)
+        else error
+        for error in addresses(hosts)
+    ]
 
 
 def addresses(addresses: tuple[str, ...]) -> list[FieldError]:

@@ -93,6 +93,8 @@ def _apply_brake(
     tables, brakes = ctx.tables, ctx.tables.brakes
     services, policies = braked_services(lease, tables.catalog, ctx.level)
     if not services:
+        if tables.catalog.local and lease_agent(lease):
+            _fail_checked_instances(ctx, lease_id, lease)
         return None
     blocking_service = next(
         (key for key, count in services.items() if brakes.headroom(policies[key], ctx.time_ms) < count), None

@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from discovery.command import Idempotency, Put, Register, Written, encode
+from discovery.core import feature_levels
 from discovery.model import Instance
 from harness.sim.invariants import Violation
 
@@ -30,6 +31,7 @@ class LeaseHolder:
         self.name = f"i{number}"
         self._ttl_s = self._world.random.choice((1.0, 1.5, 2.5))
         self._lease: int | None = None
+        self._has_host_name = number >= _HOLDERS - 2
         self.dead = False
 
     def die(self) -> None:
@@ -62,6 +64,8 @@ class LeaseHolder:
         sent = self._world.now
         lease = self._clients.new_lease(self._ttl_s)
         spec = Instance("default", "web", self.name, ("10.0.0.1",))
+        if self._has_host_name and node.registry.status().level >= feature_levels.AGENTS:
+            spec = Instance("default", "web", self.name, ("db.example",), node="e1", warning=True, local=True)
         command = Register(spec, False, int(self._ttl_s * 1000), True, 0, holder, lease)
 
         def on_result(result: Any) -> None:

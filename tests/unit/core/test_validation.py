@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from discovery import limits
 from discovery.core import validation
-from discovery.model import Instance, Port, Service
+from discovery.model import Check, Instance, Port, Service
 
 
 def instance(**fields):
@@ -94,7 +94,7 @@ def test_address_rule_rejects_non_addresses(text):
         ({"id": "a/b"}, "id", validation.INSTANCE_ID_RULE),
         ({"id": "x" * 129}, "id", validation.INSTANCE_ID_RULE),
         ({"addresses": ()}, "addresses", "must name at least one address"),
-        ({"addresses": ("10.0.0.7", "x")}, "addresses[1]", validation.ADDRESS_RULE),
+        ({"addresses": ("10.0.0.7", "x!")}, "addresses[1]", validation.ADDRESS_RULE),
         ({"addresses": ("10.0.0.7",) * 2}, "addresses", "must not name an address twice"),
         ({"addresses": tuple(f"10.0.0.{n}" for n in range(17))}, "addresses", "must be at most 16 entries"),
         ({"ports": (Port("a", 1), Port("b", 65_536))}, "ports[1].port", "must be 1..65535"),
@@ -134,7 +134,7 @@ def test_valid_instance_has_no_errors(fields):
 
 
 def test_invalid_instance_reports_all_errors():
-    errors = validation.instance(instance(namespace="A", id="", addresses=("x",), weight=-1))
+    errors = validation.instance(instance(namespace="A", id="", addresses=("x!",), weight=-1))
     assert [error.field for error in errors] == ["namespace", "id", "weight", "addresses[0]"]
     assert validation.summary(errors).count(";") == 3 + validation.LABEL_RULE.count(";")
 
@@ -213,3 +213,62 @@ def test_values_and_conditions():
     assert broken(validation.value(bytes(limits.VALUE_BYTES_MAX + 1))) == [("value", "must be at most 524288 bytes")]
     assert (validation.revision(None), validation.revision(0)) == ([], [])
     assert broken(validation.revision(-1)) == [("if_revision", "must be 0 or more")]
+
+
+@pytest.mark.parametrize(
+    ("text", "canonical"),
+    [
+        ("DB.Example.", "db.example"),
+        ("host1", "host1"),
+        ("shop_db_1", "shop_db_1"),
+        ("10.0.0.7.nip.example", "10.0.0.7.nip.example"),
+        ("2001:DB8:0::1", "2001:db8::1"),
+        ("10.0.0.7", "10.0.0.7"),
+    ],
+)
+def test_host_is_normalized_and_valid(text, canonical):
+    assert validation.canonical_host(text) == canonical
+    assert validation.hosts((canonical,)) == []
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("10.0.0.256", "10.0.0", "10.0.0.07", "10.0.0.7x", "10.0.0.7.", "7", "fd00::g", "db:80", "0.0.0.0"),
+        *("", ".", "a..b", "db..", "-db", "db ", "db\n", "\N{KELVIN SIGN}", "a" * 64, "a." * 127 + "a", "http://db"),
+    ],
+)
+def test_mistyped_host_is_rejected(text):
+    assert validation.host_rule(validation.canonical_host(text))
+
+
+def test_host_name_must_be_the_only_address():
+    [error] = validation.hosts(("10.0.0.7", "db.example"))
+    assert (error.field, "the only address" in error.rule) == ("addresses[1]", True)
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields", "field"),
+    [
+        ("tcp", {"method": "GET"}, "method"),
+        ("http", {"method": "GET /"}, "method"),
+        ("http", {"headers": (("X-Key", "secret\r\nX: y"),)}, "headers"),
+        ("http", {"headers": (("X-Key: secret", ""),)}, "headers"),
+        ("http", {"headers": (("content-length", "secret"),)}, "headers"),
+        ("http", {"headers": (("X", "secret" * limits.CHECK_HEADERS_CHARS_MAX),)}, "headers"),
+        ("http", {"body": "secret" * limits.CHECK_BODY_BYTES_MAX}, "body"),
+        ("http", {"warning_statuses": (99,)}, "warning_statuses"),
+        ("http", {"tls_skip_verify": True}, "tls_skip_verify"),
+        ("https", {"tls": True}, "tls"),
+        ("https", {"tls_server_name": "a b"}, "tls_server_name"),
+        ("tcp", {"target": "10.0.0.256"}, "target"),
+        ("tcp", {"alias": ("default", "db", "")}, "alias"),
+        ("alias", {}, "alias"),
+        ("alias", {"alias": ("default", "D B", "")}, "alias.service"),
+    ],
+)
+def test_invalid_check_option_is_reported_without_secrets(kind, fields, field):
+    check = Check(kind, 0 if kind == "alias" else 80, path="/" if kind.startswith("http") else "", **fields)
+    [error] = validation.check("check", check)
+    assert error.field == f"check.{field}"
+    assert "secret" not in repr(error)

@@ -8,21 +8,26 @@ import pytest
 from discovery import command as commands
 from discovery import limits
 from discovery.command import (
+    Batch,
     Delete,
     Failure,
     Get,
+    Grant,
+    Guarded,
+    Guards,
     Idempotency,
     Meta,
     Put,
     Register,
     ReportChecks,
     Stage,
+    Switch,
     Txn,
     Written,
     encode,
 )
 from discovery.core import feature_levels
-from discovery.model import Check, Checks, Instance, Port
+from discovery.model import Check, Checks, Instance, Port, Verdict
 from discovery.store import Store
 
 NEW = 3
@@ -150,3 +155,110 @@ def test_read_only_results_are_stored_only_below_exact_level():
         apply_at(store, read, 3, level, key="once")
         apply_at(store, Put("k", b"2"), 4, level)
         assert apply_at(store, read, 5, level, key="once").revision == revision
+
+
+def instance(**fields):
+    return msgspec.structs.replace(Instance("default", "web", "a", ("10.0.0.1",)), **fields)
+
+
+def with_check(check, **fields):
+    return instance(checks=Checks("n1", (check,), **fields))
+
+
+def wrapped(spec):
+    """Return every command that can register an instance."""
+    return [registered(spec), Guarded(registered(spec), 9, ()), Batch(Guards(), instances=(registered(spec),))]
+
+
+NEW_FIELDS = [
+    instance(node="e1"),
+    instance(inherits_address=True),
+    instance(warning=True),
+    with_check(Check("https", 443, path="/")),
+    with_check(Check("alias", 0, alias=("default", "db", ""))),
+    with_check(Check("http", 80, path="/", method="POST")),
+    with_check(Check("http", 80, path="/", warning_statuses=(429,))),
+    with_check(Check("tcp", 80), loopback=True),
+    with_check(Check("tcp", 80), local=True),
+]
+LONG_KEY = "consul/kv/" + "k" * 4_096
+NEW_VALUES = [
+    *wrapped(instance(addresses=("db.example",))),
+    *wrapped(instance(tags=("", "t" * 300))),
+    Put(LONG_KEY, b""),
+    Put("consul/kv/a", bytes(limits.VALUE_BYTES_MAX + 512)),
+    Txn((), (Put(LONG_KEY, b""),), ()),
+    Batch(Guards(), puts=(Put(LONG_KEY, b""),)),
+    Batch(Guards(), (Grant(1, limits.CONSUL_CHECK_TTL_MS_MAX),), (Put("k", b"", 1),)),
+]
+
+
+@pytest.mark.parametrize("command", [command for spec in NEW_FIELDS for command in wrapped(spec)])
+def test_new_field_is_a_no_op_below_agents_level(command):
+    store = Store()
+    assert commands.level_of(command) == feature_levels.AGENTS
+    assert "needs feature level 8" in apply_at(store, command, 2, feature_levels.AGENTS - 1, key="once").detail
+    assert store.digest() == Store().digest()
+
+
+def test_warning_result_requires_agents_level():
+    assert commands.level_of(ReportChecks((Verdict("default", "web", "a", 1, "warning"),))) == feature_levels.AGENTS
+
+
+@pytest.mark.parametrize("command", NEW_VALUES)
+def test_new_value_is_a_stored_validation_failure_below_agents_level(command):
+    """Older versions decode such a command, so they store its failure under the idempotency key."""
+    store = Store()
+    assert commands.level_of(command) == feature_levels.AGENTS
+    failure = apply_at(store, command, 2, feature_levels.AGENTS - 1, key="once")
+    assert (failure.code, bool(failure.field)) == ("invalid_input", True)
+    assert apply_at(store, command, 3, feature_levels.AGENTS, key="once") == failure
+
+
+@pytest.mark.parametrize("command", [*NEW_VALUES, *map(registered, NEW_FIELDS)])
+def test_new_data_survives_snapshots_and_restores_only_at_agents_level(command):
+    store, target = Store(), Store()
+    assert apply_at(store, command, 2, feature_levels.AGENTS).changed
+    snapshot = store.snapshot()
+    assert Store.load(snapshot.chunks()).digest() == store.digest()
+    assert snapshot.level() == feature_levels.AGENTS
+    stage = Stage(1, 0, b"".join(snapshot.content()))  # the header does not admit the level
+    assert apply_at(target, stage, 2, feature_levels.AGENTS - 1).code == "invalid_input"
+    apply_at(target, stage, 3, feature_levels.AGENTS)
+    assert apply_at(target, Switch(1, 1, "h2", store.revision, 0), 4, feature_levels.AGENTS).changed
+    assert (list(target.all_instances()), target.keys("")) == (list(store.all_instances()), store.keys(""))
+
+
+def test_dry_run_names_the_missing_level():
+    batch = wrapped(instance(addresses=("db.example",)))[2]
+    assert "needs feature level 8, but the cluster is at level 7" in Store().refusal(batch, "", 7).detail
+    assert Store().refusal(batch, "", feature_levels.AGENTS) is None
+
+
+def test_larger_limits_apply_only_under_the_consul_prefix():
+    too_long = "consul/" + "k" * limits.CONSUL_STORED_KEY_BYTES_MAX
+    for command in (
+        Put("k" * 513, b""),
+        Put("k", bytes(limits.VALUE_BYTES_MAX + 1)),
+        Put(too_long, b""),
+        Put("consul/k", bytes(limits.CONSUL_STORED_VALUE_BYTES_MAX + 1)),
+    ):
+        assert apply_at(Store(), command, 2, feature_levels.AGENTS).code == "invalid_input"
+
+
+def test_delete_of_long_keys_is_bounded_in_size(log, refused):
+    for number in range(1_300):
+        log(Put(f"{LONG_KEY}{number}", b""))
+    refused(Delete("consul/kv/", prefix=True), "too_large", "a smaller limit")
+    assert log(Delete("consul/kv/", prefix=True, limit=1_000)).deleted == 1_000
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "owner"),
+    [({}, {}, "n1"), ({"loopback": True}, {}, "n2"), ({}, {"loopback": True}, "n2"), ({"local": True}, {}, "n2")],
+)
+def test_equal_checks_keep_their_warning_and_move_only_if_they_probe_the_agent(log, first, second, owner):
+    items = (Check("tcp", 80),)
+    log.register(checks=Checks("n1", items, **first), warning=True)
+    spec = log.register(checks=Checks("n2", items, **second)).instance.spec
+    assert (spec.checks, spec.warning) == (Checks(owner, items, **second), True)

@@ -356,3 +356,38 @@ async def test_remaining_times_of_several_leases_in_one_request(client: Any, reg
 async def test_remaining_times_reject_an_invalid_instance_list(client: Any, query: str) -> None:
     rejected = await client.request("GET", f"/api/v1/namespaces/default/leases{query}")
     assert (rejected.status, rejected.errors[0][0]) in {(400, "instances"), (400, "id")}
+
+
+async def test_operations_on_all_keys_skip_the_records_of_agents(client: Any, registry: Any) -> None:
+    registry.enable_agents()
+    await client.add_edge("e1", "10.0.0.4")
+    records = registry.store.keys("")
+    assert registry.store.occupied() is None, "the store must recognize every record that an agent writes"
+    await client.request("PUT", f"{KV}/z", b"1")
+    assert [item["key"] for item in (await client.request("GET", f"{KV}/?prefix=true&limit=1")).json["items"]] == ["z"]
+    assert len((await client.request("GET", f"{KV}/consul/?prefix=true")).json["items"]) == len(records) > 1
+    async with client.watch("?key_prefix=") as watch:
+        assert [(await watch.next()).get("key") for _ in range(2)] == ["z", None]
+    deleted = (await client.request("DELETE", f"{KV}/?prefix=true&limit=10")).json
+    assert (deleted["deleted"], deleted["more"], registry.store.keys("")) == (1, False, records)
+
+
+async def test_consul_keys_can_be_longer_and_larger(client: Any) -> None:
+    key, value = "consul/kv/" + "k" * 4_096, bytes(limits.CONSUL_STORED_VALUE_BYTES_MAX)
+    assert (await client.request("PUT", f"{KV}/{key}", value)).status == 200
+    assert (await client.request("GET", f"{KV}/{key}")).body == value
+    for data, status in ((value, 200), (value + b"x", 413)):
+        txn = {"then": [{"put": {"key": key, "value_base64": b64(data)}}]}
+        assert (await client.request("POST", "/api/v1/txn", txn)).status == status
+    assert (await client.request("DELETE", f"{KV}/{key}")).json["deleted"] == 1
+
+
+async def test_secrets_of_a_consul_check_are_hidden_in_every_read(client: Any) -> None:
+    key, hidden = "consul/check/web/a/http", b'{"definition":{"header":"<hidden>"}}'
+    await client.request("PUT", f"{KV}/{key}", b'{"definition":{"header":{"X-Key":["secret"]}}}')
+    assert (await client.request("GET", f"{KV}/{key}")).body == hidden
+    listed = (await client.request("GET", f"{KV}/?prefix=true")).json["items"]
+    read = (await client.request("POST", "/api/v1/txn", {"then": [{"get": {"key": key}}]})).json["results"]
+    async with client.watch("?key_prefix=") as watch:
+        items = [*listed, *read[0]["get"]["items"], await watch.next()]
+    assert [item["value_base64"] for item in items] == [b64(hidden)] * 3

@@ -9,12 +9,13 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from discovery.api.schema import requests
+from discovery.core.agents import Caller
 from discovery.errors import InvalidInput
 
 PORTS = st.dictionaries(st.sampled_from(["http", "HTTP", "a:b", "9", "grpc"]), st.sampled_from([0, 1, 80, 80.0, 70000]))
 ANYTHING = st.sampled_from([None, True, 0, 1, -1, 10, 10.5, 1e3, 10**30, "10s", "a", "10.0.0.7", "é", [], ["v1"], {}])
 FIELDS = {
-    "address": st.sampled_from(["10.0.0.7", "10.0.0.07", "0.0.0.0", "::1", "224.0.0.1", ""]),
+    "address": st.sampled_from(["10.0.0.7", "10.0.0.07", "0.0.0.0", "::1", "224.0.0.1", "", "DB."]),
     "ports": PORTS | ANYTHING,
     "ttl": st.sampled_from([0, 1, 15, 86_400, 86_401, 1.0]) | ANYTHING,
     "tags": st.lists(st.sampled_from(["", "v1", "a:b", 7]), max_size=2) | ANYTHING,
@@ -28,6 +29,10 @@ PAIRS = st.lists(
 NAMES = st.sampled_from(["web", "Web", "-web", "w" * 64, "\N{KELVIN SIGN}"])
 
 
+def caller() -> Caller:
+    return Caller("n1", "10.0.0.1", "127.0.0.1", "host")
+
+
 @given(NAMES, NAMES, st.sampled_from(["web-0", "", "a b"]), PAIRS)
 @example("default", "web", "web-0", [("address", "10.0.0.7"), ("ttl", 5), ("ttl", 6)])
 @example("default", "web", "web-0", [("address", "10.0.0.7"), ("ports", {"http": 80}), ("ttl", 5)])
@@ -37,7 +42,7 @@ def test_fast_parser_agrees_with_the_strict_one_or_defers(
     for colon in (":", " : "):
         body = "{" + ",".join(f"{json.dumps(name)}{colon}{json.dumps(value)}" for name, value in pairs) + "}"
         try:
-            expected = requests._parse_strict(namespace, service, id, body.encode(), "n1")
+            expected = requests._parse_strict(namespace, service, id, body.encode(), caller)
         except InvalidInput:
             expected = None
         actual = requests._parse_fast(namespace, service, id, body.encode())
@@ -47,7 +52,7 @@ def test_fast_parser_agrees_with_the_strict_one_or_defers(
 def test_typical_registration_takes_the_fast_path() -> None:
     body = b'{"address": "10.0.0.7", "ports": {"http": 8080}, "ttl": 10, "tags": ["v2"]}'
     assert requests._parse_fast("default", "web", "web-0", body) == requests._parse_strict(
-        "default", "web", "web-0", body, "n1"
+        "default", "web", "web-0", body, caller
     )
     assert requests._parse_fast("default", "web", "web-0", body) is not None
 

@@ -66,6 +66,8 @@ def test_permanent_instance_has_no_lease() -> None:
         (None, "Web-0", "10.0.0.7", "web-0"),
         (None, "web.0", "10.0.0.7", "10-0-0-7"),
         (None, "web:0", "2001:db8::1", "2001-0db8-0000-0000-0000-0000-0000-0001"),
+        (None, "web-0", "db.example", "web-0"),
+        (None, "web.0", "db.example", "i-2acf1e4b"),
         (None, "-", "10.0.0.7", "10-0-0-7"),
     ],
 )

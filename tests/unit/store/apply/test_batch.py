@@ -57,7 +57,7 @@ def test_granted_lease_ends_with_its_last_key(log):
 @pytest.mark.parametrize(
     ("field", "extra", "code"),
     [
-        ("instances", permanent(tags=("",)), "invalid_input"),
+        ("instances", permanent(weight=-1), "invalid_input"),
         ("instances", permanent("db"), "invalid_input"),
         ("instances", replace(permanent(), ttl_ms=5_000), "invalid_input"),
         ("instances", Deregister("default", "web", "x", if_revision=3), "invalid_input"),

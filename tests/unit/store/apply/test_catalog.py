@@ -104,7 +104,7 @@ def test_register_checks_if_revision(log, refused):
         ({"hostname": "a.b"}, "hostname"),
         ({"weight": 65_536}, "weight"),
         ({"dns_ttl": -1}, "dns_ttl"),
-        ({"tags": ("",)}, "tags[0]"),
+        ({"tags": ("x" * (limits.CONSUL_TAG_CHARS_MAX + 1),)}, "tags[0]"),
         ({"meta": (("b", ""), ("a", ""))}, "meta"),
         ({"ttl_ms": 999}, "ttl"),
         ({"ttl_ms": 86_400_001}, "ttl"),
@@ -119,7 +119,7 @@ def test_invalid_registration_reports_field(log, refused, fields, field):
 
 def test_invalid_lists_are_not_cached_as_valid(log, refused):
     for _ in range(3):
-        refused(log.registration(tags=("x" * 256,)), "invalid_input", "tags[0]")
+        refused(log.registration(tags=("x" * (limits.CONSUL_TAG_CHARS_MAX + 1),)), "invalid_input", "tags[0]")
 
 
 def test_ttl_and_lease_are_mutually_exclusive(log, refused):

@@ -289,7 +289,7 @@ HOME = frame("namespaces", ["default", 1]) + frame("services", ["default", "web"
         (frame("head", [1]), "out of place"),
         (frame("events"), "out of place"),
         (frame("instances", instance()), "does not hold"),
-        (HOME + frame("instances", instance(addresses=("x",))), "must be an IPv4 or IPv6 address"),
+        (HOME + frame("instances", instance(addresses=("x!",))), "must be an IPv4 address, an IPv6 address or"),
         (HOME + frame("instances", instance(id="a b")), "id must be"),
         (HOME + frame("instances", instance(), instance()), "twice"),
         (HOME + HOME, "out of place"),

@@ -1,0 +1,92 @@
+"""Instances whose address is a host name or is omitted, in every native response."""
+
+from __future__ import annotations
+
+import pytest
+
+from discovery.command import Register
+from discovery.feed import edge_frames
+from discovery.feed.frames import Splitter
+from discovery.model import Check, Checks, Instance, Port
+
+WEB = "/api/v1/namespaces/default/services/web/instances"
+NAMED = Instance("default", "web", "db.1", ("db.example",), (Port("http", 80),))
+TCP = Check("tcp", 80)
+CHECKED = Instance("default", "web", "a", ("10.0.0.1",), checks=Checks("e1", (TCP, Check("https", 443, path="/"))))
+
+
+async def register(registry, spec):
+    await registry.write(Register(spec, True, None, True, 0, 0, 0))
+
+
+@pytest.mark.parametrize("body", [{"address": "DB.Example."}, {"addresses": ["db.example"]}])
+async def test_host_name_is_normalized(client, body):
+    response = await client.request("PUT", f"{WEB}/db.1", body)
+    assert (response.status, response.json["addresses"]) == (201, ["db.example"])
+
+
+@pytest.mark.parametrize(
+    ("body", "field"),
+    [
+        ({"address": "10.0.0.256"}, "address"),
+        ({"address": ""}, "address"),
+        ({"addresses": []}, "addresses"),
+        ({"addresses": ["10.0.0.1", "db.example"]}, "addresses[1]"),
+    ],
+)
+async def test_invalid_address_changes_nothing(client, registry, body, field):
+    response = await client.request("PUT", f"{WEB}/a", body)
+    assert (response.status, [name for name, _ in response.errors]) == (400, [field])
+    assert not registry.store.instances("default", "web")
+
+
+@pytest.mark.parametrize(
+    ("source", "locality", "address"),
+    [("127.0.0.1", "host", "10.0.0.4"), ("172.17.0.2", "container", "10.0.0.4"), ("10.9.0.1", "remote", "10.9.0.1")],
+)
+async def test_omitted_address_is_that_of_the_clients_host(client, registry, source, locality, address):
+    registry.enable_agents()
+    await client.add_edge("e1", "10.0.0.4")
+    body = {"checks": [{"type": "tcp", "port": 80}]}
+    response = await client.via("e1", source, locality).request("PUT", f"{WEB}/a", body)
+    assert (response.status, response.json["addresses"]) == (201, [address])
+    assert registry.store.instance("default", "web", "a").spec.checks.node == "e1"
+
+
+async def test_warning_and_node_appear_only_when_set(client, registry):
+    await register(registry, NAMED)
+    await register(registry, Instance("default", "web", "x", ("10.0.0.1",), node="e1", warning=True))
+    items = (await client.request("GET", WEB)).json["instances"]
+    assert [(item.get("node", ""), item.get("warning", "")) for item in items] == [("", ""), ("e1", True)]
+
+
+async def test_prometheus_gets_the_host_name_and_envoy_omits_it(client, registry):
+    await register(registry, NAMED)
+    await register(registry, Instance("default", "web", "x", ("10.0.0.1",), NAMED.ports, priority=5))
+    targets = (await client.request("GET", "/api/v1/sd/prometheus")).json
+    assert [group["targets"] for group in targets] == [["db.example:80"], ["10.0.0.1:80"]]
+    response = await client.request("POST", "/v3/discovery:endpoints", {"resource_names": ["web.default"]})
+    [group] = response.json["resources"][0]["endpoints"]
+    assert (group["priority"], len(group["lb_endpoints"]), b"db.example" in response.body) == (0, 1, False)
+
+
+@pytest.mark.parametrize("headers", [{}, {edge_frames.LEVEL_HEADER: "7"}, {edge_frames.LEVEL_HEADER: "8"}])
+async def test_feed_is_downgraded_for_an_older_edge(client, registry, headers):
+    await register(registry, NAMED)
+    await register(registry, CHECKED)
+    for other in ({}, {edge_frames.LEVEL_HEADER: "8"}):  # edges of both kinds must not share a file
+        await client.request("GET", "/api/v1/feed", headers=other)
+    state = edge_frames.unpack([(await client.request("GET", "/api/v1/feed", headers=headers)).body])
+    rows, splitter = [], Splitter()
+    async with client.session.get(f"http://127.0.0.1:{client.port}/api/v1/feed?since=0", headers=headers) as response:
+        while len(rows) < 2:
+            frames = map(edge_frames.decode, splitter.push(await response.content.readany()))
+            rows += [row for frame in frames if isinstance(frame, edge_frames.Groups) for row in frame.rows]
+    named, checked = specs = [row[8].spec for row in rows]
+    assert specs == [record.spec for record in state.all_instances()]
+    assert specs == [group.changes[0].record.spec for group in state.changes_since(0)]
+    if "8" in headers.values():
+        assert specs == [NAMED, CHECKED]
+    else:
+        assert (named.status, named.ports, bool(named.hostname)) == ("draining", (), True)
+        assert (checked.status, checked.checks.items) == ("ready", (TCP,))
