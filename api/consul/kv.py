@@ -15,14 +15,14 @@ from aiohttp import web
 from discovery import limits
 from discovery.api.consul.backend.txn_executor import execute_txn
 from discovery.api.consul.backend.txn_plan import Op, Verb
-from discovery.api.consul.protocol import kv_entry, names
+from discovery.api.consul.protocol import kv_entry, names, paths
 from discovery.api.consul.protocol.kv_entry import KVEntry
 from discovery.api.consul.protocol.request import TEXT, ConsulRequest, reject
 from discovery.api.request.context import BYTES
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec
 from discovery.command import Command, Delete, Txn
-from discovery.core import validation
+from discovery.core import feature_levels, validation
 from discovery.core.acl import AccessTarget
 from discovery.errors import TooLarge
 from discovery.model import KeyRecord
@@ -30,6 +30,10 @@ from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.store import Store
 
+KEY_BYTES_MAX: Final = 4_096
+_HEADER_BYTES: Final = 512  # flags and lock are stored with the value
+_PATH: Final = paths.PREFIX + "kv/"
+_KEY_LIST_BYTES_MAX: Final = limits.CONSUL_KEYS_MAX * limits.KEY_BYTES_MAX
 _BATCH: Final = 256
 _MAX_CHAR: Final = "\U0010ffff"
 
@@ -43,9 +47,13 @@ def check_key(key: str) -> str:
     """Validate a key name and return it. Raises :class:`ConsulError`."""
     if not key:
         reject("Missing key name")
-    if len(names.kv_key(key).encode("utf-8", "surrogatepass")) > limits.KEY_BYTES_MAX:
-        reject(f"Key is too long: the limit is {limits.KEY_BYTES_MAX - len(names.KV)} bytes")
+    if _stored_bytes(key) > KEY_BYTES_MAX + len(names.KV):
+        reject(f"Key is too long: the limit is {KEY_BYTES_MAX} bytes")
     return key
+
+
+def _stored_bytes(key: str) -> int:
+    return len(names.kv_key(key).encode("utf-8", "surrogatepass"))
 
 
 def check_value(value: bytes) -> bytes:
@@ -55,12 +63,32 @@ def check_value(value: bytes) -> bytes:
     return value
 
 
+def check_level(request: ConsulRequest, key: str, value: bytes = b"") -> None:
+    """Reject the write of a key or value that some member cannot store yet. Raises :class:`ConsulError`."""
+    if request.call.registry.status().level >= feature_levels.AGENTS:
+        return
+    remedy = f"until all members are upgraded to feature level {feature_levels.AGENTS}"
+    if _stored_bytes(key) > limits.KEY_BYTES_MAX:
+        reject(f"Key is too long: the limit is {limits.KEY_BYTES_MAX - len(names.KV)} bytes {remedy}")
+    if len(value) > (limit := limits.VALUE_BYTES_MAX - _HEADER_BYTES):
+        reject(f"Value is too large ({len(value)} bytes): the limit is {limit} bytes {remedy}", 413)
+
+
+async def add_slash(request: ConsulRequest) -> web.Response:
+    """Redirect ``/v1/kv`` to ``/v1/kv/``."""
+    return _redirect(request, _PATH)
+
+
+def _redirect(request: ConsulRequest, path: str) -> web.Response:
+    return request.call.app.respond(301, b"", TEXT, paths.redirect_headers(path, request.call.raw_query))
+
+
 async def wait_consistent(request: ConsulRequest, *watched: Topic) -> None:
     """Wait until a read may proceed. It is linearizable unless it has ``?stale`` or is a blocking query.
 
     A blocking query is answered from the local state that woke it.
     """
-    await request.wait(*watched, consistent=not (request.flag("stale") or request.number("index")))
+    await request.wait(*watched, consistent=not (request.flag("stale") or request.known_index))
 
 
 # Reading
@@ -79,15 +107,49 @@ def key_json(store: Store, key: str, entry: KVEntry, *, with_value: bool = True)
 async def get(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/kv/{key}`` with ``?raw``, ``?recurse``, or ``?keys`` and ``?separator=``."""
     key = key_in_path(request)
+    is_tree = request.present("keys") or request.present("recurse")
+    stored = names.kv_prefixes(_check_prefix(key)) if is_tree else [names.kv_key(check_key(key))]
+
+    def exists() -> bool:
+        store = request.call.store
+        return any(store.keys(name, None, 1) if is_tree else store.key(name) for name in stored)
+
+    def watched() -> list[Topic]:
+        own = list(map(topics.prefix if is_tree else topics.key, stored))
+        return own if exists() else own + _enclosing_folder(request, stored[0])
+
+    path = _PATH + request.call.parameters["key"]
+    if (clean := paths.clean(path)) != path and clean.startswith(_PATH):
+        if not request.flag("stale"):
+            await request.call.registry.barrier()
+        if not exists():  # Consul always redirects, but keys with such segments can be stored here
+            return _redirect(request, clean)
+    await wait_consistent(request, *watched())
     if request.present("keys"):
-        return await _list_keys(request, key)
-    if request.present("recurse"):
-        return await _get_tree(request, key)
-    stored = names.kv_key(check_key(key))
-    watched = topics.key(stored)
-    await wait_consistent(request, watched)
-    record = request.call.store.key(stored)
-    return await _keys_response(request, [] if record is None else [(stored, record)], watched)
+        return await _list_keys(request, key, watched())
+    if is_tree:
+        return await _get_tree(request, stored, watched())
+    record = request.call.store.key(stored[0])
+    return await _keys_response(request, [] if record is None else [(stored[0], record)], *watched())
+
+
+def _enclosing_folder(request: ConsulRequest, stored: str) -> list[Topic]:
+    """Return the topic of the nearest folder that has keys, above a key or tree that does not exist.
+
+    As in Consul, a query for nothing ends when a neighbor changes. Spring Cloud Consul depends on this: it waits for
+    its configuration trees one after another, and most are empty. The search stops at the widest folder that the client
+    may read. The index cannot decrease, because whatever selects another folder is a change in that folder.
+    """
+    call, nearest = request.call, ""
+    end = len(names.KV)
+    while 0 < end < len(stored):
+        folder = stored[:end]
+        if nearest and not call.store.keys(folder, None, 1):
+            break
+        if nearest or call.access.allows("read", AccessTarget(key=folder, prefix=True)):
+            nearest = folder
+        end = stored.find("/", end) + 1
+    return [topics.prefix(nearest)] if nearest else []
 
 
 async def _keys_response(request: ConsulRequest, records: list[tuple[str, KeyRecord]], *watched: Topic) -> web.Response:
@@ -101,16 +163,12 @@ async def _keys_response(request: ConsulRequest, records: list[tuple[str, KeyRec
     return await request.respond_list(items, index=index)
 
 
-async def _get_tree(request: ConsulRequest, prefix: str) -> web.Response:
-    stored_prefixes = names.kv_prefixes(_check_prefix(prefix))
-    watched = [topics.prefix(stored_prefix) for stored_prefix in stored_prefixes]
-    await wait_consistent(request, *watched)
+async def _get_tree(request: ConsulRequest, stored_prefixes: list[str], watched: list[Topic]) -> web.Response:
     records: list[tuple[str, KeyRecord]] = []
     for stored_prefix in stored_prefixes:
         records += request.call.store.keys(stored_prefix, None, limits.CONSUL_KEYS_MAX + 1)
     size = sum(len(record.value) for _, record in records)
-    if len(records) > limits.CONSUL_KEYS_MAX or size > limits.CONSUL_ANSWER_BYTES_MAX:
-        _reject_too_large()
+    _check_response_size([stored for stored, _ in records], size)
     return await _keys_response(request, records, *watched)
 
 
@@ -127,23 +185,25 @@ def _check_prefix(prefix: str) -> str:
     return check_key(prefix) if prefix else prefix
 
 
-def _reject_too_large() -> None:
+def _check_response_size(keys: list[str], value_bytes: int = 0) -> None:
+    if (
+        len(keys) <= limits.CONSUL_KEYS_MAX
+        and value_bytes <= limits.CONSUL_ANSWER_BYTES_MAX
+        and sum(map(len, keys)) <= _KEY_LIST_BYTES_MAX
+    ):
+        return
     limit = f"{limits.CONSUL_KEYS_MAX} keys and {limits.CONSUL_ANSWER_BYTES_MAX} bytes"
     reject(f"Response is too large, the limit is {limit}: use a longer prefix or ?keys&separator=/", 413)
 
 
-async def _list_keys(request: ConsulRequest, prefix: str) -> web.Response:
-    stored_prefixes = names.kv_prefixes(_check_prefix(prefix))
-    watched = [topics.prefix(stored_prefix) for stored_prefix in stored_prefixes]
-    await wait_consistent(request, *watched)
+async def _list_keys(request: ConsulRequest, prefix: str, watched: list[Topic]) -> web.Response:
     separator, index = request.param("separator"), request.index(*watched)
     keys = [
         stored
-        for stored_prefix in stored_prefixes
+        for stored_prefix in names.kv_prefixes(prefix)
         for stored in _collect_keys(request.call.store, stored_prefix, folders=separator == "/")
     ]
-    if len(keys) > limits.CONSUL_KEYS_MAX:
-        _reject_too_large()
+    _check_response_size(keys)
     if prefix and not keys:
         return request.respond_bytes(b"", TEXT, *watched, status=404)
     key_names: dict[str, None] = {}
@@ -177,7 +237,6 @@ async def put(request: ConsulRequest) -> web.Response:
 
     The body of the response is ``true`` if the key was written, and ``false`` if the condition failed.
     """
-    request.check_datacenter()
     key = check_key(key_in_path(request))
     conditions = [name for name in _CONDITIONS if request.has(name)]
     if len(conditions) > 1:
@@ -194,6 +253,7 @@ async def put(request: ConsulRequest) -> web.Response:
 
 
 async def _run_single(request: ConsulRequest, op: Op) -> web.Response:
+    check_level(request, op.key, op.value)
     outcome = await execute_txn(request, [op])
     for error in outcome.errors:
         if error.invalid_session:
@@ -203,7 +263,6 @@ async def _run_single(request: ConsulRequest, op: Op) -> web.Response:
 
 async def delete(request: ConsulRequest) -> web.Response:
     """Handle ``DELETE /v1/kv/{key}`` with ``cas=`` or ``?recurse``."""
-    request.check_datacenter()
     if request.present("recurse"):
         if request.has("cas"):
             reject("Conflicting flags: recurse, cas")
@@ -214,6 +273,7 @@ async def delete(request: ConsulRequest) -> web.Response:
 
 async def _delete_tree(request: ConsulRequest, prefix: str) -> web.Response:
     """Delete a tree in one command, or in steps if it exceeds the limits of one."""
+    check_level(request, prefix)
     stored_prefixes = names.kv_prefixes(prefix)
     deletes: list[Delete] = []
     for stored_prefix in stored_prefixes:
@@ -232,7 +292,8 @@ async def _delete_tree(request: ConsulRequest, prefix: str) -> web.Response:
 
 
 async def _delete_in_steps(request: ConsulRequest, stored_prefix: str) -> None:
-    step: Command = Delete(stored_prefix, prefix=True, limit=limits.DELETIONS_PER_COMMAND_MAX)
+    count = min(limits.DELETIONS_PER_COMMAND_MAX, limits.DELETED_KEYS_CHARS_MAX // limits.CONSUL_STORED_KEY_BYTES_MAX)
+    step: Command = Delete(stored_prefix, prefix=True, limit=count)
     while deletes := _listed_deletes(request, stored_prefix):
         if validation.key(stored_prefix, prefix=True):
             step = Txn((), deletes, ())

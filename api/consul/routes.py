@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from discovery.api.consul import agent, catalog, event, health, kv, prepared_query, session, status, txn
+from discovery.api.consul import agent, catalog, event, health, kv, mesh, operator, prepared_query, session, status, txn
+from discovery.api.consul.protocol import paths
 from discovery.api.consul.protocol.request import Handler, with_plain_errors
 from discovery.api.request.router import Endpoint, Route, Scope
 from discovery.core.acl import Permission
 
-PREFIX: Final = "/v1/"
+PREFIX: Final = paths.PREFIX
 
 
 def _route(path: str, scope: Scope = "default", write: Permission = "register", **methods: Handler) -> Route:
@@ -33,53 +34,89 @@ def _route(path: str, scope: Scope = "default", write: Permission = "register", 
     )
 
 
+def _mesh_route(path: str, get: Handler = mesh.refuse) -> Route:
+    """Build a route that refuses all writes. It needs no permission to write, because it changes nothing."""
+    return _route(path, "each", "read", GET=get, PUT=mesh.refuse, POST=mesh.refuse, DELETE=mesh.refuse)
+
+
+_EMPTY_MESH_LISTS: Final = (
+    "catalog/connect/{name+}", "catalog/gateway-services/{name+}", "health/connect/{name+}", "health/ingress/{name+}",
+    "connect/intentions", "peerings", "exported-services", "imported-services",
+)  # fmt: skip
+_REFUSED_MESH_PATHS: Final = (
+    "connect/{rest*}", "agent/connect/{rest*}", "config", "discovery-chain/{rest*}", "peering/{rest*}",
+    "namespace", "namespace/{rest*}", "namespaces", "partition", "partition/{rest*}", "partitions",
+)  # fmt: skip
+
 ROUTES: Final = (
     _route("status/leader", "each", GET=status.leader),
     _route("status/peers", "each", GET=status.peers),
     _route("agent/self", "each", GET=status.agent_self),
     _route("agent/members", "each", GET=status.members),
+    _route("agent/metrics", "each", GET=operator.metrics),
+    _route("agent/force-leave/{name+}", "all", "operate", PUT=operator.force_leave),
+    _route("agent/reload", "all", "operate", PUT=operator.reload),
+    _route("agent/join/{address+}", "all", "operate", PUT=operator.join),
+    _route("agent/leave", "all", "operate", PUT=operator.leave),
     _route("agent/services", "each", GET=agent.services),
     _route("agent/service/register", "each", PUT=agent.register_service),
-    _route("agent/service/deregister/{id}", "each", PUT=agent.deregister_service),
-    _route("agent/service/maintenance/{id}", "each", PUT=agent.service_maintenance),
-    _route("agent/service/{id}", "each", GET=agent.service),
+    _route("agent/service/deregister/{id+}", "each", PUT=agent.deregister_service),
+    _route("agent/service/maintenance/{id+}", "each", PUT=agent.service_maintenance),
+    _route("agent/service/{id+}", "each", GET=agent.service),
     _route("agent/maintenance", "all", "operate", PUT=agent.maintenance),
     _route("agent/checks", "each", GET=agent.checks),
     _route("agent/check/register", "each", PUT=agent.register_check),
-    _route("agent/check/deregister/{id}", "each", PUT=agent.deregister_check),
-    _route("agent/check/pass/{id}", "each", PUT=agent.pass_check),
-    _route("agent/check/warn/{id}", "each", PUT=agent.warn_check),
-    _route("agent/check/fail/{id}", "each", PUT=agent.fail_check),
-    _route("agent/check/update/{id}", "each", PUT=agent.update_check),
-    _route("agent/health/service/id/{id}", "each", GET=agent.health_by_id),
-    _route("agent/health/service/name/{name}", "each", GET=agent.health_by_name),
+    _route("agent/check/deregister/{id+}", "each", PUT=agent.deregister_check),
+    _route("agent/check/pass/{id+}", "each", PUT=agent.pass_check),
+    _route("agent/check/warn/{id+}", "each", PUT=agent.warn_check),
+    _route("agent/check/fail/{id+}", "each", PUT=agent.fail_check),
+    _route("agent/check/update/{id+}", "each", PUT=agent.update_check),
+    _route("agent/health/service/id/{id+}", "each", GET=agent.health_by_id),
+    _route("agent/health/service/name/{name+}", "each", GET=agent.health_by_name),
     _route("catalog/services", "each", GET=catalog.services),
-    _route("catalog/service/{name}", "each", GET=catalog.service),
+    _route("catalog/service/{name+}", "each", GET=catalog.service),
     _route("catalog/nodes", "each", GET=catalog.nodes),
-    _route("catalog/node/{name}", "each", GET=catalog.node),
-    _route("catalog/node-services/{name}", "each", GET=catalog.node_services),
+    _route("catalog/node/{name+}", "each", GET=catalog.node),
+    _route("catalog/node-services/{name+}", "each", GET=catalog.node_services),
     _route("catalog/register", "each", PUT=catalog.register, POST=catalog.register),
     _route("catalog/deregister", "each", PUT=catalog.deregister, POST=catalog.deregister),
-    _route("health/service/{name}", "each", GET=health.service),
-    _route("health/checks/{name}", "each", GET=health.checks),
-    _route("health/node/{name}", "each", GET=health.node),
-    _route("health/state/{state}", "each", GET=health.state),
+    _route("health/service/{name+}", "each", GET=health.service),
+    _route("health/checks/{name+}", "each", GET=health.checks),
+    _route("health/node/{name+}", "each", GET=health.node),
+    _route("health/state/{state+}", "each", GET=health.state),
+    _route("kv", "each", "read", GET=kv.add_slash, PUT=kv.add_slash, DELETE=kv.add_slash),
     _route("kv/{key*}", "consul key", GET=kv.get, PUT=kv.put, DELETE=kv.delete),
     _route("session/create", "consul keys", PUT=session.create),
-    _route("session/renew/{id}", "consul keys", PUT=session.renew),
-    _route("session/destroy/{id}", "consul keys", PUT=session.destroy),
-    _route("session/info/{id}", "consul keys", GET=session.info),
+    _route("session/renew/{id+}", "consul keys", PUT=session.renew),
+    _route("session/destroy/{id+}", "consul keys", PUT=session.destroy),
+    _route("session/info/{id+}", "consul keys", GET=session.info),
     _route("session/list", "consul keys", GET=session.list_all),
-    _route("session/node/{node}", "consul keys", GET=session.list_node),
+    _route("session/node/{node+}", "consul keys", GET=session.list_node),
     _route("txn", "consul keys", PUT=txn.transact),
-    _route("event/fire/{name}", PUT=event.fire),
+    _route("event/fire/{name+}", PUT=event.fire),
     _route("event/list", GET=event.list_all),
     _route("query", GET=prepared_query.list_all, POST=prepared_query.create),
-    _route("query/{id}", GET=prepared_query.get, PUT=prepared_query.update, DELETE=prepared_query.delete),
-    _route("query/{id}/execute", "each", GET=prepared_query.execute),
-    _route("query/{id}/explain", GET=prepared_query.explain),
+    _route("query/{id+}", GET=prepared_query.get, PUT=prepared_query.update, DELETE=prepared_query.delete),
+    _route("query/{id+}/execute", "each", GET=prepared_query.execute),
+    _route("query/{id+}/explain", GET=prepared_query.explain),
     _route("catalog/datacenters", "each", GET=status.datacenters),
     _route("coordinate/nodes", "each", GET=status.coordinate_nodes),
     _route("coordinate/datacenters", "each", GET=status.coordinate_datacenters),
+    _route("coordinate/node/{name+}", "each", GET=status.coordinate_node),
+    _route("operator/raft/configuration", "each", GET=operator.raft_configuration),
+    _route("operator/raft/peer", "all", "operate", DELETE=operator.remove_peer),
+    _route("operator/autopilot/health", "each", GET=operator.autopilot_health),
+    _route("operator/autopilot/state", "each", GET=operator.autopilot_state),
+    _route(
+        "operator/autopilot/configuration",
+        "each",
+        "operate",
+        GET=operator.autopilot_configuration,
+        PUT=operator.set_autopilot_configuration,
+    ),
+    _route("snapshot", "each", "read", GET=operator.save_snapshot, PUT=operator.restore_snapshot),
+    _mesh_route("config/{path+}", mesh.config_entry),
+    *(_mesh_route(path, mesh.empty_list) for path in _EMPTY_MESH_LISTS),
+    *map(_mesh_route, _REFUSED_MESH_PATHS),
     _route("acl/{rest*}", "each", "read", GET=status.acl, PUT=status.acl, POST=status.acl, DELETE=status.acl),
 )

@@ -1,7 +1,8 @@
 """Routes, endpoints and the router that matches raw paths. No I/O.
 
 Segments are compared without decoding. Only parameters are percent-decoded, once, after the path is split, so ``%2F``
-never becomes a separator. ``{name}`` matches one segment and ``{name*}`` the rest of the raw path.
+never becomes a separator. ``{name}`` matches one segment and ``{name*}`` the rest of the raw path. ``{name+}`` matches
+the rest too, up to any literal segments that follow it in the pattern, and is decoded.
 """
 
 from __future__ import annotations
@@ -87,16 +88,25 @@ class Route(msgspec.Struct, frozen=True):
         return ", ".join(sorted(names))
 
 
+class _Rest(msgspec.Struct, frozen=True):
+    """A parameter that matches any number of segments, and the literal text that follows it."""
+
+    name: str
+    is_raw: bool
+    suffix: str
+    route: Route
+
+
 class _Node:
     """One path segment in the route tree."""
 
-    __slots__ = ("children", "parameter", "parameter_child", "rest", "route")
+    __slots__ = ("children", "parameter", "parameter_child", "rests", "route")
 
     def __init__(self) -> None:
         self.children: dict[str, _Node] = {}
         self.parameter_child: _Node | None = None
         self.parameter = ""
-        self.rest: tuple[str, Route] | None = None
+        self.rests: list[_Rest] = []  # longest suffix first
         self.route: Route | None = None
 
 
@@ -113,8 +123,9 @@ class Router:
     def _add(self, route: Route) -> None:
         node = self._root
         for segment in route.pattern[1:].split("/"):
-            if segment.endswith("*}"):
-                node.rest = (segment[1:-2], route)
+            if segment.endswith(("*}", "+}")):
+                node.rests.append(_Rest(segment[1:-2], "*" in segment, route.pattern.partition(segment)[2], route))
+                node.rests.sort(key=lambda rest: -len(rest.suffix))
                 return
             node = (
                 _parameter_child(node, segment[1:-1])
@@ -132,20 +143,23 @@ class Router:
         node = self._root
         parameters: dict[str, str] = {}
         is_plain = "%" not in path and path.isascii()
-        segments = iter(path.split("/")[1:])
-        for segment in segments:
+        segments = path.split("/")
+        fallback: tuple[_Node, int] | None = None  # the last rest parameter on the way, used if nothing else matches
+        for position in range(1, len(segments)):
+            segment = segments[position]
+            if node.rests:
+                fallback = node, position
             if segment in node.children:
                 node = node.children[segment]
-            elif node.rest is not None:
-                name, route = node.rest
-                parameters[name] = "/".join([segment, *segments])
-                return route, parameters
             elif node.parameter_child is not None and segment:
                 node = node.parameter_child
                 parameters[node.parameter] = segment if is_plain else percent_decode(node.parameter, segment)
             else:
-                return None
-        return None if node.route is None else (node.route, parameters)
+                break
+        else:
+            if node.route is not None:
+                return node.route, parameters
+        return None if fallback is None else _match_rest(fallback[0], "/".join(segments[fallback[1] :]), parameters)
 
     def nearest(self, path: str) -> str | None:
         """Return the pattern that is most similar to an unmatched path, or ``None`` if none is similar.
@@ -160,6 +174,14 @@ class Router:
             return -len(own & stems), len(own - stems), abs(pattern.count("/") - depth)
 
         return min((pattern for pattern, own in self._stems.items() if own & distinctive), key=rank, default=None)
+
+
+def _match_rest(node: _Node, text: str, parameters: dict[str, str]) -> tuple[Route, dict[str, str]] | None:
+    for rest in node.rests:
+        if text.endswith(rest.suffix):
+            raw = text.removesuffix(rest.suffix)
+            return rest.route, parameters | {rest.name: raw if rest.is_raw else percent_decode(rest.name, raw)}
+    return None
 
 
 def _stems(path: str) -> frozenset[str]:

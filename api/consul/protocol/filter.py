@@ -13,29 +13,66 @@ The grammar is that of go-bexpr (Consul documentation, "Filtering")::
     value       =  "text"  |  `text`  |  name  |  number
 
 An unknown field, or a comparison that the field's type does not support, is an error: ignoring it would return results
-that the client did not want. A key that is missing from a map equals no value.
+that the client did not want. A key that is missing from a map equals no value. A selector that leads through a list,
+such as ``Checks.Status``, matches if any item does; this holds for negative operators such as ``!=`` too.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NoReturn
+
+import msgspec
 
 from discovery import limits
 from discovery.api.consul.protocol.request import reject
+from discovery.core.regexp import Regexp, RegexpError
 
 Predicate = Callable[[Mapping[str, Any]], bool]
 Fields = Mapping[str, Any]
-"""The selectable fields. Each maps to ``str``, ``int``, ``bool``, one of the constants below, or nested fields."""
+"""The selectable fields and their types: ``str``, ``int``, ``bool``, :class:`ListOf`, :class:`MapOf` or more fields."""
+_Test = Callable[[Any], bool]
 
-Selector = tuple[Callable[[Any], Any], Any, str]
-"""A getter for the selected value, the value's type, and the selector's text."""
 
-STRING_LIST: Final = "list of strings"
-STRING_MAP: Final = "map of strings"
-OBJECT_LIST: Final = "list of objects"
+class ListOf(msgspec.Struct, frozen=True):
+    """The type of a list."""
 
+    item: Any
+
+
+class MapOf(msgspec.Struct, frozen=True):
+    """The type of an object whose keys the client chose."""
+
+    item: Any
+
+
+class _Selector(msgspec.Struct, frozen=True):
+    """A path from a response object to values of the type ``kind``."""
+
+    root: Fields
+    names: Sequence[str]
+    kind: Any
+
+    @property
+    def path(self) -> str:
+        return ".".join(self.names)
+
+    def predicate(self, test: _Test, positive: bool) -> Predicate:
+        """Return a predicate that holds if ``test`` gives ``positive`` for some selected value."""
+        return lambda item: any(test(value) == positive for value in _select(item, self.root, self.names))
+
+
+STRING_LIST: Final = ListOf(str)
+STRING_MAP: Final = MapOf(str)
+
+_PATTERNS_MAX: Final = 8  # per filter, because compiling one does not yield to other requests
+_BOOLEANS: Final = {
+    **dict.fromkeys(("1", "t", "T", "true", "True", "TRUE"), True),
+    **dict.fromkeys(("0", "f", "F", "false", "False", "FALSE"), False),
+}
+_ESCAPE: Final = re.compile(r"\\(x[0-9A-Fa-f]{2}|u[0-9A-Fa-f]{4}|.)")
+_CONTROLS: Final = {"n": "\n", "r": "\r", "t": "\t"}
 _TOKEN: Final = re.compile(
     r"""\s*(?:(?P<text>"(?:[^"\\]|\\.)*"|`[^`]*`)|(?P<op>==|!=|[().\[\]])|(?P<word>[^\s"'`().\[\]=!]+))"""
 )
@@ -84,6 +121,7 @@ class _Parser:
         self._fields = fields
         self._position = 0
         self._depth = 0
+        self._patterns = 0
 
     def parse(self) -> Predicate:
         predicate = self._or()
@@ -153,14 +191,15 @@ class _Parser:
             positive = not self._accept("not", "in")
             if positive:
                 self._accept("in")
-            return _negate_unless(self._contains(self._selector(), value), positive)
+            selector = self._selector()
+            return selector.predicate(self._contains(selector, value), positive)
         if kind == "text":
             _fail(f"expected 'in' after {self._tokens[start][1]}")
         self._position = start
         return self._comparison(self._selector())
 
-    def _comparison(self, selector: Selector) -> Predicate:
-        operators: tuple[tuple[tuple[str, ...], Callable[[Selector, str], Predicate], bool], ...] = (
+    def _comparison(self, selector: _Selector) -> Predicate:
+        operators: tuple[tuple[tuple[str, ...], Callable[[_Selector, str], _Test], bool], ...] = (
             (("==",), self._equals, True),
             (("!=",), self._equals, False),
             (("contains",), self._contains, True),
@@ -170,17 +209,15 @@ class _Parser:
         )
         for words, build, positive in operators:
             if self._accept(*words):
-                return _negate_unless(build(selector, self._value()), positive)
-        if self._accept("is", "empty"):
-            return self._empty(selector)
-        if self._accept("is", "not", "empty"):
-            return _negate_unless(self._empty(selector), False)
-        _fail(f"expected an operator after {selector[2]}, got {self._peek()[1]!r}")
+                return selector.predicate(build(selector, self._value(is_pattern="matches" in words)), positive)
+        if (positive := self._accept("is", "empty")) or self._accept("is", "not", "empty"):
+            return selector.predicate(self._empty(selector), positive)
+        _fail(f"expected an operator after {selector.path}, got {self._peek()[1]!r}")
 
-    def _value(self) -> str:
+    def _value(self, *, is_pattern: bool = False) -> str:
         kind, text = self._take()
         if kind == "text":
-            return text[1:-1] if text[0] == "`" else re.sub(r"\\(.)", r"\1", text[1:-1])
+            return text[1:-1] if text[0] == "`" else _unescape(text[1:-1], keep_unknown=is_pattern)
         if kind == "op" or text in _KEYWORDS:
             _fail(f"expected a value, got {text!r}")
         while self._peek() == ("op", ".") and self._peek(1)[0] == "word":  # 1.5, web.v2
@@ -188,7 +225,7 @@ class _Parser:
             self._position += 2
         return text
 
-    def _selector(self) -> Selector:
+    def _selector(self) -> _Selector:
         names = [self._name()]
         while True:
             if self._accept("."):
@@ -199,8 +236,7 @@ class _Parser:
                     _fail(f"expected ']', got {self._peek()[1]!r}")
             else:
                 break
-        path = ".".join(names)
-        return (lambda item: _get(item, names)), self._type(names, path), path
+        return _Selector(self._fields, names, self._type(names))
 
     def _name(self) -> str:
         kind, text = self._take()
@@ -208,65 +244,89 @@ class _Parser:
             _fail(f"expected a field name, got {text!r}")
         return text
 
-    def _type(self, names: Sequence[str], path: str) -> Any:
+    def _type(self, names: Sequence[str]) -> Any:
         kind: Any = self._fields
-        for position, name in enumerate(names):
-            if kind == STRING_MAP and position == len(names) - 1:
-                return str
-            if not isinstance(kind, Mapping) or name not in kind:
-                _fail(f"Selector {path!r} is not valid")
-            kind = kind[name]
+        for name in names:
+            kind = kind.item if isinstance(kind, ListOf) else kind
+            if isinstance(kind, MapOf):
+                kind = kind.item
+            elif isinstance(kind, Mapping) and name in kind:
+                kind = kind[name]
+            else:
+                _fail(f"Selector {'.'.join(names)!r} is not valid")
         return kind
 
     # Comparisons. Each validates the type of its field.
 
-    def _equals(self, selector: Selector, value: str) -> Predicate:
-        get, kind, path = selector
-        expected: Any = value
-        if kind is int:
+    def _equals(self, selector: _Selector, value: str) -> _Test:
+        expected: object = value
+        if selector.kind is int:
             if not re.fullmatch(r"-?[0-9]{1,19}", value):
-                _fail(f"{path} is a number, but {value!r} is not an integer")
+                _fail(f"{selector.path} is a number, but {value!r} is not an integer")
             expected = int(value)
-        elif kind is bool:
-            if value not in ("true", "false"):
-                _fail(f"{path} is a boolean, but {value!r} is neither true nor false")
-            expected = value == "true"
-        elif kind is not str:
-            _fail(f"== and != cannot be applied to {path} (type {_type_name(kind)})")
-        return lambda item: bool(get(item) == expected)
+        elif selector.kind is bool:
+            if value not in _BOOLEANS:
+                _fail(f"{selector.path} is a boolean, but {value!r} is neither true nor false")
+            expected = _BOOLEANS[value]
+        elif selector.kind is not str:
+            _fail_type("== and !=", selector)
+        return lambda field: bool(field == expected)
 
-    def _contains(self, selector: Selector, value: str) -> Predicate:
-        get, kind, path = selector
-        if kind not in (str, STRING_LIST, STRING_MAP):
-            _fail(f"'in' and 'contains' cannot be applied to {path} (type {_type_name(kind)})")
-        return lambda item: (field := get(item)) is not _ABSENT and value in (field or ())
+    def _contains(self, selector: _Selector, value: str) -> _Test:
+        if not (selector.kind in (str, STRING_LIST) or isinstance(selector.kind, MapOf)):
+            _fail_type("'in' and 'contains'", selector)
+        return lambda field: field is not _ABSENT and value in field
 
-    def _matches(self, selector: Selector, value: str) -> Predicate:
-        _, _, path = selector
-        _fail(
-            f"'matches' is not supported because a pattern can take unbounded time: test {path} with ==, contains or in"
-        )
+    def _matches(self, selector: _Selector, value: str) -> _Test:
+        if selector.kind is not str:
+            _fail_type("'matches'", selector)
+        self._patterns += 1
+        if self._patterns > _PATTERNS_MAX:
+            _fail(f"more than {_PATTERNS_MAX} regular expressions: combine them with |")
+        try:
+            pattern = Regexp(value)
+        except RegexpError as error:
+            _fail(str(error))
+        return lambda field: field is not _ABSENT and pattern.matches(field)
 
-    def _empty(self, selector: Selector) -> Predicate:
-        get, kind, path = selector
-        if kind not in (str, STRING_LIST, STRING_MAP, OBJECT_LIST):
-            _fail(f"'is empty' cannot be applied to {path} (type {_type_name(kind)})")
-        return lambda item: (field := get(item)) is _ABSENT or not field
+    def _empty(self, selector: _Selector) -> _Test:
+        if not (selector.kind is str or isinstance(selector.kind, ListOf | MapOf)):
+            _fail_type("'is empty'", selector)
+        return lambda field: field is _ABSENT or not field
 
 
-def _negate_unless(predicate: Predicate, positive: bool) -> Predicate:
-    return predicate if positive else lambda item: not predicate(item)
+def _fail_type(operators: str, selector: _Selector) -> NoReturn:
+    _fail(f"{operators} cannot be applied to {selector.path} (type {_type_name(selector.kind)})")
 
 
 def _type_name(kind: Any) -> str:
-    if isinstance(kind, str):
-        return kind
+    if isinstance(kind, ListOf | MapOf):
+        return f"{'list' if isinstance(kind, ListOf) else 'map'} of {_type_name(kind.item)}s"
     return "object" if isinstance(kind, Mapping) else {str: "string", int: "number", bool: "boolean"}[kind]
 
 
-def _get(value: Any, names: Sequence[str]) -> Any:
-    for name in names:
-        if not isinstance(value, Mapping) or name not in value:
-            return _ABSENT
-        value = value[name]
-    return value
+def _unescape(text: str, *, keep_unknown: bool) -> str:
+    r"""Resolve the escapes of a Go string. A pattern keeps the others, so that ``"\d"`` still means a digit."""
+
+    def resolve(match: re.Match[str]) -> str:
+        code = match[1]
+        if len(code) > 1:
+            return chr(int(code[1:], 16))
+        return _CONTROLS.get(code, match[0] if keep_unknown and code not in '"\\' else code)
+
+    return _ESCAPE.sub(resolve, text)
+
+
+def _select(value: Any, kind: Any, names: Sequence[str]) -> Iterator[Any]:
+    """Yield the values at a path. A field that the response omits has the zero value of its type, as in Go."""
+    if not names:
+        yield value if value is not None else kind() if isinstance(kind, type) else ()
+    elif isinstance(kind, ListOf):
+        for item in value or ():
+            yield from _select(item, kind.item, names)
+    elif not isinstance(kind, MapOf):
+        yield from _select((value or {}).get(names[0]), kind[names[0]], names[1:])
+    elif names[0] in (value or ()):
+        yield from _select(value[names[0]], kind.item, names[1:])
+    else:
+        yield _ABSENT

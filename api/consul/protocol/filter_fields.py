@@ -1,56 +1,85 @@
-"""The fields that ``filter=`` can select in each kind of response. No I/O."""
+"""The fields that ``filter=`` can select in each kind of response. No I/O.
+
+Service mesh fields are listed although no service has them, because clients use them to exclude proxies.
+"""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
-from discovery.api.consul.protocol.filter import OBJECT_LIST, STRING_LIST, STRING_MAP
+from discovery.api.consul.protocol.filter import STRING_LIST, STRING_MAP, ListOf, MapOf
+
+
+def _strings(names: str) -> dict[str, Any]:
+    return dict.fromkeys(names.split(), str)
+
+
+_WEIGHTS: Final = {"Passing": int, "Warning": int}
+_ADDRESSES: Final = MapOf({"Address": str, "Port": int})
+_PORTS: Final = ListOf({"Name": str, "Port": int, "Default": bool})
+_LOCALITY: Final = _strings("Region Zone")
+_TENANCY: Final = _strings("Namespace Partition PeerName")
+_CONNECT: Final = {"Native": bool}
+_UPSTREAM: Final = {
+    **_strings("DestinationType DestinationNamespace DestinationPartition DestinationPeer DestinationName Datacenter"),
+    **_strings("LocalBindAddress LocalBindSocketPath LocalBindSocketMode"),
+    "LocalBindPort": int,
+    "MeshGateway": {"Mode": str},
+}
+_PROXY: Final = {
+    **_strings("DestinationServiceName DestinationServiceID LocalServiceAddress LocalServiceSocketPath"),
+    **_strings("Mode MutualTLSMode"),
+    "LocalServicePort": int,
+    "Upstreams": ListOf(_UPSTREAM),
+    "MeshGateway": {"Mode": str},
+    "TransparentProxy": {"OutboundListenerPort": int, "DialedDirectly": bool},
+    "Expose": {
+        "Checks": bool,
+        "Paths": ListOf(
+            {**_strings("Path Protocol"), "ListenerPort": int, "LocalPathPort": int, "ParsedFromCheck": bool}
+        ),
+    },
+}
 
 SERVICE: Final[dict[str, Any]] = {
-    "ID": str,
-    "Service": str,
+    **_strings("Kind ID Service Address SocketPath Datacenter"),
+    **_TENANCY,
     "Tags": STRING_LIST,
-    "Address": str,
+    "TaggedAddresses": _ADDRESSES,
     "Meta": STRING_MAP,
     "Port": int,
-    "Weights": {"Passing": int, "Warning": int},
+    "Ports": _PORTS,
+    "Weights": _WEIGHTS,
     "EnableTagOverride": bool,
-    "Datacenter": str,
+    "Locality": _LOCALITY,
+    "Proxy": _PROXY,
+    "Connect": _CONNECT,
 }
 NODE: Final[dict[str, Any]] = {
-    "ID": str,
-    "Node": str,
-    "Address": str,
-    "Datacenter": str,
+    **_strings("ID Node Address Datacenter Partition PeerName"),
     "TaggedAddresses": STRING_MAP,
     "Meta": STRING_MAP,
+    "Locality": _LOCALITY,
 }
 CHECK: Final[dict[str, Any]] = {
-    "Node": str,
-    "CheckID": str,
-    "Name": str,
-    "Status": str,
-    "Notes": str,
-    "Output": str,
-    "ServiceID": str,
-    "ServiceName": str,
+    **_strings("Node CheckID Name Status Notes Output ServiceID ServiceName Type Interval Timeout"),
+    **_TENANCY,
     "ServiceTags": STRING_LIST,
-    "Type": str,
+    "ExposedPort": int,
 }
 CATALOG: Final[dict[str, Any]] = {
-    "ID": str,
-    "Node": str,
-    "Address": str,
-    "Datacenter": str,
+    **_strings("ID Node Address Datacenter ServiceKind ServiceID ServiceName ServiceAddress ServiceSocketPath"),
+    **_TENANCY,
     "TaggedAddresses": STRING_MAP,
     "NodeMeta": STRING_MAP,
-    "ServiceID": str,
-    "ServiceName": str,
     "ServiceTags": STRING_LIST,
-    "ServiceAddress": str,
+    "ServiceTaggedAddresses": _ADDRESSES,
     "ServiceMeta": STRING_MAP,
     "ServicePort": int,
-    "ServiceWeights": {"Passing": int, "Warning": int},
+    "ServiceWeights": _WEIGHTS,
     "ServiceEnableTagOverride": bool,
+    "ServiceLocality": _LOCALITY,
+    "ServiceProxy": _PROXY,
+    "ServiceConnect": _CONNECT,
 }
-HEALTH: Final[dict[str, Any]] = {"Node": NODE, "Service": SERVICE, "Checks": OBJECT_LIST}
+HEALTH: Final[dict[str, Any]] = {"Node": NODE, "Service": SERVICE, "Checks": ListOf(CHECK)}

@@ -6,6 +6,7 @@ with its name and never ignored, because a client that gets 200 relies on it.
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
@@ -13,21 +14,22 @@ from typing import Any, Final
 import msgspec
 
 from discovery import limits
-from discovery.api.consul.protocol import names
-from discovery.api.consul.protocol.records import STATUSES, CheckRecord, NodeRecord, ServiceRecord, Status
-from discovery.api.consul.protocol.request import duration_ms, fold, fold_keys, reject, string_field
-from discovery.core import validation
+from discovery.api.consul.protocol import check_definition, names
+from discovery.api.consul.protocol.known_fields import fold
+from discovery.api.consul.protocol.records import STATUSES, CheckRecord, NodeRecord, ServiceRecord, Status, instance_of
+from discovery.api.consul.protocol.request import reject, string_field
+from discovery.core import consul_names, validation
 
-TTL_MS_MIN: Final = limits.LEASE_TTL_MS_MIN
-_ACTIVE_CHECK_FIELDS: Final = (
-    "http", "tcp", "udp", "grpc", "h2ping", "aliasnode", "aliasservice", "dockercontainerid", "osservice",
-)  # fmt: skip
-_SCRIPT_FIELDS: Final = ("args", "script", "scriptargs")
 _WEIGHT_MAX: Final = 65_535
+_DEFAULT_WEIGHTS: Final = (1, 1)
 
 
 class ServiceRegistration(msgspec.Struct, frozen=True):
-    """A validated service registration."""
+    """A validated service registration.
+
+    Args:
+        address: a canonical IP address or host name; empty if the service inherits one.
+    """
 
     record: ServiceRecord
     address: str
@@ -36,118 +38,160 @@ class ServiceRegistration(msgspec.Struct, frozen=True):
 
 
 def service(
-    node: str, fields: Mapping[str, Any], default_address: str, *, catalog: bool = False
+    node: str, fields: Mapping[str, Any], *, datacenter: str = consul_names.DATACENTER, catalog: bool = False
 ) -> ServiceRegistration:
     """Parse the folded body of ``agent/service/register``, or the ``Service`` object of ``catalog/register``.
 
     Args:
-        default_address: the address to use if the body has none.
-        catalog: the name is in the field ``Service`` instead of ``Name``.
+        catalog: the name is in the field ``Service`` instead of ``Name``, and no agent runs the checks.
 
     Raises:
         ConsulError: if a field is invalid or unsupported.
     """
-    _check_scope(fields)
+    check_scope(fields, datacenter)
     name = string_field(fields, "Service" if catalog else "Name")
     if not name:
         reject("Missing service name")
-    for kind in ("kind", "connect", "proxy"):
-        if fields.get(kind) not in (None, "", {}, "typical") and not is_empty(fields[kind]):
-            reject(f"{kind} is not supported: service mesh features are not implemented")
+    _reject_mesh(fields)
     id = string_field(fields, "ID") or name
-    tags = string_list(fields, "Tags")
-    weights = fold_keys(object_field(fields, "Weights"))
+    own_address = string_field(fields, "Address")
+    passing, warning = _weights(fields, catalog=catalog)
+    ports = _named_ports(fields)
     record = ServiceRecord(
         node=node,
-        id=_check_name("ID", id),
-        label=names.label(_check_name("Name", name)),
+        id=check_name("ID", id),
+        label=names.label(check_name("Name", name)),
         name=name,
         meta=string_map(fields, "Meta"),
-        tags=tuple(tags),
-        passing=_integer("Weights.Passing", weights.get("passing", 1), _WEIGHT_MAX),
-        warning=_integer("Weights.Warning", weights.get("warning", 1), _WEIGHT_MAX),
+        tags=tuple(string_list(fields, "Tags")),
+        passing=passing,
+        warning=warning,
         enable_tag_override=bool_field(fields, "EnableTagOverride"),
         tagged_addresses=_tagged_addresses(fields),
+        inherits_address=not own_address,
+        extra=_extra_fields(fields, ports),
     )
-    check_bodies = [check for check in (fields.get("check"), *list_field(fields, "Checks")) if check]
-    checks = [
-        _check(node, body, f"service:{id}" if len(check_bodies) == 1 else f"service:{id}:{number}", record)
-        for number, body in enumerate(check_bodies, 1)
-    ]
-    _check_unique_ids(checks)
-    port = _integer("Port", _or_zero(fields.get("port")), validation.PORT_MAX)
+    default_port = next((item["Port"] for item in ports if item["Default"]), ports[0]["Port"] if ports else 0)
     return ServiceRegistration(
-        record, _address(string_field(fields, "Address") or default_address), port, tuple(checks)
+        record,
+        address(own_address, "service address") if own_address else "",
+        integer_field(fields, "Port", validation.PORT_MAX) or default_port,
+        _service_checks(record, fields, catalog=catalog),
     )
 
 
-def node(fields: Mapping[str, Any]) -> NodeRecord:
-    """Parse the node in the folded body of ``catalog/register``. Raises :class:`ConsulError`."""
-    _check_scope(fields)
-    name, address = string_field(fields, "Node"), string_field(fields, "Address")
-    if not name or not address:
+def _reject_mesh(fields: Mapping[str, Any]) -> None:
+    """Reject a service mesh registration. Even an empty ``SidecarService`` asks for a proxy."""
+    in_use = {
+        "Kind": string_field(fields, "Kind") not in ("", "typical"),
+        "Connect": object_field(fields, "Connect").get("sidecarservice") is not None,
+    }
+    for name in ("Connect", "Proxy", "ProxyDestination", "AI"):
+        in_use[name] = in_use.get(name, False) or not is_empty(fields.get(fold(name)))
+    if field := next(filter(in_use.get, in_use), None):
+        reject(f"{field} is not supported: service mesh features are not implemented; register the service without it")
+
+
+def _weights(fields: Mapping[str, Any], *, catalog: bool) -> tuple[int, int]:
+    """Return the passing and the warning weight. The Go client sends zeros when its caller sets none."""
+    weights = object_field(fields, "Weights")
+    passing, warning = (integer_field(weights, name, _WEIGHT_MAX, "Weights.") for name in ("Passing", "Warning"))
+    if not passing and (catalog or not warning):
+        return _DEFAULT_WEIGHTS
+    return (1 if weights.get("passing") is None else passing), warning
+
+
+def _named_ports(fields: Mapping[str, Any]) -> list[dict[str, Any]]:
+    return [
+        {
+            "Name": check_name("Ports.Name", string_field(item, "Name")),
+            "Port": integer_field(item, "Port", validation.PORT_MAX, "Ports."),
+            "Default": bool_field(item, "Default"),
+        }
+        for item in object_list(fields, "Ports")
+    ]
+
+
+def _extra_fields(fields: Mapping[str, Any], ports: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return the fields that are only stored and shown again, in Consul's JSON form."""
+    locality = object_field(fields, "Locality")
+    extra = {
+        "Ports": ports,
+        "SocketPath": check_name("SocketPath", string_field(fields, "SocketPath")),
+        "Locality": {name: check_name(f"Locality.{name}", string_field(locality, name)) for name in ("Region", "Zone")},
+    }
+    return {name: value for name, value in extra.items() if not is_empty(value)}
+
+
+def _service_checks(record: ServiceRecord, fields: Mapping[str, Any], *, catalog: bool) -> tuple[CheckRecord, ...]:
+    bodies = [object_field(fields, "Check"), *object_list(fields, "Checks")]
+    bodies = [body for body in bodies if not check_definition.is_blank(body)]
+    suffixes = [""] if len(bodies) == 1 else [f":{number + 1}" for number in range(len(bodies))]
+    checks = tuple(
+        _check(record.node, body, f"service:{record.id}{suffix}", record, catalog=catalog)
+        for body, suffix in zip(bodies, suffixes, strict=True)
+    )
+    _check_unique_ids(checks)
+    return checks
+
+
+def node(fields: Mapping[str, Any], datacenter: str = consul_names.DATACENTER) -> NodeRecord:
+    """Parse the node in the folded body of ``catalog/register``. Raises :class:`ConsulError`.
+
+    Its address may be empty only with ``SkipNodeUpdate``.
+    """
+    check_scope(fields, datacenter)
+    name, host = string_field(fields, "Node"), string_field(fields, "Address")
+    if not name or not (bool_field(fields, "SkipNodeUpdate") or host):
         reject("Must provide node and address")
+    tagged = {kind: "" if text is None else str(text) for kind, text in object_field(fields, "TaggedAddresses").items()}
     return NodeRecord(
-        _check_name("Node", name), address, string_field(fields, "ID"),
-        {kind: str(value) for kind, value in object_field(fields, "TaggedAddresses").items()},
-        string_map(fields, "NodeMeta"),
-    )  # fmt: skip
+        check_name("Node", name), _bare_ip(host), string_field(fields, "ID"), tagged, string_map(fields, "NodeMeta")
+    )
 
 
-def check(node: str, fields: Mapping[str, Any], service: ServiceRecord | None) -> CheckRecord:
-    """Parse a separately registered check of a service, or of the node if ``service`` is ``None``."""
-    _check_scope(fields)
+def check(
+    node: str,
+    fields: Mapping[str, Any],
+    service: ServiceRecord | None,
+    *,
+    datacenter: str = consul_names.DATACENTER,
+    catalog: bool = False,
+) -> CheckRecord:
+    """Parse a separately registered check of a service, or of the node if ``service`` is ``None``.
+
+    Args:
+        catalog: the client reports the status itself, so the check needs no kind.
+    """
+    check_scope(fields, datacenter)
     id = string_field(fields, "ID") or string_field(fields, "CheckID") or string_field(fields, "Name")
     if not id:
         reject("Missing check name")
-    return _check(node, fields, id, service)
+    return _check(node, fields, check_name("CheckID", id), service, catalog=catalog)
 
 
-def _check(node: str, body: object, id: str, service: ServiceRecord | None) -> CheckRecord:
-    if not isinstance(body, Mapping):
-        reject("Request decode failed: a check must be an object")
-    fields: Mapping[str, Any] = body
-    kind = _kind(fields)
-    ttl_ms = max(TTL_MS_MIN, duration_ms("TTL", fields["ttl"])) if kind == "ttl" else 0
-    if ttl_ms > limits.LEASE_TTL_MS_MAX:
-        reject(f"Invalid TTL: must be at most {limits.LEASE_TTL_MS_MAX // 3_600_000}h")
-    after = fields.get("deregistercriticalserviceafter")
-    id = _check_name("CheckID", string_field(fields, "CheckID") or string_field(fields, "ID") or id)
+def _check(
+    node: str, fields: Mapping[str, Any], default_id: str, service: ServiceRecord | None, *, catalog: bool
+) -> CheckRecord:
+    definition = check_definition.parse(fields, catalog=catalog)
+    id = check_name("CheckID", string_field(fields, "CheckID") or string_field(fields, "ID")) or default_id
+    initial_status = status(string_field(fields, "Status") or "critical")
     return CheckRecord(
         node=node,
         id=id,
         label=service.label if service else "",
-        instance=names.instance_id(node, service.id) if service else node,
+        instance=instance_of(service) if service else node,
         name=string_field(fields, "Name") or (f"Service '{service.name}' check" if service else id),
-        status=status(string_field(fields, "Status") or "critical"),
+        status=definition.status or initial_status,
         notes=string_field(fields, "Notes"),
-        output=string_field(fields, "Output"),
+        output=definition.output if definition.status else string_field(fields, "Output"),
         service_id=service.id if service else "",
         service_name=service.name if service else "",
-        kind=kind,
-        ttl_ms=ttl_ms,
-        deregister_after_ms=0 if after in (None, "") else duration_ms("DeregisterCriticalServiceAfter", after),
-        definition={
-            **{name: fields[name] for name in ("ttl", *_SCRIPT_FIELDS) if name in fields},
-            **_durations(fields),
-        },
+        kind=definition.kind,
+        ttl_ms=definition.ttl_ms,
+        deregister_after_ms=definition.deregister_after_ms,
+        definition=definition.stored,
     )
-
-
-def _durations(fields: Mapping[str, Any]) -> dict[str, str]:
-    """Normalize the interval and timeout to Go durations. Go clients reject a whole list if one of them is invalid."""
-    values = {name: fields[name] for name in ("interval", "timeout") if fields.get(name) is not None}
-    return {name: f"{duration_ms(name.capitalize(), value)}ms" for name, value in values.items()}
-
-
-def _kind(fields: Mapping[str, Any]) -> str:
-    """Return ``ttl``, ``script`` (listed but never run), or an empty string if a catalog client reports the status."""
-    active = next((name for name in _ACTIVE_CHECK_FIELDS if fields.get(name)), None)
-    if active is not None:
-        reject(f"Check type {active} is not supported: register a TTL check, or register the service through /api/v1")
-    if fields.get("ttl") not in (None, "", 0):
-        return "ttl"
-    return "script" if any(fields.get(name) for name in _SCRIPT_FIELDS) else ""
 
 
 def status(text: str) -> Status:
@@ -158,12 +202,12 @@ def status(text: str) -> Status:
     reject(f"Invalid check status: {text[:40]!r}, must be one of {', '.join(STATUSES)}")
 
 
-def _check_scope(fields: Mapping[str, Any]) -> None:
-    """Reject any namespace, partition or datacenter other than the default, and any peer."""
+def check_scope(fields: Mapping[str, Any], datacenter: str) -> None:
+    """Reject any other datacenter, any namespace or partition other than the default, and any peer."""
     for name in ("namespace", "partition"):
         if fields.get(name) not in (None, "", "default"):
             reject(f"{name} must be default: no other value is supported")
-    if fields.get("datacenter") not in (None, "", "dc1"):
+    if fields.get("datacenter") not in (None, "", datacenter):
         reject("No path to datacenter", 500)
     if fields.get("peername"):
         reject("PeerName is not supported: cluster peering is not implemented")
@@ -176,83 +220,97 @@ def is_empty(value: object) -> bool:
     return value in (None, "", False, 0, [])
 
 
-def _address(text: str) -> str:
-    address = validation.canonical_address(text)
-    try:
-        ipaddress.ip_address(address)
-    except ValueError:
-        reject(f"Invalid service address: {text[:60]!r} is not an IP address; host names are not supported")
-    if rule := validation.address_rule(address):
-        reject(f"Invalid service address: {text[:60]!r} {rule}")
-    return address
+def address(text: str, field: str = "address") -> str:
+    """Return an IP address or host name in canonical form. Raises :class:`ConsulError`."""
+    host = validation.canonical_host(_bare_ip(text))
+    if rule := validation.host_rule(host):
+        reject(f"Invalid {field}: {text[:60]!r} {rule}")
+    return host
 
 
-def _check_name(name: str, text: str) -> str:
-    if len(text) > limits.CONSUL_NAME_CHARS_MAX or not text.isprintable():
-        reject(f"Invalid {name}: must be 1..{limits.CONSUL_NAME_CHARS_MAX} printable characters")
+def _bare_ip(text: str) -> str:
+    """Return an IPv6 address without brackets, or as IPv4 if it is a mapped one. Other text stays as it is."""
+    with contextlib.suppress(ValueError):
+        ip = ipaddress.IPv6Address(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
+        return str(ip.ipv4_mapped or ip)
     return text
 
 
-def list_field(fields: Mapping[str, Any], name: str) -> list[Any]:
+def check_name(name: str, text: str) -> str:
+    """Validate a name or ID, which may be empty, and return it. Raises :class:`ConsulError`."""
+    if len(text) > limits.CONSUL_NAME_CHARS_MAX or not text.isprintable():
+        reject(f"Invalid {name}: must be at most {limits.CONSUL_NAME_CHARS_MAX} printable characters")
+    return text
+
+
+def list_field(fields: Mapping[str, Any], name: str, items_max: int = limits.CONSUL_LIST_MAX) -> list[Any]:
     """Return a list field of a folded body, or an empty list. Raises :class:`ConsulError`."""
     value = fields.get(fold(name))
     value = [] if value is None else value
     if not isinstance(value, list):
         reject(f"Request decode failed: {name} must be a list")
-    if len(value) > limits.CONSUL_LIST_MAX:
-        reject(f"Invalid {name}: must be at most {limits.CONSUL_LIST_MAX} items")
+    if len(value) > items_max:
+        reject(f"Invalid {name}: must be at most {items_max} items")
     return value
 
 
+def object_list(fields: Mapping[str, Any], name: str) -> list[Mapping[str, Any]]:
+    """Return a list of objects, without its ``null`` items. Raises :class:`ConsulError`."""
+    values = [value for value in list_field(fields, name) if value is not None]
+    if not all(isinstance(value, Mapping) for value in values):
+        reject(f"Request decode failed: {name} must contain objects")
+    return values
+
+
 def string_list(fields: Mapping[str, Any], name: str) -> list[str]:
-    """Return a list of strings, each limited to the length of a tag. Raises :class:`ConsulError`."""
-    values = list_field(fields, name)
-    if not all(isinstance(value, str) and len(value) <= limits.TAG_CHARS_MAX for value in values):
-        reject(f"Invalid {name}: must contain strings of at most {limits.TAG_CHARS_MAX} characters")
+    """Return a list of strings within the limits for tags. ``null`` is an empty string. Raises :class:`ConsulError`."""
+    values = ["" if value is None else value for value in list_field(fields, name, limits.CONSUL_TAGS_MAX)]
+    if not all(isinstance(value, str) and len(value) <= limits.CONSUL_TAG_CHARS_MAX for value in values):
+        reject(f"Invalid {name}: must contain strings of at most {limits.CONSUL_TAG_CHARS_MAX} characters")
     return values
 
 
 def object_field(fields: Mapping[str, Any], name: str) -> Mapping[str, Any]:
     """Return an object field of a folded body, or an empty object. Raises :class:`ConsulError`."""
     value = fields.get(fold(name))
-    value = {} if value is None else value
+    value = {} if value in (None, []) else value  # PHP and Lua encode an empty object as an empty list
     if not isinstance(value, Mapping):
         reject(f"Request decode failed: {name} must be an object")
     return value
 
 
 def string_map(fields: Mapping[str, Any], name: str) -> dict[str, str]:
-    """Return a metadata field: an object with string values. Raises :class:`ConsulError`."""
-    mapping = object_field(fields, name)
+    """Return a metadata field: an object of strings. ``null`` is an empty string. Raises :class:`ConsulError`."""
+    mapping = {key: "" if value is None else value for key, value in object_field(fields, name).items()}
     if not all(isinstance(value, str) for value in mapping.values()):
         reject(f"Request decode failed: {name} must contain strings")
     if errors := validation.meta(tuple(sorted(mapping.items()))):
         reject(f"Invalid {name}: {errors[0].rule}")
-    return dict(mapping)
+    return mapping
 
 
 def _tagged_addresses(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Parse ``TaggedAddresses`` into ``{"lan": {"Address", "Port"}}``, with Consul's spelling of the inner fields."""
     addresses: dict[str, Any] = {}
     for name, value in object_field(fields, "TaggedAddresses").items():
-        inner = fold_keys(value)
-        if not isinstance(inner, Mapping):
+        if not isinstance(value, Mapping | None):
             reject("Request decode failed: TaggedAddresses must contain objects")
-        port = _integer(f"TaggedAddresses.{name}.Port", _or_zero(inner.get("port")), validation.PORT_MAX)
+        inner = {fold(key): item for key, item in (value or {}).items()}
+        port = integer_field(inner, "Port", validation.PORT_MAX, f"TaggedAddresses.{name[:60]}.")
         addresses[name] = {"Address": string_field(inner, "Address"), "Port": port}
     return addresses
 
 
-def _integer(name: str, value: object, maximum: int) -> int:
-    if isinstance(value, float) and value.is_integer():
+def integer_field(fields: Mapping[str, Any], name: str, maximum: int, parent: str = "") -> int:
+    """Return a non-negative integer field of a folded body, 0 by default. Raises :class:`ConsulError`."""
+    value = fields.get(fold(name))
+    if value is None:
+        return 0
+    if isinstance(value, float) and value.is_integer() and value < 2**53:
         value = int(value)
     if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value <= maximum:
-        reject(f"Invalid {name}: must be an integer from 0 to {maximum}")
+        reject(f"Invalid {parent}{name}: must be an integer from 0 to {maximum}")
     return value
-
-
-def _or_zero(value: object) -> object:
-    return 0 if value is None else value
 
 
 def bool_field(fields: Mapping[str, Any], name: str) -> bool:

@@ -1,8 +1,8 @@
 """Request handling shared by all Consul endpoints: parameters, JSON, blocking queries, headers and plain-text errors.
 
 This follows Consul's API documentation ("Blocking queries", "Consistency modes") and what its clients send. JSON is
-accepted with any Content-Type. Field names are *folded*: case and underscores are ignored, and so are unknown fields.
-Query flags may omit their value. Booleans and durations use Go's syntax. Authorization happens before these handlers.
+accepted with any Content-Type. Field names are *folded*: case and underscores are ignored. Query flags may omit their
+value. Booleans and durations use Go's syntax. Authorization happens before these handlers.
 
 A *topic* is a part of the state that a blocking query waits on, such as a service or a key prefix. The *read budget*
 limits the time that reads take per event loop iteration. The *coalescer* lets identical requests share one response.
@@ -17,11 +17,13 @@ from typing import Any, Final, NoReturn, TypeVar
 from urllib.parse import unquote_plus
 
 import msgspec
-from aiohttp import web
+from aiohttp import hdrs, web
 
 from discovery import limits
 from discovery.api.consul.protocol.blocking import catch_up, wait_for_change
-from discovery.api.http import read_budget
+from discovery.api.consul.protocol.known_fields import KnownFields
+from discovery.api.consul.protocol.known_fields import fold as fold
+from discovery.api.http import problem, read_budget
 from discovery.api.http.body import read_body
 from discovery.api.http.problem import ReadRejected
 from discovery.api.http.raw_response import is_shareable
@@ -41,12 +43,15 @@ WAIT_MS_DEFAULT: Final = 300_000
 WAIT_MS_MAX: Final = 600_000
 
 INDEX_HEADER: Final = "X-Consul-Index"
+_AGENT_PATHS: Final = "/v1/agent/"
+_ANY_DATACENTER_PATHS: Final = (_AGENT_PATHS, "/v1/catalog/datacenters", "/v1/coordinate/datacenters")
+_REQUIRED_PARAMETERS: Final = {"id": "ID", "name": "name", "node": "node name", "state": "check state"}
 _BLOCKING_PARAMETERS: Final = frozenset({"index", "wait"})
 _TRUE: Final = frozenset({"", "1", "t", "T", "TRUE", "true", "True"})
 _FALSE: Final = frozenset({"0", "f", "F", "FALSE", "false", "False"})
-_DURATION: Final = re.compile(r"(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:ns|us|µs|ms|s|m|h)")
-_DURATION_PART: Final = re.compile(r"([0-9.]+)(ns|us|µs|ms|s|m|h)")
-_UNIT_MS: Final = {"ns": 1e-6, "us": 1e-3, "µs": 1e-3, "ms": 1.0, "s": 1e3, "m": 6e4, "h": 3.6e6}
+_DURATION: Final = re.compile(r"(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:ns|us|µs|μs|ms|s|m|h)")
+_DURATION_PART: Final = re.compile(r"([0-9.]+)(ns|us|µs|μs|ms|s|m|h)")
+_UNIT_MS: Final = {"ns": 1e-6, "us": 1e-3, "µs": 1e-3, "μs": 1e-3, "ms": 1.0, "s": 1e3, "m": 6e4, "h": 3.6e6}
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -118,9 +123,21 @@ class ConsulRequest:
             reject(f"Invalid {name}: must be a non-negative integer")
         return int(value)
 
+    @property
+    def datacenter(self) -> str:
+        """The name of the only datacenter."""
+        return self.call.app.agent.datacenter
+
+    @property
+    def known_index(self) -> int:
+        """The ``?index=`` of a blocking query. It is 0 if the parameter is absent or has no value."""
+        return (self.number("index") or 0) if self.param("index") else 0
+
     def check_datacenter(self) -> None:
-        """Reject a request for any other datacenter."""
-        if self.param("dc", DATACENTER) not in ("", DATACENTER):
+        """Reject a request for any other datacenter. As in Consul, endpoints of the agent itself ignore ``?dc=``."""
+        if self.param("dc") not in ("", self.datacenter) and not self.call.request.path.startswith(
+            _ANY_DATACENTER_PATHS
+        ):
             reject("No path to datacenter", 500)
 
     # Body
@@ -129,17 +146,18 @@ class ConsulRequest:
         """Read the body as bytes."""
         return await read_body(self.call.app.bodies, self.call.request, max_bytes)
 
-    async def body(self, max_bytes: int = limits.HTTP_BODY_BYTES_MAX) -> dict[str, Any]:
-        """Read the body as a JSON object with folded field names. An empty body is an empty object."""
+    async def body(
+        self, max_bytes: int = limits.HTTP_BODY_BYTES_MAX, *, known: KnownFields | None = None
+    ) -> dict[str, Any]:
+        """Read the body with :func:`decode_object`. An empty body is an empty object."""
         data = await self.raw_body(max_bytes)
-        return decode_object(data) if data.strip() else {}
+        return decode_object(data, known) if data.strip() else {}
 
     # Reading
 
     async def wait(self, *watched: Topic, consistent: bool = False) -> None:
         """Block until a watched topic exceeds ``?index=``, if that is given, and then :meth:`admit` the read."""
-        self.check_datacenter()
-        index, wait_s = self.number("index"), self._wait_s()
+        index, wait_s = self.known_index, self._wait_s()
         consistent = self.flag("consistent") or consistent
         woken = False
         if index:
@@ -189,14 +207,18 @@ class ConsulRequest:
     def _coalescing_key(self) -> Key | None:
         """Return the key under which requests share a response.
 
-        It includes the local address, because some responses report it as the address of the agent.
+        It includes the agent that the client called and the local address, which some responses report. Only responses
+        under ``/v1/agent/`` may also depend on the client's address or ``Accept`` header, so that the watchers of a
+        service on different hosts still share one.
         """
         request = self.call.request
         if request.method != "GET" or request.transport is None:
             return None
+        call, path = self.call, request.raw_path.partition("?")[0]
         query = ((name, *values) for name, values in self._values.items() if name not in _BLOCKING_PARAMETERS)
-        address = request.transport.get_extra_info("sockname")
-        return ("consul", request.raw_path.partition("?")[0], *sorted(query), str(address), self.call.access)
+        agent = (call.forwarded and call.forwarded.agent, str(request.transport.get_extra_info("sockname")))
+        client = (call.caller, request.headers.get(hdrs.ACCEPT)) if request.path.startswith(_AGENT_PATHS) else None
+        return ("consul", path, *sorted(query), agent, client, call.access)
 
     def index(self, *watched: Topic) -> int:
         """Return the ``X-Consul-Index`` of these topics. It is never 0, and never decreases in the same cluster."""
@@ -288,7 +310,13 @@ def with_plain_errors(handler: Handler) -> Callable[[Call], Awaitable[web.Stream
         request = None
         try:
             request = ConsulRequest(call)
+            request.check_datacenter()
+            for name, subject in _REQUIRED_PARAMETERS.items():
+                if call.parameters.get(name) == "":
+                    reject(f"Missing {subject} in the path")
             response = await handler(request)
+            if request.has("pretty"):
+                _indent(response)
             await call.app.coalescer.publish(
                 request.shared, response, int(response.headers.get(INDEX_HEADER, 0)), call.request
             )
@@ -300,13 +328,20 @@ def with_plain_errors(handler: Handler) -> Callable[[Call], Awaitable[web.Stream
         except ConsulError as rejection:
             return call.app.respond(rejection.status, rejection.text.encode(), TEXT)
         except RegistryError as error:
-            return call.app.respond(_STATUS.get(error.status, error.status), problem_text(error), TEXT)
+            status = _STATUS.get(error.status, error.status)
+            return call.app.respond(status, problem_text(error), TEXT, problem.headers(error))
         finally:
             if request is not None:
                 call.app.coalescer.release(request.shared)
 
     handle.__doc__ = handler.__doc__
     return handle
+
+
+def _indent(response: web.Response) -> None:
+    """Indent a JSON body as Consul does."""
+    if response.content_type == JSON and isinstance(response.body, bytes) and response.body:
+        response.body = msgspec.json.format(response.body, indent=4) + b"\n"
 
 
 _STATUS: Final[Mapping[int, int]] = {401: 403, 503: 500, 504: 500}
@@ -344,12 +379,20 @@ def decode_json(data: bytes) -> Any:
         reject(f"Request decode failed: {error}")
 
 
-def decode_object(data: bytes) -> dict[str, Any]:
-    """Decode a JSON object and fold its field names. Raises :class:`ConsulError`."""
+def decode_folded(data: bytes, known: KnownFields | None = None) -> Any:
+    """Decode JSON and fold its field names. Raises :class:`ConsulError`, also for a field that is not ``known``."""
+    value = decode_json(data)
+    if known is not None and (unknown := known.find_unknown(value)):
+        reject(f"Request decode failed: {unknown}")
     try:
-        value = fold_keys(decode_json(data))
+        return fold_keys(value)
     except RecursionError:
         reject("Request decode failed: nested too deeply")
+
+
+def decode_object(data: bytes, known: KnownFields | None = None) -> dict[str, Any]:
+    """Decode a JSON object with :func:`decode_folded`. Raises :class:`ConsulError`."""
+    value = decode_folded(data, known)
     if not isinstance(value, dict):
         reject("Request decode failed: must be a JSON object")
     return value
@@ -373,11 +416,6 @@ DATA_FIELDS: Final = frozenset(
 """Fields whose objects have client-defined keys, which must not be folded."""
 
 
-def fold(name: str) -> str:
-    """Return a field name in lower case and without underscores. Consul's decoder is equally tolerant."""
-    return name.replace("_", "").lower()
-
-
 def duration_ms(name: str, value: object) -> int:
     """Parse a Go duration (``10s``, ``1m30s``, ``1.5h``) or a number of nanoseconds. Only zero rounds to 0 ms.
 
@@ -388,9 +426,9 @@ def duration_ms(name: str, value: object) -> int:
         reject(f"Invalid {name}: must be a duration such as 10s")
     if not isinstance(value, str):
         return _round_ms(name, value / 1e6 if abs(value) < 2**80 else -1)
-    if value == "0":
+    if value in ("0", "+0", "-0"):
         return 0
-    if not re.fullmatch(rf"(?:{_DURATION.pattern})+", value):
+    if not re.fullmatch(rf"\+?(?:{_DURATION.pattern})+", value):
         reject(f"Invalid {name}: {value[:40]!r} is not a duration such as 10s, 1m30s or 500ms")
     try:
         return _round_ms(name, sum(float(number) * _UNIT_MS[unit] for number, unit in _DURATION_PART.findall(value)))
