@@ -1,20 +1,20 @@
-"""Names and key prefixes shared by the Consul API and the Consul DNS zone. No I/O."""
+"""Names, key prefixes and query templates shared by the Consul API and the Consul DNS zone. No I/O."""
 
 from __future__ import annotations
 
 import hashlib
-import ipaddress
 import re
+from collections.abc import Sequence
 from typing import Final
 from urllib.parse import unquote
-
-import msgspec
 
 from discovery import limits, model
 from discovery.core.acl import EVERYTHING, AccessTarget, Permission
 
 DATACENTER: Final = "dc1"
 """The default name of the datacenter."""
+ZONE: Final = "consul"
+"""The name of the Consul zone where none is configured."""
 NAMESPACE: Final = "default"
 """The namespace of all services registered through the Consul API."""
 CLUSTER_NODE: Final = "discovery"
@@ -26,46 +26,22 @@ ALL: Final = "consul/"
 KV: Final = "consul/kv/"
 """Prefix of the clients' key-value data. All other keys under :data:`ALL` are the API's own records."""
 NODES: Final = "consul/node/"
-"""Prefix of the nodes registered through ``catalog/register``."""
+"""Prefix of the agents, and of the nodes registered through ``catalog/register``."""
 QUERIES: Final = "consul/query/"
 """Prefix of the prepared queries."""
 ALIVE: Final = "consul/alive/"
 """Prefix of the keys ``SERVICE/INSTANCE/CHECK`` that exist while the lease of a TTL check lives."""
 SETTINGS: Final = "consul/settings"
 """The key of :class:`discovery.core.agents.ClusterSettings`."""
-DNS_LOCATIONS: Final = {NODES: ("", "node"), QUERIES: ("", "query")}
-"""The namespace and service under which DNS workers store the keys of each prefix, as pseudo-instances.
-
-No DNS name has an empty label, so these cannot be resolved as ordinary services.
-"""
 
 _DIGEST_CHARS: Final = 8
 _INVALID_LABEL_CHARS: Final = re.compile(r"[^a-z0-9]+")
+_PLACEHOLDER: Final = re.compile(r"\$\$\{|\$\{([^}]*)(\}?)")
+_MATCH_CALL: Final = re.compile(r"match\(\s*([0-9]{1,4})\s*\)")
 
 
-class _Node(msgspec.Struct):
-    """The fields of a stored node that DNS uses."""
-
-    name: str
-    address: str
-
-
-class _Query(msgspec.Struct):
-    """The fields of a stored prepared query that DNS uses."""
-
-    name: str
-    service: str
-    only_passing: bool = False
-    tags: tuple[str, ...] = ()
-    node_meta: dict[str, str] = {}
-    service_meta: dict[str, str] = {}
-    ignored: tuple[str, ...] = ()
-    ttl_ms: int = 0
-
-
-def dns_location(key: str) -> tuple[str, str] | None:
-    """Return the namespace and service under which DNS workers store a key, or ``None`` if they do not need it."""
-    return next((names for prefix, names in DNS_LOCATIONS.items() if key.startswith(prefix)), None)
+class TemplateError(ValueError):
+    """A template that cannot be rendered. The message is meant for the client that sent it."""
 
 
 def checked_instance(key: str) -> tuple[str, str, str] | None:
@@ -74,39 +50,6 @@ def checked_instance(key: str) -> tuple[str, str, str] | None:
         return None
     parts = key.removeprefix(ALIVE).split("/")
     return (NAMESPACE, parts[0], unquote(parts[1])) if len(parts) == 3 else None
-
-
-def dns_instance(key: str, value: bytes) -> model.Instance | None:
-    """Convert a stored node or query to a pseudo-instance for DNS; ``None`` if it is invalid or has no DNS name."""
-    try:
-        return _node(key, value) if key.startswith(NODES) else _query(key, value)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        return None
-
-
-def _node(key: str, value: bytes) -> model.Instance | None:
-    """Convert a node. It has a DNS name only if its address is an IP address."""
-    node = msgspec.json.decode(value, type=_Node)
-    address = str(ipaddress.ip_address(node.address))
-    named = node.name and "%" not in address
-    return model.Instance(*DNS_LOCATIONS[NODES], key, (address,), hostname=node.name.lower()) if named else None
-
-
-def _query(key: str, value: bytes) -> model.Instance:
-    """Convert a query. Its criteria become the meta pairs ``service``, ``tag``, ``meta`` and ``refused``.
-
-    A tag that starts with ``!`` is negated. A ``meta`` criterion has the form ``KEY=VALUE``. ``refused`` marks a query
-    that DNS cannot evaluate, and answers with REFUSED.
-    """
-    query = msgspec.json.decode(value, type=_Query)
-    criteria = [("service", query.service), *(("tag", tag.lower()) for tag in query.tags)]
-    criteria += [("meta", f"{name}={expected}") for name, expected in query.service_meta.items()]
-    # workers do not know the checks or the node of an instance
-    if query.only_passing or query.node_meta or query.ignored:
-        criteria.append(("refused", ""))
-    name = query.name.lower() or key.removeprefix(QUERIES)
-    ttl = max(1, query.ttl_ms // 1000) if query.ttl_ms > 0 else None
-    return model.Instance(*DNS_LOCATIONS[QUERIES], key, (), hostname=name, dns_ttl=ttl, meta=tuple(criteria))
 
 
 def digest(name: str) -> str:
@@ -121,6 +64,35 @@ def label(name: str) -> str:
         return name
     stem = _INVALID_LABEL_CHARS.sub("-", name).strip("-")[: limits.LABEL_CHARS_MAX - _DIGEST_CHARS - 1].rstrip("-")
     return f"{stem}-{digest(name)}" if stem else f"x-{digest(name)}"
+
+
+def render_template(text: str, *, name: str, prefix: str, groups: Sequence[str]) -> str:
+    """Expand the placeholders in one field of a prepared query template. ``$${`` stands for ``${``.
+
+    Args:
+        name: the query name that the client used.
+        prefix: the template's own name, with which ``name`` starts.
+        groups: the match of the template's regular expression in ``name``, followed by its groups.
+
+    Raises:
+        TemplateError: for an unknown placeholder.
+    """
+    variables = {"name.full": name, "name.prefix": prefix, "name.suffix": name[len(prefix) :], "agent.segment": ""}
+
+    def expand(placeholder: re.Match[str]) -> str:
+        if placeholder[1] is None:
+            return "${"
+        expression = placeholder[1].strip() if placeholder[2] else ""
+        if call := _MATCH_CALL.fullmatch(expression):
+            return groups[int(call[1])] if int(call[1]) < len(groups) else ""
+        if expression not in variables:
+            raise TemplateError(
+                f"invalid placeholder {placeholder[0][:60]!r}: "
+                "use ${name.full}, ${name.prefix}, ${name.suffix} or ${match(N)}"
+            )
+        return variables[expression]
+
+    return _PLACEHOLDER.sub(expand, text)
 
 
 def is_internal(key: str, prefix: bool) -> bool:

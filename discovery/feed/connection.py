@@ -21,9 +21,8 @@ from collections.abc import Callable, Sequence
 from typing import Final, Literal, Protocol, cast
 
 from discovery import limits
-from discovery.core import consul_names
 from discovery.errors import Compacted, Unavailable
-from discovery.feed import frames
+from discovery.feed import consul_keys, frames
 from discovery.model import InstanceRecord, ServiceRecord
 from discovery.store import Store
 
@@ -41,10 +40,10 @@ def kernel_pid(sock: socket.socket) -> int:
     return pid
 
 
-def last_dns_revision(store: Store, nodes: bool) -> int:
-    """Return the last revision that changed the DNS view. For ``nodes``, see :class:`ConnectionOwner`."""
+def last_dns_revision(store: Store) -> int:
+    """Return the last revision that changed the DNS view."""
     for group in reversed(store.changes_since(store.floor)):
-        if frames.view_changes(group.changes, nodes):
+        if frames.view_changes(group.changes):
             return group.revision
     return store.floor
 
@@ -62,8 +61,6 @@ def resolve_waiter(waiter: asyncio.Future[bool], visible: bool) -> None:
 
 class ConnectionOwner(Protocol):
     """The interface through which a connection reports to its :class:`discovery.feed.server.FeedHub`."""
-
-    nodes: bool  # whether the view includes Consul nodes and prepared queries
 
     def on_connect(self, connection: WorkerConnection) -> None:
         """Handle a new connection. The hub may abort it."""
@@ -99,6 +96,7 @@ class WorkerConnection(asyncio.Protocol):
         revision: the last revision sent to the worker, or the one in its Hello.
         acked: the last revision that the worker has acknowledged, or -1.
         samples: the worker's latest metrics.
+        format: the view format that the worker is sent.
     """
 
     def __init__(self, owner: ConnectionOwner) -> None:
@@ -122,6 +120,8 @@ class WorkerConnection(asyncio.Protocol):
         # True if everything up to `revision` was sent; False during a full view, or after one was interrupted.
         self._view_complete = True
         self.acked = -1
+        self.format = frames.FORMAT
+        self._view_format = frames.FORMAT
         self.bound = False  # whether the worker has bound the DNS port
         self.samples: tuple[frames.Sample, ...] = ()
         self.connected_at = owner.now()
@@ -195,6 +195,7 @@ class WorkerConnection(asyncio.Protocol):
         self.phase = "waiting"
         self.worker, self.pid = hello.worker, self.pid or hello.pid
         self.history, self.revision, self.bound = hello.history, hello.revision, hello.bound
+        self.format, self._view_format = min(hello.format, frames.FORMAT), hello.view_format
         self._owner.on_hello(self)
 
     def _handle_ack(self, revision: int) -> None:
@@ -221,7 +222,7 @@ class WorkerConnection(asyncio.Protocol):
         if not store.history or store.revision < max(min_revision, self.revision if can_resume else 0):
             self.phase = "waiting"
             return
-        if not (can_resume and self._resume(store)):
+        if not (can_resume and self._view_format == self.format and self._resume(store)):
             self._start_full_sync(store)
 
     def publish(self, revision: int, frame: bytes) -> None:
@@ -271,10 +272,10 @@ class WorkerConnection(asyncio.Protocol):
     def _resume(self, store: Store) -> bool:
         try:
             groups = store.changes_since(self.revision)
-            changes = [(group.revision, frames.changes_frame(group, self._owner.nodes)) for group in groups]
+            changes = [(group.revision, frames.changes_frame(group, self.format)) for group in groups]
         except (Compacted, Unavailable, frames.FeedError):  # FeedError: one revision does not fit in a frame
             return False
-        self._send(frames.encode(frames.Resume(store.history, self.revision)))
+        self._send(frames.encode(frames.Resume(store.history, self.revision, self.format)))
         self._expect_ack(self.revision, limits.FEED_SYNC_S_MAX)
         for revision, frame in changes:
             if frame is not None:
@@ -284,16 +285,15 @@ class WorkerConnection(asyncio.Protocol):
         return True
 
     def _start_full_sync(self, store: Store) -> None:
-        begin = frames.Begin(store.history, store.revision, store.serial)
+        begin = frames.Begin(store.history, store.revision, store.serial, self.format)
         instances, services = list(store.all_instances()), list(store.all_services())
-        if self._owner.nodes:
-            keys = [item for prefix in consul_names.DNS_LOCATIONS for item in store.keys(prefix)]
-            specs = (consul_names.dns_instance(key, record.value) for key, record in keys)
-            instances += [frames.key_record(spec) for spec in specs if spec is not None]
+        keys = [item for prefix in consul_keys.DNS_LOCATIONS for item in store.keys(prefix)]
+        specs = (consul_keys.dns_instance(key, record.value) for key, record in keys)
+        instances += [frames.key_record(spec) for spec in specs if spec is not None]
         if self.history != store.history:
             self.acked = -1
         self.phase, self.history, self.revision = "copying", store.history, store.revision
-        self._view_complete = False
+        self._view_complete, self._view_format = False, self.format
         self._expect_view_ack()
         self._sync_task = asyncio.get_running_loop().create_task(self._send_full_view(begin, instances, services))
         self._sync_task.add_done_callback(self._on_full_sync_done)

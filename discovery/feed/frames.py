@@ -29,6 +29,10 @@ until the matching ``End``.
 Binding the DNS port: after a worker's first ``Ack``, the node waits for that worker before acknowledging any write. The
 node confirms this with ``State.counted`` once every worker on the port has a view. A worker that starts unbound waits
 for that frame before it binds, because every write acknowledged without it comes earlier in the stream.
+
+During an upgrade, node and worker can differ in version. Both ignore trailing fields that they do not know. The *view
+format* (:data:`FORMAT`) says which data a worker understands. A node sends a worker of format 0 only what that can
+serve, and never resumes a view of another format than the one it sends.
 """
 
 from __future__ import annotations
@@ -39,13 +43,18 @@ from itertools import islice
 from typing import Final, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery import limits
 from discovery.core import consul_names
-from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord, ServiceRecord
+from discovery.feed import consul_keys
+from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord, ServiceRecord, host_name
 
 PROTOCOL: Final = 1
+FORMAT: Final = 1
+"""Format 1 adds host names as addresses, node metadata, more query criteria and the cluster settings."""
 ITEMS_PER_FRAME: Final = 256
+_FORMAT_0_CRITERIA: Final = frozenset({"service", "tag", "meta"})
 _LENGTH: Final = struct.Struct("!I")
 _Record = TypeVar("_Record", InstanceRecord, ServiceRecord)
 
@@ -66,6 +75,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
         history: history of the worker's view, or ``""`` before its first sync.
         revision: revision of that view.
         bound: whether the worker has bound the DNS port. If so, it counts for ``X-Registry-Visible``.
+        format: the highest view format that the worker understands.
+        view_format: the format of the view that it has.
     """
 
     worker: int
@@ -74,6 +85,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     revision: int = 0
     bound: bool = False
     protocol: int = PROTOCOL
+    format: int = 0
+    view_format: int = 0
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag="ack"):
@@ -128,6 +141,7 @@ class Begin(msgspec.Struct, frozen=True, array_like=True, tag="begin"):
     history: str
     revision: int
     serial: int
+    format: int = 0
 
 
 class Items(msgspec.Struct, frozen=True, array_like=True, tag="items"):
@@ -148,6 +162,7 @@ class Resume(msgspec.Struct, frozen=True, array_like=True, tag="resume"):
 
     history: str
     revision: int
+    format: int = 0
 
 
 class PutInstance(msgspec.Struct, frozen=True, gc=False, array_like=True, tag="pi"):
@@ -279,18 +294,14 @@ class Splitter:
         return bodies
 
 
-def view_changes(changes: Iterable[Change], nodes: bool = False) -> tuple[ViewChange, ...]:
-    """Return the changes that affect a DNS view.
-
-    Args:
-        nodes: whether DNS serves Consul names. If so, the view includes the keys of Consul nodes and prepared queries.
-    """
-    return tuple(view for change in changes if (view := _view_change(change, nodes)) is not None)
+def view_changes(changes: Iterable[Change]) -> tuple[ViewChange, ...]:
+    """Return the changes that affect a DNS view. These include the keys of :data:`consul_keys.DNS_LOCATIONS`."""
+    return tuple(view for change in changes if (view := _view_change(change)) is not None)
 
 
-def _view_change(change: Change, nodes: bool) -> ViewChange | None:
+def _view_change(change: Change) -> ViewChange | None:
     if change.resource == "key":
-        location = consul_names.dns_location(change.name) if nodes else None
+        location = consul_keys.dns_location(change.name)
         return _key_change(change, location) if location is not None else None
     if isinstance(change.record, InstanceRecord):
         return PutInstance(change.record)
@@ -305,18 +316,40 @@ def _view_change(change: Change, nodes: bool) -> ViewChange | None:
 
 def _key_change(change: Change, location: tuple[str, str]) -> ViewChange:
     record = change.record
-    spec = consul_names.dns_instance(change.name, record.value) if isinstance(record, KeyRecord) else None
+    spec = consul_keys.dns_instance(change.name, record.value) if isinstance(record, KeyRecord) else None
     return DropInstance(*location, change.name) if spec is None else PutInstance(key_record(spec))
 
 
 def key_record(spec: Instance) -> InstanceRecord:
-    """Wrap the DNS form of a Consul node or prepared query in an instance record."""
+    """Wrap the DNS form of a key in an instance record."""
     return InstanceRecord(spec, 0, 1, 1, 1)
 
 
-def changes_frame(group: Group, nodes: bool = False) -> bytes | None:
+def to_format_0(record: InstanceRecord) -> InstanceRecord | None:
+    """Return an instance in a form that a worker of format 0 can serve, or ``None`` if there is none."""
+    spec = record.spec
+    if host_name(spec) is not None:
+        return None
+    if spec.checks is not None:  # it cannot decode all check types, and has no use for checks
+        return replace(record, spec=replace(spec, checks=None))
+    is_query = (spec.namespace, spec.service) == consul_keys.DNS_LOCATIONS[consul_names.QUERIES]
+    if is_query and any(kind not in _FORMAT_0_CRITERIA for kind, _ in spec.meta):
+        return replace(record, spec=replace(spec, meta=(spec.meta[0], ("refused", ""))))
+    return record
+
+
+def _change_to_format_0(change: ViewChange) -> ViewChange:
+    if not isinstance(change, PutInstance):
+        return change
+    record, spec = to_format_0(change.record), change.record.spec
+    return DropInstance(spec.namespace, spec.service, spec.id) if record is None else PutInstance(record)
+
+
+def changes_frame(group: Group, format: int = FORMAT) -> bytes | None:
     """Encode the :class:`Changes` frame of one revision. Return ``None`` if the revision does not affect DNS."""
-    changes = view_changes(group.changes, nodes)
+    changes = view_changes(group.changes)
+    if not format:
+        changes = tuple(map(_change_to_format_0, changes))
     return encode(Changes(group.revision, group.serial, changes)) if changes else None
 
 
@@ -326,7 +359,7 @@ def full_view(begin: Begin, instances: Sequence[InstanceRecord], services: Seque
     for part in _batches(services):
         yield encode(Items(services=part))
     for batch in _batches(instances):
-        yield from _item_frames(batch)
+        yield from _item_frames(batch if begin.format else tuple(filter(None, map(to_format_0, batch))))
     yield encode(End(begin.revision))
 
 

@@ -47,7 +47,6 @@ class FeedHub:
         kill: kills a lagging worker, given its process ID.
         clock: monotonic seconds.
         peer_pid: returns the process ID of a connection's peer.
-        nodes: whether DNS serves Consul names, so that the view includes Consul nodes and prepared queries.
     """
 
     def __init__(
@@ -55,9 +54,7 @@ class FeedHub:
         kill: Callable[[int], None] = kill_worker,
         clock: Callable[[], float] = time.monotonic,
         peer_pid: Callable[[socket.socket], int] = kernel_pid,
-        nodes: bool = False,
     ) -> None:
-        self.nodes = nodes
         self._kill = kill
         self._clock = clock
         self._peer_pid = peer_pid
@@ -113,7 +110,7 @@ class FeedHub:
     def set_store(self, store: Store) -> None:
         """Feed workers from this store. Called at startup, after bootstrap, and after installing a snapshot."""
         self._store = store
-        self._dns_revision = last_dns_revision(store, self.nodes)
+        self._dns_revision = last_dns_revision(store)
         for connection in self._connections:
             self._sync(connection)
         self._wake_waiters()
@@ -124,7 +121,7 @@ class FeedHub:
         if store is None:
             return
         try:
-            frame = frames.changes_frame(group, self.nodes)
+            frame = frames.changes_frame(group)
         except frames.FeedError:
             self.set_store(store)  # too large for one frame: send every worker a full view
             return
@@ -135,7 +132,9 @@ class FeedHub:
             if connection.phase == "waiting":
                 self._sync(connection)
             else:
-                connection.publish(group.revision, frame)
+                is_current = connection.format == frames.FORMAT
+                converted = frame if is_current else frames.changes_frame(group, connection.format)
+                connection.publish(group.revision, converted or frame)
         # A check that is already scheduled before this revision's deadline is enough.
         if self._timer is None or self._timer_at > self._clock() + limits.VISIBLE_TIMEOUT_S:
             self._schedule_check()

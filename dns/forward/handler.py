@@ -12,6 +12,7 @@ import hashlib
 import logging
 import secrets
 import socket
+from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, Protocol
@@ -31,7 +32,7 @@ from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
-from discovery.dns.transport.mmsg import Slots
+from discovery.dns.transport.mmsg import SLOTS, Slots
 from discovery.dns.transport.sockaddr import decode_sender
 from discovery.dns.transport.tcp import ReplyChannel
 from discovery.dns.zone.catalog import Origin
@@ -50,7 +51,7 @@ class ForwardHandler:
     Args:
         loop: the worker's event loop.
         responder: handles queries for the local zone.
-        origin: the local zone.
+        origin: the local zone, as it applies before the first sync.
         listen: host and port of each address that this server listens on.
         clock: returns monotonic seconds.
 
@@ -72,18 +73,39 @@ class ForwardHandler:
         self._clock = clock
         random = secrets.SystemRandom().getrandbits
         self._listen = listen
+        self._chains: deque[tuple[tuple[Labels, int], Response]] = deque(maxlen=SLOTS)  # of the current batch
         self._file_versions = _stat_files(settings.forward)
         pools = _build_pools(settings.forward, listen, ())
         self._routes = Routes(pools)
-        self._policy = ForwardPolicy(origin, self._routes, settings.forward_clients)
+        self._policy = ForwardPolicy(
+            lambda: origin if responder.catalog is None else responder.catalog.origin,
+            self._routes,
+            settings.forward_clients,
+        )
         sockets = SocketTransport(loop, clock, random)
         self.forwarder = Forwarder(pools, ForwardCache(), sockets, random, _server_id(listen))
         sockets.receiver = self.forwarder
         responder.should_forward, responder.ra_flag = self._should_forward, RA
 
     def _should_forward(self, query: Query, response: Response) -> bool:
-        """Return whether the responder should leave this query to :meth:`handle`."""
-        return self._target(query, response) is not None
+        """Return whether the responder should leave this query to :meth:`handle`.
+
+        A CNAME chain is saved for that call, because a second lookup could pick another alias.
+        """
+        if self._target(query, response) is None:
+            return False
+        if response.answer:
+            self._chains.append(((query.labels, query.rtype), response))
+        return True
+
+    def _take_chain(self, query: Query) -> Response | None:
+        """Remove and return the latest CNAME chain that was saved for this name and type."""
+        for index in range(-1, -len(self._chains) - 1, -1):
+            question, response = self._chains[index]
+            if question == (query.labels, query.rtype):
+                del self._chains[index]
+                return response
+        return None
 
     def _target(self, query: Query, response: Response) -> Labels | None:
         """Return the name to forward, or ``None``. Only class IN queries with the RD bit are forwarded."""
@@ -119,7 +141,7 @@ class ForwardHandler:
         if query is None:
             return None
         query.client, query.idle_s, query.ra_flag = packed_address((host,)), idle_s, self.responder.ra_flag
-        response = self.responder.resolve_locally(query)
+        response = self._take_chain(query) or self.responder.resolve_locally(query)
         target = self._target(query, response)
         if target is None:
             return None

@@ -8,7 +8,7 @@ forwarded only if a forward zone is configured for them.
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from discovery.dns.lookup.answer import is_in_zone
@@ -75,12 +75,12 @@ class ForwardPolicy:
     """The rules for replacing or completing a local response by forwarding.
 
     Args:
-        origin: the local zone.
+        origin: returns the local zones, which change when the Consul zone is switched on or off.
         routes: the forward zones.
         clients: CIDR ranges that may use forwarding. An open resolver could be used to flood third parties.
     """
 
-    def __init__(self, origin: Origin, routes: Routes, clients: Sequence[str]) -> None:
+    def __init__(self, origin: Callable[[], Origin], routes: Routes, clients: Sequence[str]) -> None:
         self._origin = origin
         self._routes = routes
         self._networks = [ipaddress.ip_network(text) for text in clients]
@@ -98,16 +98,17 @@ class ForwardPolicy:
         """
         if rtype in _META_TYPES:
             return None
-        target = external_cname_target(self._origin, rtype, response)
+        origin = self._origin()
+        target = external_cname_target(origin, rtype, response)
         if target is not None:  # 1
             return target if self.can_resolve(target) else None
-        if is_in_zone(self._origin, labels) or response.rcode in (codes.FORMERR, codes.BADVERS):  # 2
+        if is_in_zone(origin, labels) or response.rcode in (codes.FORMERR, codes.BADVERS):  # 2
             return None
         zone = self._routes.zone(labels)
         if response.ede == codes.EDE_NOT_READY and reverse.is_reverse(labels) and not zone:  # 3
             return None
         if response.ede in (codes.EDE_NOT_AUTHORITATIVE, codes.EDE_NOT_READY):
-            is_nxdomain = is_special_use(labels) and labels not in self._origin.ancestors
+            is_nxdomain = is_special_use(labels) and labels not in origin.ancestors
             return labels if zone is not None or is_nxdomain else None
         return labels if zone and response.rcode == codes.NXDOMAIN else None  # 4
 

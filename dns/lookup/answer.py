@@ -2,6 +2,7 @@
 
 The *main zone* has Kubernetes-style names, and the optional *Consul zone* has Consul's. A *view* is one service,
 indexed for lookups. A service resolves to its instances (headless), to its own IPs (virtual) or to a CNAME (external).
+A name whose instances all have host names as their addresses is a CNAME too.
 
 ``docs/reference/dns.md`` lists the names and records. Sources: Kubernetes DNS-Based Service Discovery 1.1.0, RFC 1034
 section 4.3.2, RFC 2308 (negative responses), RFC 8020 (empty non-terminals), RFC 8482 (ANY), RFC 2782 (SRV), RFC 9460
@@ -21,6 +22,7 @@ from discovery.dns.lookup.records import (
     LookupResult,
     additional_addresses,
     address_records,
+    external_cname,
     host_records,
 )
 from discovery.dns.protocol import codes, name
@@ -77,10 +79,9 @@ def _resolve_in_zone(catalog: Catalog, origin: Origin, labels: Labels, rtype: in
         result, has_records = _find(catalog, origin, labels[: -origin.label_count], rtype)
         if result.cname is None:
             return _build_response(catalog, origin, result, rtype, chain, owner, has_records)
-        labels = name.from_text(result.cname)
-        target = name.to_wire(labels)
-        chain.append(RRSet(codes.CNAME, result.cname_ttl, [rdata(target)], owner))
-        owner = target
+        labels = name.from_wire(result.cname)
+        chain.append(RRSet(codes.CNAME, result.cname_ttl, [rdata(result.cname)], owner))
+        owner = result.cname
         target_zone = catalog.origin.enclosing_zone(labels)
         if rtype in (codes.CNAME, codes.ANY) or target_zone is None:
             break
@@ -177,16 +178,16 @@ def _service(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
     ttl = view.ttl_cap(catalog.origin.settings.ttl)
     alias = view.external_name()
     if alias is not None:
-        return LookupResult(cname=alias, cname_ttl=ttl)
-    if rtype == codes.SRV:
+        return external_cname(alias, ttl)
+    addresses = view.virtual if view.is_virtual() else view.addresses
+    if rtype == codes.SRV and (view.with_named_ports or not addresses.is_alias()):
         return (
             _virtual_srv(catalog, view, view.settings.ports if view.settings else ())
             if view.is_virtual()
             else (_headless_srv(catalog, view, None, None))
         )
-    if rtype in svcb.TYPES:
+    if rtype in svcb.TYPES and not addresses.is_alias():
         return svcb.find(view, rtype, None, ttl, catalog.origin.settings.max_answers)
-    addresses = view.virtual if view.is_virtual() else view.addresses
     return address_records(catalog.origin.settings, addresses, rtype, ttl, view)
 
 
@@ -257,18 +258,17 @@ def _headless_srv(catalog: Catalog, view: ServiceView, protocol: bytes | None, p
     count_max = catalog.origin.settings.max_answers
     ttl = view.ttl_cap(catalog.origin.settings.ttl)
     rotation = view.with_named_ports if protocol is None or port is None else view.ports[protocol][port]
-    data: list[bytes] = []
+    data: dict[bytes, None] = {}  # instances with the same alias and port make one record
     additional: list[RRSet] = []
     for instance in rotation.select_by_priority(count_max):
-        target = view.target(instance)
-        owner = bytes((len(target),)) + target + view.wire
+        owner = view.target_name(instance)
         spec = instance.spec
-        for number in dict.fromkeys(instance.port_numbers(protocol, port)):
-            data.append(srv_rdata(spec.priority, spec.weight, number, owner))
+        for number in instance.port_numbers(protocol, port):
+            data[srv_rdata(spec.priority, spec.weight, number, owner)] = None
         additional += additional_addresses(instance, ttl, owner)
         if len(data) >= count_max:
             break
-    rrset = RRSet(codes.SRV, rotation.ttls.minimum(ttl), data[:count_max])
+    rrset = RRSet(codes.SRV, rotation.ttls.minimum(ttl), list(data)[:count_max])
     return LookupResult(rrset=rrset, additional=additional, view=view)
 
 

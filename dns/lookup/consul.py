@@ -6,36 +6,43 @@ The zone publishes the same instances as the main zone. Its names are::
     [TAG.]SERVICE.service   _SERVICE._tcp[.service]   _SERVICE._TAG[.service]
     NODE.node   QUERY.query   HEX.addr
 
-Each may be followed by the datacenter, as ``.dc1`` or ``.dc1.dc``. Their ancestors are empty non-terminals (RFC 8020),
-so that resolvers with QNAME minimization find them.
+Each may be followed by the datacenter, as in ``.dc1`` or ``.dc1.dc``. Their ancestors are empty non-terminals (RFC
+8020), so that resolvers with QNAME minimization find them. As in Consul, a name that is a CNAME for other types still
+answers SRV (a service) or TXT (a node) itself.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import chain
 from typing import Final
 
 from discovery.core import consul_names
-from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult, address_records, host_records
+from discovery.dns.lookup import prepared_query
+from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult, address_records, external_cname, host_records
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import Catalog
 from discovery.dns.zone.instance import HostGroup, PublishedInstance, rdata, srv_rdata
 from discovery.dns.zone.service import ServiceView
-from discovery.dns.zone.tag_index import InstanceGroup
-from discovery.model import OWN_SERVICE
+from discovery.dns.zone.tag_index import PASSING, InstanceGroup
+from discovery.feed import consul_keys
+from discovery.model import OWN_SERVICE, Instance, Port
 
-_DATACENTER: Final = consul_names.DATACENTER.encode()
 _NAMESPACE: Final = consul_names.NAMESPACE.encode()
 # Catalog keys (namespace, service). The cluster's own nodes are a built-in service, which Consul clients know as
-# ``consul``. Nodes from Consul's catalog API and prepared queries are stored as instances of two pseudo-services.
+# ``consul``. Consul nodes and prepared queries are stored as instances of two pseudo-services.
 _SERVERS: Final = tuple(part.encode() for part in OWN_SERVICE)
-_NODES: Final = tuple(part.encode() for part in consul_names.DNS_LOCATIONS[consul_names.NODES])
-_QUERIES: Final = tuple(part.encode() for part in consul_names.DNS_LOCATIONS[consul_names.QUERIES])
+_NODES: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[consul_names.NODES])
+_QUERIES: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[consul_names.QUERIES])
 _SERVER_PORT: Final = "raft"
 _PRIORITY_MAX: Final = 65535
 _ADDRESS_TYPES: Final = {4: codes.A, 16: codes.AAAA}
+_NO_TYPE: Final = 0
+_RAW_TXT_PREFIX: Final = "rfc1035-"
+_STRING_BYTES_MAX: Final = 255  # RFC 1035 section 3.3
+_TXT_BYTES_MAX: Final = 4096
 
 
 def find(catalog: Catalog, relative: Labels, rtype: int) -> LookupResult:
@@ -45,40 +52,54 @@ def find(catalog: Catalog, relative: Labels, rtype: int) -> LookupResult:
     2. The last label selects the kind of lookup, except in ``_SERVICE._tcp``.
     3. The remaining labels are the name. If there are none, the name is an empty non-terminal.
     """
-    labels = _without_datacenter(relative)  # 1
+    labels = _without_datacenter(relative, catalog.origin.datacenter)  # 1
     if not labels or labels == (b"dc",):
         return NODATA
     lookup = _LOOKUPS.get(labels[-1])  # 2
     if lookup is None:
-        return _service(catalog, labels, rtype) if labels[-1].startswith(b"_") else NXDOMAIN
+        return _rfc2782(catalog, labels, rtype) if labels[-1].startswith(b"_") else NXDOMAIN
     return lookup(catalog, labels[:-1], rtype) if len(labels) > 1 else NODATA  # 3
 
 
 def is_nxdomain(catalog: Catalog, relative: Labels) -> bool:
-    """Return whether a name does not exist. The lookup uses type TXT, which leaves the round-robin order unchanged."""
-    return relative != name.CONSUL_NS_LABELS and find(catalog, relative, codes.TXT) is NXDOMAIN
+    """Return whether a name does not exist. The lookup uses no real type, so the round-robin order is unchanged."""
+    return relative != name.CONSUL_NS_LABELS and find(catalog, relative, _NO_TYPE) is NXDOMAIN
 
 
-def _without_datacenter(relative: Labels) -> Labels:
-    for end in ((_DATACENTER,), (_DATACENTER, b"dc")):
+def _without_datacenter(relative: Labels, datacenter: bytes) -> Labels:
+    for end in ((datacenter, b"dc"), (datacenter,)):
         if relative[-len(end) :] == end:
             return relative[: -len(end)]
     return relative
 
 
 def _service(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
-    """Look up ``SERVICE``, ``TAG.SERVICE`` or ``_SERVICE._TAG``. A tag may contain dots; ``_tcp`` means no tag."""
+    """Look up ``SERVICE``, ``TAG.SERVICE`` or ``_SERVICE._TAG``. A tag may contain dots.
+
+    The name of a service may start with an underscore too, but two such labels are always the RFC 2782 form.
+    """
     service, tag = labels[-1], b".".join(labels[:-1])
-    if service.startswith(b"_"):
-        if not tag:
-            return NODATA
-        if len(labels) > 2 or not tag.startswith(b"_"):
-            return NXDOMAIN
-        service, tag = tag[1:], b"" if service == b"_tcp" else service[1:]
-    view = _find_service(catalog, service)
-    if view is None or view.tag_index is None:
+    if service.startswith(b"_") and (
+        (len(labels) == 2 and tag.startswith(b"_")) or _find_service(catalog, service) is None
+    ):
+        return _rfc2782(catalog, labels, rtype)
+    return _tagged(catalog, service, tag, rtype)
+
+
+def _rfc2782(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
+    """Look up ``_SERVICE._TAG``, where ``_tcp`` means no tag. ``_TAG`` alone is an empty non-terminal."""
+    if len(labels) == 1:
+        return NODATA
+    if len(labels) > 2 or not labels[0].startswith(b"_"):
         return NXDOMAIN
-    group = view.tag_index.with_tag(tag)
+    return _tagged(catalog, labels[0][1:], b"" if labels[1] == b"_tcp" else labels[1][1:], rtype)
+
+
+def _tagged(catalog: Catalog, service: bytes, tag: bytes, rtype: int) -> LookupResult:
+    view = _find_service(catalog, service)
+    if view is None:
+        return NXDOMAIN
+    group = view.index().with_tag(tag)
     if group is None:
         return _without_instances(catalog, view, rtype) if not tag else NXDOMAIN
     return _group_records(catalog, view, group, rtype, is_unfiltered=not tag)
@@ -95,7 +116,7 @@ def _without_instances(catalog: Catalog, view: ServiceView, rtype: int) -> Looku
     ttl = view.ttl_cap(catalog.origin.settings.ttl)
     alias = view.external_name()
     if alias is not None:
-        return LookupResult(cname=alias, cname_ttl=ttl)
+        return external_cname(alias, ttl)
     return address_records(catalog.origin.settings, view.virtual, rtype, ttl, view)
 
 
@@ -111,32 +132,57 @@ def _group_records(
 
 
 def _srv(catalog: Catalog, view: ServiceView, group: InstanceGroup, ttl_cap: int) -> LookupResult:
-    """Return one SRV record per instance. The target encodes its first address, as in ``0a000007.addr.dc1``."""
+    """Return one SRV record per instance.
+
+    The target is the instance's alias, else the name of the node whose address it inherits, else a name that encodes
+    its first address, such as ``0a000007.addr.dc1``.
+    """
     ttl = group.instances.ttls.minimum(ttl_cap)
+    is_servers = (view.namespace, view.name) == _SERVERS
     data: dict[bytes, None] = {}
     glue: dict[bytes, RRSet] = {}
     for instance in group.instances.select_by_priority(catalog.origin.settings.max_answers):
-        address = instance.addresses[0]
-        owner = address_name(address[2:], catalog)
-        priority = min(1 + instance.spec.priority, _PRIORITY_MAX)  # Consul always uses priority 1
-        data[srv_rdata(priority, instance.spec.weight, _port(view, instance), owner)] = None
-        glue[owner] = RRSet(_ADDRESS_TYPES[len(address) - 2], ttl, [address], owner)
-    return LookupResult(rrset=RRSet(codes.SRV, ttl, list(data)), additional=list(glue.values()), view=view)
+        spec, target = instance.spec, instance.alias
+        if not target:
+            address = instance.addresses[0]
+            node = _server_node(catalog, instance) if is_servers else spec.node if spec.inherits_address else ""
+            target = (node and _node_name(catalog, node)) or _wire_name(catalog, (address[2:].hex().encode(), b"addr"))
+            glue[target] = RRSet(_ADDRESS_TYPES[len(address) - 2], ttl, [address], target)
+        priority = min(1 + spec.priority, _PRIORITY_MAX)  # Consul always uses priority 1
+        data[srv_rdata(priority, spec.weight, _port(spec.ports, is_server=is_servers), target)] = None
+    rrset = RRSet(codes.SRV, ttl, list(data))
+    # The targets of the servers depend on their agents too, so that result is not cached.
+    return LookupResult(rrset=rrset, additional=list(glue.values()), view=None if is_servers else view)
 
 
-def _port(view: ServiceView, instance: PublishedInstance) -> int:
-    """Return the instance's first port, as the Consul API does, or 0. For a cluster node, return its Raft port."""
-    ports = instance.spec.ports
-    if (view.namespace, view.name) == _SERVERS:
+def _port(ports: tuple[Port, ...], *, is_server: bool) -> int:
+    """Return an instance's first port, as the Consul API does, or 0. For a cluster node, return its Raft port."""
+    if is_server:
         ports = tuple(port for port in ports if port.name == _SERVER_PORT) or ports
     return ports[0].port if ports else 0
 
 
-def address_name(address: bytes, catalog: Catalog) -> bytes:
-    """Return the wire name under ``addr`` that encodes an address of 4 or 16 bytes."""
+def _server_node(catalog: Catalog, server: PublishedInstance) -> str:
+    """Return the name of a cluster node if its agent has the same address, else an empty string."""
+    agent = _named(catalog.find(*_NODES), server.host)
+    return server.spec.id if agent is not None and _is_agent(agent) and agent.addresses == server.addresses else ""
+
+
+def _node_name(catalog: Catalog, node: str) -> bytes:
+    """Return the wire form of ``NODE.node``, or ``b""`` if the node's name is not a valid domain name."""
+    try:
+        labels = name.from_text(f"{node}.node")
+    except name.BadName:
+        return b""
+    wire = _wire_name(catalog, labels)
+    return wire if len(wire) <= name.NAME_BYTES_MAX else b""
+
+
+def _wire_name(catalog: Catalog, labels: Labels) -> bytes:
+    """Return the wire name of ``labels`` followed by the datacenter and the zone."""
     zone = catalog.origin.consul
     assert zone is not None
-    return name.to_wire((address.hex().encode(), b"addr", _DATACENTER))[:-1] + zone.wire
+    return name.to_wire((*labels, zone.datacenter))[:-1] + zone.wire
 
 
 def _address(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
@@ -156,51 +202,89 @@ def _address(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
 
 
 def _node(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
-    """Look up ``NODE.node``: a cluster node, a node from Consul's catalog API, or the cluster's pseudo-node.
+    """Look up ``NODE.node``.
 
-    The pseudo-node resolves to the addresses of all cluster nodes.
+    1. The cluster's virtual node resolves to the addresses of all cluster nodes.
+    2. A cluster node without an agent resolves to its own instance. That is not cached, because an agent can appear.
+    3. Agents and the nodes from Consul's catalog API have their addresses, and their metadata as TXT records.
     """
     settings = catalog.origin.settings
-    node = b".".join(labels)
-    for kind in (_SERVERS, _NODES):
-        view = catalog.find(*kind)
-        if view is None:
-            continue
-        ttl = view.ttl_cap(settings.ttl)
-        if node == consul_names.CLUSTER_NODE.encode() and kind is _SERVERS:
-            return address_records(settings, view.addresses, rtype, ttl, view)
-        host = view.hosts.get(node)
-        if host is not None:
-            return host_records(settings, host, rtype, ttl, view)
-    return NXDOMAIN
+    label = b".".join(labels)
+    servers, nodes = catalog.find(*_SERVERS), catalog.find(*_NODES)
+    node = _named(nodes, label)
+    if servers is not None:
+        if label == consul_names.CLUSTER_NODE.encode():  # 1
+            return address_records(settings, servers.addresses, rtype, servers.ttl_cap(settings.ttl), servers)
+        if label in servers.hosts and (node is None or not _is_agent(node)):  # 2
+            result = host_records(settings, servers.hosts[label], rtype, servers.ttl_cap(settings.ttl), servers)
+            result.view = None
+            return result
+    if nodes is None or node is None:
+        return NXDOMAIN
+    if rtype == codes.TXT and node.spec.meta:  # 3
+        data = dict.fromkeys(_txt_rdata(key, value) for key, value in node.spec.meta)
+        return LookupResult(rrset=RRSet(codes.TXT, settings.ttl, list(data)), view=nodes)
+    return host_records(settings, nodes.hosts[label], rtype, settings.ttl, nodes)
+
+
+def _named(view: ServiceView | None, hostname: bytes) -> PublishedInstance | None:
+    """Return the node or prepared query that has this name."""
+    entry = view.hosts.get(hostname) if view is not None else None
+    return next(iter(entry.instances)) if isinstance(entry, HostGroup) else entry
+
+
+def _is_agent(node: PublishedInstance) -> bool:
+    return consul_keys.AGENT_TAG in node.spec.tags
+
+
+def _txt_rdata(key: str, value: str) -> bytes:
+    """Encode a metadata pair as Consul does: by RFC 1464, or as the bare value if the key starts with ``rfc1035-``."""
+    if not key.lower().startswith(_RAW_TXT_PREFIX):
+        value = f"{key.replace('`', '``').replace('=', '`=')}={value.replace('`', '``')}"
+    text = value.encode()[:_TXT_BYTES_MAX]
+    parts = [text[start : start + _STRING_BYTES_MAX] for start in range(0, len(text) or 1, _STRING_BYTES_MAX)]
+    return rdata(b"".join([bytes((len(part),)) + part for part in parts]))
 
 
 def _prepared_query(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
-    """Look up a prepared query by name, or by ID if it has no name. ``_NAME._tcp`` works too.
-
-    A prepared query is stored as a pseudo-instance whose ``meta`` holds the service, followed by the criteria (see
-    :mod:`discovery.core.consul_names`). The criterion ``refused`` marks a query that needs data that DNS workers lack.
-    The result is never cached.
-    """
+    """Look up a prepared query. ``_NAME._tcp`` works too. The result is never cached."""
     if len(labels) > 1 and labels[0].startswith(b"_") and labels[-1].startswith(b"_"):
         labels = (labels[0][1:], *labels[1:-1])
-    queries = catalog.find(*_QUERIES)
-    entry = queries.hosts.get(b".".join(labels)) if queries is not None else None
-    if not isinstance(entry, HostGroup):  # an entry without addresses is always a group
+    query_name = b".".join(labels)
+    query = _find_query(catalog, query_name)
+    if query is None:
         return NXDOMAIN
-    query = next(iter(entry.instances)).spec
-    (_, service), *criteria = query.meta
-    if ("refused", "") in criteria:
+    selection = prepared_query.evaluate(query, query_name.decode("utf-8", "replace"), catalog.find(*_NODES))
+    if selection is None:
         return LookupResult(refused=True)
-    view = _find_service(catalog, service.lower().encode())
-    group = view.tag_index.matching(tuple(criteria)) if view is not None and view.tag_index is not None else None
-    if view is None or group is None or not group.instances:
+    service, criteria = selection
+    view = _find_service(catalog, service.lower().encode()) if service else None
+    group = view.index().matching(criteria) if view is not None else None
+    if view is None or group is None:
         return NXDOMAIN
-    result = _group_records(catalog, view, group, rtype, is_unfiltered=not criteria)
-    result.view = None  # do not cache: the service view does not report changes to the prepared query
-    if result.rrset is not None and query.dns_ttl is not None:
-        result.rrset.ttl = min(result.rrset.ttl, query.dns_ttl)
+    is_unfiltered = criteria.required <= {PASSING} and not criteria.excluded and criteria.nodes is None
+    result = _group_records(catalog, view, group, rtype, is_unfiltered=is_unfiltered)
+    result.view = None  # the service view does not report changes to the prepared query or to nodes
+    if query.dns_ttl is not None:
+        result.cname_ttl = min(result.cname_ttl, query.dns_ttl)
+        if result.rrset is not None:
+            result.rrset.ttl = min(result.rrset.ttl, query.dns_ttl)
     return result
+
+
+def _find_query(catalog: Catalog, query_name: bytes) -> Instance | None:
+    """Find a prepared query by ID, else by name, else the template with the longest prefix of the name."""
+    queries = catalog.find(*_QUERIES)
+    if queries is None:
+        return None
+    mark = consul_keys.TEMPLATE_MARK.encode()
+    by_id = queries.published.get(consul_names.QUERIES + query_name.decode("latin-1"))
+    if by_id is not None and not by_id.host.startswith(mark):
+        return by_id.spec
+    prefixes = (mark + query_name[:length] for length in range(len(query_name), -1, -1))
+    hostname = next((key for key in chain((query_name,), prefixes) if key in queries.hosts), b"")
+    found = _named(queries, hostname)
+    return None if found is None else found.spec
 
 
 _LOOKUPS: Final[dict[bytes, Callable[[Catalog, Labels, int], LookupResult]]] = {

@@ -119,6 +119,8 @@ def find_instance(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupRes
                 result.rrset.ttl = min(result.rrset.ttl, rrset.ttl)
     if rtype != codes.SRV:
         result.additional = []
+    elif result.rrset is not None:
+        result.rrset.data = list(dict.fromkeys(result.rrset.data))  # instances can have the same alias and port
     return result
 
 
@@ -128,8 +130,7 @@ def instance_records(
     """Return the SRV and TXT records of an instance at ``owner``, followed by its address records."""
     spec = instance.spec
     ttl = ttl_cap if spec.dns_ttl is None else min(spec.dns_ttl, ttl_cap)
-    label = view.target(instance)
-    target = bytes((len(label),)) + label + view.wire
+    target = view.target_name(instance)
     data = [
         srv_rdata(spec.priority, spec.weight, number, target) for number in dict.fromkeys(instance.port_numbers(*key))
     ]

@@ -6,6 +6,7 @@ from typing import Final
 
 import msgspec
 
+from discovery.dns.protocol import name
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import ADDRESS_SIZES, ADDRESS_TYPES
 from discovery.dns.zone.instance import Addresses, HostGroup, PublishedInstance
@@ -19,7 +20,7 @@ class LookupResult(msgspec.Struct):
     Attributes:
         exists: false for NXDOMAIN.
         rrset: the records of the queried type.
-        cname: the target, if the name is an alias.
+        cname: the target as a wire name, if the name is an alias.
         refused: the worker lacks the data to answer.
         view: the indexed service, if the result depends on only one. Other results are not cached.
     """
@@ -27,7 +28,7 @@ class LookupResult(msgspec.Struct):
     exists: bool = True
     rrset: RRSet | None = None
     additional: list[RRSet] = []
-    cname: str | None = None
+    cname: bytes | None = None
     cname_ttl: int = 0
     refused: bool = False
     view: ServiceView | None = None
@@ -50,7 +51,12 @@ def instance_addresses(instance: PublishedInstance, rtype: int, ttl_cap: int, ow
 def address_records(
     settings: Settings, addresses: Addresses, rtype: int, ttl_cap: int, view: ServiceView | None
 ) -> LookupResult:
-    """Return the A or AAAA records in ``addresses``, or NODATA for any other type."""
+    """Return the A or AAAA records in ``addresses``, or NODATA for any other type.
+
+    If there are only aliases, return a CNAME to one of those with the best priority.
+    """
+    if addresses.is_alias():
+        return LookupResult(cname=addresses.aliases.best().pick(), cname_ttl=addresses.aliases.ttls.minimum(ttl_cap))
     rotation = addresses.of_type(rtype)
     if rotation is None:
         return LookupResult(view=view)
@@ -60,10 +66,15 @@ def address_records(
     return LookupResult(rrset=rrset, view=view)
 
 
+def external_cname(target: str, ttl: int) -> LookupResult:
+    """Return the CNAME of an external service."""
+    return LookupResult(cname=name.to_wire(name.from_text(target)), cname_ttl=ttl)
+
+
 def host_records(
     settings: Settings, host: PublishedInstance | HostGroup, rtype: int, ttl_cap: int, view: ServiceView
 ) -> LookupResult:
-    """Return the A or AAAA records of an instance, or of all instances that share a hostname."""
+    """Return the A or AAAA records or the CNAME of an instance, or of all instances that share a hostname."""
     if isinstance(host, HostGroup):
         return address_records(settings, host.addresses, rtype, ttl_cap, view)
     return LookupResult(rrset=instance_addresses(host, rtype, ttl_cap, None), view=view)

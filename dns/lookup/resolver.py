@@ -11,19 +11,19 @@ import ipaddress
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Protocol
 
-from discovery.core import consul_names
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.protocol import codes, presentation
 from discovery.dns.protocol.name import BadName, Labels, from_text, from_wire, to_text
 from discovery.dns.protocol.sections import RRSet
-from discovery.dns.zone.catalog import Origin, relative_name
+from discovery.dns.zone.catalog import CONSUL_SWITCH, Origin, relative_name
 from discovery.dns.zone.instance import PublishedInstance, packed
 from discovery.dns.zone.networks import Networks
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.service import ServiceType, ServiceView
 from discovery.dns.zone.settings import Settings
 from discovery.errors import FieldError, InvalidInput
-from discovery.model import Instance, InstanceRecord, KeyRecord, Service, ServiceRecord
+from discovery.feed import consul_keys
+from discovery.model import Instance, InstanceRecord, KeyRecord, Service, ServiceRecord, host_name
 
 _UNSUPPORTED_TYPES: Final = frozenset({codes.OPT, codes.TSIG, codes.IXFR, codes.AXFR})
 
@@ -63,6 +63,7 @@ class StoreCatalog:
         self._network = network
         self._source = source
         self._views: dict[tuple[bytes, bytes], ServiceView] = {}
+        self.origin = origin.for_cluster(consul_zone=self.find(*CONSUL_SWITCH) is not None)
 
     @property
     def serial(self) -> int:
@@ -81,9 +82,9 @@ class StoreCatalog:
         settings = self._source.service(namespace, service)
         if settings is not None:
             view.configure(settings.spec)
-        for prefix, location in consul_names.DNS_LOCATIONS.items():
+        for prefix, location in consul_keys.DNS_LOCATIONS.items():
             if location == (namespace, service):
-                specs = (consul_names.dns_instance(key, record.value) for key, record in self._source.keys(prefix))
+                specs = (consul_keys.dns_instance(key, record.value) for key, record in self._source.keys(prefix))
                 for spec in filter(None, specs):
                     view.put(spec)
         instances = self._source.instances(namespace, service)
@@ -123,7 +124,8 @@ class StoreCatalog:
     def has_address_below(self, prefix: Prefix) -> bool:
         """Return whether any address within ``prefix`` has a PTR record."""
         is_below = _prefix_matcher(prefix)
-        return any(is_below(address) for spec in self._published() for address in spec.addresses) or any(
+        matches = (spec for spec in self._published() for address in spec.addresses if is_below(address))
+        return any(host_name(spec) is None for spec in matches) or any(
             is_below(address) for service in self._virtual_services() for address in service.virtual_ips
         )
 

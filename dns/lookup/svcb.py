@@ -1,9 +1,8 @@
 """SVCB and HTTPS records (RFC 9460), built from ports and ``meta``. No I/O.
 
 As with SRV, there is one record per instance and port. ``SvcPriority`` is 1 + the instance's priority. ``TargetName``
-is a name that only this instance has, or ``.`` for a virtual service. The parameters are ``alpn``, ``port`` and the
-address hints. The ALPN list, such as ``h2,http/1.1``, comes from the ``meta`` key ``alpn.<port name>``, or else
-``alpn``.
+is the SRV target, or ``.`` for a virtual service. The parameters are ``alpn``, ``port`` and the address hints. The
+ALPN list, such as ``h2,http/1.1``, comes from the ``meta`` key ``alpn.<port name>``, or else ``alpn``.
 
 Only a port named ``https`` produces HTTPS records, because they stop browsers from using plain HTTP with the name
 (section 9.5).
@@ -52,17 +51,16 @@ def find(view: ServiceView, rtype: int, key: tuple[bytes, bytes] | None, ttl_cap
     rotation = view.with_named_ports if key is None else view.ports.get(key[0], {}).get(key[1])
     if not rotation:
         return LookupResult(view=view)
-    data: list[bytes] = []
-    result = LookupResult(rrset=RRSet(rtype, rotation.ttls.minimum(ttl_cap), data), view=view)
+    data: dict[bytes, None] = {}  # instances with the same alias and port make one record
+    additional: list[RRSet] = []
     for instance in rotation.select_by_priority(count_max):
-        target = view.target(instance)
-        owner = bytes((len(target),)) + target + view.wire
-        data += dict.fromkeys(instance_rdata(instance, key, owner))
-        result.additional += additional_addresses(instance, ttl_cap, owner)
+        owner = view.target_name(instance)
+        data |= dict.fromkeys(instance_rdata(instance, key, owner))
+        additional += additional_addresses(instance, ttl_cap, owner)
         if len(data) >= count_max:
             break
-    del data[count_max:]
-    return result
+    rrset = RRSet(rtype, rotation.ttls.minimum(ttl_cap), list(data)[:count_max])
+    return LookupResult(rrset=rrset, additional=additional, view=view)
 
 
 def instance_rdata(instance: PublishedInstance, key: tuple[bytes, bytes] | None, owner: bytes) -> Iterable[bytes]:

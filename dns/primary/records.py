@@ -1,6 +1,7 @@
 """Enumerates all records of the zone for transfers. No I/O.
 
-Each name gets the same records as in a query response, except that ``max_answers`` does not apply.
+Each name gets the same records as in a query response, except that ``max_answers`` does not apply. A secondary
+cannot rotate a CNAME or hold other records beside it, so a name that has only aliases gets one fixed CNAME and no SRV.
 :func:`service_records` takes a *view* (one service, indexed for lookups) and yields small RRsets, so that the caller
 can pause between any two. The DNS-SD lists of a namespace are assembled from what each service contributes.
 """
@@ -20,7 +21,7 @@ from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Kind, Labels, ParsedName
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import ADDRESS_TYPES, Origin, Zone
-from discovery.dns.zone.instance import HostGroup, PublishedInstance, rdata, srv_rdata
+from discovery.dns.zone.instance import Addresses, HostGroup, PublishedInstance, rdata, srv_rdata
 from discovery.dns.zone.service import DNSSD_PROTOCOLS, ServiceType, ServiceView
 from discovery.dns.zone.settings import Settings
 
@@ -50,7 +51,7 @@ class SingleServiceZone(Zone):
 
 def transfer_origin(zone_text: str, settings: Settings) -> Origin:
     """Return the origin to use for transfers, which has no limit on records per RRset and no Consul zone."""
-    return Origin(zone_text, replace(settings, max_answers=_UNLIMITED, consul_zone=""))
+    return Origin(zone_text, replace(settings, max_answers=_UNLIMITED, consul_zone="", consul_auto=False))
 
 
 def apex_records(origin: Origin) -> Iterator[RRSet]:
@@ -91,16 +92,23 @@ def _resolved(zone: SingleServiceZone, labels: Labels, kind: Kind) -> Iterator[R
 
 
 def _hosts(view: ServiceView, ttl: int) -> Iterator[RRSet]:
-    """Yield the address records at each instance hostname and unique label."""
+    """Yield the address records or the CNAME at each instance hostname and unique label."""
     for label, host in view.hosts.items():
         owner = _prepend(label, view.wire)
         if isinstance(host, PublishedInstance):
             yield from additional_addresses(host, ttl, owner)
-            continue
-        for rtype in ADDRESS_TYPES:
-            rotation = host.addresses.of_type(rtype)
-            if rotation:
-                yield from _chunks(rtype, rotation.ttls.minimum(ttl), owner, rotation.select(_UNLIMITED))
+        else:
+            yield from _addresses(host.addresses, ttl, owner)
+
+
+def _addresses(addresses: Addresses, ttl: int, owner: bytes) -> Iterator[RRSet]:
+    """Yield the A and AAAA records of a name, or a CNAME that depends only on its set of aliases."""
+    if addresses.is_alias():
+        yield RRSet(codes.CNAME, addresses.aliases.ttls.minimum(ttl), [rdata(min(addresses.aliases.best()))], owner)
+    for rtype in ADDRESS_TYPES:
+        rotation = addresses.of_type(rtype)
+        if rotation:
+            yield from _chunks(rtype, rotation.ttls.minimum(ttl), owner, rotation.select(_UNLIMITED))
 
 
 def _virtual(zone: SingleServiceZone, view: ServiceView, labels: Labels) -> Iterator[RRSet]:
@@ -118,24 +126,19 @@ def _virtual(zone: SingleServiceZone, view: ServiceView, labels: Labels) -> Iter
 
 def _headless(zone: SingleServiceZone, view: ServiceView, ttl: int) -> Iterator[RRSet]:
     """Yield the RRsets of a headless service in chunks. They have a record per instance, or per instance and port."""
-    for rtype in ADDRESS_TYPES:
-        addresses = view.addresses.of_type(rtype)
-        if addresses:
-            yield from _chunks(rtype, addresses.ttls.minimum(ttl), view.wire, addresses.select(_UNLIMITED))
-    named_ttl = view.with_named_ports.ttls.minimum(ttl)
-    yield from _instance_rrsets(
-        view, view.with_named_ports.select(_UNLIMITED), codes.SRV, named_ttl, view.wire, _srv_encoder(None)
-    )
-    yield from _instance_rrsets(
-        view, view.with_named_ports.select(_UNLIMITED), codes.SVCB, named_ttl, view.wire, _svcb_encoder(None)
-    )
+    yield from _addresses(view.addresses, ttl, view.wire)
+    is_alias = view.addresses.is_alias()
+    if not is_alias:
+        named, named_ttl = view.with_named_ports.select(_UNLIMITED), view.with_named_ports.ttls.minimum(ttl)
+        yield from _instance_rrsets(view, named, codes.SRV, named_ttl, view.wire, _srv_encoder(None))
+        yield from _instance_rrsets(view, named, codes.SVCB, named_ttl, view.wire, _svcb_encoder(None))
     for protocol, names in view.ports.items():
         for port, rotation in names.items():
             key, instances, port_ttl = (protocol, port), rotation.select(_UNLIMITED), rotation.ttls.minimum(ttl)
             owner = _type_name(key, view.wire)
             yield from _instance_rrsets(view, instances, codes.SRV, port_ttl, owner, _srv_encoder(key))
             yield from _instance_rrsets(view, instances, codes.SVCB, port_ttl, owner, _svcb_encoder(key))
-            if key == svcb.HTTPS_PORT:
+            if key == svcb.HTTPS_PORT and not is_alias:
                 yield from _instance_rrsets(view, instances, codes.HTTPS, port_ttl, view.wire, _svcb_encoder(key))
             if protocol in DNSSD_PROTOCOLS:
                 yield from _dnssd_records(zone, view, key, instances, port_ttl)
@@ -208,8 +211,18 @@ def _instance_rrsets(
     owner: bytes,
     encode: Callable[[PublishedInstance, bytes], Iterable[bytes]],
 ) -> Iterator[RRSet]:
-    data = (item for instance in instances for item in encode(instance, _prepend(view.target(instance), view.wire)))
+    data: Iterator[bytes] = (item for instance in instances for item in encode(instance, view.target_name(instance)))
+    if view.addresses.aliases:  # instances with the same alias and port make one record
+        data = _distinct(data)
     yield from _chunks(rtype, ttl, owner, data)
+
+
+def _distinct(data: Iterable[bytes]) -> Iterator[bytes]:
+    seen: set[bytes] = set()
+    for item in data:
+        if item not in seen:
+            seen.add(item)
+            yield item
 
 
 def _chunks(rtype: int, ttl: int, owner: bytes, data: Iterable[bytes]) -> Iterator[RRSet]:

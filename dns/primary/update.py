@@ -7,7 +7,8 @@ A message changes exactly one instance, which the owner names determine:
 - ``_http._tcp.web.default.svc`` SRV, with one of these names as its target: a port of that instance.
 
 Such an instance is permanent, and is deregistered with its last address. Derived records (DNS-SD lists, PTR, TXT and so
-on) cannot be written. An instance that has a lease or health checks cannot be changed by an update.
+on) cannot be written. An instance that has a lease, health checks or a host name as its address cannot be changed by an
+update.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from discovery.dns.protocol import codes, name, presentation
 from discovery.dns.protocol.name import Kind, Labels, ParsedName
 from discovery.dns.zone.catalog import Origin
 from discovery.dns.zone.instance import packed
-from discovery.model import OWN_SERVICE, Instance, InstanceRecord, Port, Protocol
+from discovery.model import OWN_SERVICE, Instance, InstanceRecord, Port, Protocol, host_name, is_host_name
 
 SERVICE_INSTANCE_ID: Final = "dns"
 _ADDRESS_SIZES: Final = {codes.A: 4, codes.AAAA: 16}
@@ -208,12 +209,14 @@ def _provides(spec: Instance, parsed: ParsedName, rtype: int) -> bool:
         return rtype in (codes.SRV, codes.ANY) and (parsed.protocol, parsed.port) in named
     if parsed.kind is not Kind.SERVICE:
         return False
+    if host_name(spec) is not None:  # another instance's address would replace the CNAME
+        return rtype == codes.ANY
     return rtype == codes.ANY or any(_ADDRESS_SIZES.get(rtype) == len(packed(address)) for address in spec.addresses)
 
 
 def _command(key: _InstanceKey, updates: tuple[Record, ...], source: Source) -> Command:
     record = source.instances(key[0], key[1]).get(key[2])
-    if record is not None and (record.lease or record.spec.checks is not None):
+    if record is not None and (record.lease or record.spec.checks is not None or host_name(record.spec) is not None):
         raise UpdateRejected(codes.REFUSED)
     _check_conflicts(key, updates, source)
     if record is not None and not _has_name(record.spec, key[2]):
@@ -397,7 +400,7 @@ def _check_conflicts(key: _InstanceKey, updates: Iterable[Record], source: Sourc
             if id == SERVICE_INSTANCE_ID or name.hostname(spec) == id
             for other in spec.addresses
         }
-        types = {codes.AAAA if ":" in address else codes.A for address in addresses}
+        types = {codes.AAAA if ":" in address else codes.A for address in addresses if not is_host_name(address)}
         if any(_removes(update, addresses, types) for update in removals):
             raise UpdateRejected(codes.REFUSED)
 

@@ -234,7 +234,8 @@ def _parse_dnssd(relative: Labels) -> ParsedName:
 def hostname(instance: model.Instance) -> str:
     """Return an instance's label: its hostname, else its ID if that is a valid label, else its first address.
 
-    An address is written with dashes. An IPv6 address has 8 full groups (``fd00-0000-…-0001``).
+    An address is written with dashes. An IPv6 address has 8 full groups (``fd00-0000-…-0001``). If the address is a
+    host name, the instance's unique label is used instead.
     """
     if instance.hostname:
         return instance.hostname
@@ -242,6 +243,8 @@ def hostname(instance: model.Instance) -> str:
     if model.is_label(label):
         return label
     address = instance.addresses[0]
+    if model.is_host_name(address):
+        return unique_label(instance.id).decode()
     return ipaddress.IPv6Address(address).exploded.replace(":", "-") if ":" in address else address.replace(".", "-")
 
 

@@ -268,7 +268,7 @@ class FastPath:
         rotation = addresses.of_type(rtype)
         count = min(len(rotation), request.settings.max_answers) if rotation is not None else 0
         if rotation is None or not count:
-            return self._nodata(request, dependency)
+            return None if addresses.is_alias() else self._nodata(request, dependency)
         size = request.end + _TYPE_BYTES + count * _RECORD_BYTES[rtype] + len(request.template.opt)
         if size > request.template.bytes_max:
             return None  # needs TC, so leave it to the general path
@@ -318,8 +318,8 @@ class FastPath:
             return None
         rotation = view.ports[labels[1][1:]][labels[0][1:]]
         records = self._srv_records(request, rotation.select_by_priority(request.settings.max_answers))
-        # The response needs TC, or an instance has this port name twice. Leave it to the general path, which advances
-        # the round-robin order itself.
+        # The response needs TC, or an instance has an alias or has this port name twice. Leave it to the general path,
+        # which advances the round-robin order itself.
         if records is None:
             rotation.undo_select()
             return None
@@ -341,7 +341,7 @@ class FastPath:
         data, glue = [], []
         for instance in instances:
             numbers = list(instance.port_numbers(protocol, port))
-            if len(numbers) != 1:
+            if len(numbers) != 1 or instance.alias:
                 return None
             target = view.target(instance)
             owner = bytes((len(target),)) + target

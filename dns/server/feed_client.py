@@ -82,6 +82,7 @@ class FeedClient:
         self._clock = clock
         self._zone_factory = zone
         self._zone: Zone | None = None
+        self._format = 0  # of the zone being served
         self._sock: socket.socket | None = None
         self._connect_at = clock()
         self._leader_seen_at = clock()  # when the node was last known to have a leader
@@ -95,7 +96,7 @@ class FeedClient:
         self._splitter = frames.Splitter()
         self._bodies: deque[bytes] = deque()
         self._work: Iterator[None] | None = None
-        self._building: tuple[str, int, Zone] | None = None  # the full sync in progress: history, revision, zone
+        self._building: tuple[frames.Begin, Zone] | None = None  # the full sync in progress
         self._out = bytearray()
         self._ack_due = False
         self._events = 0
@@ -204,7 +205,8 @@ class FeedClient:
         self._sock = sock
         self._events = READ
         self._loop.add(sock.fileno(), READ, self._on_event)
-        self._send_frame(frames.Hello(self._index, os.getpid(), self.history, self.revision, self.bound))
+        state = (self.history, self.revision, self.bound)
+        self._send_frame(frames.Hello(self._index, os.getpid(), *state, format=frames.FORMAT, view_format=self._format))
 
     def _disconnect(self, reason: str) -> None:
         if self._sock is None:
@@ -299,12 +301,12 @@ class FeedClient:
             )
         zone = self._zone_factory(self._origin)
         zone.serial = frame.serial
-        self._building = (frame.history, frame.revision, zone)
+        self._building = (frame, zone)
 
     def _on_items(self, frame: frames.Items) -> Iterator[None]:
         if self._building is None:
             raise frames.FeedError("received Items outside a full sync")
-        zone = self._building[2]
+        zone = self._building[1]
         for service in frame.services:
             zone.put_service(service.spec)
             yield
@@ -313,9 +315,10 @@ class FeedClient:
             yield
 
     def _on_end(self, frame: frames.End) -> None:
-        if self._building is None or self._building[1] != frame.revision:
+        if self._building is None or self._building[0].revision != frame.revision:
             raise frames.FeedError("received End without a matching Begin")
-        self.history, self.revision, self._zone = self._building
+        begin, self._zone = self._building
+        self.history, self.revision, self._format = begin.history, begin.revision, begin.format
         self._zone.start_journal()
         self._building = None
         self._responder.install(self._zone)
@@ -328,6 +331,7 @@ class FeedClient:
         if self._zone is None or (frame.history, frame.revision) != (self.history, self.revision):
             raise frames.FeedError("received Resume for a state that the worker does not have")
         self._building = None  # discard any incomplete full sync
+        self._format = frame.format
         self._ack_due = True
 
     def _on_changes(self, frame: frames.Changes) -> Iterator[None]:
@@ -336,7 +340,10 @@ class FeedClient:
             raise frames.FeedError("received Changes before the full sync was complete")
         if frame.revision > self.revision:
             for change in frame.changes:
+                origin = zone.origin
                 _apply_change(zone, change)
+                if zone.origin is not origin:  # the Consul zone was switched on or off
+                    self._responder.install(zone)
                 yield
             zone.serial = frame.serial
             self.revision = frame.revision

@@ -13,6 +13,7 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
+from discovery.core import consul_names
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.zone import reverse
@@ -21,6 +22,7 @@ from discovery.dns.zone.reverse import AddressSet, Prefix, PtrNames
 from discovery.dns.zone.rotation import RoundRobin
 from discovery.dns.zone.service import ServiceType, ServiceView
 from discovery.dns.zone.settings import Settings
+from discovery.feed import consul_keys
 from discovery.model import Instance, Service
 
 _SOA_TIMES: Final = struct.Struct("!IIIII")
@@ -33,6 +35,8 @@ SPEC_VERSION: Final = b"1.1.0"  # Kubernetes DNS-Based Service Discovery, sectio
 ADDRESS_TYPES: Final = (codes.A, codes.AAAA)
 ADDRESS_SIZES: Final = {codes.A: 2 + 4, codes.AAAA: 2 + 16}  # RDATA with its length prefix
 HINFO_RFC8482: Final = rdata(b"\x07RFC8482\x00")
+CONSUL_SWITCH: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[consul_names.SETTINGS])
+"""The pseudo-service that exists while the cluster settings enable the Consul zone."""
 
 
 class Origin:
@@ -44,7 +48,8 @@ class Origin:
         server: the labels of the name server, relative to the apex.
 
     Attributes:
-        consul: the origin of the Consul zone, if one is configured.
+        consul: the origin of the Consul zone, if there is one. See :meth:`for_cluster`.
+        datacenter: the datacenter's label in the Consul zone.
         ancestors: all proper ancestors of the local zones, except the root.
     """
 
@@ -61,10 +66,23 @@ class Origin:
         self.reverse_zones = reverse.zones(settings.reverse_zones)
         self._reverse_lengths = sorted({len(labels) for labels in self.reverse_zones}, reverse=True)
         self.consul: Origin | None = None
+        self.datacenter = settings.datacenter.lower().encode()
+        self._without_consul = self
+        plain = replace(settings, consul_zone="", consul_auto=False)
         if settings.consul_zone:
-            self.consul = Origin(settings.consul_zone, replace(settings, consul_zone=""), name.CONSUL_NS_LABELS)
+            self.consul = Origin(settings.consul_zone, plain, name.CONSUL_NS_LABELS)
+        elif settings.consul_auto and _is_consul_zone_free(zone, settings.forward):
+            self.consul = Origin(consul_names.ZONE, plain, name.CONSUL_NS_LABELS)
+            self._without_consul = Origin(zone, plain)
         apexes = (self.labels, *self.reverse_zones, *((self.consul.labels,) if self.consul else ()))
         self.ancestors = frozenset(apex[start:] for apex in apexes for start in range(1, len(apex)))
+
+    def for_cluster(self, *, consul_zone: bool) -> Origin:
+        """Return the origin to use under the cluster setting ``consul_zone``. A configured zone ignores the setting.
+
+        Until the setting is known, the zone counts as enabled, so that its names are neither forwarded nor refused.
+        """
+        return self if consul_zone else self._without_consul
 
     def soa(self, serial: int) -> bytes:
         """Return the SOA RDATA. Its minimum field is the TTL of negative responses (RFC 2308 section 4)."""
@@ -79,7 +97,7 @@ class Origin:
 
     def new_view(self, namespace: str, service: str, network: str | None = None) -> ServiceView:
         """Return an empty view of a service, for clients on ``network``."""
-        return ServiceView(namespace, service, self.wire, network, index_tags=self.consul is not None)
+        return ServiceView(namespace, service, self.wire, network)
 
     def reverse_zone(self, labels: Labels) -> Labels | None:
         """Return the local reverse zone that contains the name, or ``None``."""
@@ -87,6 +105,12 @@ class Origin:
             if labels[-length:] in self.reverse_zones:
                 return labels[-length:]
         return None
+
+
+def _is_consul_zone_free(zone: str, forward: Iterable[str]) -> bool:
+    """Return whether neither the main zone nor a forward zone (``ZONE=ADDRESS``) is ``consul`` or a part of it."""
+    zones = [zone, *(entry.rpartition("=")[0] for entry in forward if not entry.startswith("/"))]
+    return all(text.lower().removesuffix(".").rpartition(".")[2] != consul_names.ZONE for text in zones)
 
 
 class Catalog(Protocol):
@@ -118,10 +142,14 @@ class Catalog(Protocol):
 
 
 class Zone:
-    """A DNS worker's catalog. Changes from the node are applied with the ``put_*`` and ``drop_*`` methods."""
+    """A DNS worker's catalog. Changes from the node are applied with the ``put_*`` and ``drop_*`` methods.
+
+    A change of the cluster settings can replace ``origin``. Cached responses are invalid after that.
+    """
 
     def __init__(self, origin: Origin) -> None:
-        self.origin = origin
+        self._configured = origin
+        self.origin = origin.for_cluster(consul_zone=False)
         self.serial = 0
         self._services: dict[tuple[str, str], ServiceView] = {}
         self._names: dict[bytes, dict[bytes, ServiceView]] = {}  # only services that exist in DNS
@@ -215,6 +243,8 @@ class Zone:
 
     def _reindex(self, view: ServiceView) -> None:
         """Update the indexes by name and by type. A view is indexed by name exactly while its name exists."""
+        if not view.namespace and (view.namespace, view.name) == CONSUL_SWITCH:
+            self.origin = self._configured.for_cluster(consul_zone=view.exists())
         if view.types_changed:
             self._reindex_types(view)
         if view.exists():

@@ -2,6 +2,8 @@
 
 An instance resolves under two labels: its hostname, which other instances may share, and its *unique label* (``i-`` and
 a hash of its ID). RDATA is stored in wire format with its length prefix (RDLENGTH and RDATA, RFC 1035 section 3.2.1).
+
+An instance whose address is a host name has no address records. That name is its *alias*.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from typing import Final
 
 from discovery.dns.protocol import codes, name
 from discovery.dns.zone.priority import PriorityRoundRobin
-from discovery.model import Instance, Port
+from discovery.model import Instance, Port, host_name
 
 _SRV: Final = struct.Struct("!HHHH")
 Dependency = int | bytes
@@ -51,12 +53,36 @@ _NO_RECORDS: Final[PriorityRoundRobin[bytes]] = PriorityRoundRobin()
 
 
 class Addresses:
-    """The A and AAAA records of one name."""
+    """The A and AAAA records of one name, and the aliases of its instances."""
 
-    __slots__ = ("v4", "v6")
+    __slots__ = ("aliases", "v4", "v6")
 
     def __init__(self) -> None:
-        self.v4 = self.v6 = _NO_RECORDS
+        self.v4 = self.v6 = self.aliases = _NO_RECORDS
+
+    def is_alias(self) -> bool:
+        """Return whether the name is a CNAME. It cannot also have addresses (RFC 1034 section 3.6.2), so those win."""
+        return self.aliases is not _NO_RECORDS and not self.v4 and not self.v6
+
+    def add_instance(self, instance: PublishedInstance) -> None:
+        """Add an instance's addresses or its alias."""
+        spec = instance.spec
+        for data in instance.addresses:
+            self.add(data, spec.dns_ttl, spec.priority)
+        if instance.alias:
+            if self.aliases is _NO_RECORDS:
+                self.aliases = PriorityRoundRobin()
+            self.aliases.add(instance.alias, spec.dns_ttl, spec.priority)
+
+    def remove_instance(self, instance: PublishedInstance) -> None:
+        """Remove what :meth:`add_instance` added."""
+        spec = instance.spec
+        for data in instance.addresses:
+            self.remove(data, spec.dns_ttl, spec.priority)
+        if instance.alias:
+            self.aliases.remove(instance.alias, spec.dns_ttl, spec.priority)
+            if not self.aliases:
+                self.aliases = _NO_RECORDS
 
     def add(self, data: bytes, ttl: int | None, priority: int = 0) -> None:
         """Add one occurrence of a record."""
@@ -104,9 +130,14 @@ def visible_addresses(network: str | None, spec: Instance) -> tuple[str, ...]:
 
 
 class PublishedInstance:
-    """An instance that appears in DNS, with its records pre-encoded. ``host`` is its hostname label."""
+    """An instance that appears in DNS, with its records pre-encoded.
 
-    __slots__ = ("addresses", "host", "ports", "spec", "unique_label")
+    Attributes:
+        host: its hostname label.
+        alias: its address as a wire name if that is a host name, else empty.
+    """
+
+    __slots__ = ("addresses", "alias", "host", "ports", "spec", "unique_label")
 
     def __init__(self, spec: Instance, previous: PublishedInstance | None = None, network: str | None = None) -> None:
         """Encode ``spec`` for clients on ``network``, or for all clients if that is ``None``.
@@ -115,6 +146,7 @@ class PublishedInstance:
         """
         self.spec = spec
         self.addresses: tuple[bytes, ...]
+        self.alias: bytes
         self.ports: tuple[tuple[bytes, bytes, int], ...]
         self.unique_label: bytes = previous.unique_label if previous is not None else name.unique_label(spec.id)
         self.host = name.hostname(spec).encode()
@@ -123,9 +155,11 @@ class PublishedInstance:
             and previous.spec.addresses == spec.addresses
             and previous.spec.networks == spec.networks
         ):
-            self.addresses = previous.addresses
+            self.addresses, self.alias = previous.addresses, previous.alias
+        elif (alias := host_name(spec)) is not None:
+            self.addresses, self.alias = (), name.to_wire(name.from_text(alias))
         else:
-            self.addresses = tuple(map(address_rdata, visible_addresses(network, spec)))
+            self.addresses, self.alias = tuple(map(address_rdata, visible_addresses(network, spec))), b""
         if previous is not None and previous.spec.ports == spec.ports:
             self.ports = previous.ports
         else:
@@ -182,20 +216,15 @@ class HostGroup:
         if instance.unique_label == self._label:
             self._owner = instance
             self.addresses = Addresses()
-        self._add_addresses(instance)
+        self.addresses.add_instance(instance)
 
     def remove(self, instance: PublishedInstance) -> None:
         """Remove an instance that had this label."""
         del self.instances[instance]
         if self._owner is None:
-            for data in instance.addresses:
-                self.addresses.remove(data, instance.spec.dns_ttl, instance.spec.priority)
+            self.addresses.remove_instance(instance)
         elif self._owner is instance:
             self._owner = None
             self.addresses = Addresses()
             for other in self.instances:
-                self._add_addresses(other)
-
-    def _add_addresses(self, instance: PublishedInstance) -> None:
-        for data in instance.addresses:
-            self.addresses.add(data, instance.spec.dns_ttl, instance.spec.priority)
+                self.addresses.add_instance(other)

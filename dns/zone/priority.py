@@ -79,6 +79,10 @@ class PriorityRoundRobin(RoundRobin[T]):
                 break
         return list(chosen)[:count_max]
 
+    def best(self) -> RoundRobin[T]:
+        """Return the set of the elements that have the best priority."""
+        return self._tiers[0][1] if self._tiers else self
+
     def undo_select(self) -> None:
         """Undo the rotation of the last selection."""
         if self._tiers and self._tiers_rotated:

@@ -15,6 +15,7 @@ T = TypeVar("T", bound=Hashable)
 LINEAR_SEARCH_MAX: Final = 8  # up to this size a list search is as fast as a dictionary and uses less memory
 SMALL_SET_MAX: Final = 8  # up to this size the response cache holds every rotation (discovery.dns.server.cache)
 _GOLDEN: Final = 0.6180339887  # multiples of the golden ratio spread evenly around a circle
+_GOLDEN_32: Final = round(_GOLDEN * 2**32)
 
 
 class TtlSet:
@@ -156,6 +157,15 @@ class RoundRobin(Generic[T]):
             return items[start:] + items[:start]
         end = start + count_max
         return items[start:end] + items[: max(0, end - size)]
+
+    def pick(self) -> T:
+        """Return one element. The set must not be empty, and must not be used with :meth:`select`.
+
+        The position advances by an irrational fraction of the set, so every Nth call is spread evenly too. In plain
+        rotation, a client that always sends an A and an AAAA query would get the same one of two elements forever.
+        """
+        self._start = (self._start + _GOLDEN_32) & 0xFFFFFFFF
+        return self._items[self._start * len(self._items) >> 32]
 
     def undo_select(self) -> None:
         """Undo the rotation of the last :meth:`select`, because its result was not used."""

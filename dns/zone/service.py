@@ -67,13 +67,8 @@ class ServiceView:
         "with_named_ports",
     )  # fmt: skip
 
-    def __init__(
-        self, namespace: str, service: str, zone: bytes, network: str | None = None, *, index_tags: bool = False
-    ) -> None:
-        """Create an empty view for clients on ``network``, or for all clients if that is ``None``.
-
-        ``index_tags`` enables lookups by tag, which the Consul zone needs.
-        """
+    def __init__(self, namespace: str, service: str, zone: bytes, network: str | None = None) -> None:
+        """Create an empty view for clients on ``network``, or for all clients if that is ``None``."""
         self._network = network
         self._text_names = (namespace, service)
         self.namespace = namespace.encode()
@@ -88,7 +83,7 @@ class ServiceView:
         self.with_named_ports: PriorityRoundRobin[PublishedInstance] = PriorityRoundRobin()
         self.ports: dict[bytes, dict[bytes, PriorityRoundRobin[PublishedInstance]]] = {}  # by protocol and port name
         self.hosts: dict[bytes, PublishedInstance | HostGroup] = {}
-        self.tag_index = TagIndex() if index_tags else None
+        self.tag_index: TagIndex | None = None  # see index()
         self.network_views: Mapping[str, ServiceView] = _NO_NETWORK_VIEWS
         self.types_changed = True  # whether ``types()`` may differ from ``indexed_types``
         self.indexed_types: frozenset[ServiceType] = frozenset()  # maintained by the zone
@@ -101,6 +96,12 @@ class ServiceView:
         else:
             keys = [(protocol, port) for protocol, names in self.ports.items() for port in names]
         return frozenset([key for key in keys if key[0] in DNSSD_PROTOCOLS])
+
+    def index(self) -> TagIndex:
+        """Return the index that the Consul zone uses. It is built on first use, so other services do not pay for it."""
+        if self.tag_index is None:
+            self.tag_index = TagIndex(self.published.values())
+        return self.tag_index
 
     def external_name(self) -> str | None:
         """Return the CNAME target of an external service, else ``None``."""
@@ -128,13 +129,15 @@ class ServiceView:
         """Call ``on_change`` with the parts of the service that a change of one instance affects.
 
         The first instance creates the service's name and the last one removes it, so those changes affect all parts.
+        So does any change next to an alias, because it can turn the name into a CNAME.
         """
         callback = self.on_change
         if callback is None:
             return
         old_parts, new_parts = (set() if instance is None else instance.dependencies() for instance in (old, new))
         affects_all = len(self.published) <= (old is not None) and (old is None or new is None)
-        callback(self, None if affects_all else frozenset(old_parts | new_parts))
+        has_alias = self.addresses.aliases or (new is not None and new.alias)
+        callback(self, None if affects_all or has_alias else frozenset(old_parts | new_parts))
 
     def configure(self, settings: Service | None) -> tuple[list[PublishedInstance], list[PublishedInstance]]:
         """Set or remove the settings. Return the instances that this unpublished and those that it published."""
@@ -180,7 +183,7 @@ class ServiceView:
             }
 
     def _build_network_view(self, network: str) -> ServiceView:
-        view = ServiceView(*self._text_names, b"", network, index_tags=self.tag_index is not None)
+        view = ServiceView(*self._text_names, b"", network)
         view.wire = self.wire
         view.configure(self.settings)
         for instance in self.published.values():
@@ -244,8 +247,7 @@ class ServiceView:
         return instance
 
     def _add(self, instance: PublishedInstance) -> None:
-        for data in instance.addresses:
-            self.addresses.add(data, instance.spec.dns_ttl, instance.spec.priority)
+        self.addresses.add_instance(instance)
         for host in instance.labels:
             self._index_host(host, instance)
         self._index_ports(instance)
@@ -253,8 +255,7 @@ class ServiceView:
             self.tag_index.add(instance)
 
     def _remove(self, instance: PublishedInstance) -> None:
-        for data in instance.addresses:
-            self.addresses.remove(data, instance.spec.dns_ttl, instance.spec.priority)
+        self.addresses.remove_instance(instance)
         for host in instance.labels:
             self._unindex_host(host, instance)
         self._unindex_ports(instance)
@@ -346,3 +347,10 @@ class ServiceView:
         entry = self.hosts[host]
         is_unshared = entry is instance or (isinstance(entry, HostGroup) and len(entry.instances) == 1)
         return host if is_unshared else unique
+
+    def target_name(self, instance: PublishedInstance) -> bytes:
+        """Return the wire name for an SRV or SVCB target. It is never one of the zone's CNAMEs (RFC 2782)."""
+        if instance.alias:
+            return instance.alias
+        label = self.target(instance)
+        return bytes((len(label),)) + label + self.wire

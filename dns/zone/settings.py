@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 
 from discovery import limits
+from discovery.core import consul_names
 
 REVERSE_ZONES: Final = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7")
 FORWARD_CLIENTS: Final = (
@@ -31,7 +32,9 @@ class Settings(msgspec.Struct, frozen=True):
         ns_addresses: this server's addresses, published for the zone's NS record.
         forward: upstreams for other zones, see :mod:`discovery.config.upstreams`. Empty disables forwarding.
         forward_clients: CIDR ranges that may use forwarding.
-        consul_zone: the name of the Consul zone. Empty disables it.
+        consul_zone: the name of the Consul zone, or empty if none is configured.
+        consul_auto: without ``consul_zone``, whether to serve ``consul`` while the cluster settings enable it.
+        datacenter: the datacenter's label in the Consul zone.
         tsig_keys: TSIG key files by key name. Any of these keys permits zone transfers.
         update_keys: names of the keys that permit dynamic updates.
         notify: secondaries that get NOTIFY, see :class:`discovery.dns.primary.notify.Notifier`.
@@ -54,6 +57,8 @@ class Settings(msgspec.Struct, frozen=True):
     forward: tuple[str, ...] = ()
     forward_clients: tuple[str, ...] = FORWARD_CLIENTS
     consul_zone: str = ""
+    consul_auto: bool = False
+    datacenter: str = consul_names.DATACENTER
     tsig_keys: dict[str, str] = {}
     notify: tuple[str, ...] = ()
     update_keys: tuple[str, ...] = ()

@@ -13,7 +13,7 @@ from typing import Any
 import dnslib
 import pytest
 
-from discovery.feed import frames
+from discovery.feed import consul_keys, frames
 from discovery.model import Service
 from harness.cluster.nodes import eventually
 from harness.fakes.dns_case import instance, instance_record, query_packet, service_record
@@ -299,6 +299,33 @@ def test_external_cname_is_followed(workers: Workers) -> None:
     assert data(response) == [f"{OUTSIDE}.", "cdn.example.net.", "192.0.2.9"]
     assert [str(record.rname) for record in response.rr][1:] == [f"{OUTSIDE}.", "cdn.example.net."]
     assert data(alias) == [f"{OUTSIDE}."]
+
+
+def test_instance_host_names_rotate_and_are_followed(workers: Workers) -> None:
+    with upstream(answering(RECORD)) as server:
+        worker, node = workers(server.address)
+        hosts = (OUTSIDE, "b.example.com", "c.example.com", WEB)
+        specs = [instance("db", f"db-{number}", host) for number, host in enumerate(hosts)]
+        node.change(2, *(frames.PutInstance(instance_record(spec)) for spec in specs))
+        answers = {tuple(data(query(worker, "db.default.svc.cluster.local"))) for _ in range(40)}
+    assert {answer[0] for answer in answers} == {f"{host}." for host in hosts}
+    assert {(f"{OUTSIDE}.", "192.0.2.7"), (f"{WEB}.", "10.0.0.7")} <= answers
+
+
+def test_automatic_consul_zone_is_forwarded_only_while_disabled(workers: Workers) -> None:
+    name = "web.service.consul"
+    switch = consul_keys.dns_instance("consul/settings", b'{"consul_zone":true}')
+    assert switch is not None
+    with upstream(answering(f"{name}. 9 IN A 192.0.2.1")) as server:
+        worker, node = workers(server.address, consul_auto=True, networks={"blue": ["127.0.0.0/8"]})
+        assert data(query(worker, name)) == ["192.0.2.1"]
+        node.change(2, frames.PutInstance(instance_record(switch)), serial=1)
+        for _ in range(3):  # fills the response cache
+            assert data(query(worker, name)) == ["10.0.0.7"]
+            assert rcode(query(worker, f"no.{name}")) == "NXDOMAIN"
+        node.change(3, frames.DropInstance(switch.namespace, switch.service, switch.id), serial=1)
+        assert data(query(worker, name)) == ["192.0.2.1"]
+        assert rcode(query(worker, f"no.{name}")) == "NOERROR"
 
 
 def test_forward_zones_and_special_use_names(workers: Workers) -> None:

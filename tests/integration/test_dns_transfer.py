@@ -35,6 +35,10 @@ ZONE = "cluster.local"
 WEB = f"web.default.svc.{ZONE}"
 
 
+def named(id: str, address: str) -> Instance:
+    return instance("db", id, address, ports={"https": 443}, hostname="shared" if id != "a" else None)
+
+
 def specs(count: int) -> list[Instance]:
     return [
         instance("web", f"web-{n}", f"10.0.{n >> 8}.{n & 255}", ports={"http": 80}, meta=(("v", "2"),))
@@ -113,7 +117,8 @@ def test_secondary_transfers_zone_and_follows_notify(
 ) -> None:
     require_tool(*{"NSD": ("nsd", "nsd"), "Knot": ("knotd", "knot")}[name])
     key = tmp_path / "key"
-    node.sync([instance_record(spec) for spec in specs(500)], serial=7)
+    initial = [*specs(500), named("a", "a.example"), named("b", "b.example"), named("c", "b.example")]
+    node.sync([instance_record(spec) for spec in initial], serial=7)
     peer = dns_peers.secondary(name, worker.port, KEY)
     with dns_peers.running(peer, tmp_path / name, "", require_zone) as server:
         assert server is not None
@@ -126,11 +131,13 @@ def test_secondary_transfers_zone_and_follows_notify(
         with DnsWorker(node.path, settings=settings, listener=worker.listener.dup()) as notifying:
             worker.stop()
             node.accept()
-            node.sync([instance_record(spec) for spec in specs(500)], serial=7)
+            node.sync([instance_record(spec) for spec in initial], serial=7)
             for number in range(2, 6):
+                alternating = named("a", "a.example" if number % 2 else "10.9.2.1")  # CNAME and A replace each other
                 moved = instance("web", "web-7", f"10.9.0.{number}", ports={"http": 80})
                 node.change(
                     number, PutInstance(instance_record(moved)), DropInstance("default", "web", f"web-{number}"),
+                    PutInstance(instance_record(alternating)),
                     PutInstance(instance_record(instance(f"api-{number}", "a", "10.9.1.1"))), serial=number + 6,
                 )  # fmt: skip
                 took_s = wait_until_served(server.port, f"10.9.0.{number}")

@@ -14,6 +14,7 @@ from discovery.dns.server import network_responder
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Origin, Zone
 from discovery.dns.zone.settings import Settings
+from discovery.feed import consul_keys
 from discovery.model import Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord
 
 ZONE = "cluster.local"
@@ -36,7 +37,8 @@ class Registry:
     specs: dict[tuple[str, str, str], Instance] = field(default_factory=dict)
     settings: dict[tuple[str, str], Service] = field(default_factory=dict)
     serial: int = 1
-    nodes: dict[str, str] = field(default_factory=dict)  # Consul catalog nodes: address by name
+    nodes: dict[str, str | dict[str, Any]] = field(default_factory=dict)  # Consul nodes: address or record by name
+    consul_zone: bool = False  # the cluster setting
     queries: dict[str, dict[str, Any]] = field(default_factory=dict)  # Consul prepared queries: definition by name
 
     def put(self, *specs: Instance | Service) -> Registry:
@@ -56,8 +58,8 @@ class Registry:
             result.put_service(service)
         for spec in self.specs.values():
             result.put_instance(spec)
-        for key, record in [item for prefix in consul_names.DNS_LOCATIONS for item in self.keys(prefix)]:
-            derived = consul_names.dns_instance(key, record.value)
+        for key, record in [item for prefix in consul_keys.DNS_LOCATIONS for item in self.keys(prefix)]:
+            derived = consul_keys.dns_instance(key, record.value)
             if derived is not None:
                 result.put_instance(derived)
         return result
@@ -80,12 +82,13 @@ class Registry:
         return sorted({key[1] for key in (*self.specs, *self.settings) if key[0] == namespace})
 
     def keys(self, prefix: str) -> Sequence[tuple[str, KeyRecord]]:
-        """Return the keys that hold the Consul nodes and prepared queries."""
+        """Return the keys that hold the Consul nodes, the prepared queries and the cluster settings."""
         values: dict[str, dict[str, Any]] = {
             **{
-                f"{consul_names.NODES}{name}": {"name": name, "address": address}
-                for name, address in self.nodes.items()
+                f"{consul_names.NODES}{name}": {"name": name, **({"address": node} if isinstance(node, str) else node)}
+                for name, node in self.nodes.items()
             },
+            consul_names.SETTINGS: {"consul_zone": self.consul_zone},
             **{
                 f"{consul_names.QUERIES}{name}": {"name": name, **definition}
                 for name, definition in self.queries.items()

@@ -92,7 +92,7 @@ class FeedNode:
     ) -> None:
         """Report a leader and send a full sync, then wait for the acknowledgment."""
         self.send(frames.State(leader=True, stale_ms=0))
-        for frame in frames.full_view(frames.Begin(history, revision, serial), instances, services):
+        for frame in frames.full_view(frames.Begin(history, revision, serial, frames.FORMAT), instances, services):
             self.send_bytes(frame)
         assert self.receive(frames.Ack).revision == revision
 

@@ -133,12 +133,11 @@ def test_changes_frame_is_none_for_key_changes():
     assert frames.changes_frame(Group(9, 4, 0, (Change("delete", "key", "", "", "a", None),))) is None
 
 
-def test_consul_nodes_are_sent_only_when_consul_names_are_served():
+def test_consul_keys_are_sent_as_pseudo_instances():
     def changes(name: str, value: bytes | None) -> list[object]:
         record = None if value is None else KeyRecord(value, 0, 1, 1, 1)
         group = Group(9, 4, 0, (Change("delete" if value is None else "put", "key", "", "", name, record),))
-        assert frames.changes_frame(group) is None
-        frame = frames.changes_frame(group, nodes=True)
+        frame = frames.changes_frame(group)
         return [] if frame is None else list(frames.decode_from_node(frame[4:]).changes)
 
     [put] = changes("consul/node/a", b'{"name":"A","address":"192.0.2.1","meta":{}}')
@@ -149,12 +148,16 @@ def test_consul_nodes_are_sent_only_when_consul_names_are_served():
         b"",
         b"[" * 5000,
         b'{"name":"a"}',
-        b'{"name":"a","address":"host"}',
         b'{"name":"","address":"::"}',
     ):
         assert changes("consul/node/a", value) == dropped
     assert changes("consul/query/1", b'{"name":5}') == [frames.DropInstance("", "query", "consul/query/1")]
-    assert changes("consul/kv/a", b"1") == []
+    [put] = changes("consul/settings", b'{"consul_ids":"agent","consul_zone":true}')
+    assert put.record.spec.service == "settings"
+    for value in (None, b"{}", b'{"consul_zone":1}'):
+        assert changes("consul/settings", value) == [frames.DropInstance("", "settings", "consul/settings")]
+    for key in ("consul/kv/a", "consul/alive//n1/serfHealth", "consul/check//n1/serfHealth", "consul/says/web/a/c"):
+        assert changes(key, b"{}") == [], "health checks must not reach the workers"
 
 
 def test_full_view_contains_each_record_once_in_small_frames():

@@ -13,8 +13,10 @@ from discovery.config import upstreams
 from discovery.config.upstreams import InvalidTarget, Target
 from discovery.dns.forward.handler import ForwardHandler
 from discovery.dns.protocol import codes
+from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
 from discovery.dns.transport.sockaddr import decode_sender
+from discovery.dns.zone.catalog import Origin
 from discovery.dns.zone.settings import Settings
 from harness.fakes.dns_case import Registry, query_packet, responder
 
@@ -127,6 +129,15 @@ def test_reload_preserves_upstream_health(tmp_path: Path) -> None:
     os.utime(file, ns=(1, 1))
     handler.reload()
     assert handler.forwarder.upstreams[0] is upstream
+
+
+def test_automatic_consul_zone_is_not_forwarded_before_first_sync() -> None:
+    settings = Settings(forward=("127.0.0.2",), consul_auto=True)
+    server = Responder(settings)
+    ForwardHandler(Loop(), server, Origin("cluster.local", settings), [("127.0.0.1", 53)], lambda: 0.0)
+    reply = server.handle_datagram(query_packet("web.service.consul", rd=True))
+    assert reply is not None
+    assert reply[3] & 0xF == codes.SERVFAIL
 
 
 def test_decode_sender() -> None:

@@ -32,7 +32,7 @@ def zone(suffix: str = "cluster.local") -> Zone:
 
 
 def policy(*zones: str, suffix: str = "cluster.local") -> ForwardPolicy:
-    return ForwardPolicy(zone(suffix).origin, Routes([name.from_text(item) for item in zones]), FORWARD_CLIENTS)
+    return ForwardPolicy(lambda: zone(suffix).origin, Routes([name.from_text(item) for item in zones]), FORWARD_CLIENTS)
 
 
 def target(rules: ForwardPolicy, text: str, rtype: int = codes.A, suffix: str = "cluster.local") -> str | None:

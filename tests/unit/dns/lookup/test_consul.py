@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import dnslib
 import pytest
 from hypothesis import given, settings
@@ -13,6 +15,8 @@ from discovery.dns.protocol.name import to_text
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.settings import Settings
+from discovery.dns.zone.tag_index import Criteria
+from discovery.feed.consul_keys import dns_instance
 from discovery.model import Instance, Port, Service
 from harness.fakes.dns_case import Case, Registry, check, content, instance, query_packet, responder
 
@@ -135,7 +139,7 @@ CASES = [
     Case("router.a.node.dc1.consul A", "router.a.node.dc1.consul. 5 IN A 192.0.2.1"),
     Case("six.node.consul AAAA", "six.node.consul. 5 IN AAAA fd00::1"),
     Case("six.node.consul A", **NODATA),
-    Case("named.node.consul A", **NXDOMAIN),
+    Case("named.node.consul A", "named.node.consul. 5 IN CNAME host.example."),
     Case("1.2.0.192.in-addr.arpa PTR", rcode="NXDOMAIN", authoritative=False),
     # prepared queries
     Case("best.query.consul A", "best.query.consul. 2 IN A 10.0.0.1"),
@@ -184,21 +188,199 @@ def test_resolver_matches_table(case: Case) -> None:
 def test_consul_zone_is_refused_unless_configured() -> None:
     server = responder(sample_registry(), Settings())
     check(server, Case("web.service.consul A", rcode="REFUSED", authoritative=False))
-    assert all(view.tag_index is None for view in server.catalog._services.values())  # type: ignore[union-attr]
+
+
+def test_only_services_queried_in_consul_zone_are_indexed() -> None:
+    server = responder(sample_registry(), SETTINGS)
+    for name in ("two.default.svc.cluster.local", "web.service.consul"):
+        server.handle_datagram(query_packet(name))
+    views = server.catalog._services.values()  # type: ignore[union-attr]
+    assert [view.name for view in views if view.tag_index is not None] == [b"web"]
+
+
+@pytest.mark.parametrize(
+    ("options", "zone", "setting", "served"),
+    [
+        (Settings(consul_auto=True), "cluster.local", True, True),
+        (Settings(consul_auto=True), "cluster.local", False, False),
+        (Settings(), "cluster.local", True, False),
+        (Settings(consul_zone="consul"), "cluster.local", False, True),
+        (Settings(consul_auto=True), "main.consul", True, False),
+        (Settings(consul_auto=True, forward=("Consul.=127.0.0.2",)), "cluster.local", True, False),
+        (Settings(consul_auto=True, forward=("dc2.consul=127.0.0.2",)), "cluster.local", True, False),
+        (Settings(consul_auto=True, forward=("127.0.0.2", "myconsul=127.0.0.2")), "cluster.local", True, True),
+    ],
+)
+def test_automatic_zone_follows_cluster_setting(options: Settings, zone: str, setting: bool, served: bool) -> None:
+    registry = sample_registry()
+    registry.consul_zone = setting
+    rcode = "NOERROR" if served else "REFUSED"
+    reply = responder(registry, options, zone).handle_datagram(query_packet("web.service.consul"))
+    assert dnslib.RCODE[content(reply)[0]] == rcode
+    assert Resolver(zone, options, lambda: registry, lambda: False).query("web.service.consul", "A")["rcode"] == rcode
+
+
+# Agents, in another datacenter
+
+AGENT_SETTINGS = Settings(consul_zone="consul", datacenter="eu-west")
+LONG_NODE = "n" * 64
+
+
+def agent_registry() -> Registry:
+    def on(node: str, service: str, address: str, **fields: Any) -> Instance:
+        return instance(service, node, address, ports={"": 80}, node=node, **{"inherits_address": True, **fields})
+
+    def template(service: str, **fields: Any) -> dict[str, Any]:
+        return {"service": service, "template": True, **fields}
+
+    return Registry(
+        serial=7,
+        nodes={
+            "n1": {"address": "10.9.1.1", "role": "node", "meta": {"rack": "a"}},
+            "n2": {"address": "10.9.0.2", "role": "node"},
+            "E1": {"address": "10.9.0.4", "role": "edge", "meta": {"rack": "b", "k": "v`=q", "rfc1035-x": "raw"}},
+            "dual": {"address": "10.9.0.5", "tagged_addresses": {"lan_ipv4": "10.9.9.9", "lan_ipv6": "FD00::5"}},
+            "far": {"address": "DB.example.com.", "meta": {"rack": "b"}},
+        },
+        queries={
+            "sure": {"service": "api", "only_passing": True},
+            "rack-b": {"service": "api", "node_meta": {"rack": "b"}},
+            "servers": {"service": "consul", "node_meta": {"rack": "a"}},
+            "ignoring": {"service": "api", "ignored": ["disk"]},
+            "id-1": {"name": "Named", "service": "own"},
+            "t-": template("${name.suffix}"),
+            "t-exact": {"service": "own"},
+            "t-rack-": template("api", node_meta={"rack": "${name.suffix}"}),
+            "Geo-": template(
+                "${match(1)}", regexp="^geo-([a-z]+)-?(.*)$", tags=["${match(2)}"], remove_empty_tags=True
+            ),
+            "strict-": template("api", tags=["${name.suffix}"]),
+            "broken-": template("${lower(name.full)}"),
+        },
+    ).put(
+        on("n1", "api", "10.9.1.1", tags=("v1",)),
+        on("E1", "api", "10.9.0.4", warning=True, weight=3),
+        on("n1", "own", "10.0.0.5", inherits_address=False),
+        on("far", "db", "db.example.com"),
+        on(LONG_NODE, "long", "10.0.0.6"),
+        instance(consul_names.label("_foo"), "a", "10.0.0.7", tags=("t",)),
+        instance("discovery", "n1", "10.9.0.1", namespace="system", ports={"raft": 8300}, hostname="n1"),
+        instance("discovery", "n2", "10.9.0.2", namespace="system", ports={"raft": 8300}, hostname="n2"),
+    )
+
+
+def records(question: str, *data: str, extra: str = "") -> Case:
+    """Build a case in the Consul zone. Each item of ``data`` is a type and its RDATA."""
+    name, rtype = question.split()
+    return Case(f"{name}.consul {rtype}", "\n".join(f"{name}.consul. 5 IN {item}" for item in data), extra=extra)
+
+
+AGENT_CASES = [
+    records(
+        "api.service.eu-west SRV",
+        "SRV 1 1 80 n1.node.eu-west.consul.",
+        "SRV 1 3 80 e1.node.eu-west.consul.",
+        extra="n1.node.eu-west.consul. 5 IN A 10.9.1.1\ne1.node.eu-west.consul. 5 IN A 10.9.0.4",
+    ),
+    records(
+        "own.service SRV",
+        "SRV 1 1 80 0a000005.addr.eu-west.consul.",
+        extra="0a000005.addr.eu-west.consul. 5 IN A 10.0.0.5",
+    ),
+    records(
+        "long.service SRV",
+        "SRV 1 1 80 0a000006.addr.eu-west.consul.",
+        extra="0a000006.addr.eu-west.consul. 5 IN A 10.0.0.6",
+    ),
+    records("db.service SRV", "SRV 1 1 80 db.example.com."),
+    records(
+        "consul.service SRV",
+        "SRV 1 1 8300 0a090001.addr.eu-west.consul.",
+        "SRV 1 1 8300 n2.node.eu-west.consul.",
+        extra="0a090001.addr.eu-west.consul. 5 IN A 10.9.0.1\nn2.node.eu-west.consul. 5 IN A 10.9.0.2",
+    ),
+    Case("api.service.dc1.consul A", **NXDOMAIN),
+    Case("eu-west.consul A", **NODATA),
+    # nodes
+    records("n1.node A", "A 10.9.1.1"),
+    records("e1.node.eu-west.dc A", "A 10.9.0.4"),
+    records("e1.node TXT", 'TXT "rack=b"', 'TXT "k=v``=q"', 'TXT "raw"'),
+    Case("n2.node.consul TXT", **NODATA),
+    records("dual.node A", "A 10.9.0.5"),
+    records("dual.node AAAA", "AAAA fd00::5"),
+    records("far.node AAAA", "CNAME db.example.com."),
+    records("far.node TXT", 'TXT "rack=b"'),
+    # a service whose name starts with an underscore
+    *(records(f"{name} A", "A 10.0.0.7") for name in ("_foo.service", "t._foo.service", "__foo._tcp.service")),
+    Case("_bar.service.consul A", **NODATA),
+    Case("_foo.consul A", **NODATA),
+    # prepared queries
+    records("sure.query A", "A 10.9.1.1"),
+    records("rack-b.query A", "A 10.9.0.4"),
+    records("servers.query A", "A 10.9.0.1"),
+    *(records(f"{name}.query A", "A 10.0.0.5") for name in ("named", "id-1", "t-own", "t-exact", "geo-own")),
+    records("t-db.query A", "CNAME db.example.com."),
+    records("t-rack-a.query A", "A 10.9.1.1"),
+    records("geo-api.query A", "A 10.9.1.1", "A 10.9.0.4"),
+    records("geo-api-v1.query A", "A 10.9.1.1"),
+    *(
+        Case(f"{name}.query.consul A", **NXDOMAIN)
+        for name in ("t-", "t-none", "t-rack-c", "geo-api-v2", "geo-1", "strict-", "other")
+    ),
+    *(Case(f"{name}.query.consul A", rcode="REFUSED", authoritative=False) for name in ("ignoring", "broken-x")),
+]
+
+
+@pytest.mark.parametrize("case", AGENT_CASES, ids=lambda case: case.question)
+def test_agent_names_match_table(case: Case) -> None:
+    check(responder(agent_registry(), AGENT_SETTINGS), case)
+    result = Resolver("cluster.local", AGENT_SETTINGS, agent_registry, lambda: False).query(*case.question.split())
+    assert (result["rcode"], len(result["answers"])) == (case.rcode, len(case.answer.splitlines()))
+
+
+def test_long_node_metadata_is_split_into_strings() -> None:
+    server = responder(Registry(nodes={"a": {"address": "10.0.0.1", "meta": {"k": "v" * 512}}}), SETTINGS)
+    [record] = dnslib.DNSRecord.parse(server.handle_message(query_packet("a.node.consul", "TXT"))).rr
+    assert b"".join(record.rdata.data) == b"k=" + b"v" * 512
+
+
+def test_made_up_template_names_do_not_scan_service(monkeypatch: pytest.MonkeyPatch) -> None:
+    registry = agent_registry()
+    registry.queries["m-"] = {"service": "api", "template": True, "service_meta": {"v": "${name.suffix}"}}
+    registry.queries["not-"] = {"service": "api", "template": True, "tags": ["!${name.suffix}"]}
+    server = responder(registry, AGENT_SETTINGS)
+    scanned, match = [], Criteria.match
+    monkeypatch.setattr(Criteria, "match", lambda self, instance: scanned.append(instance) or match(self, instance))
+    for number in range(100):
+        for prefix in ("m-", "not-", "strict-", "t-rack-"):
+            server.handle_datagram(query_packet(f"{prefix}x{number}.query.consul"))
+    assert len(scanned) == 4, "two instances, once without criteria and once for an empty set of nodes"
+    assert not server.errors
 
 
 # Cached responses compared with new ones
 
 tagged = st.builds(
-    lambda number, address, tags, status, port: Instance(
-        "default", "web", f"w{number}", (address,), (Port(None, port),), tags=tags, status=status
+    lambda number, address, tags, status, port, node, warning: Instance(
+        "default",
+        "web",
+        f"w{number}",
+        (address,),
+        (Port(None, port),),
+        tags=tags,
+        status=status,
+        node=node,
+        warning=warning,
     ),
     st.integers(0, 12),
     st.sampled_from([*(f"10.0.0.{n}" for n in range(1, 12)), "fd00::1"]),
     st.sampled_from([(), ("v1",), ("V1", "v2"), ("a.b",), ("v1", "v1")]),
     st.sampled_from(["ready", "ready", "ready", "maintenance"]),
     st.sampled_from([80, 81]),
+    st.sampled_from(["", "a", "b"]),
+    st.booleans(),
 )
+node_racks = st.tuples(st.sampled_from("ab"), st.sampled_from("xy"))
 NAMES = [
     "web.service",
     "WEB.service.dc1",
@@ -208,15 +390,27 @@ NAMES = [
     "_web._tcp",
     "no.web.service",
     "q.query",
+    "sure.query",
+    "rack-x.query",
+    "a.node",
 ]
-QUESTIONS = [query_packet(f"{name}.consul", rtype, edns=4096) for name in NAMES for rtype in ("A", "AAAA", "SRV")]
+QUESTIONS = [
+    query_packet(f"{name}.consul", rtype, edns=4096) for name in NAMES for rtype in ("A", "AAAA", "SRV", "TXT")
+]
 
 
 @settings(max_examples=60, deadline=None)
-@given(st.lists(st.one_of(tagged, st.integers(0, 12), st.sampled_from(QUESTIONS)), min_size=6, max_size=30))
+@given(st.lists(st.one_of(tagged, node_racks, st.integers(0, 12), st.sampled_from(QUESTIONS)), min_size=6, max_size=30))
 def test_cached_responses_follow_changes(steps: list[object]) -> None:
     """Interleave changes and queries, and compare each response with one from a new responder."""
-    registry = Registry(queries={"q": {"service": "web", "tags": ["v1", "!v2"]}})
+    registry = Registry(
+        nodes={"n1": {"address": "10.9.0.1", "role": "node"}},
+        queries={
+            "q": {"service": "web", "tags": ["v1", "!v2"]},
+            "sure": {"service": "web", "only_passing": True},
+            "rack-": {"service": "web", "template": True, "node_meta": {"rack": "${name.suffix}"}},
+        },
+    )
     zone = registry.zone(SETTINGS)
     server = Responder(SETTINGS)
     server.install(zone)
@@ -236,6 +430,10 @@ def _change(registry: Registry, zone: Zone, step: object) -> None:
     if isinstance(step, Instance):
         registry.put(step)
         zone.put_instance(step)
+    elif isinstance(step, tuple):
+        registry.nodes[step[0]] = {"address": "10.9.0.2", "meta": {"rack": step[1]}}
+        [(key, record)] = registry.keys(consul_names.NODES + step[0])
+        zone.put_instance(dns_instance(key, record.value))
     else:
         registry.specs.pop(("default", "web", f"w{step}"), None)
         zone.drop_instance("default", "web", f"w{step}")

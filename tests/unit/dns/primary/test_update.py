@@ -89,6 +89,26 @@ def test_deleting_last_address_deregisters() -> None:
     )
 
 
+def test_instance_with_host_name_cannot_be_updated() -> None:
+    named = instance("web", "web-0", "db.example.com")
+    adding, deleting, beside = message(), message(), message()
+    adding.add(HOST, 60, "A", "10.0.0.7")
+    deleting.delete(HOST)
+    assert rejection(adding, named) == rejection(deleting, named) == codes.REFUSED
+    beside.present(WEB)
+    beside.replace(WEB, 5, "A", "10.0.0.8")
+    assert planned_instance(beside, named).addresses == ("10.0.0.8",)
+
+
+def test_address_prerequisite_does_not_depend_on_instance_with_host_name() -> None:
+    registry = Registry().put(instance("db", "a", "db.example.com"), instance("db", "b", "10.0.0.2"))
+    request = message()
+    request.present("db.default.svc", "A")
+    request.add(HOST, 60, "A", "10.0.0.7")
+    parsed = update.read(request.to_wire(), ORIGIN.labels)
+    assert update.dependencies(parsed, ORIGIN, registry) == (("default", "db", "b"),)
+
+
 def test_replace_is_one_command() -> None:
     existing = instance("web", "web-0", "10.0.0.7", ports={"http": 80, "admin": 81})
     request = message()

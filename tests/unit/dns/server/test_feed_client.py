@@ -104,6 +104,20 @@ def test_hello_full_sync_and_changes(rig: Rig) -> None:
     assert rig.addresses() == {"10.0.0.2"}
 
 
+def test_hello_reports_format_of_last_sync_or_resume(rig: Rig) -> None:
+    assert rig.connect().format == frames.FORMAT
+    steps: list[tuple[list[frames.FromNode], int]] = [
+        ([frames.Begin("h", 1, 1, frames.FORMAT), frames.End(1)], frames.FORMAT),
+        ([frames.Resume("h", 1)], 0),
+    ]
+    for sent, expected in steps:
+        rig.send(*sent)
+        rig.node.hang_up()
+        rig.pump()
+        rig.clock.now += 1
+        assert rig.connect().view_format == expected
+
+
 def test_service_settings_are_put_and_dropped(rig: Rig) -> None:
     rig.connect()
     rig.sync()

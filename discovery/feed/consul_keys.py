@@ -1,0 +1,127 @@
+"""The Consul keys that DNS workers need, and their form in the feed. No I/O.
+
+Nodes, prepared queries and the cluster settings are keys in the store. Workers receive each as a *pseudo-instance*: an
+instance in the namespace ``""``, whose ID is the key.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from discovery import model
+from discovery.core import validation
+from discovery.core.agents import read_settings
+from discovery.core.consul_names import NODES, QUERIES, SETTINGS, ZONE
+
+DNS_LOCATIONS: Final = {NODES: ("", "node"), QUERIES: ("", "query"), SETTINGS: ("", "settings")}
+"""The namespace and service under which DNS workers store the keys of each prefix, as pseudo-instances.
+
+No DNS name has an empty label, so these cannot be resolved as ordinary services.
+"""
+AGENT_TAG: Final = "agent"
+"""The tag of a node's pseudo-instance if the node is an agent."""
+TEMPLATE_MARK: Final = "T:"
+"""Precedes a template's prefix in its hostname. Names are looked up in lower case, so no query name equals it."""
+_FAMILY_ADDRESSES: Final = ("lan_ipv4", "lan_ipv6")
+
+
+class _Node(msgspec.Struct):
+    """The fields of a stored node that DNS uses."""
+
+    name: str
+    address: str
+    tagged_addresses: dict[str, str] = {}
+    meta: dict[str, str] = {}
+    role: str = ""
+
+
+class _Query(msgspec.Struct):
+    """The fields of a stored prepared query that DNS uses."""
+
+    name: str
+    service: str
+    only_passing: bool = False
+    tags: tuple[str, ...] = ()
+    node_meta: dict[str, str] = {}
+    service_meta: dict[str, str] = {}
+    ignored: tuple[str, ...] = ()
+    ttl_ms: int = 0
+    template: bool = False
+    regexp: str = ""
+    remove_empty_tags: bool = False
+
+
+def dns_location(key: str) -> tuple[str, str] | None:
+    """Return the namespace and service under which DNS workers store a key, or ``None`` if they do not need it."""
+    if not key.startswith((NODES, QUERIES, SETTINGS)):
+        return None
+    return next(names for prefix, names in DNS_LOCATIONS.items() if key.startswith(prefix))
+
+
+def dns_instance(key: str, value: bytes) -> model.Instance | None:
+    """Convert a key of :data:`DNS_LOCATIONS` to a pseudo-instance; ``None`` if it is invalid or has no effect."""
+    try:
+        if key.startswith(SETTINGS):
+            return _zone_switch(key, value)
+        return _node(key, value) if key.startswith(NODES) else _query(key, value)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return None
+
+
+def _zone_switch(key: str, value: bytes) -> model.Instance | None:
+    """Convert the cluster settings to an instance that exists while they enable the Consul zone."""
+    is_enabled = key == SETTINGS and read_settings(value).consul_zone
+    return model.Instance(*DNS_LOCATIONS[SETTINGS], key, (), hostname=ZONE) if is_enabled else None
+
+
+def _node(key: str, value: bytes) -> model.Instance | None:
+    """Convert a node. One with an IP address also gets its tagged LAN address of the other family."""
+    node = msgspec.json.decode(value, type=_Node)
+    if not node.name:
+        return None
+    addresses = _valid_host(node.address)
+    if addresses and not model.is_host_name(addresses[0]):
+        tagged = (host for tag in _FAMILY_ADDRESSES for host in _valid_host(node.tagged_addresses.get(tag, "")))
+        others = [host for host in tagged if not model.is_host_name(host) and (":" in host) != (":" in addresses[0])]
+        addresses += tuple(others[:1])
+    return model.Instance(
+        *DNS_LOCATIONS[NODES],
+        key,
+        addresses,
+        hostname=node.name.lower(),
+        tags=(AGENT_TAG,) if node.role else (),
+        meta=tuple(sorted(node.meta.items())),
+    )
+
+
+def _valid_host(text: str) -> tuple[str, ...]:
+    """Return an IP address or host name in canonical form, or nothing if ``text`` is neither."""
+    host = validation.canonical_host(text)
+    return (host,) if validation.host_rule(host) is None else ()
+
+
+def _query(key: str, value: bytes) -> model.Instance:
+    """Convert a query. Its ``meta`` starts with the pair ``service``, followed by criteria and template options.
+
+    The criteria are ``tag`` (negated if it starts with ``!``), ``meta`` and ``node_meta`` (both ``KEY=VALUE``), and
+    ``passing``. ``refused`` marks a query that DNS cannot evaluate. The options are ``regexp`` and
+    ``remove_empty_tags``.
+    """
+    query = msgspec.json.decode(value, type=_Query)
+    criteria = [("service", query.service), *(("tag", tag.lower()) for tag in query.tags)]
+    criteria += [("meta", f"{name}={expected}") for name, expected in query.service_meta.items()]
+    criteria += [("node_meta", f"{name}={expected}") for name, expected in query.node_meta.items()]
+    if query.only_passing:
+        criteria.append(("passing", ""))
+    if query.ignored:  # workers do not know the individual checks of an instance
+        criteria.append(("refused", ""))
+    name = query.name.lower() or key.removeprefix(QUERIES)
+    if query.template:
+        name = TEMPLATE_MARK + query.name.lower()
+        criteria.append(("regexp", query.regexp))
+        if query.remove_empty_tags:
+            criteria.append(("remove_empty_tags", ""))
+    ttl = max(1, query.ttl_ms // 1000) if query.ttl_ms > 0 else None
+    return model.Instance(*DNS_LOCATIONS[QUERIES], key, (), hostname=name, dns_ttl=ttl, meta=tuple(criteria))

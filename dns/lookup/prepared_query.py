@@ -1,0 +1,61 @@
+"""Turns a Consul prepared query into a service name and criteria for its instances. No I/O.
+
+A query is stored as a pseudo-instance. :mod:`discovery.feed.consul_keys` defines the pairs in its ``meta``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from discovery.core import consul_names
+from discovery.core.regexp import Regexp, RegexpError
+from discovery.dns.zone.service import ServiceView
+from discovery.dns.zone.tag_index import PASSING, Criteria
+from discovery.feed import consul_keys
+from discovery.model import Instance
+
+_Pairs = Sequence[tuple[str, str]]
+_KINDS: Final = frozenset({"tag", "meta", "node_meta", "passing"})
+_OPTIONS: Final = frozenset({"regexp", "remove_empty_tags"})
+
+
+def evaluate(query: Instance, name: str, nodes: ServiceView | None) -> tuple[str, Criteria] | None:
+    """Return the service and the criteria of a query, or ``None`` if the worker lacks the data to apply them.
+
+    Args:
+        name: the name that the client used, for a template.
+        nodes: the Consul nodes.
+    """
+    try:
+        (_, service), *pairs = _render(query, name)
+    except (consul_names.TemplateError, RegexpError):
+        return None
+    if any(kind not in _KINDS for kind, _ in pairs):
+        return None
+    node_meta = frozenset(("meta", text) for kind, text in pairs if kind == "node_meta")
+    on_nodes = None
+    if node_meta or PASSING in pairs:
+        # Instances have their node and warning only from feature level 8 on, which is when agents register.
+        if nodes is None or nodes.index().with_tag(consul_keys.AGENT_TAG.encode()) is None:
+            return None
+        if node_meta:
+            group = nodes.index().matching(Criteria(node_meta))
+            on_nodes = frozenset() if group is None else group.hostnames()
+    negated = {(kind, text) for kind, text in pairs if kind == "tag" and text.startswith("!")}
+    required = frozenset(pair for pair in pairs if pair[0] != "node_meta") - negated
+    return service, Criteria(required, frozenset((kind, text[1:]) for kind, text in negated), on_nodes)
+
+
+def _render(query: Instance, name: str) -> _Pairs:
+    """Return the pairs of a query, with the placeholders of a template expanded."""
+    hostname = query.hostname or ""
+    if not hostname.startswith(consul_keys.TEMPLATE_MARK):
+        return query.meta
+    options = {kind: text for kind, text in query.meta if kind in _OPTIONS}
+    groups = Regexp(options["regexp"]).groups(name) if options.get("regexp") else ()
+    prefix = hostname.removeprefix(consul_keys.TEMPLATE_MARK)
+    render = partial(consul_names.render_template, name=name, prefix=prefix, groups=groups)
+    pairs = [(kind, render(text)) for kind, text in query.meta if kind not in _OPTIONS]
+    return [pair for pair in pairs if pair != ("tag", "")] if "remove_empty_tags" in options else pairs

@@ -1,0 +1,71 @@
+"""The feed between a node and a worker of different versions."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from discovery.command import Meta, StartHistory, encode
+from discovery.feed import consul_keys, frames
+from discovery.feed.server import FeedHub
+from discovery.model import Change, Check, Checks, Group, Instance
+from discovery.store import Store
+from harness.fakes.dns_case import instance, instance_record
+
+NAMED = instance("db", "a", "db.example.com")
+CHECKED = instance("web", "a", "10.0.0.1", checks=Checks("n1", (Check("https", 0, 443, "/"),)))
+
+
+def sent(spec: Instance, format: int) -> frames.ViewChange:
+    change = Change("put", "instance", spec.namespace, spec.service, spec.id, instance_record(spec))
+    [result] = frames.decode_from_node(frames.changes_frame(Group(1, 1, 0, (change,)), format)[4:]).changes
+    return result
+
+
+def test_format_0_gets_no_host_names_or_checks() -> None:
+    assert sent(NAMED, frames.FORMAT).record.spec == NAMED
+    assert sent(NAMED, 0) == frames.DropInstance("default", "db", "a")
+    assert sent(CHECKED, 0).record.spec.checks is None
+    view = frames.full_view(frames.Begin("h", 1, 1), [instance_record(NAMED), instance_record(CHECKED)], [])
+    assert frames.decode_from_node(list(view)[1][4:]).instances == (sent(CHECKED, 0).record,)
+
+
+@pytest.mark.parametrize(
+    ("fields", "refused"),
+    [(b'"only_passing":true', True), (b'"node_meta":{"a":"b"}', True), (b'"tags":["v1"]', False)],
+)
+def test_format_0_refuses_queries_with_criteria_that_it_lacks(fields: bytes, refused: bool) -> None:
+    query = consul_keys.dns_instance("consul/query/1", b'{"name":"q","service":"web",%b}' % fields)
+    assert (("refused", "") in sent(query, 0).record.spec.meta) is refused
+    assert ("refused", "") not in sent(query, frames.FORMAT).record.spec.meta
+
+
+@pytest.mark.parametrize(
+    ("format", "view_format", "first"),
+    [(0, 0, frames.Resume), (1, 1, frames.Resume), (1, 0, frames.Begin), (2, 2, frames.Begin), (2, 1, frames.Resume)],
+)
+async def test_only_view_of_same_format_is_resumed(format: int, view_format: int, first: type, tmp_path: Path) -> None:
+    store, hub = Store(), FeedHub(lambda pid: None)
+    store.apply(encode(StartHistory("h")), Meta(1, 1, 1_000))
+    hub.set_store(store)
+    await hub.start(str(tmp_path / "feed"))
+    reader, writer = await asyncio.open_unix_connection(tmp_path / "feed")
+
+    async def receive() -> frames.FromNode:
+        return frames.decode_from_node(await reader.readexactly(int.from_bytes(await reader.readexactly(4))))
+
+    writer.write(frames.encode(frames.Hello(0, 0, "h", store.revision, format=format, view_format=view_format)))
+    frame = await receive()
+    while isinstance(frame, frames.State):
+        frame = await receive()
+    assert (type(frame), frame.format) == (first, min(format, frames.FORMAT))
+    hub.publish(
+        Group(store.revision + 1, 1, 0, (Change("put", "instance", "default", "db", "a", instance_record(NAMED)),))
+    )
+    while not isinstance(frame, frames.Changes):
+        frame = await receive()
+    assert isinstance(frame.changes[0], frames.PutInstance if format else frames.DropInstance)
+    writer.close()
+    await hub.stop()
