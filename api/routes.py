@@ -6,6 +6,8 @@ from typing import Final
 
 from discovery import limits
 from discovery.api import pages
+from discovery.api.agents import routes as agents
+from discovery.api.edge import renewals
 from discovery.api.handlers import (
     envoy,
     feed,
@@ -253,7 +255,7 @@ _API_ROUTES: Final = (
                 kv.put,
                 "write",
                 kv.PUT_QUERY,
-                limits.VALUE_BYTES_MAX,
+                kv.BODY_BYTES_MAX,
                 responses={200: responses.Revision},
                 permission="register",
             ),
@@ -442,6 +444,8 @@ _API_ROUTES: Final = (
             )
         },
     ),
+    *agents.ROUTES,
+    *renewals.ROUTES,
     *feed.ROUTES,
     *tokens.ROUTES,
     *operator.HEALTH,

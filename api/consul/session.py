@@ -1,9 +1,13 @@
-"""Handlers for ``/v1/session``: the sessions that hold locks on keys."""
+"""Handlers for ``/v1/session``: the sessions that hold locks on keys.
+
+A session ends when one of its *watched* keys is removed or becomes a critical check. An agent's node record is never
+watched, so only ``serfHealth`` ties a session to the life of a host.
+"""
 
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -11,25 +15,27 @@ import msgspec
 from aiohttp import web
 
 from discovery import limits
+from discovery.api.consul.agent_scope import AgentScope
+from discovery.api.consul.backend import agent_membership
 from discovery.api.consul.backend.catalog_reader import CatalogReader
 from discovery.api.consul.backend.key_commit import commit_keys
 from discovery.api.consul.backend.plan import Plan
 from discovery.api.consul.backend.session_invalidation import SessionInvalidator
 from discovery.api.consul.backend.txn_executor import ATTEMPTS_MAX
 from discovery.api.consul.kv import wait_consistent
-from discovery.api.consul.protocol import names
+from discovery.api.consul.protocol import known_fields, names
 from discovery.api.consul.protocol.records import LOCK_DELAY_MS_MAX, SessionRecord, encode, session_at
 from discovery.api.consul.protocol.request import ConsulRequest, duration_ms, fold, reject, string_field
 from discovery.api.request.context import new_lease_id
 from discovery.command import Command
 from discovery.core import feature_levels
+from discovery.core.agents import LIVENESS_CHECK
 from discovery.errors import DiskFull, NotFound, Overloaded
 from discovery.model import KeyRecord
 from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.store import Store
 
-SERF: Final = "serfHealth"
 LOCK_DELAY_MS_DEFAULT: Final = 15_000
 TTL_MS_MAX: Final = limits.LEASE_TTL_MS_MAX
 TTL_MULTIPLIER: Final = 2  # as in Consul; Patroni relies on it and requests half the time it needs
@@ -63,12 +69,12 @@ def _session_json(session: SessionRecord) -> dict[str, Any]:
 
 async def create(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/session/create``. The body may be empty."""
-    request.check_datacenter()
-    fields = await request.body()
-    ttl_ms, session = _parse_ttl_ms(fields), _parse_session(fields)
+    fields = await request.body(known=known_fields.SESSION)
+    ttl_ms, parsed = _parse_ttl_ms(fields), _parse_session(fields)
     await request.call.registry.barrier()  # the node and the checks may just have been registered elsewhere
     for _ in range(ATTEMPTS_MAX):
-        watched = tuple(_watched_keys(CatalogReader.for_request(request), session))
+        session = parsed if parsed.node else _on_callers_node(request, parsed)
+        watched = tuple(_watched_keys(request, session, is_node_named=bool(parsed.node)))
         plan = Plan(request.call.store)
         for key in watched:
             plan.key(key)
@@ -76,6 +82,15 @@ async def create(request: ConsulRequest) -> web.Response:
         if await _put(request, plan, session.id, value, _lifetime_ms(request, ttl_ms)):
             return request.respond_json({"ID": session.id})
     reject("Cannot create the session because its checks keep changing; try again", 500)
+
+
+def _on_callers_node(request: ConsulRequest, session: SessionRecord) -> SessionRecord:
+    """Place a session that names no node. A remote client outlives the agent that it happened to call."""
+    if not request.call.agent_scoped:
+        return msgspec.structs.replace(session, node=names.CLUSTER_NODE)
+    caller = request.call.caller
+    checks = tuple(id for id in session.node_checks if caller.is_local or id != LIVENESS_CHECK)
+    return msgspec.structs.replace(session, node=caller.agent, node_checks=checks)
 
 
 def _lifetime_ms(request: ConsulRequest, ttl_ms: int) -> int:
@@ -104,10 +119,10 @@ def _parse_session(fields: Mapping[str, Any]) -> SessionRecord:
     if behavior not in ("release", "delete"):
         reject(f"Invalid Behavior setting {behavior[:40]!r}: must be release or delete")
     present = [name for name in ("Checks", "NodeChecks") if fields.get(fold(name)) is not None]
-    checks = [id for name in present for id in _check_ids(fields, name)] if present else [SERF]
+    checks = [id for name in present for id in _check_ids(fields, name)] if present else [LIVENESS_CHECK]
     return SessionRecord(
         id=str(uuid.uuid4()),
-        node=_check_name("Node", string_field(fields, "Node")) or names.CLUSTER_NODE,
+        node=_check_name("Node", string_field(fields, "Node")),
         name=_check_name("Name", string_field(fields, "Name")),
         lock_delay_ms=_parse_lock_delay_ms(fields.get("lockdelay")),
         behavior="delete" if behavior == "delete" else "release",
@@ -156,29 +171,43 @@ def _parse_lock_delay_ms(value: object) -> int:
     return min(LOCK_DELAY_MS_MAX, duration_ms("LockDelay", value))
 
 
-def _watched_keys(reader: CatalogReader, session: SessionRecord) -> Sequence[str]:
-    """Return the keys of the node and the checks that the session depends on.
+def _watched_keys(request: ConsulRequest, session: SessionRecord, *, is_node_named: bool) -> Iterator[str]:
+    """Yield the keys of the node and the checks that the session depends on.
 
     Raises:
         ConsulError: if one of them is missing or critical.
     """
-    node = reader.node(session.node)
-    if node is None:
-        reject("Missing node registration", 500)
-    cluster_nodes = {names.CLUSTER_NODE, *(server.name for server in reader.servers())}
-    keys = [] if session.node in cluster_nodes else [names.key(names.NODES, session.node)]
-    if reader.serf_check(node).status == "critical" and SERF in session.node_checks:
-        reject(f"Check '{SERF}' is in critical state", 500)
+    reader = CatalogReader.for_request(request)
+    yield from _node_keys(request, reader, session)
     for id in (*session.node_checks, *session.service_checks):
-        if id == SERF and id in session.node_checks:
+        if id == LIVENESS_CHECK and id in session.node_checks:
             continue
-        located = reader.check(session.node, id)
+        node = session.node if is_node_named else AgentScope.of(request).find_check(Plan(request.call.store), id)
+        located = reader.check(node, id)
         if located is None:
             reject(f"Missing check '{id}' registration", 500)
         if located[1].status == "critical":
             reject(f"Check '{id}' is in critical state", 500)
-        keys.append(located[0])
-    return keys
+        yield located[0]
+
+
+def _node_keys(request: ConsulRequest, reader: CatalogReader, session: SessionRecord) -> Iterator[str]:
+    """Yield the key of a catalog node, or that of an agent's liveness check if the session lists it."""
+    agent = agent_membership.find(request.call.store, session.node)
+    node = agent or reader.node(session.node)
+    if node is None:
+        reject("Missing node registration", 500)
+    if LIVENESS_CHECK in session.node_checks:
+        check = reader.liveness(node)
+        if check is not None and check.status == "critical":
+            reject(f"Check '{LIVENESS_CHECK}' is in critical state", 500)
+        if agent is not None:
+            yield agent_membership.check_key(agent.name)
+        elif node.left:
+            reject(f"Missing check '{LIVENESS_CHECK}' registration", 500)
+    cluster_nodes = {names.CLUSTER_NODE, *(server.name for server in reader.servers())}
+    if agent is None and not node.left and node.name not in cluster_nodes:
+        yield names.key(names.NODES, node.name)
 
 
 # Renew, destroy and read
@@ -190,7 +219,6 @@ def _id_in_path(request: ConsulRequest) -> str:
 
 async def renew(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/session/renew/{id}``: restart the TTL and return the session in a one-element list."""
-    request.check_datacenter()
     key = names.key(names.SESSIONS, _id_in_path(request))
     for attempt in range(ATTEMPTS_MAX):
         record = request.call.store.key(key)
@@ -223,7 +251,6 @@ async def _renew_lease(request: ConsulRequest, session: SessionRecord, record: K
 
 async def destroy(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/session/destroy/{id}``. Its locks are released, and their delays start, before the response."""
-    request.check_datacenter()
     registry, id = request.call.registry, _id_in_path(request)
     await registry.barrier()
     invalidator = SessionInvalidator(lambda: registry.store, partial(_write, request), lambda: registry.status().level)

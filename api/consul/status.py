@@ -1,7 +1,7 @@
 """Handlers that describe the cluster: agent, members, leader, peers, datacenters, coordinates and ACLs.
 
-Consul clients see the whole cluster as one agent, the virtual node :data:`names.CLUSTER_NODE`. A service, check result
-or lock written through one member is visible on every member, and survives the loss of that member.
+Nodes are Consul servers, and edges are Consul clients. With cluster-wide IDs, every one of them describes itself as the
+virtual node :data:`names.CLUSTER_NODE`, which owns those IDs.
 """
 
 from __future__ import annotations
@@ -12,9 +12,12 @@ from typing import Any, Final
 from aiohttp import web
 
 import discovery
+from discovery.api.consul.backend import agent_membership
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.names import node_id
-from discovery.api.consul.protocol.request import DATACENTER, ConsulRequest, local_address, reject
+from discovery.api.consul.protocol.records import NodeRecord
+from discovery.api.consul.protocol.request import ConsulRequest, local_address, reject
+from discovery.api.request.pagination import in_slices
 from discovery.config.validation import split_address
 from discovery.raft.protocol.types import MemberStatus
 from discovery.registry import topics
@@ -27,6 +30,7 @@ _SERF_VERSIONS: Final = {
     for kind, numbers in (("Protocol", (1, 5, 2)), ("Delegate", (2, 5, 4)))
     for name, number in zip((f"{kind}Min", f"{kind}Max", f"{kind}Cur"), numbers, strict=True)
 }
+_PROTOCOL_TAGS: Final = {"vsn": "2", "vsn_min": "2", "vsn_max": "3"}
 _ALIVE, _FAILED = 1, 4  # Serf member status codes
 
 
@@ -37,78 +41,133 @@ def _leader_address(request: ConsulRequest) -> str:
 
 async def leader(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/status/leader``: the leader's Raft address, or an empty string if there is no leader."""
-    request.check_datacenter()
     return request.respond_json(_leader_address(request))
 
 
 async def peers(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/status/peers``: the Raft addresses of all members except learners."""
-    request.check_datacenter()
     members = request.call.registry.status().members
     return request.respond_json([member.raft for member in members if member.role != "learner"])
 
 
-def _server_member(member: MemberStatus) -> dict[str, Any]:
+def _server_member(request: ConsulRequest, member: MemberStatus) -> dict[str, Any]:
+    """Describe a cluster member. In agent scope its lease decides, so that a restart does not show as a failure."""
+    store = request.call.store
     host, port = split_address(member.raft) or ("", 0)
-    state = _ALIVE if member.alive else _FAILED
-    tags = {"role": "consul", "dc": DATACENTER, "id": node_id(member.id), "port": str(port), "build": VERSION}
-    return _member_json(member.id, host, port, tags, state)
+    agent = agent_membership.find(store, member.id) if request.call.agent_scoped else None
+    alive = member.alive if agent is None else agent_membership.is_alive(store, member.id)
+    tags = {"role": "consul", "id": node_id(member.id), "port": str(port)}
+    return _member_json(request, member.id, host, port, tags, alive=alive)
 
 
-def _agent_member(request: ConsulRequest) -> dict[str, Any]:
-    tags = {"role": "node", "dc": DATACENTER, "id": node_id(names.CLUSTER_NODE), "build": VERSION}
-    return _member_json(names.CLUSTER_NODE, local_address(request), SERF_PORT, tags, _ALIVE)
+def _client_member(request: ConsulRequest, node: NodeRecord, *, alive: bool) -> dict[str, Any]:
+    tags = {"role": "node", "id": node.id or node_id(node.name)}
+    return _member_json(request, node.name, node.address, SERF_PORT, tags, alive=alive)
 
 
-def _member_json(name: str, address: str, port: int, tags: Mapping[str, str], state: int) -> dict[str, Any]:
-    return {"Name": name, "Addr": address, "Port": port, "Tags": tags, "Status": state, **_SERF_VERSIONS}
+def _member_json(
+    request: ConsulRequest, name: str, address: str, port: int, tags: Mapping[str, str], *, alive: bool
+) -> dict[str, Any]:
+    all_tags = {**tags, "dc": request.datacenter, "build": VERSION, "segment": "", **_PROTOCOL_TAGS}
+    state = _ALIVE if alive else _FAILED
+    return {"Name": name, "Addr": address, "Port": port, "Tags": all_tags, "Status": state, **_SERF_VERSIONS}
+
+
+def _own_node(request: ConsulRequest) -> NodeRecord:
+    """Return the node that owns the IDs which this agent's clients register."""
+    if not request.call.agent_scoped:
+        return NodeRecord(names.CLUSTER_NODE, local_address(request), node_id(names.CLUSTER_NODE))
+    agent = request.call.app.agent
+    return NodeRecord(agent.name, agent.address, agent.id or node_id(agent.name), meta=agent.meta, role=agent.role)
 
 
 async def members(request: ConsulRequest) -> web.Response:
-    """Handle ``GET /v1/agent/members``: the cluster members as servers, plus the agent.
+    """Handle ``GET /v1/agent/members``: the cluster members as servers, and the other agents as clients.
 
     With ``?wan``, list only the servers, with the datacenter appended to their names.
     """
-    servers = [_server_member(member) for member in request.call.registry.status().members]
+    call = request.call
+    await request.admit()
+    servers = {member.id: _server_member(request, member) for member in call.registry.status().members}
     if request.flag("wan"):
-        return request.respond_json([{**server, "Name": f"{server['Name']}.{DATACENTER}"} for server in servers])
-    return request.respond_json([*servers, _agent_member(request)])
+        return request.respond_json(
+            [{**item, "Name": f"{name}.{request.datacenter}"} for name, item in servers.items()]
+        )
+    agents = agent_membership.all_agents(call.store) if call.access.allows_any_in("read", names.NAMESPACE) else ()
+    clients = [
+        _client_member(request, agent, alive=agent_membership.is_alive(call.store, agent.name))
+        async for agent in in_slices(agents)
+        if agent.role == "edge" and agent.name not in servers
+    ]
+    if not call.agent_scoped:
+        clients.append(_client_member(request, _own_node(request), alive=True))
+    return request.respond_json([*servers.values(), *clients])
 
 
 async def agent_self(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/agent/self``."""
-    registry = request.call.registry
+    node, datacenter = _own_node(request), request.datacenter
+    is_server = node.role != "edge"
     config = {
-        "Datacenter": DATACENTER,
-        "PrimaryDatacenter": DATACENTER,
-        "NodeName": names.CLUSTER_NODE,
-        "NodeID": node_id(names.CLUSTER_NODE),
-        "Server": True,
+        "Datacenter": datacenter,
+        "PrimaryDatacenter": datacenter,
+        "NodeName": node.name,
+        "NodeID": node.id,
+        "Server": is_server,
         "Revision": discovery.__version__,
         "Version": VERSION,
     }
-    status = registry.status()
-    stats = {
-        "leader": str(status.leader == registry.node_id).lower(),
-        "leader_addr": _leader_address(request),
-        "server": "true",
-    }
+    debug = {"Datacenter": datacenter, "NodeName": node.name, "NodeID": node.id, "ServerMode": is_server}
+    debug |= dict.fromkeys(("AdvertiseAddrLAN", "AdvertiseAddrWAN"), node.address)
+    own = (
+        member for member in request.call.registry.status().members if node.role == "node" and member.id == node.name
+    )
+    member = next(own, None)
     return request.respond_json(
         {
             "Config": config,
-            "DebugConfig": {"Datacenter": DATACENTER, "NodeName": names.CLUSTER_NODE},
+            "DebugConfig": debug,
             "Coord": {"Vec": [0.0] * 8, "Error": 1.5, "Adjustment": 0.0, "Height": 1e-05},
-            "Member": _agent_member(request),
-            "Meta": {},
-            "Stats": {"consul": stats, "agent": {"check_monitors": "0"}, "runtime": {}},
+            "Member": _client_member(request, node, alive=True) if member is None else _server_member(request, member),
+            "Meta": node.meta,
+            "Stats": _stats(request, node),
             "xDS": {"SupportedProxies": {}},
         }
     )
 
 
+def _stats(request: ConsulRequest, node: NodeRecord) -> dict[str, dict[str, str]]:
+    """Return the sections that ``consul info`` prints."""
+    registry = request.call.registry
+    status = registry.status()
+    consul = {
+        "leader": str(status.leader == registry.node_id).lower(),
+        "leader_addr": _leader_address(request),
+        "server": str(node.role != "edge").lower(),
+        "known_servers": str(len(status.members)),
+        "known_datacenters": "1",
+        "acl": "disabled",
+    }
+    stats = {
+        "consul": consul,
+        "agent": {"check_monitors": "0"},
+        "build": {"version": VERSION, "revision": discovery.__version__, "prerelease": ""},
+        "runtime": {},
+    }
+    if request.call.app.agent.role == "node":
+        stats["raft"] = {
+            "state": "Leader" if status.leader == registry.node_id else "Follower",
+            "term": str(status.term),
+            "commit_index": str(status.commit),
+            "applied_index": str(status.applied),
+            "num_peers": str(max(0, sum(member.role != "learner" for member in status.members) - 1)),
+        }
+    return stats
+
+
 async def datacenters(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/catalog/datacenters``."""
-    return request.respond_json([DATACENTER])
+    return request.respond_json([request.datacenter])
 
 
 async def coordinate_nodes(request: ConsulRequest) -> web.Response:
@@ -117,9 +176,15 @@ async def coordinate_nodes(request: ConsulRequest) -> web.Response:
     return request.respond([], topics.CATALOG)
 
 
+async def coordinate_node(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/coordinate/node/{name}``, as Consul does for a node without coordinates."""
+    await request.wait(topics.CATALOG)
+    return request.respond([], topics.CATALOG, status=404)
+
+
 async def coordinate_datacenters(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/coordinate/datacenters``."""
-    return request.respond_json([{"Datacenter": DATACENTER, "AreaID": "wan", "Coordinates": []}])
+    return request.respond_json([{"Datacenter": request.datacenter, "AreaID": "wan", "Coordinates": []}])
 
 
 async def acl(request: ConsulRequest) -> web.Response:

@@ -61,12 +61,18 @@ def require_feature_level(command: Command, raft: Consensus) -> Command:
     Otherwise raise Conflict, keeping it out of the log.
     """
     needed = level_of(command)
-    if needed > feature_levels.BASE and needed > (status := raft.status()).level:
+    if needed > feature_levels.BASE:
+        require_level(raft.status(), needed)
+    return command
+
+
+def require_level(status: RaftStatus, needed: int) -> None:
+    """Raise Conflict, with the remedy, if the cluster is below a feature level."""
+    if needed > status.level:
         raise Conflict(
             f"this request needs feature level {needed}, but the cluster is at level {status.level}: "
             f"{_level_blocker(status, needed)}; nothing was written"
         )
-    return command
 
 
 def _level_blocker(status: RaftStatus, needed: int) -> str:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from discovery.core.agents import HEARTBEAT_S, PERMISSION_TARGET, AgentInfo
-from discovery.errors import ClientError, Forbidden, MethodNotAllowed, NotFound, RegistryError, Unauthorized
+from discovery.errors import ClientError, Forbidden, MethodNotAllowed, NotFound, Overloaded, RegistryError, Unauthorized
 
 logger: Final = logging.getLogger(__name__)
 
@@ -80,6 +80,8 @@ class AgentLoop:
             except ClientError as error:
                 pause_s = self._on_refusal(error)
             except RegistryError as error:
+                if isinstance(error, Overloaded) and error.errors:  # only a quota names a field
+                    self._on_refusal(error)
                 logger.debug("cannot renew this agent's lease, will retry: %s", error.detail)
                 pause_s, retry_s = retry_s, min(2 * retry_s, RETRY_S_MAX)
             with contextlib.suppress(TimeoutError):
@@ -111,13 +113,14 @@ class AgentLoop:
         logger.info("registered as agent %s with the address %s", agent.name, agent.address)
         return HEARTBEAT_S
 
-    def _on_refusal(self, error: ClientError) -> float:
+    def _on_refusal(self, error: RegistryError) -> float:
         """Log a refusal once, and return the seconds until the next attempt."""
         if error.status in (408, 429):  # the request was not refused, only not served
             return RETRY_S_MAX
         refusal, pause_s = error.detail, HEARTBEAT_S
         if isinstance(error, Unauthorized | Forbidden):
-            remedy = f"give it a token with the rule register:{PERMISSION_TARGET} (--token-file)"
+            rule = f"register:{PERMISSION_TARGET.namespace}/{PERMISSION_TARGET.service}"
+            remedy = f"give it a token with the rule {rule} (--token-file)"
             refusal, pause_s = f"{error.detail}; {remedy}", UNSUPPORTED_RETRY_S
         elif isinstance(error, NotFound | MethodNotAllowed):
             refusal, pause_s = "the cluster runs a release without agents; upgrade its nodes", UNSUPPORTED_RETRY_S

@@ -5,6 +5,8 @@ state; a node serves no data before then. Before the leader starts an empty hist
 given a backup. If any was, the one with the lowest id restores it through the Raft log, and the restore starts the
 first history. A cluster that has a history is never changed here.
 
+An empty history starts with the settings of a new cluster. A restored one has those of its backup.
+
 The leader waits for a member that does not answer, unless the peer handshakes showed that no member has a backup.
 """
 
@@ -22,9 +24,11 @@ from typing import Final
 
 import msgspec
 
-from discovery.command import Failure, Meta, Stage, Switch, encode
+from discovery.command import Failure, Meta, Put, Stage, Switch, encode
 from discovery.core import feature_levels
+from discovery.core.agents import NEW_CLUSTER, SETTINGS_KEY
 from discovery.errors import ConfigError, CorruptData, NotApplied, NotFound, RegistryError
+from discovery.node.agent import supports_agents
 from discovery.raft.node import Raft
 from discovery.registry.service import Registry
 from discovery.store import Store
@@ -132,7 +136,7 @@ class Bootstrap:
         if self._file is not None:
             raft.announce_backup()
         raft.on_request(REQUEST, self._offer)
-        registry.before_founding = self._require_no_backup
+        registry.before_founding = self._prepare_empty_history
 
     async def run(self) -> None:
         """Restore this node's backup if it is chosen. Return once the cluster has a state."""
@@ -176,9 +180,17 @@ class Bootstrap:
             await registry.write(command, actor=registry.node_id)
         logger.info("restored backup %s (%s)", file, _describe(splitter.header))
 
-    async def _require_no_backup(self) -> None:
+    async def _prepare_empty_history(self) -> None:
+        """Require that no member has a backup, and write the settings of a new cluster.
+
+        A cluster with an older member keeps the old settings. Otherwise its upgrade would change the scope of IDs.
+        """
         if (source := await self._source()) is not None:
             raise NotApplied(f"{source} is restoring a backup")
+        registry = self._registry
+        if supports_agents(registry.status()) and not registry.store.history and not registry.store.key(SETTINGS_KEY):
+            command = Put(SETTINGS_KEY, msgspec.json.encode(NEW_CLUSTER), if_revision=0)
+            await registry.write(command, actor=registry.node_id)
 
     async def _source(self) -> str | None:
         members = self._registry.status().members

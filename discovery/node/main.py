@@ -37,6 +37,7 @@ from discovery.feed.connection import reject_update
 from discovery.feed.server import FeedHub
 from discovery.lease.leadership import BackgroundTasks
 from discovery.node import self_registration
+from discovery.node.agent import REGISTERING, NodeAgent
 from discovery.node.backups import BackupScheduler
 from discovery.node.bootstrap import Bootstrap
 from discovery.node.control import Control, WorkerList
@@ -79,7 +80,7 @@ class Node:
         self._liveness = liveness.LivenessSlot(settings.liveness_slot)
         self._stop = asyncio.Event()
         self._tasks = BackgroundTasks(abort_process)
-        self._hub = FeedHub(nodes=bool(settings.config.dns.consul_zone))
+        self._hub = FeedHub()
         self._registry = Registry(
             settings.config.id, self._hub, history=lambda: secrets.token_hex(8), fatal=abort_process
         )
@@ -89,6 +90,7 @@ class Node:
         self._bootstrap = Bootstrap(self._registry, self._raft, Path(settings.config.data_dir), settings.config.restore)
         self._self_registration = _create_self_registration(settings, self._registry)
         self._frontend = Frontend(settings, self._registry)
+        self._agent = NodeAgent(self._registry, self._frontend.agent, abort_process)
         self._checks = Runner(self._registry, _check_allowlist(settings.config), abort_process)
         self._registry.samples.append(self._checks.samples)
         self._xds = self._xds_server() if settings.xds_fds else None
@@ -157,6 +159,7 @@ class Node:
         self._control.listen(self._set_workers, self._reload)
         await self._raft.start([socket.socket(fileno=settings.raft_fd)])
         await self._registry.start()
+        self._agent.start()  # early, because its lease has been running since the last process stopped
         # start only now, because reading the data directory has no time limit
         self._spawn("liveness", report_liveness(self._liveness))
         if self._raft.cluster:  # a new node starts its API at once, so that the API can report what it is waiting for
@@ -195,6 +198,9 @@ class Node:
         Report a missing leader first, as it explains the rest.
         """
         while missing := self._registry.readiness():
+            if REGISTERING in missing:
+                await self._agent.finish_startup()
+                continue
             self._control.waiting(self._raft.waiting() or "; ".join(problem.detail for problem in missing))
             await asyncio.sleep(READY_POLL_S)
         self._control.ready()
@@ -209,6 +215,7 @@ class Node:
         if self._self_registration is not None:
             await self._self_registration.leave()
         await self._frontend.finish_requests()
+        await self._agent.stop()
         await self._checks.stop()  # late, because other nodes take over the checks only once this one is gone
         await self._raft.stop()
         await self._registry.stop()

@@ -30,6 +30,7 @@ from discovery.lease.heartbeats import MISSING, Beat, HeartbeatResult, Heartbeat
 from discovery.lease.leadership import BackgroundTasks, Consensus, Leadership, log_task_failure, require_feature_level
 from discovery.model import Lease, lease_text
 from discovery.raft.protocol.types import RaftStatus, Role
+from discovery.registry.agent_contacts import AgentContacts
 from discovery.registry.disk_health import DiskHealth
 from discovery.registry.readiness import Freshness, Problem, problems
 from discovery.registry.waiters import ChangeNotifier
@@ -69,6 +70,7 @@ class Registry:
         samples: sources of additional metrics from other components of this node.
         before_founding: awaited before bootstrapping an empty history; raises RegistryError to postpone that.
         bootstrap_status: why the cluster has no history yet, if known.
+        startup_problem: what keeps the node from being ready once nothing else does.
     """
 
     def __init__(
@@ -98,6 +100,7 @@ class Registry:
         self.samples: list[Callable[[], Iterable[Sample]]] = []
         self.before_founding: Callable[[], Awaitable[None]] | None = None
         self.bootstrap_status = ""
+        self.startup_problem: Problem | None = None
 
     def attach(self, raft: Consensus) -> None:
         """Connect the registry to Raft. Call this before Raft starts."""
@@ -106,6 +109,7 @@ class Registry:
         self.checkpoints = Checkpointer(raft, self.lead, self._tasks)
         self._heartbeats = HeartbeatService(raft, self.lead, lambda: self.store, self.evictions, self.checkpoints)
         self._carryover = Carryover(raft, self.lead, self._tasks, lambda: self.store, self.evictions)
+        self.agents = AgentContacts(raft, self._tasks, self._heartbeats.beat, lambda: self.store.revision, self._clock)
         self._freshness = Freshness(raft.status, self._clock)
         self._disk_health = DiskHealth(raft, self._clock)
         raft.on_request(_VISIBLE, self._handle_visible)
@@ -412,7 +416,10 @@ class Registry:
 
     def readiness(self) -> list[Problem]:
         """Return the reasons why this node is not ready. An empty list means ready."""
-        return problems(self.status(), bool(self.store.history), self.hub.lagging_workers(), self.bootstrap_status)
+        found = problems(self.status(), bool(self.store.history), self.hub.lagging_workers(), self.bootstrap_status)
+        if self.startup_problem is not None and not any("writes" in problem.areas for problem in found):
+            found.append(self.startup_problem)
+        return found
 
     def consensus(self) -> Consensus:
         """Return Raft, for example to change the membership. Raises NotApplied before :meth:`attach`."""

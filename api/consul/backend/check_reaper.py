@@ -1,4 +1,4 @@
-"""Expire Consul TTL checks, and deregister services whose checks stay critical for too long.
+"""Expire Consul TTL checks and agents, and remove services and agents that stay critical for too long.
 
 Every node runs a reaper, but only the leader's acts. It scans all checks when the node becomes leader, and then follows
 the applied changes. Each write is guarded by the revisions that it was decided on, so a concurrent check report wins.
@@ -14,7 +14,8 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Protocol
 
-from discovery.api.consul.backend import catalog_writer
+from discovery.api.consul.backend import agent_membership, catalog_writer
+from discovery.api.consul.backend.agent_reaper import FailedAgents
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.catalog_reader import CatalogReader
 from discovery.api.consul.backend.session_reaper import SessionReaper
@@ -22,7 +23,7 @@ from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.records import CheckRecord, ServiceRecord
 from discovery.command import Command, TxnDone, Written
 from discovery.core import feature_levels
-from discovery.errors import ClientError, RegistryError
+from discovery.errors import ClientError, Conflict, NotFound, RegistryError
 from discovery.lease.leadership import Leadership
 from discovery.model import Group, Instance, InstanceRecord
 from discovery.registry.waiters import ChangeNotifier
@@ -58,10 +59,11 @@ class CheckReaper:
         # check key -> (create revision, time when it was first seen critical, seconds until deregistration)
         self._critical: dict[str, tuple[int, float, float]] = {}
         self._term = 0
+        self._level = 0  # the feature level at the last scan
         self._wake = asyncio.Event()
-        self._sessions = SessionReaper(
-            lambda: registry.store, self._write, self._reader, lambda: registry.status().level
-        )
+        self._agents = FailedAgents()
+        self._agents.load(registry.store, clock())
+        self._sessions = SessionReaper(lambda: registry.store, self._write, registry.status)
         registry.waiting.listeners.append(self)
 
     async def _write(self, command: Command) -> Written | TxnDone:
@@ -77,6 +79,9 @@ class CheckReaper:
 
     def applied(self, group: Group) -> None:
         """Queue the checks, instances and sessions affected by ``group``, the changes of one revision."""
+        for change in group.changes:
+            if change.resource == "key":
+                self._agents.key_changed(self._registry.store, change.name, self._clock())
         if not self._registry.lead.ready:
             return
         if self._sessions.applied(group):
@@ -107,6 +112,7 @@ class CheckReaper:
     def replaced(self) -> None:
         """Rescan everything after the store was replaced."""
         self._term = 0
+        self._agents.load(self._registry.store, self._clock())
         self._wake.set()
 
     def closed(self) -> None:
@@ -120,6 +126,8 @@ class CheckReaper:
             lead = self._registry.lead
             if lead.ready and lead.term != self._term:
                 await self._start_term(lead.term)
+            elif lead.ready and self._level < feature_levels.AGENTS <= self._registry.status().level:
+                await self._scan()  # instances gain the fields of that level
             if not lead.ready:
                 self._reset()
             elif not await self._process_due():
@@ -135,6 +143,11 @@ class CheckReaper:
         """Queue all checks and services, because changes before this term were only tracked by the previous leader."""
         self._reset()
         self._term = term
+        await self._scan()
+        await self._sessions.load()
+
+    async def _scan(self) -> None:
+        self._level = self._registry.status().level
         for prefix in (names.CHECKS, names.SERVICES):
             last: str | None = ""
             while last is not None:
@@ -143,7 +156,6 @@ class CheckReaper:
                     self._due.setdefault(key, False)
                 last = page[-1][0] if page else None
                 await asyncio.sleep(0)
-        await self._sessions.load()
 
     def _reset(self) -> None:
         self._term = 0
@@ -156,7 +168,10 @@ class CheckReaper:
         try:
             await self._in_batches(self._process_key, list(self._due))
             await self._in_batches(self._remove, self._critical_too_long())
-            return await self._sessions.process_due()
+            done = await self._sessions.process_due()
+            members = {member.id for member in self._registry.status().members}
+            await self._in_batches(self._remove_agent, self._agents.due(members, self._clock()))
+            return done
         except RegistryError as error:
             log.info("cannot update Consul checks, will retry: %s", error.detail)
             return False
@@ -209,6 +224,16 @@ class CheckReaper:
         if create != check.create:
             since = self._clock()
         self._critical[key] = (check.create, since, check.deregister_after_ms / 1000)
+
+    async def _remove_agent(self, name: str) -> None:
+        try:
+            await self._writer().run(lambda catalog: agent_membership.plan_removal(catalog, name))
+            log.info("removed the failed agent %s with its local services", name)
+        except (NotFound, Conflict):  # it was removed meanwhile, or is alive again
+            self._agents.forget(name)
+        except ClientError:
+            self._agents.forget(name)  # the rejection is permanent
+            raise
 
     def _critical_too_long(self) -> Sequence[str]:
         now = self._clock()

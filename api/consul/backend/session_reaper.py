@@ -11,18 +11,19 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
-from discovery.api.consul.backend.catalog_reader import CatalogReader
+from discovery.api.consul.backend import agent_membership
 from discovery.api.consul.backend.session_invalidation import SessionInvalidator
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.records import SessionRecord, check_at, session_at
 from discovery.command import Command, TxnDone, Written
+from discovery.core.agents import LIVENESS_CHECK
 from discovery.errors import ClientError, RegistryError
 from discovery.model import Change, Group, KeyRecord
+from discovery.raft.protocol.types import RaftStatus
 from discovery.store import Store
 
 log: Final = logging.getLogger(__name__)
 
-SERF: Final = "serfHealth"
 PAGE_SIZE: Final = 1_000
 
 
@@ -32,8 +33,7 @@ class SessionReaper:
     Args:
         store: returns the current store.
         write: applies a command.
-        reader: returns a reader of the current catalog.
-        level: returns the cluster's feature level.
+        status: returns the members and the feature level.
 
     Attributes:
         due: IDs of the sessions to process, in order.
@@ -43,15 +43,14 @@ class SessionReaper:
         self,
         store: Callable[[], Store],
         write: Callable[[Command], Awaitable[Written | TxnDone]],
-        reader: Callable[[], CatalogReader],
-        level: Callable[[], int],
+        status: Callable[[], RaftStatus],
     ) -> None:
         self._store = store
-        self._reader = reader
-        self._invalidator = SessionInvalidator(store, write, level)
+        self._status = status
+        self._invalidator = SessionInvalidator(store, write, lambda: status().level)
         self._watchers: dict[str, set[str]] = {}  # key -> IDs of the sessions that depend on it
         self._watched: dict[str, tuple[str, ...]] = {}  # session ID -> the keys that it depends on
-        self._nodes: dict[str, str] = {}  # session ID -> node whose serfHealth it depends on
+        self._nodes: dict[str, str] = {}  # session ID -> its node, if that was no agent when it was created
         self.due: dict[str, None] = {}
 
     # Change notifications
@@ -98,11 +97,13 @@ class SessionReaper:
         self.due[id] = None
 
     def _watch(self, session: SessionRecord) -> None:
-        self._watched[session.id] = session.watched
-        for key in session.watched:
-            self._watchers.setdefault(key, set()).add(session.id)
-        if session.node != names.CLUSTER_NODE and SERF in session.node_checks:
+        keys, liveness = session.watched, agent_membership.check_key(session.node)
+        if session.node != names.CLUSTER_NODE and LIVENESS_CHECK in session.node_checks and liveness not in keys:
             self._nodes[session.id] = session.node
+            keys = (*keys, liveness)
+        self._watched[session.id] = keys
+        for key in keys:
+            self._watchers.setdefault(key, set()).add(session.id)
 
     def _unwatch(self, id: str) -> None:
         self._nodes.pop(id, None)
@@ -142,15 +143,14 @@ class SessionReaper:
         return ok
 
     def _sessions_on_failed_nodes(self) -> list[str]:
-        """Return the sessions bound to unreachable members.
+        failed = self._failed_members() if self._nodes else set()
+        return [id for id, node in self._nodes.items() if node in failed] if failed else []
 
-        This is polled, because no key changes when a member fails.
-        """
-        if not self._nodes:
-            return []
-        reader = self._reader()
-        failed = {node.name for node in reader.servers() if reader.serf_check(node).status == "critical"}
-        return [id for id, node in self._nodes.items() if node in failed]
+    def _failed_members(self) -> set[str]:
+        """Return the unreachable members that are not agents. No key changes when they fail, so this is polled."""
+        store = self._store()
+        unreachable = (member.id for member in self._status().members if not member.alive)
+        return {name for name in unreachable if store.key(agent_membership.check_key(name)) is None}
 
     async def _process_session(self, id: str) -> bool:
         """End the session if it is no longer valid, and release its locks. Return whether nothing is left to do."""
@@ -178,6 +178,9 @@ class SessionReaper:
             check = check_at(key, record) if key.startswith(names.CHECKS) else None
             if check is not None and check.status == "critical":
                 return f"check {check.id} is critical"
-        reader = self._reader()
-        node = reader.node(session.node) if session.id in self._nodes else None
-        return "its node is not reachable" if node is not None and reader.serf_check(node).status == "critical" else ""
+        if session.id not in self._nodes:
+            return ""
+        key = agent_membership.check_key(session.node)
+        check = check_at(key, store.key(key))
+        failed = session.node in self._failed_members() if check is None else check.status == "critical"
+        return "its node is not reachable" if failed else ""

@@ -59,7 +59,7 @@ async def test_most_recent_events_are_retained_in_order(client: Any) -> None:
 
 @pytest.mark.parametrize(
     ("path", "body", "status"),
-    [("x" * 200, b"", 400), ("a%0A", b"", 400), ("a?node=" + "x" * 200, b"", 400), ("a", b"x" * 9000, 413)],
+    [("x" * 600, b"", 400), ("a%0A", b"", 400), ("a?node=" + "x" * 200, b"", 400), ("a", b"x" * 9000, 413)],
 )
 async def test_invalid_event_is_rejected(client: Any, registry: Any, path: str, body: bytes, status: int) -> None:
     index_before = registry.index

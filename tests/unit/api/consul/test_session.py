@@ -177,7 +177,7 @@ async def test_create_fails_for_unknown_node_or_missing_or_critical_check(client
         ({"LockDelay": -1}, "Invalid LockDelay"),
         ({"NodeChecks": "serfHealth"}, "NodeChecks must be a list"),
         ({"ServiceChecks": [{}]}, "ServiceChecks must contain check IDs"),
-        ({"Name": "x" * 200}, "Invalid Name"),
+        ({"Name": "x" * 600}, "Invalid Name"),
         ({"Name": "a\nb"}, "Invalid Name"),
         (b"[1]", "must be a JSON object"),
         (b"{", "Request decode failed"),

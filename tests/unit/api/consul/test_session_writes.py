@@ -46,7 +46,7 @@ async def test_destroy_succeeds_in_a_full_store(client, registry, monkeypatch) -
 
 
 async def test_destroy_releases_more_than_fits_one_command(client, registry) -> None:
-    session = await holder(client, *"abcde", value=bytes(limits.CONSUL_VALUE_BYTES_MAX))
+    session = await holder(client, *"abcde", value=bytes(limits.CONSUL_VALUE_BYTES_MAX - 512))
     assert (await client.request("PUT", f"/v1/session/destroy/{session}")).json
     assert registry.store.keys(names.LOCKS) == []
 

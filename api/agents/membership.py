@@ -1,0 +1,166 @@
+"""Handlers for ``/api/v1/agents``: list the agents, register and renew edges, and remove failed agents."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, Literal, Protocol, cast, runtime_checkable
+
+import msgspec
+from aiohttp import web
+
+from discovery import limits
+from discovery.api.consul.backend import agent_membership
+from discovery.api.consul.protocol import names
+from discovery.api.consul.protocol.records import NodeRecord
+from discovery.api.request.context import JSON, VISIBLE, Call
+from discovery.api.request.pagination import in_slices
+from discovery.api.schema import codec, requests
+from discovery.api.schema.types import TEXT, Body, Field, Kind, choice, integer_range, map_of
+from discovery.core import validation
+from discovery.core.agents import PERMISSION_TARGET, AgentInfo, Registration
+from discovery.errors import Conflict, NotFound
+from discovery.registry.agent_contacts import AgentContacts, Lag
+
+TEXT_CHARS_MAX: Final = 512
+_VISIBLE: Final[dict[str, str]] = {VISIBLE: "true"}
+_UUID: Final = "^([0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12})?$"
+
+
+class AgentView(msgspec.Struct):
+    """An agent.
+
+    Args:
+        lag_revisions: how many revisions it was behind at its last contact; null if unknown.
+        last_contact_ms: the time since that contact; null if unknown.
+    """
+
+    name: str
+    role: str
+    id: str
+    address: str
+    meta: dict[str, str]
+    version: str
+    url: str
+    status: Literal["alive", "failed"]
+    lag_revisions: int | None
+    last_contact_ms: int | None
+
+
+class Agents(msgspec.Struct):
+    """All agents, in name order."""
+
+    agents: list[AgentView]
+
+
+@runtime_checkable
+class NodeRegistry(Protocol):
+    """The part of the registry that only a node has."""
+
+    agents: AgentContacts
+
+
+def _name(call: Call) -> str:
+    return requests.label("name", call.parameters["name"])
+
+
+async def list_all(call: Call) -> web.StreamResponse:
+    """List the nodes and edges that have registered as agents, with their status and lag."""
+    registry = call.registry
+    readable = call.access.allows_any_in("read", names.NAMESPACE) or call.access.allows("read", PERMISSION_TARGET)
+    lags = await registry.agents.lags() if readable and isinstance(registry, NodeRegistry) else {}
+    revision = call.store.revision
+    agents = agent_membership.all_agents(call.store) if readable else ()
+    views = [_view(call, agent, lags.get(agent.name, Lag())) async for agent in in_slices(agents)]
+    return call.read_response(Agents(views), revision, revision)
+
+
+def _view(call: Call, agent: NodeRecord, lag: Lag) -> AgentView:
+    return AgentView(
+        name=agent.name,
+        role=agent.role,
+        id=agent.id or names.node_id(agent.name),
+        address=agent.address,
+        meta=agent.meta,
+        version=agent.version,
+        url=agent.url,
+        status="alive" if agent_membership.is_alive(call.store, agent.name) else "failed",
+        lag_revisions=lag.revisions,
+        last_contact_ms=lag.contact_ms,
+    )
+
+
+async def register(call: Call) -> web.StreamResponse:
+    """Register an edge as an agent and renew its lease. Repeating the request writes nothing."""
+    call.require("register", PERMISSION_TARGET)
+    name, datacenter = _name(call), call.app.agent.datacenter
+    agent = AgentInfo(**{"name": name, "role": "edge", "datacenter": datacenter, **AGENT.read(call.body)})
+    if agent.name != name:
+        codec.reject("name", "must equal the name in the path", agent.name)
+    codec.reject_all(validation.meta(tuple(sorted(agent.meta.items()))))
+    if agent.datacenter != datacenter:
+        raise Conflict(
+            f"agent {name} is in the datacenter {agent.datacenter}, but this cluster is {datacenter}: "
+            f"start the agent with --datacenter {datacenter}"
+        )
+    registration = await agent_membership.register(call.registry, agent, call.actor)
+    return call.app.respond(200, codec.encode(Registration(registration)), JSON, _VISIBLE)
+
+
+async def heartbeat(call: Call) -> web.StreamResponse:
+    """Renew the lease of an edge and report its revision. After 404, the edge must register again."""
+    call.require("register", PERMISSION_TARGET)
+    name, fields = _name(call), HEARTBEAT.read(call.body)
+    contacts = cast(NodeRegistry, call.registry).agents  # edges forward all writes
+    if not await contacts.renew(agent_membership.lease_of(call.store, name, fields["registration"])):
+        raise NotFound(f"the lease of agent {name} has expired: register it again")
+    if "revision" in fields:
+        contacts.report(name, fields["revision"])
+    return call.app.respond_json(call.request, 204, None, _VISIBLE)
+
+
+async def remove(call: Call) -> web.StreamResponse:
+    """Remove a failed agent with the services of its local clients. 409 while it is alive."""
+    await agent_membership.remove(call.registry, _name(call), call.actor)
+    return call.app.respond(204, None, JSON, _VISIBLE)
+
+
+def _address(field: str, value: object) -> str:
+    address = validation.canonical_host(codec.text(field, value))
+    if rule := validation.host_rule(address):
+        codec.reject(field, rule, value)
+    return address
+
+
+def _id(field: str, value: object) -> str:
+    id = codec.text(field, value)
+    if not re.fullmatch(_UUID, id):
+        codec.reject(field, "must be empty or a UUID in lower case", id)
+    return id
+
+
+def _line(field: str, value: object) -> str:
+    text = codec.text(field, value)
+    if len(text) > TEXT_CHARS_MAX or not text.isprintable():
+        codec.reject(field, f"must be at most {TEXT_CHARS_MAX} printable characters", text)
+    return text
+
+
+_LINE: Final = Kind(_line, {"type": "string", "maxLength": TEXT_CHARS_MAX})
+AGENT: Final = Body(
+    {
+        "name": Field(requests.LABEL, "The name in the path"),
+        "address": Field(Kind(_address, TEXT.schema), "The IP address or host name of its host", required=True),
+        "role": Field(choice("edge"), "Nodes register themselves"),
+        "id": Field(Kind(_id, {"type": "string", "pattern": _UUID}), "Tells two agents of one name apart"),
+        "meta": Field(map_of(TEXT, limits.META_PAIRS_MAX), "Shown as Consul node metadata"),
+        "url": Field(_LINE, "The URL of its API"),
+        "version": Field(_LINE, "Its release"),
+        "datacenter": Field(_LINE, "Must be the cluster's datacenter"),
+    }
+)
+HEARTBEAT: Final = Body(
+    {
+        "registration": Field(TEXT, "From the response to the registration", required=True),
+        "revision": Field(integer_range(0, codec.INTEGER_MAX), "The revision that the edge has reached"),
+    }
+)

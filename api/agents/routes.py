@@ -1,0 +1,82 @@
+"""Route table of agents and cluster settings. Where the scope is ``each``, the handler checks the permission."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from discovery import limits
+from discovery.api.agents import membership, settings
+from discovery.api.request.router import Endpoint, Route
+from discovery.core.agents import ClusterSettings, Registration
+from discovery.registry import topics
+
+ROUTES: Final = (
+    Route(
+        "agents",
+        "/api/v1/agents",
+        {
+            "GET": Endpoint(
+                membership.list_all,
+                "read",
+                topic=lambda call: topics.ANYTHING,
+                responses={200: membership.Agents},
+                permission="read",
+                scope="each",
+            )
+        },
+    ),
+    Route(
+        "agent",
+        "/api/v1/agents/{name}",
+        {
+            "PUT": Endpoint(
+                membership.register,
+                "write",
+                body_max=limits.HTTP_BODY_BYTES_MAX,
+                body=membership.AGENT,
+                responses={200: Registration},
+                permission="register",
+                scope="each",
+            ),
+            "DELETE": Endpoint(membership.remove, "write", responses={204: None}, permission="operate", scope="all"),
+        },
+    ),
+    Route(
+        "agent_heartbeat",
+        "/api/v1/agents/{name}/heartbeat",
+        {
+            "PUT": Endpoint(
+                membership.heartbeat,
+                "write",
+                body_max=limits.HTTP_BODY_BYTES_MAX,
+                body=membership.HEARTBEAT,
+                responses={204: None},
+                permission="register",
+                scope="each",
+            )
+        },
+    ),
+    Route(
+        "settings",
+        "/api/v1/settings",
+        {
+            "GET": Endpoint(
+                settings.get,
+                "read",
+                topic=settings.topic,
+                responses={200: ClusterSettings},
+                permission="read",
+                scope="each",
+            ),
+            "PUT": Endpoint(
+                settings.put,
+                "write",
+                body_max=limits.HTTP_BODY_BYTES_MAX,
+                body=settings.BODY,
+                responses={200: ClusterSettings},
+                permission="operate",
+                scope="all",
+            ),
+        },
+    ),
+)

@@ -1,0 +1,61 @@
+"""Handlers for ``/api/v1/settings``: the settings that are replicated to the whole cluster."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+from discovery.api.request.context import Call
+from discovery.api.schema import codec
+from discovery.api.schema.types import FLAG, Body, Field, choice
+from discovery.command import Put
+from discovery.core import feature_levels
+from discovery.core.agents import SETTINGS_KEY, ClusterSettings, read_settings
+from discovery.errors import NotApplied, PreconditionFailed
+from discovery.lease.leadership import require_level
+from discovery.registry import topics
+from discovery.registry.topics import Topic
+
+ATTEMPTS_MAX: Final = 8
+BODY: Final = Body(
+    {
+        "consul_ids": Field(choice("agent", "cluster"), "Whether Consul IDs are unique per agent or in the cluster"),
+        "consul_zone": Field(FLAG, "Whether DNS serves `.consul` where `dns.consul_zone` is not configured"),
+    }
+)
+
+
+def topic(call: Call) -> Topic:
+    """Return the topic of the settings."""
+    return topics.key(SETTINGS_KEY)
+
+
+def _current(call: Call) -> tuple[ClusterSettings, int]:
+    """Return the settings and the revision of their key, which is 0 if they were never written."""
+    stored = call.store.key(SETTINGS_KEY)
+    return (ClusterSettings(), 0) if stored is None else (read_settings(stored.value), stored.mod_revision)
+
+
+async def get(call: Call) -> web.StreamResponse:
+    """Get the cluster settings."""
+    return call.read_response(_current(call)[0], call.store.index_of_key(SETTINGS_KEY), call.store.revision)
+
+
+async def put(call: Call) -> web.StreamResponse:
+    """Change cluster settings. Settings that the body omits keep their values."""
+    fields = BODY.read(call.body)
+    for _ in range(ATTEMPTS_MAX):
+        await call.registry.barrier()
+        require_level(call.registry.status(), feature_levels.AGENTS)
+        current, revision = _current(call)
+        settings = msgspec.structs.replace(current, **fields)
+        try:
+            # the request is idempotent, and a stored result would outlive a failed attempt
+            command = Put(SETTINGS_KEY, codec.encode(settings), if_revision=revision)
+            result = await call.registry.write(command, actor=call.actor)
+        except PreconditionFailed:
+            continue
+        return await call.write_response(result, 200, settings)
+    raise NotApplied("cannot change the settings because of concurrent changes; try again")

@@ -1,0 +1,156 @@
+"""Register and remove agents, and decide who may use a name.
+
+An agent is a node record with a role. It is alive while its liveness key exists, which a lease keeps in the store.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Collection, Iterator
+
+from discovery import limits
+from discovery.api.consul.backend.catalog_plan import CatalogPlan
+from discovery.api.consul.backend.catalog_writer import CatalogWriter, Registry
+from discovery.api.consul.protocol import names
+from discovery.api.consul.protocol.records import NodeRecord, encode, node_named
+from discovery.core import feature_levels, validation
+from discovery.core.agents import LIVENESS_CHECK, TTL_MS, AgentInfo, liveness_key
+from discovery.errors import Conflict, NotFound
+from discovery.lease.leadership import require_level
+from discovery.store import Store
+
+
+def find(store: Store, name: str) -> NodeRecord | None:
+    """Return the record of an agent, or ``None`` if there is none or it is an ordinary catalog node."""
+    node = node_named(name, store.key(names.key(names.NODES, name)))
+    return node if node is not None and node.role else None
+
+
+def all_agents(store: Store) -> Iterator[NodeRecord]:
+    """Yield the agents in name order. Only they have a liveness check, so other nodes are not decoded."""
+    for key, stored in store.keys(names.NODES):
+        name = key.removeprefix(names.NODES)
+        if store.key(check_key(name)) is not None and (node := node_named(name, stored)) is not None and node.role:
+            yield node
+
+
+def is_alive(store: Store, name: str) -> bool:
+    """Return whether an agent's lease exists."""
+    return store.key(liveness_key(name)) is not None
+
+
+def check_key(name: str) -> str:
+    """Return the key of an agent's ``serfHealth`` check."""
+    return names.key(names.CHECKS, "", name, LIVENESS_CHECK)
+
+
+def lease_of(store: Store, name: str, registration: str) -> int:
+    """Return the lease that an agent's heartbeat renews. Raises NotFound if the agent must register again."""
+    record, alive = store.key(names.key(names.NODES, name)), store.key(liveness_key(name))
+    if record is None or alive is None or not alive.lease or _digest(record.value) != registration:
+        raise NotFound(f"agent {name} has failed, or its registration was removed or replaced: register it again")
+    return alive.lease
+
+
+def _digest(record: bytes) -> str:
+    return hashlib.blake2b(record, digest_size=8).hexdigest()
+
+
+# Registration
+
+
+def refusal(node: NodeRecord, holder: NodeRecord | None, *, alive: bool, members: Collection[str]) -> str:
+    """Return why an agent may not use its name, or an empty string.
+
+    Args:
+        holder: the stored node of that name.
+        alive: whether the holder's lease exists.
+        members: the IDs of the cluster members.
+    """
+    rename = "start it with another --id"
+    if node.name == names.CLUSTER_NODE:
+        return f"the name {node.name} is reserved for the cluster's virtual node: {rename}"
+    if node.role == "edge" and node.name in members:
+        return f"the name {node.name} belongs to a cluster member: {rename}"
+    if holder is None or holder.id == node.id:
+        return ""
+    if not holder.role:
+        if holder.left or holder.address == node.address:
+            return ""
+        return (
+            f"catalog/register has registered a node {node.name} with the address {holder.address}, but this agent has "
+            f"{node.address}: remove that node with /v1/catalog/deregister, or set --agent-address"
+        )
+    if node.role == "edge" and alive and not _is_same_host(node, holder):
+        return f"another agent named {node.name} is alive at {holder.address}: {rename}"
+    return ""
+
+
+def _is_same_host(node: NodeRecord, holder: NodeRecord) -> bool:
+    """Return whether two agents run on one host. Every host has a loopback address, so that proves nothing."""
+    is_loopback = node.address.startswith("127.") or node.address in ("::1", "localhost")
+    return holder.id in ("", node.id) or (holder.address == node.address and not is_loopback)
+
+
+def _is_at_limit(store: Store) -> bool:
+    node_checks = store.keys(names.key(names.CHECKS, "") + "/")
+    return sum(key.endswith(f"/{LIVENESS_CHECK}") for key, _ in node_checks) >= limits.AGENTS_MAX
+
+
+def plan_registration(catalog: CatalogPlan, node: NodeRecord, members: Collection[str]) -> bool:
+    """Plan a registration. Raises Conflict.
+
+    Returns:
+        False if the plan only removes the local services of the name's previous host, which must not come back to life.
+    """
+    holder = node_named(node.name, catalog.plan.key(names.key(names.NODES, node.name)))
+    alive = catalog.plan.key(liveness_key(node.name)) is not None
+    if text := refusal(node, holder, alive=alive, members=members):
+        raise Conflict(text)
+    if holder is None and node.role == "edge" and _is_at_limit(catalog.plan.store):
+        raise Conflict(
+            f"the cluster has {limits.AGENTS_MAX} agents: remove failed ones with DELETE /api/v1/agents/NAME"
+        )
+    if holder is not None and holder.role and holder.address != node.address and not _is_same_host(node, holder):
+        catalog.remove_local_services(node.name)
+        if not catalog.plan.empty:
+            return False
+    catalog.put_agent(node, TTL_MS)
+    return True
+
+
+async def register(registry: Registry, agent: AgentInfo, actor: str) -> str:
+    """Register an agent and renew its lease. Return the digest that its heartbeats must repeat.
+
+    Raises:
+        Conflict: the name is taken, or the feature level is too low.
+        ServerError: the request may be repeated.
+    """
+    address = validation.canonical_host(agent.address)
+    id = agent.id or names.node_id(agent.name)
+    node = NodeRecord(agent.name, address, id, meta=agent.meta, role=agent.role, url=agent.url, version=agent.version)
+    await registry.barrier()
+    status = registry.status()
+    require_level(status, feature_levels.AGENTS)
+    members = {member.id for member in status.members}
+    while not await CatalogWriter(registry, actor).run(lambda catalog: plan_registration(catalog, node, members)):
+        pass
+    return _digest(encode(node))
+
+
+# Removal
+
+
+def plan_removal(catalog: CatalogPlan, name: str) -> None:
+    """Plan the removal of a failed agent with its local services. Raises NotFound or Conflict."""
+    node = node_named(name, catalog.plan.key(names.key(names.NODES, name)))
+    if node is None or not node.role:
+        raise NotFound(f"there is no agent named {name}")
+    if catalog.plan.key(liveness_key(name)) is not None:
+        raise Conflict(f"agent {name} is alive: stop it, wait {TTL_MS // 1000} s until it has failed, and try again")
+    catalog.remove_agent(name)
+
+
+async def remove(registry: Registry, name: str, actor: str) -> None:
+    """Remove a failed agent with its local services. Raises NotFound, Conflict or ServerError."""
+    await CatalogWriter(registry, actor).request(lambda catalog: plan_removal(catalog, name))

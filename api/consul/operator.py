@@ -1,0 +1,233 @@
+"""Handlers for Consul's operator tools: Raft, autopilot, metrics and force-leave, and the refusals of the others."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Mapping
+from typing import Any, Final
+
+from aiohttp import web
+from prometheus_client.parser import text_string_to_metric_families
+
+from discovery.api.consul.backend import agent_membership
+from discovery.api.consul.protocol.names import node_id
+from discovery.api.consul.protocol.request import ConsulRequest, reject
+from discovery.api.consul.status import VERSION
+from discovery.api.http import read_budget
+from discovery.errors import NotFound
+from discovery.raft.protocol.types import MemberStatus, RaftStatus
+
+PROMETHEUS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+LAST_CONTACT_MS_MAX: Final = 2_000
+TRAILING_ENTRIES_MAX: Final = 250
+_NEVER: Final = "0001-01-01T00:00:00Z"  # Go's zero time
+_UNSUPPORTED: Final = 501
+
+
+async def _status(request: ConsulRequest) -> RaftStatus:
+    """Return the cluster status. As in Consul, this needs a leader unless the request has ``?stale``."""
+    if not request.flag("stale"):
+        await request.call.registry.barrier()
+    return request.call.registry.status()
+
+
+def _is_voter(member: MemberStatus) -> bool:
+    return member.role != "learner"
+
+
+async def raft_configuration(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/operator/raft/configuration``."""
+    status = await _status(request)
+    servers = [
+        {
+            "ID": node_id(member.id),
+            "Node": member.id,
+            "Address": member.raft,
+            "Leader": member.id == status.leader,
+            "ProtocolVersion": "3",
+            "Voter": _is_voter(member),
+            "LastIndex": member.applied or 0,
+        }
+        for member in status.members
+    ]
+    return request.respond_json({"Servers": servers, "Index": status.commit})
+
+
+# Autopilot
+
+
+def _is_healthy(member: MemberStatus, status: RaftStatus) -> bool:
+    """Return whether a member is reachable, has a working disk and, as far as this node knows, has caught up."""
+    if status.leader is None or not member.alive or member.problem:
+        return False
+    trailing = 0 if member.applied is None else status.commit - member.applied
+    return trailing <= TRAILING_ENTRIES_MAX
+
+
+def _server_health(member: MemberStatus, status: RaftStatus) -> dict[str, Any]:
+    return {
+        "ID": node_id(member.id),
+        "Name": member.id,
+        "Address": member.raft,
+        "Version": VERSION,
+        "LastContact": f"{member.last_contact_ms or 0}ms",
+        "LastTerm": status.term,
+        "LastIndex": member.applied or 0,
+        "Healthy": _is_healthy(member, status),
+        "StableSince": _NEVER,
+    }
+
+
+def _summary(status: RaftStatus) -> dict[str, Any]:
+    voters = [member for member in status.members if _is_voter(member)]
+    healthy_voters = sum(_is_healthy(member, status) for member in voters)
+    return {
+        "Healthy": all(_is_healthy(member, status) for member in status.members),
+        "FailureTolerance": max(0, healthy_voters - (len(voters) // 2 + 1)),
+    }
+
+
+async def autopilot_health(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/operator/autopilot/health``. As in Consul, the status is 429 if a member is unhealthy."""
+    status = await _status(request)
+    servers = [
+        _server_health(member, status)
+        | {
+            "SerfStatus": "alive" if member.alive else "failed",
+            "Leader": member.id == status.leader,
+            "Voter": _is_voter(member),
+        }
+        for member in status.members
+    ]
+    summary = _summary(status)
+    response = request.respond_json({**summary, "Servers": servers})
+    response.set_status(200 if summary["Healthy"] else 429)
+    return response
+
+
+async def autopilot_state(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/operator/autopilot/state``."""
+    status = await _status(request)
+    servers = {
+        node_id(member.id): _server_health(member, status)
+        | {
+            "NodeStatus": "alive" if member.alive else "failed",
+            "Status": "leader" if member.id == status.leader else "voter" if _is_voter(member) else "non-voter",
+            "NodeType": "voter",
+            "Meta": agent.meta if (agent := agent_membership.find(request.call.store, member.id)) else {},
+        }
+        for member in status.members
+    }
+    leader = node_id(status.leader) if status.leader else ""
+    voters = [node_id(member.id) for member in status.members if _is_voter(member)]
+    return request.respond_json({**_summary(status), "Servers": servers, "Leader": leader, "Voters": voters})
+
+
+async def autopilot_configuration(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/operator/autopilot/configuration``: the fixed behavior. Dead members are never removed."""
+    return request.respond_json(
+        {
+            "CleanupDeadServers": False,
+            "LastContactThreshold": f"{LAST_CONTACT_MS_MAX}ms",
+            "MaxTrailingLogs": TRAILING_ENTRIES_MAX,
+            "MinQuorum": 0,
+            "ServerStabilizationTime": "0s",
+            "RedundancyZoneTag": "",
+            "DisableUpgradeMigration": False,
+            "UpgradeVersionTag": "",
+            "CreateIndex": 1,
+            "ModifyIndex": 1,
+        }
+    )
+
+
+# Agent
+
+
+async def metrics(request: ConsulRequest) -> web.Response:
+    """Handle ``GET /v1/agent/metrics``: the metrics of ``/metrics``, as Consul's JSON or in the Prometheus format."""
+    await read_budget.wait_in_lane("metrics")
+    text = request.call.app.metrics()
+    accept = request.call.request.headers.get("Accept", "")
+    if request.param("format") == "prometheus" or "application/openmetrics-text" in accept:
+        return request.call.app.respond(200, text, PROMETHEUS_TYPE)
+    gauges, counters = [], []
+    for family in text_string_to_metric_families(text.decode()):
+        for sample in (sample for sample in family.samples if math.isfinite(sample.value)):
+            if family.type == "gauge":
+                gauges.append({"Name": sample.name, "Value": sample.value, "Labels": sample.labels})
+            elif family.type == "counter":
+                counters.append(_counter_json(sample.name, sample.value, sample.labels))
+    timestamp = time.strftime("%Y-%m-%d %H:%M:%S +0000 UTC", time.gmtime())
+    return request.respond_json(
+        {"Timestamp": timestamp, "Gauges": gauges, "Points": [], "Counters": counters, "Samples": []}
+    )
+
+
+def _counter_json(name: str, total: float, labels: Mapping[str, str]) -> dict[str, Any]:
+    """Format a counter as one sample: its total since the process started."""
+    statistics = dict.fromkeys(("Sum", "Min", "Max", "Mean"), total)
+    return {"Name": name, "Count": 1, **statistics, "Rate": 0, "Stddev": 0, "Labels": labels}
+
+
+async def force_leave(request: ConsulRequest) -> web.Response:
+    """Handle ``PUT /v1/agent/force-leave/{name}``: remove a failed agent. As in Consul 1.7, any name is accepted."""
+    with contextlib.suppress(NotFound):
+        await agent_membership.remove(request.call.registry, request.call.parameters["name"], request.call.actor)
+    return request.respond_empty()
+
+
+# Refusals
+
+
+async def reload(request: ConsulRequest) -> web.Response:
+    """Refuse ``PUT /v1/agent/reload``. Its callers expect Consul's service definition files to be read again."""
+    reject(
+        "Reloading through the API is not supported: send SIGHUP to discovery (systemctl reload) to reload its "
+        "configuration, and use `consul services register FILE` for service definitions",
+        _UNSUPPORTED,
+    )
+
+
+async def join(request: ConsulRequest) -> web.Response:
+    """Refuse ``PUT /v1/agent/join/{address}``."""
+    reject(
+        "Joining is not supported, because there is no gossip pool: start a client host with `discovery edge "
+        "--follow URL`, or add a server with `discovery members add`",
+        _UNSUPPORTED,
+    )
+
+
+async def leave(request: ConsulRequest) -> web.Response:
+    """Refuse ``PUT /v1/agent/leave``."""
+    reject(
+        "Leaving through the API is not supported: stop the agent, and remove it with `consul force-leave NAME` once "
+        "it has failed. Remove a server with `discovery members remove`",
+        _UNSUPPORTED,
+    )
+
+
+async def remove_peer(request: ConsulRequest) -> web.Response:
+    """Refuse ``DELETE /v1/operator/raft/peer``."""
+    reject("Removing a peer through this API is not supported: use `discovery members remove`", _UNSUPPORTED)
+
+
+async def set_autopilot_configuration(request: ConsulRequest) -> web.Response:
+    """Refuse ``PUT /v1/operator/autopilot/configuration``."""
+    reject("Autopilot has no settings here: change the servers with `discovery members`", _UNSUPPORTED)
+
+
+async def save_snapshot(request: ConsulRequest) -> web.Response:
+    """Refuse ``GET /v1/snapshot``."""
+    reject("Consul's snapshot format is not supported: use `discovery snapshot save FILE`", _UNSUPPORTED)
+
+
+async def restore_snapshot(request: ConsulRequest) -> web.Response:
+    """Refuse ``PUT /v1/snapshot``."""
+    reject(
+        "Consul's snapshot format is not supported and nothing was restored: copy keys from Consul with `consul kv "
+        "export` and `consul kv import`, or restore a backup of this system with `discovery snapshot restore FILE`",
+        _UNSUPPORTED,
+    )

@@ -1,0 +1,81 @@
+"""A node as an agent: the transport that :mod:`.agent_loop` uses to reach the node's own registry."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from discovery.api.consul.backend import agent_membership
+from discovery.core import feature_levels
+from discovery.core.agents import AgentInfo
+from discovery.lease.leadership import BackgroundTasks
+from discovery.model import Group
+from discovery.node.agent_loop import AgentLoop
+from discovery.raft.protocol.types import RaftStatus
+from discovery.registry.readiness import Problem
+from discovery.registry.service import Registry
+
+REGISTERING: Final = Problem("agent", "this node is registering as an agent", frozenset({"writes"}))
+
+
+def supports_agents(status: RaftStatus) -> bool:
+    """Return whether neither this process nor any member is known to lack the feature level ``AGENTS``."""
+    levels = (member.level for member in status.members if member.level is not None)
+    return min((feature_levels.supported(), *levels)) >= feature_levels.AGENTS
+
+
+class NodeAgent:
+    """The agent of a node. The node is not ready for writes until :meth:`finish_startup` returns.
+
+    Args:
+        fatal: called with the name and exception of a failed task.
+    """
+
+    def __init__(self, registry: Registry, agent: AgentInfo, fatal: Callable[[str, BaseException], object]) -> None:
+        self._registry = registry
+        self._agent = agent
+        self._tasks = BackgroundTasks(fatal)
+        self._loop = AgentLoop(self._describe, self)
+        registry.startup_problem = REGISTERING
+        registry.waiting.listeners.append(self)
+
+    def start(self) -> None:
+        """Register as soon as the feature level allows it, and keep renewing."""
+        self._tasks.spawn("agent", self._loop.run())
+
+    async def stop(self) -> None:
+        """Renew for the last time. The agent stays registered."""
+        self._tasks.cancel()
+        await self._loop.renew_last()
+
+    async def finish_startup(self) -> None:
+        """Wait briefly for the registration. Call this once the node is otherwise ready."""
+        if supports_agents(self._registry.status()):
+            await self._loop.wait_decided()
+        self._registry.startup_problem = None
+
+    def _describe(self) -> AgentInfo | None:
+        registry = self._registry
+        return self._agent if registry.store.history and registry.status().level >= feature_levels.AGENTS else None
+
+    # Transport
+
+    async def register(self, agent: AgentInfo) -> str:
+        """Register the node and return its registration."""
+        return await agent_membership.register(self._registry, agent, agent.name)
+
+    async def renew(self, name: str, registration: str) -> None:
+        """Renew the node's lease. Raises NotFound if it must register again."""
+        await self._registry.renew_lease(agent_membership.lease_of(self._registry.store, name, registration))
+
+    # Change notifications
+
+    def applied(self, group: Group) -> None:
+        """Do nothing: the next heartbeat finds a lost registration."""
+
+    def replaced(self) -> None:
+        """Register at once after a bootstrap or a restore."""
+        self._loop.wake()
+
+    def closed(self) -> None:
+        """Do nothing: the lease is renewed until :meth:`stop`."""

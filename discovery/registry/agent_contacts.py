@@ -1,0 +1,135 @@
+"""Renew the leases of edges in batches, and track how far each agent is behind. None of this enters the log.
+
+An edge reports its revision with each heartbeat, to whichever node it uses. Nodes exchange these reports only when a
+client lists the agents.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from discovery import limits
+from discovery.errors import NotApplied, RegistryError
+from discovery.lease.heartbeats import MISSING, Beat
+from discovery.lease.leadership import BackgroundTasks, Consensus
+
+# The RPC kind is sent between nodes of different versions and must not change.
+KIND: Final = "agent-contacts"
+BATCH_S: Final = 0.2
+"""The minimum time between two batches. Each costs the leader a round of messages to confirm its leadership."""
+EXCHANGE_TIMEOUT_S: Final = 0.5
+
+
+class Lag(msgspec.Struct, frozen=True, array_like=True):
+    """How far an agent was behind at its last contact, and how long ago that was. ``None`` means unknown."""
+
+    revisions: int | None = None
+    contact_ms: int | None = None
+
+
+class View(msgspec.Struct, frozen=True, array_like=True):
+    """One node's revision, and the lag of the edges that sent it heartbeats."""
+
+    revision: int
+    edges: dict[str, Lag]
+
+
+def merge(views: Mapping[str, View], unreachable: Iterable[tuple[str, int | None]]) -> dict[str, Lag]:
+    """Return the lag of each agent. An edge's most recent report counts.
+
+    Args:
+        views: by ID of the node that responded.
+        unreachable: the other members, each with the milliseconds since its last contact.
+    """
+    lags: dict[str, Lag] = {}
+    for view in views.values():
+        for name, lag in view.edges.items():
+            if name not in lags or (lag.contact_ms or 0) < (lags[name].contact_ms or 0):
+                lags[name] = lag
+    newest = max(view.revision for view in views.values())
+    lags.update({node: Lag(newest - view.revision, 0) for node, view in views.items()})
+    lags.update({node: Lag(None, contact_ms) for node, contact_ms in unreachable})
+    return lags
+
+
+class AgentContacts:
+    """The heartbeats of the edges that use one node.
+
+    Args:
+        beat: renews leases, as :meth:`discovery.lease.heartbeats.HeartbeatService.beat`.
+        revision: returns this node's revision.
+        clock: returns monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        raft: Consensus,
+        tasks: BackgroundTasks,
+        beat: Callable[[Sequence[Beat]], Awaitable[list[int]]],
+        revision: Callable[[], int],
+        clock: Callable[[], float],
+    ) -> None:
+        self._raft = raft
+        self._tasks = tasks
+        self._beat = beat
+        self._revision = revision
+        self._clock = clock
+        self._reports: dict[str, tuple[int, float]] = {}  # edge -> revisions behind and time, oldest first
+        self._waiting: list[tuple[int, asyncio.Future[bool]]] = []  # bounded by the number of HTTP connections
+        self._next_batch_at = float("-inf")
+        raft.on_request(KIND, lambda peer, payload: msgspec.msgpack.encode(self._view()))
+
+    def report(self, name: str, revision: int) -> None:
+        """Record the revision that an edge has reached."""
+        self._reports.pop(name, None)
+        self._reports[name] = (max(0, self._revision() - revision), self._clock())
+        if len(self._reports) > limits.AGENTS_MAX:
+            del self._reports[next(iter(self._reports))]
+
+    def renew(self, lease: int) -> Awaitable[bool]:
+        """Renew a lease with the next batch, and return whether it exists. Raises NotApplied."""
+        waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._waiting.append((lease, waiter))
+        if len(self._waiting) == 1:
+            self._tasks.spawn("agent heartbeats", self._send_batch())
+        return waiter
+
+    async def _send_batch(self) -> None:
+        await asyncio.sleep(max(0.0, self._next_batch_at - self._clock()))
+        self._next_batch_at = self._clock() + BATCH_S
+        batch, self._waiting = self._waiting, []
+        try:
+            results = await self._beat([("", "", "", lease) for lease, _ in batch])
+        except RegistryError as error:
+            for _, waiter in batch:
+                if not waiter.done():
+                    waiter.set_exception(NotApplied(error.detail))
+            return
+        for (_, waiter), result in zip(batch, results, strict=True):
+            if not waiter.done():
+                waiter.set_result(result != MISSING)
+
+    async def lags(self) -> dict[str, Lag]:
+        """Return the lag of every agent that some reachable node knows about."""
+        status = self._raft.status()
+        peers = [member for member in status.members if member.id != status.node]
+        own = self._view()
+        responses = await asyncio.gather(*(self._request_view(peer.id) for peer in peers if peer.alive))
+        views = {status.node: own} | {node: view for node, view in responses if view is not None}
+        return merge(views, ((peer.id, peer.last_contact_ms) for peer in peers if peer.id not in views))
+
+    def _view(self) -> View:
+        now = self._clock()
+        edges = {name: Lag(behind, round((now - at) * 1000)) for name, (behind, at) in self._reports.items()}
+        return View(self._revision(), edges)
+
+    async def _request_view(self, node: str) -> tuple[str, View | None]:
+        try:
+            response = await self._raft.request(node, KIND, b"", EXCHANGE_TIMEOUT_S)
+            return node, msgspec.msgpack.decode(response, type=View)
+        except (RegistryError, msgspec.MsgspecError):
+            return node, None

@@ -1,0 +1,44 @@
+"""Nodes and edges as agents, with real processes: bootstrap, restart, restore and lag."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from harness.cluster.edges import running_edge
+from harness.cluster.nodes import Node, eventually, running_cluster
+
+
+def agents(node: Node) -> dict[str, Any]:
+    return {agent["name"]: agent for agent in node.request("GET", "/api/v1/agents").json()["agents"]}
+
+
+def liveness(node: Node) -> list[Any]:
+    return list(node.request("GET", "/v1/health/state/any?consistent").json())
+
+
+def test_node_stays_registered_across_restart_and_restore(tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "source", 1, options=["--agent-meta", "rack=old"]) as source:
+        backup = source["n1"].request("GET", "/api/v1/snapshot").body
+    with running_cluster(tmp_path / "target", 1, options=["--agent-meta", "rack=new"]) as cluster:
+        node = cluster["n1"]
+        assert node.request("GET", "/api/v1/settings").json() == {"consul_ids": "agent", "consul_zone": True}
+        assert agents(node)["n1"]["status"] == "alive"
+        before = liveness(node), node.request("GET", "/v1/catalog/nodes").json()
+        node.terminate()
+        node.restart()
+        assert (liveness(node), node.request("GET", "/v1/catalog/nodes").json()) == before
+        assert node.request("PUT", "/api/v1/snapshot", backup).status == 200
+        eventually(lambda: agents(node)["n1"]["meta"] == {"rack": "new"}, what="the node to register again")
+
+
+def test_every_node_reports_the_lag_of_all_agents(tmp_path: Path) -> None:
+    with running_cluster(tmp_path) as cluster, running_edge(tmp_path, [cluster["n1"].url]) as edge:
+
+        def lags(node: Node) -> dict[str, int | None]:
+            return {name: agent["lag_revisions"] for name, agent in agents(node).items()}
+
+        for node in (*cluster, edge):
+            eventually(lambda node=node: lags(node) == {"e1": 0, "n1": 0, "n2": 0, "n3": 0})
+        cluster["n3"].kill()
+        eventually(lambda: lags(cluster["n2"]) == {"e1": 0, "n1": 0, "n2": 0, "n3": None})

@@ -1,0 +1,349 @@
+"""The agent routes, the rules for names, and the removal of failed agents."""
+
+from __future__ import annotations
+
+import uuid
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from discovery import limits
+from discovery.api.consul.backend import agent_membership
+from discovery.api.consul.backend.agent_reaper import REAP_AFTER_S
+from discovery.api.consul.backend.check_reaper import CheckReaper
+from discovery.api.consul.protocol.records import NodeRecord
+from discovery.command import Evict, encode
+from discovery.core.agents import AgentInfo, liveness_key
+from discovery.registry.agent_contacts import Lag
+
+pytestmark = pytest.mark.usefixtures("agent_scope")
+
+FIRST, SECOND = str(uuid.UUID(int=1)), str(uuid.UUID(int=2))
+
+
+class Contacts:
+    """Stands in for the node's tracker of heartbeats."""
+
+    def __init__(self) -> None:
+        self.renewed: list[int] = []
+        self.revisions: dict[str, int] = {}
+
+    async def renew(self, lease: int) -> bool:
+        self.renewed.append(lease)
+        return True
+
+    def report(self, name: str, revision: int) -> None:
+        self.revisions[name] = revision
+
+    async def lags(self) -> dict[str, Lag]:
+        return {name: Lag(revision, 5) for name, revision in self.revisions.items()}
+
+
+class Leader:
+    """The leader's reaper, with a clock that the test advances."""
+
+    def __init__(self, registry: Any) -> None:
+        registry.lead = SimpleNamespace(ready=True, term=1)
+        self.registry = registry
+        self.now = 0.0
+        self.reaper = CheckReaper(registry, lambda: self.now)
+
+    async def settle(self) -> None:
+        for _ in range(3):
+            assert await self.reaper._process_due()
+
+    async def fail(self, name: str) -> None:
+        lease = self.registry.store.lease(self.registry.store.key(liveness_key(name)).lease)
+        self.registry._apply(encode(Evict(1, ((lease.id, lease.version, None),))))
+        await self.settle()
+
+
+@pytest.fixture
+def leader(registry: Any) -> Leader:
+    registry.agents = Contacts()
+    return Leader(registry)
+
+
+async def register(client: Any, name: str = "h4", **fields: Any) -> Any:
+    return await client.request("PUT", f"/api/v1/agents/{name}", {"address": "10.0.0.4", "id": FIRST, **fields})
+
+
+async def heartbeat(client: Any, registered: Any, **fields: Any) -> int:
+    body = {"registration": registered.json["registration"], **fields}
+    return int((await client.request("PUT", "/api/v1/agents/h4/heartbeat", body)).status)
+
+
+async def statuses(client: Any) -> dict[str, str]:
+    return {agent["name"]: agent["status"] for agent in (await client.request("GET", "/api/v1/agents")).json["agents"]}
+
+
+async def add_service(client: Any, name: str, **fields: Any) -> None:
+    response = await client.request("PUT", "/v1/agent/service/register", {"Name": name, "Port": 80, **fields})
+    assert response.status == 200, response.body
+
+
+def services(registry: Any) -> dict[str, str]:
+    store = registry.store
+    return {
+        name: record.spec.status
+        for name in store.services("default")
+        for record in store.instances("default", name).values()
+    }
+
+
+async def create_session(client: Any, name: str, **fields: Any) -> None:
+    response = await client.request("PUT", "/v1/session/create", {"Name": name, **fields})
+    assert response.status == 200, response.body
+
+
+async def sessions(client: Any) -> dict[str, str]:
+    return {session["Name"]: session["Node"] for session in (await client.request("GET", "/v1/session/list")).json}
+
+
+# Registration and heartbeats
+
+
+async def test_repeated_registration_and_heartbeats_write_nothing(client: Any, registry: Any, leader: Leader) -> None:
+    first = await register(client, meta={"rack": "r1"}, version="0.3.0", url="http://10.0.0.4:8500")
+    index = registry.index
+    again = await register(client, meta={"rack": "r1"}, version="0.3.0", url="http://10.0.0.4:8500")
+    assert (again.json, await heartbeat(client, first, revision=7), registry.index) == (first.json, 204, index)
+    assert registry.agents.renewed == [registry.store.key(liveness_key("h4")).lease]
+    assert (await client.request("GET", "/api/v1/agents")).json["agents"] == [
+        {
+            "name": "h4",
+            "role": "edge",
+            "id": FIRST,
+            "address": "10.0.0.4",
+            "meta": {"rack": "r1"},
+            "version": "0.3.0",
+            "url": "http://10.0.0.4:8500",
+            "status": "alive",
+            "lag_revisions": 7,
+            "last_contact_ms": 5,
+        }
+    ]
+
+
+async def test_heartbeat_gets_404_after_expiry_or_replacement(client: Any, leader: Leader) -> None:
+    first = await register(client)
+    await leader.fail("h4")
+    assert (await heartbeat(client, first), await statuses(client)) == (404, {"h4": "failed"})
+    second = await register(client, id=SECOND)
+    assert (await heartbeat(client, first), await heartbeat(client, second)) == (404, 204)
+
+
+@pytest.mark.parametrize(
+    ("name", "fields", "status", "text"),
+    [
+        ("n1", {}, 409, "cluster member"),
+        ("discovery", {}, 409, "reserved"),
+        ("h4", {"datacenter": "eu"}, 409, "--datacenter dc1"),
+        ("h4", {"role": "node"}, 400, "role"),
+        ("h4", {"address": "10.0.0.256"}, 400, "address"),
+        ("h4", {"id": "4"}, 400, "UUID"),
+        ("h4", {"version": "1\n2"}, 400, "printable"),
+        ("h4", {"meta": {"": "x"}}, 400, "meta"),
+        ("h_4", {}, 400, "name"),
+    ],
+)
+async def test_refused_registration_changes_nothing(
+    client: Any, registry: Any, name: str, fields: dict[str, Any], status: int, text: str
+) -> None:
+    index = registry.index
+    response = await register(client, name, **fields)
+    assert (response.status, registry.index) == (status, index)
+    assert text in response.json["detail"]
+
+
+async def test_registration_needs_feature_level(client: Any, registry: Any) -> None:
+    registry.level = 7
+    response = await register(client)
+    assert (response.status, "feature level 8" in response.json["detail"]) == (409, True)
+
+
+async def test_number_of_agents_is_limited(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "AGENTS_MAX", 2)
+    assert [(await register(client, name)).status for name in ("a", "b", "c", "a")] == [200, 200, 409, 200]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "status"), [("10.0.0.4", "10.0.0.5", 409), ("10.0.0.4", "10.0.0.4", 200), ("::1", "::1", 409)]
+)
+async def test_live_name_passes_only_to_the_same_host(client: Any, old: str, new: str, status: int) -> None:
+    await register(client, address=old)
+    assert (await register(client, address=new, id=SECOND)).status == status
+
+
+@pytest.mark.parametrize(("address", "status"), [("10.0.0.4", 200), ("10.0.0.5", 409)])
+async def test_catalog_node_is_adopted_if_address_matches(client: Any, address: str, status: int) -> None:
+    await client.request("PUT", "/v1/catalog/register", {"Node": "h4", "Address": address})
+    assert (await register(client)).status == status
+
+
+@pytest.mark.parametrize(
+    ("fields", "left"), [({"address": "10.0.0.5"}, 2), ({"id": SECOND}, 2), ({"id": SECOND, "address": "10.0.0.5"}, 1)]
+)
+async def test_local_services_return_only_with_their_host(
+    client: Any, registry: Any, leader: Leader, fields: dict[str, str], left: int
+) -> None:
+    await register(client)
+    await add_service(client.via("h4"), "local")
+    await add_service(client.via("h4", "10.0.0.9", "remote"), "far")
+    await leader.fail("h4")
+    assert services(registry) == {"local": "not_ready", "far": "ready"}
+    assert (await register(client, **fields)).status == 200
+    assert services(registry) == dict.fromkeys(["far", "local"][:left], "ready")
+
+
+@settings(derandomize=True, max_examples=300)
+@given(
+    st.sampled_from(["", FIRST, SECOND]),
+    st.sampled_from(["", "node", "edge"]),
+    st.lists(st.sampled_from(["10.0.0.4", "10.0.0.5", "127.0.0.1"]), min_size=2, max_size=2),
+    st.booleans(),
+    st.booleans(),
+)
+def test_edge_never_displaces_member_or_other_live_host(
+    id: str, role: str, addresses: list[str], alive: bool, member: bool
+) -> None:
+    edge, holder = NodeRecord("h", addresses[0], FIRST, role="edge"), NodeRecord("h", addresses[1], id, role=role)
+    accepted = not agent_membership.refusal(edge, holder, alive=alive, members=["h"] if member else [])
+    elsewhere = addresses[0] != addresses[1] or addresses[0] == "127.0.0.1"
+    if member or (role and alive and id == SECOND and elsewhere):
+        assert not accepted
+    elif role:
+        assert accepted
+
+
+# Removal
+
+
+@pytest.mark.parametrize(("method", "path"), [("DELETE", "/api/v1/agents/h4"), ("PUT", "/v1/agent/force-leave/h4")])
+async def test_only_failed_agent_can_be_removed(
+    client: Any, registry: Any, leader: Leader, method: str, path: str
+) -> None:
+    await register(client)
+    await add_service(client.via("h4"), "local")
+    await add_service(client.via("h4", "10.0.0.9", "remote"), "far")
+    assert (await client.request(method, path)).status == 409
+    await leader.fail("h4")
+    assert (await client.request(method, path)).status in (200, 204)
+    assert (await statuses(client), services(registry)) == ({}, {"far": "ready"})
+    assert len((await client.request("GET", "/v1/health/service/far?passing")).json) == 1
+    assert (await client.request("DELETE", "/api/v1/agents/h4")).status == 404
+    assert (await register(client, address="10.0.0.5", id=SECOND)).status == 200
+
+
+async def test_failed_edge_is_reaped_after_three_days_despite_elections(client: Any, leader: Leader) -> None:
+    for name in ("h4", "h5"):
+        await register(client, name)
+        await leader.fail(name)
+    leader.now = REAP_AFTER_S - 1
+    await register(client, "h5")
+    await leader.fail("h5")
+    await leader.reaper._start_term(2)
+    await leader.settle()
+    assert await statuses(client) == {"h4": "failed", "h5": "failed"}
+    leader.now = REAP_AFTER_S
+    await leader.settle()
+    assert await statuses(client) == {"h5": "failed"}
+
+
+async def test_failed_node_is_reaped_only_if_it_is_no_member(client: Any, registry: Any, leader: Leader) -> None:
+    for name in ("n1", "n2"):
+        await agent_membership.register(registry, AgentInfo(name, "10.0.0.1"), name)
+    await leader.settle()
+    assert await statuses(client) == {"n1": "alive", "n2": "alive"}
+    await leader.fail("n1")
+    await leader.fail("n2")
+    leader.now = 2 * REAP_AFTER_S
+    await leader.settle()
+    assert await statuses(client) == {"n1": "failed"}
+
+
+# Sessions
+
+
+async def test_agent_failure_ends_only_sessions_that_depend_on_it(client: Any, leader: Leader) -> None:
+    await register(client)
+    local, remote = client.via("h4"), client.via("h4", "10.0.0.9", "remote")
+    await create_session(local, "default")
+    await create_session(client.via("h4", "172.17.0.2", "container"), "container", TTL="1h")
+    await create_session(remote, "named", Node="h4")
+    await create_session(local, "unchecked", Checks=[])
+    await create_session(remote, "named-unchecked", Node="h4", Checks=[])
+    await create_session(remote, "remote")
+    await create_session(remote, "remote-listed", Checks=["serfHealth"])
+    await leader.settle()
+    assert list((await sessions(client)).values()) == ["h4"] * 7
+    survivors = dict.fromkeys(["unchecked", "named-unchecked", "remote", "remote-listed"], "h4")
+    await leader.fail("h4")
+    assert await sessions(client) == survivors
+    refused = await local.request("PUT", "/v1/session/create")
+    assert (refused.status, refused.body) == (500, b"Check 'serfHealth' is in critical state")
+    await client.request("DELETE", "/api/v1/agents/h4")
+    await leader.reaper._start_term(2)
+    await leader.settle()
+    assert await sessions(client) == survivors
+
+
+async def test_session_uses_its_own_agents_check(client: Any, leader: Leader) -> None:
+    hosts = [await client.add_edge(f"h{number}", f"10.0.0.{number}") for number in (4, 5)]
+    for number, host in enumerate(hosts):
+        await add_service(host, "web", Check={"TTL": "1h", "Status": "passing"})
+        await create_session(host, f"s{number}", ServiceChecks=[{"ID": "service:web"}])
+    await hosts[0].request("PUT", "/v1/agent/check/fail/service:web")
+    await leader.settle()
+    assert await sessions(client) == {"s1": "h5"}
+
+
+async def test_session_finds_check_that_its_client_registered_elsewhere(client: Any, leader: Leader) -> None:
+    await register(client)
+    there, here = client.via("h4", "10.0.0.9", "remote"), client.remote("10.0.0.9")
+    await add_service(there, "web", Check={"TTL": "1h", "Status": "passing"})
+    await create_session(here, "s", Checks=["service:web"])
+    await there.request("PUT", "/v1/agent/check/fail/service:web")
+    await leader.settle()
+    assert await sessions(client) == {}
+
+
+async def test_session_on_member_follows_lease_once_member_is_an_agent(
+    client: Any, registry: Any, leader: Leader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A member is unreachable during its restart, but its lease lives on."""
+    await create_session(client, "early", Node="n1")
+    await agent_membership.register(registry, AgentInfo("n1", "10.0.0.1"), "n1")
+    await create_session(client, "late")
+    status = registry.status()
+    status.members[0].alive = False
+    monkeypatch.setattr(registry, "status", lambda: status)
+    await leader.settle()
+    assert await sessions(client) == {"early": "n1", "late": "n1"}
+    await leader.fail("n1")
+    assert await sessions(client) == {}
+
+
+# Settings
+
+
+async def test_settings_are_updated_in_part(client: Any) -> None:
+    changed = await client.request("PUT", "/api/v1/settings", {"consul_ids": "cluster"})
+    stored = await client.request("GET", "/api/v1/settings")
+    assert changed.json == stored.json == {"consul_ids": "cluster", "consul_zone": True}
+    await create_session(client, "s")
+    assert await sessions(client) == {"s": "discovery"}
+
+
+@pytest.mark.parametrize(
+    ("level", "body", "status"),
+    [(8, {"consul_ids": "host"}, 400), (8, {"consul_id": "agent"}, 400), (7, {"consul_zone": False}, 409)],
+)
+async def test_refused_settings_change_nothing(
+    client: Any, registry: Any, level: int, body: dict[str, Any], status: int
+) -> None:
+    registry.level, index = level, registry.index
+    assert ((await client.request("PUT", "/api/v1/settings", body)).status, registry.index) == (status, index)
