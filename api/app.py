@@ -24,8 +24,11 @@ from discovery.api import caller as callers
 from discovery.api.auth import Authorizer, audited, make_authorizer
 from discovery.api.caller import CLIENT
 from discovery.api.consul import routes as consul
+from discovery.api.consul.protocol import paths
 from discovery.api.consul.protocol.request import TEXT, problem_text
-from discovery.api.edge_redirect import NodeUrl, edge_routes
+from discovery.api.edge.forwarder import Forwarder, Link
+from discovery.api.edge.routes import edge_routes
+from discovery.api.edge.upstream import Upstream
 from discovery.api.http import problem, read_budget
 from discovery.api.http.body import Uploads, read_body
 from discovery.api.http.chunked import Transfers, is_large
@@ -47,7 +50,7 @@ from discovery.api.watch.manager import WatchManager
 from discovery.checks.allowlist import Allowlist
 from discovery.core import acl
 from discovery.core.agents import AgentInfo, Caller
-from discovery.errors import Forbidden, MethodNotAllowed, NotFound, RegistryError, Unauthorized
+from discovery.errors import Forbidden, MethodNotAllowed, NotApplied, NotFound, RegistryError, Unauthorized
 from discovery.model import Token
 from discovery.registry.metrics import Exposition, HttpCounters, ReadCounts, XdsStats
 
@@ -75,11 +78,12 @@ class Settings(msgspec.Struct, frozen=True):
         own: the node's local token, which is stored in its data directory and valid only on this node.
         rate_limit: requests per second and client; 0 means no limit.
         allowed: the addresses that health checks may connect to.
-        elsewhere: set only on an edge (a read-only replica); returns the URL of the node to redirect writes to.
+        elsewhere: makes this an edge that is not an agent; returns the URL of the node to forward writes to.
         names: other names that are accepted in the ``Host`` header, in lower case. ``*.ZONE`` stands for all names
             in a zone.
         agent: this node or edge as an agent; ``None`` for one that has the node's ID and a loopback address.
         certificate_names: returns the DNS names in the current HTTPS certificate.
+        link: makes this an edge, and connects it to the nodes. It takes precedence over ``elsewhere``.
     """
 
     zone: str = "cluster.local"
@@ -88,10 +92,11 @@ class Settings(msgspec.Struct, frozen=True):
     own: Token | None = None
     rate_limit: int = 0
     allowed: Allowlist = Allowlist()
-    elsewhere: NodeUrl | None = None
+    elsewhere: Callable[[], str] | None = None
     names: frozenset[str] = frozenset()
     agent: AgentInfo | None = None
     certificate_names: Callable[[], Iterable[str]] = tuple
+    link: Link | None = None
 
 
 class App:
@@ -102,7 +107,8 @@ class App:
         self.resolver: Final = resolver
         self.zone: Final = settings.zone
         self.agent = settings.agent or AgentInfo(registry.node_id, "127.0.0.1")
-        self._is_member: Final = settings.elsewhere is None
+        self.link: Final = _link(settings)
+        self._is_member: Final = self.link is None
         self.allowed: Final = settings.allowed
         self.bodies: Final = Uploads()
         self.backups = 0  # downloads in progress
@@ -136,9 +142,11 @@ class App:
         }
         self._callers: Final = callers.Callers(now)
         self._rate_limiter: Final = RateLimiter(settings.rate_limit) if settings.rate_limit else None
-        routes = (*ROUTES, *consul.ROUTES)
-        served_routes = routes if settings.elsewhere is None else edge_routes(routes, settings.elsewhere)
-        self._router: Final = Router(map(audited, served_routes))
+        routes: Iterable[Route] = (*ROUTES, *consul.ROUTES)
+        if self.link is not None:
+            forwarder = Forwarder(self.link, registry, settings.anonymous, self._authorizer, settings.own)
+            routes = edge_routes(routes, forwarder.forward)
+        self._router: Final = Router(map(audited, routes))
         self._now: Final = now
 
     # Requests
@@ -157,7 +165,7 @@ class App:
             self._guard.check(request.headers)
             match = self._router.match(path)
             if match is None:
-                response = self._no_route(request.method, path)
+                response = self._no_route(request.method, path, query)
             else:
                 route = match[0].name
                 response = await self._dispatch(request, match[0], match[1], query)
@@ -233,17 +241,24 @@ class App:
         An edge that receives them passes them on, and the node decides.
         """
         headers = call.request.headers
-        trusted = await callers.is_from_edge(call, self._authorizer)
+        matters = self._is_member or self._rate_limiter is not None
+        trusted = matters and await callers.is_from_edge(call, self._authorizer)
         if self._rate_limiter is not None:
             client = f" {client_of(callers.described_client(call)[0])}" if trusted else ""
             self._rate_limiter.check(_peer(call.request) + client, self._now())
-        if self._is_member:
-            call.forwarded = await callers.forwarded_caller(call, trusted)
+        if not self._is_member:
+            return self._authorizer
+        if headers.get(_HISTORY, call.store.history) != call.store.history:
+            raise NotApplied("the edge has the state of another cluster, or one from before a restore; see its log")
+        call.forwarded = await callers.forwarded_caller(call, trusted)
         return self._stricter_authorizers.get(headers.get(callers.ANONYMOUS, ""), self._authorizer)
 
-    def _no_route(self, method: str, path: str) -> web.Response:
+    def _no_route(self, method: str, path: str, query: str) -> web.Response:
         if method == "OPTIONS" and path == "*":  # the server as a whole (RFC 9110 section 9.3.7)
             return self.respond(204, None, "", {hdrs.ALLOW: "DELETE, GET, HEAD, OPTIONS, POST, PUT"})
+        # Like Consul, for a base URL with a trailing slash. Not for writes, because curl -f takes a 301 for success.
+        if method in ("GET", "HEAD") and (clean := paths.clean(path)) != path and clean.startswith(paths.PREFIX):
+            return self.respond(301, b"", TEXT, paths.redirect_headers(clean, query))
         suggestion = self._router.nearest(path)
         hint = f"did you mean {suggestion}? " if suggestion else "the API is under /api/v1. "
         raise NotFound(f"no such path; {hint}See /docs for all paths")
@@ -372,6 +387,11 @@ class App:
         return self.watches.ended
 
 
+def _link(settings: Settings) -> Link | None:
+    node_url = settings.elsewhere
+    return settings.link or (None if node_url is None else Link(Upstream(lambda: [node_url()])))
+
+
 def _peer(request: web.BaseRequest) -> str:
     connection = request.protocol
     assert isinstance(connection, Connection)
@@ -402,6 +422,8 @@ def make_app(
     app = App(registry, resolver, settings, now)
     server = Server(app.handle, app)
     app.attach(server, streams)
+    if app.link is not None:
+        server.on_shutdown.append(app.link.upstream.close)
     return server
 
 

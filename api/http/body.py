@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Final
 
 from aiohttp import EMPTY_PAYLOAD, HttpVersion11, StreamReader, hdrs, web
@@ -137,6 +137,18 @@ async def _read_with_deadline(uploads: Uploads, connection: Connection, content:
         connection.server.receiving.pop(connection, None)
         uploads.end(upload)
     return b"".join(chunks)
+
+
+async def stream_body(request: web.BaseRequest) -> AsyncIterator[bytes]:
+    """Yield the request body as it arrives. The body timeout applies to each chunk."""
+    with translate_read_errors("the next part of the request body"):
+        send_continue(request)
+        while True:
+            async with asyncio.timeout(limits.HTTP_BODY_S_MAX):
+                data = await request.content.readany()
+            if not data:
+                return
+            yield data
 
 
 @contextlib.contextmanager

@@ -354,6 +354,7 @@ class Server(web.Server):
         peers: connections by client.
         refused: connections rejected or closed because of a limit or timeout.
         certificate: returns the status of the server certificate, if any, for ``/metrics``.
+        on_shutdown: called after the last connection has closed.
     """
 
     def __init__(self, handler: Handler, app: ErrorRenderer) -> None:
@@ -371,6 +372,7 @@ class Server(web.Server):
         self.connection_count = 0
         self.refused = 0
         self.certificate: Callable[[], CertificateStatus | None] = lambda: None
+        self.on_shutdown: Final[list[Callable[[], Awaitable[None]]]] = []
         self._request_class = web.BaseRequest
         self._sweeper: asyncio.TimerHandle | None = None
 
@@ -524,6 +526,8 @@ class Server(web.Server):
         await super().shutdown(timeout)
         for connection in list(self.lingering):
             self._stop_lingering(connection)
+        for close in self.on_shutdown:
+            await close()
 
 
 def _starts(table: Mapping[Connection, tuple[float, object]]) -> Iterable[tuple[Connection, float]]:

@@ -23,8 +23,9 @@ import aiohttp
 
 from discovery import limits
 from discovery.client.async_http import describe_error
+from discovery.core import feature_levels
 from discovery.edge.replica import Replica
-from discovery.errors import ConfigError, CorruptData, Unavailable
+from discovery.errors import ConfigError, CorruptData, NotApplied, Unavailable
 from discovery.feed import edge_frames, frames
 from discovery.security import client_tls
 from discovery.store.apply import restore
@@ -60,6 +61,7 @@ class FeedClient:
         url: the current node, or the next one to try.
         following: whether a node is being followed.
         synced: set once the replica has caught up with a node for the first time.
+        needs_snapshot: the replica's state must be replaced before changes can be applied to it.
         switches: the number of switches to another node.
         snapshots: the number of full snapshots loaded.
     """
@@ -74,7 +76,8 @@ class FeedClient:
         self._accept_history = accept_history
         self._refused_histories: dict[str, str] = {}  # the last one, by node URL
         self._session: aiohttp.ClientSession | None = None
-        self._made_contact = self._corrupt = False
+        self._made_contact = False
+        self.needs_snapshot = False
         self._warned_at = float("-inf")
         self._tls: tuple[float, ssl.SSLContext] | None = None
         self.url = self._urls[0]
@@ -113,6 +116,16 @@ class FeedClient:
             logger.warning("cannot follow any node, serving the last known state: %s", "; ".join(reasons))
             self._warned_at = now
 
+    def is_usable(self, url: str) -> bool:
+        """Return whether writes may go to a node: it is not known to belong to an unrelated cluster."""
+        return url not in self._refused_histories
+
+    def usable_urls(self) -> list[str]:
+        """Return the nodes that writes may go to, the current one first. Raises NotApplied if there is none."""
+        if urls := [url for url in self._urls if self.is_usable(url)]:
+            return urls
+        raise NotApplied(f"this edge refuses to follow an unrelated cluster; see its log: {', '.join(self._urls)}")
+
     def _next_node(self) -> None:
         if len(self._urls) > 1:
             self.switches += 1
@@ -123,7 +136,7 @@ class FeedClient:
         """Follow the current node until it fails, and return the reason."""
         try:
             while True:
-                if self._corrupt or not self._replica.store.history or not await self._follow_changes():
+                if self.needs_snapshot or not self._replica.store.history or not await self._follow_changes():
                     await self._load_snapshot()
         except _FAILURES as error:
             return describe_error(error)
@@ -135,10 +148,11 @@ class FeedClient:
     ) -> contextlib.AbstractAsyncContextManager[aiohttp.ClientResponse]:
         assert self._session is not None
         token = Path(self._token_file).read_text("ascii").strip() if self._token_file and not anonymous else ""
+        level = {edge_frames.LEVEL_HEADER: str(feature_levels.supported())}
         return self._session.get(
             self.url + path,
             params=query,
-            headers={"Authorization": f"Bearer {token}"} if token else {},
+            headers=level | ({"Authorization": f"Bearer {token}"} if token else {}),
             ssl=self._tls_context() if self.url.startswith("https:") else True,
             timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=read_timeout_s),
         )
@@ -194,13 +208,14 @@ class FeedClient:
         try:
             self._replica.apply(frame)
         except CorruptData:
-            self._corrupt = True  # the change may have been applied in part
+            self.needs_snapshot = True  # the change may have been applied in part
             raise
 
     def _on_node_state(self, state: edge_frames.State) -> None:
         """Record that the node is up. Raise FollowError if it has lost its leader and there are other nodes to try."""
         if not self.following:
             self.following = self._made_contact = True
+            self._refused_histories.pop(self.url, None)
             self.synced.set()
             logger.info("following %s from revision %d", self.url, self._replica.store.revision)
         if state.stale_ms >= READ_TIMEOUT_S * 1000 and len(self._urls) > 1:
@@ -218,7 +233,7 @@ class FeedClient:
             token_required = await self._requires_token(response)
             chunks = [data async for data in response.content.iter_any()]
         store = await asyncio.to_thread(edge_frames.unpack, chunks)
-        self._corrupt = False
+        self.needs_snapshot = False
         self.snapshots += 1
         logger.info("loaded a snapshot at revision %d, %d bytes", store.revision, sum(map(len, chunks)))
         self._replica.token_required = token_required

@@ -1,7 +1,9 @@
 """The edge process, ``python -m discovery.edge``: a read-only replica that is not a Raft member.
 
 The supervisor runs it in place of the node process. It follows a node over HTTP, passes the changes on to this host's
-DNS workers, and serves API reads. While no node is reachable, it serves its last known state. That state is also saved
+DNS workers, serves API reads and forwards writes. It registers as an agent for its host.
+
+While no node is reachable, it serves its last known state. That state is also saved
 to disk, so that the edge can start during an outage.
 
 ``store.history`` identifies the cluster's sequence of revisions. It is empty until the edge has a state.
@@ -26,28 +28,38 @@ import msgspec
 import uvloop
 
 from discovery import limits
+from discovery.api.edge.forwarder import Link
+from discovery.api.edge.upstream import Upstream
 from discovery.config.schema import Config
+from discovery.core.agents import AgentInfo
+from discovery.edge import agent
 from discovery.edge.feed_client import FeedClient
 from discovery.edge.replica import Replica
-from discovery.errors import ConfigError, CorruptData, NotApplied
+from discovery.errors import ConfigError, CorruptData
 from discovery.feed import edge_frames
 from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
 from discovery.lease.leadership import BackgroundTasks
+from discovery.node.agent_loop import AgentLoop
 from discovery.node.control import Control
 from discovery.node.frontend import Frontend, report_liveness
 from discovery.raft.driver import abort_process
 from discovery.raft.storage.data_dir import DataDirectory, DirectoryInUse
+from discovery.security import client_tls
+from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import liveness, log
 
 logger: Final = logging.getLogger("discovery.edge")
 
-STATE_FILE: Final = "edge.state"
+STATE_FILE: Final = "edge.state2"
+LEGACY_STATE_FILE: Final = "edge.state"
+"""Written by release 0.2, which cannot read newer records and receives substitutes for them."""
 METADATA_FILE: Final = "edge.json"
 SAVE_INTERVAL_S: Final = 5.0
 SAVE_TIME_FRACTION: Final = 0.01  # saving may take at most this share of the time
 FRESHNESS_INTERVAL_S: Final = 0.5
+CHANGE_POLL_S: Final = 0.2
 LOCK_TIMEOUT_S: Final = 1.0
 LOCK_POLL_S: Final = 0.02
 _GC_THRESHOLD: Final = 50_000
@@ -77,27 +89,36 @@ class StateFile:
         self._saved: tuple[str, int, object] = ("", 0, None)
         self._metadata_path = self._directory.path / METADATA_FILE
         self._saved_metadata: Metadata | None = None
+        self._legacy_path = self._directory.path / LEGACY_STATE_FILE
+        self._legacy_store: Store | None = None
         self._has_token = bool(config.edge.token_file)
 
     def close(self) -> None:
         """Unlock the data directory."""
         self._directory.close()
 
-    def load(self, replica: Replica) -> None:
+    @property
+    def is_legacy(self) -> bool:
+        """Whether the loaded state came from :data:`LEGACY_STATE_FILE`, so that a snapshot must replace it."""
+        return self._legacy_store is not None
+
+    async def load(self, replica: Replica) -> None:
         """Install the saved state in ``replica``, if it is readable."""
         metadata = self._load_metadata()
         replica.token_required = metadata.token_required
         replica.previous_histories.extend(metadata.previous_histories)
+        path = self._legacy_path if self._legacy_path.exists() else self._path  # after a downgrade, it is the newer one
         try:
-            with self._path.open("rb") as file:
-                store = edge_frames.unpack(iter(lambda: file.read(2**18), b""))
-                age_s = max(0.0, time.time() - os.fstat(file.fileno()).st_mtime)
+            store, age_s = await asyncio.to_thread(_read_state, path)
         except FileNotFoundError:
             return
         except (OSError, CorruptData) as problem:
-            logger.warning("cannot load the saved state from %s, waiting for a node: %s", self._path, problem)
+            logger.warning("cannot load the saved state from %s, waiting for a node: %s", path, problem)
             return
-        self._saved = (store.history, store.revision, store.token_table)
+        if path == self._legacy_path:
+            self._legacy_store = store
+        else:
+            self._saved = (store.history, store.revision, store.token_table)
         replica.install(store, age_s)
         logger.info("loaded the saved state at revision %d, last synced %.0f s ago", store.revision, age_s)
 
@@ -117,8 +138,9 @@ class StateFile:
         """Save the state if it has changed, and update its timestamp."""
         store = replica.store
         version = (store.history, store.revision, store.token_table)  # token changes do not advance the revision
-        if not store.history:
+        if not store.history or store is self._legacy_store:
             return
+        self._legacy_store = None
         current_at = time.time() - replica.staleness_ms() / 1000
         metadata = Metadata(replica.token_required, tuple(replica.previous_histories))
         snapshot = store.snapshot() if version != self._saved else None
@@ -131,9 +153,17 @@ class StateFile:
                 await asyncio.to_thread(_write_atomically, self._path, edge_frames.pack(snapshot))
                 self._saved = version
             os.utime(self._path, (current_at, current_at))
-            self._path.chmod(0o600)  # earlier versions made the file world-readable
+            self._path.chmod(0o600)
+            self._legacy_path.unlink(missing_ok=True)
         except OSError as problem:
             logger.warning("cannot save the edge's state to disk: %s", problem)
+
+
+def _read_state(path: Path) -> tuple[Store, float]:
+    """Return a saved state and its age in seconds. Raises OSError, CorruptData."""
+    with path.open("rb") as file:
+        store = edge_frames.unpack(iter(lambda: file.read(2**18), b""))
+        return store, max(0.0, time.time() - os.fstat(file.fileno()).st_mtime)
 
 
 def _lock_directory(path: Path) -> DataDirectory:
@@ -169,6 +199,7 @@ class Edge:
         self._control = control
         self._stop = asyncio.Event()
         self._tasks = BackgroundTasks(self._on_fatal)
+        self._cluster_tasks = BackgroundTasks(self._on_fatal)  # forwarded requests need these until they finish
         self._state_file = StateFile(config)
         self._hub = FeedHub()
         self._replica = Replica(config.id, self._hub)
@@ -176,7 +207,23 @@ class Edge:
         self._feed_client = FeedClient(
             self._replica, config.edge.follow, config.edge.token_file, config.zone, config.edge.accept_history
         )
+        self._upstream = Upstream(self._feed_client.usable_urls)
+        self._token = agent.TokenFile(config.edge.token_file, time.monotonic)
+        self._cluster = agent.ClusterClient(
+            config.edge.follow, self._feed_client.is_usable, self._token, lambda: self._replica.store.revision
+        )
+        self._frontend.set_agent(msgspec.structs.replace(self._frontend.agent, id=agent.load_id(Path(config.data_dir))))
+        self._has_address = bool(config.agent.address)
+        self._agent_loop = AgentLoop(self._describe, self._cluster)
         self._replica.samples.append(self._samples)
+
+    def _describe(self) -> AgentInfo | None:
+        return self._frontend.agent if self._has_address else None
+
+    def _set_address(self, address: str) -> None:
+        self._frontend.set_agent(msgspec.structs.replace(self._frontend.agent, address=address))
+        self._has_address = True
+        self._agent_loop.wake()
 
     def _on_fatal(self, task_name: str, error: BaseException) -> None:
         if isinstance(error, ConfigError):
@@ -186,16 +233,22 @@ class Edge:
     async def run(self) -> None:
         """Serve until SIGTERM."""
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._stop.set)
+        self._cluster_tasks.spawn("agent", self._agent_loop.run())  # first, because the lease runs during a restart
+        if not self._has_address:
+            urls, fallback = self._settings.config.edge.follow, self._frontend.agent.address
+            self._cluster_tasks.spawn("address", agent.track_address(urls, fallback, self._set_address))
         await self._hub.start(self._settings.feed)
         self._hub.on_serving(self._control.serving)
         self._control.listen(self._set_workers, self._reload)
-        self._state_file.load(self._replica)
+        await self._state_file.load(self._replica)
+        self._feed_client.needs_snapshot = self._state_file.is_legacy
         # Report liveness only from here on, because loading the state has no time limit.
         self._tasks.spawn("liveness", report_liveness(liveness.LivenessSlot(self._settings.liveness_slot)))
         if self._frontend.cert_reloader is not None:
             self._tasks.spawn("certificate", self._frontend.cert_reloader.run())
-        self._tasks.spawn("feed", self._feed_client.run())
+        self._cluster_tasks.spawn("feed", self._feed_client.run())
         self._tasks.spawn("freshness", self._publish_freshness_loop())
+        self._tasks.spawn("cluster changes", self._register_on_change_loop())
         self._tasks.spawn("api", self._start_api())
         self._tasks.spawn("saving", self._save_loop())
         gc.collect()
@@ -213,25 +266,30 @@ class Edge:
             self._frontend.cert_reloader.request_reload()
         self._frontend.reload(settings, "edge")
 
-    def _redirect_target(self) -> str:
-        """Return the URL of the node to redirect writes to. Raises NotApplied."""
-        if not self._feed_client.following:
-            urls = ", ".join(self._settings.config.edge.follow)
-            raise NotApplied(f"this edge must redirect the request to a node, but cannot reach any: {urls}")
-        return self._feed_client.url
-
     def _samples(self) -> Iterator[Sample]:
         client = self._feed_client
         for url in self._settings.config.edge.follow:
             yield Sample("edge_following", (("url", url),), client.following and client.url == url)
         yield Sample("edge_switches_total", (), client.switches)
         yield Sample("edge_states_total", (), client.snapshots)  # full snapshots loaded
+        yield Sample("edge_forwarded_total", (), self._upstream.requests)
+        yield Sample("edge_is_agent", (), self._agent_loop.registered)
 
     async def _publish_freshness_loop(self) -> None:
         """Send the age of the state to the DNS workers, so that they can mark their responses as stale."""
         while True:
             self._replica.publish_freshness()
             await asyncio.sleep(FRESHNESS_INTERVAL_S)
+
+    async def _register_on_change_loop(self) -> None:
+        """Register at once after a restore or an upgrade of the cluster, rather than at the next renewal."""
+        known = None
+        while True:
+            current = (self._replica.store.history, self._replica.status().level)
+            if current != known:
+                known = current
+                self._agent_loop.wake()
+            await asyncio.sleep(CHANGE_POLL_S)
 
     async def _save_loop(self) -> None:
         elapsed_s = 0.0
@@ -249,7 +307,11 @@ class Edge:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.STALE_AFTER_S):
                 await self._feed_client.synced.wait()
-        await self._frontend.start(redirect_target=self._redirect_target)
+        has_certificate = bool(os.environ.get(client_tls.CERT_VARIABLE))
+        link = Link(self._upstream, self._agent_loop, self._token, self._replica.caught_up, has_certificate)
+        await self._frontend.start(link=link)
+        if self._feed_client.following:
+            await self._agent_loop.wait_decided()
         while missing := [problem.detail for problem in self._replica.readiness() if "dns" in problem.areas]:
             nodes = ", ".join(self._settings.config.edge.follow)
             has_state = self._replica.store.history
@@ -262,7 +324,9 @@ class Edge:
         await self._frontend.stop_accepting()
         self._tasks.cancel()
         await self._frontend.finish_requests()
-        await self._state_file.save(self._replica)
+        self._cluster_tasks.cancel()
+        await asyncio.gather(self._state_file.save(self._replica), self._agent_loop.renew_last())
+        await self._cluster.close()
         await self._hub.stop()
         self._control.close()
         self._state_file.close()

@@ -1,7 +1,7 @@
 """The edge's read-only copy of the registry.
 
-To the API and the DNS workers, it has the same interface as a node's registry. The API redirects writes to a node
-(:mod:`discovery.api.edge_redirect`). Any write that still arrives here is rejected.
+To the API and the DNS workers, it has the same interface as a node's registry. The API forwards writes to a node
+(:mod:`discovery.api.edge`). Any write that still arrives here is rejected.
 
 A *history* is the cluster's sequence of revisions, which a bootstrap or restore starts. ``store.history`` is its id,
 and is empty until the edge has a state.
@@ -30,6 +30,8 @@ from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
 from discovery.store.replica import groups
 
+CATCH_UP_S_MAX: Final = 4.0  # long enough to switch to another node, or to load the state after a restore
+HISTORY_POLL_S: Final = 0.02
 READ_ONLY_MESSAGE: Final = "an edge is read-only: send the request to a node"
 
 
@@ -151,6 +153,19 @@ class Replica:
                 await self.waiting.reached(await self.fetch_latest_revision())
         except TimeoutError:
             raise Unavailable("timed out waiting for this edge to catch up: send the request to a node") from None
+
+    async def caught_up(self, history: str, revision: int) -> bool:
+        """Wait briefly until this edge and its DNS workers serve a revision, and return whether they do."""
+        try:
+            async with asyncio.timeout(CATCH_UP_S_MAX):
+                while self.store.history != history:
+                    if history in self.previous_histories:
+                        return False
+                    await asyncio.sleep(HISTORY_POLL_S)
+                await self.waiting.reached(revision)
+        except TimeoutError:
+            return False
+        return await self.hub.visible(revision)
 
     async def tokens(self) -> None:
         """Wait until every token created before this call is known here. Raises Unavailable.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Callable
 from ipaddress import ip_address
 from pathlib import Path
 from ssl import SSLContext
@@ -18,6 +17,7 @@ from aiohttp import web
 import discovery
 from discovery import limits, model
 from discovery.api import app
+from discovery.api.edge.forwarder import Link
 from discovery.api.http import tls
 from discovery.api.http.request_guard import zone_patterns
 from discovery.api.http.server import Server
@@ -76,7 +76,7 @@ class Frontend:
         self,
         allowlist: Allowlist = EMPTY_ALLOWLIST,
         streams: XdsStats | None = None,
-        redirect_target: Callable[[], str] | None = None,
+        link: Link | None = None,
     ) -> None:
         """Serve on the sockets inherited from the supervisor. The arguments are passed to :mod:`discovery.api.app`."""
         config = self._settings.config
@@ -87,7 +87,7 @@ class Frontend:
             own=self.local_token,
             rate_limit=config.http.rate_limit,
             allowed=allowlist,
-            elsewhere=redirect_target,
+            link=link,
             names=accepted_names(self._settings) | host.names(),
             agent=self.agent,
             certificate_names=self._certificate_names,
@@ -98,6 +98,13 @@ class Frontend:
         self._runner = await app.serve(
             self._server, listeners, ssl_context=self.tls_context(), shutdown_timeout_s=SHUTDOWN_TIMEOUT_S
         )
+
+    def set_agent(self, agent: AgentInfo) -> None:
+        """Replace the description of this agent, also while serving."""
+        self.agent = agent
+        if self._server is not None:
+            assert isinstance(self._server.app, app.App)
+            self._server.app.agent = agent
 
     def _certificate_names(self) -> tuple[str, ...]:
         credentials = None if self.cert_reloader is None else self.cert_reloader.current

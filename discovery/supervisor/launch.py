@@ -17,6 +17,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -26,7 +27,7 @@ from discovery.containers.model.settings import Settings as AgentSettings
 from discovery.model import is_host_name
 from discovery.security import tokens
 from discovery.supervisor.sockets import Sockets, bound_address, preferred_address
-from discovery.system import liveness, process
+from discovery.system import host, liveness, process
 
 CommandLine = tuple[Sequence[str], Sequence[int]]
 """The module and arguments of a process, and the file descriptors that it inherits."""
@@ -231,7 +232,7 @@ class Launcher:
         return {"agent": (("discovery.containers", "--settings", settings), ())}
 
     def agent(self) -> AgentSettings:
-        """Return the container agent's settings. It uses only the local node, which runs whenever the agent does."""
+        """Return the container agent's settings. It uses only the local node or edge, which runs whenever it does."""
         containers = self.config.containers
         return AgentSettings(
             engines=containers.engines,
@@ -250,7 +251,17 @@ class Launcher:
         candidates = (self.http_url.partition("://")[2], self.raft_address, self.dns_address)
         external = [parts[0] for text in candidates if (parts := listen_address(text)) and not is_loopback(text)]
         own = "" if is_host_name(self.config.agent.address) else self.config.agent.address
-        return next(filter(None, (own, self.config.dns.advertise, *external)), "")
+        return next(filter(None, (own, self.config.dns.advertise, *external)), "") or self._route_address()
+
+    def _route_address(self) -> str:
+        """Return the address from which an edge reaches its nodes, or an empty string. It resolves no name."""
+        hosts = [urlsplit(url).hostname or "" for url in self.config.edge.follow]
+        sources = (
+            host.default_address() if is_host_name(name) else host.source_address(name, 9)
+            for name in hosts
+            if name != "localhost"
+        )
+        return next(filter(None, sources), "")
 
     def ready_line(self) -> str:
         """Return the line that ``serve`` prints when it is ready. Other programs parse it."""

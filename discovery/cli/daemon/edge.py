@@ -16,23 +16,24 @@ from discovery.config.schema import EDGE, OPTIONS
 from discovery.errors import ConfigError
 
 EPILOG: Final = """\b
-Serve DNS and API reads on a host that is not a cluster member:
+Serve DNS and the API on a host that is not a cluster member:
   discovery edge --dns 127.0.0.1:53 --follow http://10.0.0.1:8500 \\
       --follow http://10.0.0.2:8500 --follow http://10.0.0.3:8500
 
 The edge follows one node at a time and switches to another if that node fails. While no node is reachable, it serves
-its last known state, marked as stale, even after a restart. It redirects writes to a node (HTTP 307).
+its last known state, marked as stale, even after a restart. It forwards writes to a node with the
+client's token, and registers as the Consul agent of its host.
 
 It is configured like `discovery serve`; in the file, set `follow` in the section [edge]. It prints
 `ready id=… http=… dns=…` when DNS is available. SIGTERM shuts it down gracefully."""
 
 NODE_ONLY_KEYS: Final = (
-    "peers", "restore", "backup.", "containers.", "checks.", "xds.", "raft.", "tls.", "dns.update_keys",
+    "peers", "restore", "backup.", "xds.", "raft.", "tls.", "dns.update_keys",
 )  # fmt: skip
 
 
 def _edge(config: Path | None, **flags: Any) -> None:
-    """Run a read-only replica that serves DNS and API reads."""
+    """Run a host agent that serves DNS and the API without joining Raft."""
     from discovery.config.loader import load
     from discovery.supervisor import main  # imported late to keep the client commands quick to start
 

@@ -11,7 +11,7 @@ import pytest
 from discovery.command import Meta, Put, StartHistory, encode
 from discovery.config.loader import load
 from discovery.config.schema import Config, with_value
-from discovery.edge.main import METADATA_FILE, STATE_FILE, StateFile
+from discovery.edge.main import LEGACY_STATE_FILE, METADATA_FILE, STATE_FILE, StateFile
 from discovery.edge.replica import Replica
 from discovery.errors import ConfigError
 from discovery.feed.server import FeedHub
@@ -40,7 +40,7 @@ async def saved(config: Config, age_s: float = 0.0) -> Replica:
 
 async def test_saved_state_is_loaded_with_its_age(config: Config) -> None:
     before, after = await saved(config, 90.0), replica()
-    StateFile(config).load(after)
+    await StateFile(config).load(after)
     assert after.store.key("a") == before.store.key("a")
     assert (after.store.history, after.store.revision) == ("h1", before.store.revision)
     assert 90_000 <= after.staleness_ms() < 150_000
@@ -50,7 +50,7 @@ async def test_saved_state_is_loaded_with_its_age(config: Config) -> None:
 async def test_unchanged_state_updates_only_the_timestamp(config: Config) -> None:
     edge = await saved(config)
     state_file, file = StateFile(config), Path(config.data_dir) / STATE_FILE
-    state_file.load(edge)
+    await state_file.load(edge)
     before = file.stat().st_ino
     os.utime(file, (1, 1))
     edge.install(edge.store, 0.0)
@@ -71,9 +71,22 @@ async def test_saved_state_is_readable_only_by_its_owner(config: Config) -> None
     assert file.stat().st_mode & 0o777 == 0o600
     file.chmod(0o644)
     state_file = StateFile(config)
-    state_file.load(edge)
+    await state_file.load(edge)
     await state_file.save(edge)
     assert file.stat().st_mode & 0o777 == 0o600, "an unchanged file from an earlier version is corrected too"
+
+
+async def test_state_of_release_0_2_is_served_but_kept_only_until_a_snapshot_replaces_it(config: Config) -> None:
+    before, edge = await saved(config), replica()
+    file, legacy = Path(config.data_dir) / STATE_FILE, Path(config.data_dir) / LEGACY_STATE_FILE
+    file.rename(legacy)
+    state_file = StateFile(config)
+    await state_file.load(edge)
+    await state_file.save(edge)
+    assert (edge.store.history, state_file.is_legacy, file.exists(), legacy.exists()) == ("h1", True, False, True)
+    edge.install(before.store)
+    await state_file.save(edge)
+    assert (state_file.is_legacy, file.exists(), legacy.exists()) == (False, True, False)
 
 
 @pytest.mark.parametrize("damage", [b"", b"no state", None])
@@ -82,7 +95,7 @@ async def test_corrupt_state_file_is_ignored(config: Config, damage: bytes | Non
     file = Path(config.data_dir) / STATE_FILE
     file.write_bytes(file.read_bytes()[:-9] if damage is None else damage)
     edge = replica()
-    StateFile(config).load(edge)
+    await StateFile(config).load(edge)
     assert edge.store.history == ""
 
 
@@ -98,13 +111,13 @@ async def test_access_after_a_restart(config: Config, record: str, has_token: bo
         file.write_bytes(b"")
     elif record == "missing":  # as left by 0.1.0
         file.unlink()
-    state_file.load(after)
+    await state_file.load(after)
     assert after.token_required == (has_token if record == "missing" else record != "open")
 
 
-def test_edge_with_a_token_is_closed_before_its_first_sync(config: Config) -> None:
+async def test_edge_with_a_token_is_closed_before_its_first_sync(config: Config) -> None:
     edge = replica()
-    StateFile(with_value(config, "edge.token_file", "edge.token")).load(edge)
+    await StateFile(with_value(config, "edge.token_file", "edge.token")).load(edge)
     assert edge.token_required
 
 

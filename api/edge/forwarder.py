@@ -1,0 +1,324 @@
+"""Forward the requests that an edge cannot serve from its copy, and respond once that copy shows their result."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import string
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from typing import Any, Final, Protocol
+from urllib.parse import quote
+
+import aiohttp
+import msgspec
+from aiohttp import hdrs, web
+
+from discovery import limits
+from discovery.api.auth import CONSUL_PREFIX, Authorizer, EdgeRegistry
+from discovery.api.caller import ANONYMOUS
+from discovery.api.consul.protocol.request import TEXT, problem_text
+from discovery.api.edge import renewals
+from discovery.api.edge.batching import Batcher, Credentials
+from discovery.api.edge.identity import Identity, is_relayed
+from discovery.api.edge.routes import require_copy
+from discovery.api.edge.upstream import ATTEMPT_TIMEOUT_S, HISTORY, Reply, Request, Upload, Upstream
+from discovery.api.http import problem
+from discovery.api.http.body import read_body, stream_body
+from discovery.api.http.server import Connection
+from discovery.api.request.context import REVISION, VISIBLE, Call, Registry
+from discovery.api.request.router import Endpoint, Route
+from discovery.api.schema import codec
+from discovery.core import acl, feature_levels
+from discovery.errors import Forbidden, NotApplied, Overloaded, ServerError, Unavailable
+from discovery.model import Token, lease_text
+from discovery.registry.topics import ANYTHING
+
+RETRY_S: Final = 5.0  # long enough for an election or the restart of a node
+OUTAGE_MS: Final = 10_000  # after this long without a leader, each node is tried only once
+RENEWAL_ATTEMPT_S: Final = limits.HEARTBEAT_TIMEOUT_S + 0.5
+REGISTRATION_WAIT_S: Final = 2.0
+POLL_S: Final = 0.02
+BLOCKING_READS_MAX: Final = 64
+
+RENEWALS: Final = frozenset({
+    ("PUT", "heartbeat"), ("POST", "heartbeats"), ("PUT", "lease"), ("POST", "renewals"), ("PUT", "agent_heartbeat"),
+})  # fmt: skip
+"""Requests that change no state that an edge has."""
+CONSUL_RENEWALS: Final = frozenset(
+    {"consul_session_renew", *(f"consul_agent_check_{verb}" for verb in ("pass", "warn", "fail", "update"))}
+)
+HONOR_IDEMPOTENCY_KEY: Final = frozenset({"service", "instance", "status", "leases", "lease", "kv", "txn"})
+BACKUPS: Final = frozenset({"snapshot", "consul_snapshot"})
+TOKENS: Final = frozenset({"tokens", "token"})
+_AGENT_SCOPED: Final = ("consul_agent_service", "consul_agent_check", "consul_agent_maintenance")
+_CREDENTIALS: Final = (hdrs.AUTHORIZATION.lower(), ANONYMOUS.lower())
+_NOT_RELAYED: Final = frozenset(
+    {"connection", "content-length", "date", "keep-alive", "server", "transfer-encoding", "x-registry-node"}
+)
+
+_Beat = tuple[str, ...]
+
+
+class Registration(Protocol):
+    """The state of the edge's registration as an agent; see :class:`discovery.node.agent_loop.AgentLoop`."""
+
+    @property
+    def registered(self) -> bool:
+        """Whether the edge is an agent."""
+
+    @property
+    def refusal(self) -> str:
+        """Why the cluster refuses it as an agent, with the remedy; empty if that is undecided."""
+
+
+class _NoAgent:
+    registered = False
+    refusal = "it does not register as one"
+
+
+async def _never_visible(history: str, revision: int) -> bool:
+    return False
+
+
+class Link(msgspec.Struct, frozen=True):
+    """What the API of an edge needs to forward requests.
+
+    Args:
+        token: returns the edge's own token, or an empty string.
+        caught_up: waits briefly until the edge and its DNS workers serve a revision of a history, and returns whether
+            they do.
+        has_certificate: the edge presents a client certificate to the nodes.
+    """
+
+    upstream: Upstream
+    registration: Registration = _NoAgent()
+    token: Callable[[], str] = str
+    caught_up: Callable[[str, int], Awaitable[bool]] = _never_visible
+    has_certificate: bool = False
+
+
+class Forwarder:
+    """The handler of all endpoints that an edge forwards. The edge has authorized the request by its own policy."""
+
+    def __init__(
+        self, link: Link, registry: Registry, anonymous: str, authorizer: Authorizer | None, local_token: Token | None
+    ) -> None:
+        self._link: Final = link
+        self._registry: Final = registry
+        self._identity: Final = Identity(anonymous, authorizer, link.token, local_token)
+        self._heartbeats: Final = Batcher(self._send_heartbeats)
+        self._renewals: Final = Batcher(self._send_renewals)
+        self._blocking_reads = 0
+
+    async def forward(self, route: Route, endpoint: Endpoint, call: Call) -> web.StreamResponse:
+        """Return the node's response to the request. Raises RegistryError."""
+        try:
+            require_copy(call)
+            self._check_old_nodes(call, endpoint)
+            headers = self._identity.client_headers(call) | self._identity.limits(call)
+            if (renewed := await self._renew_in_batch(route, call, headers)) is not None:
+                return call.heartbeat_response(renewed)
+            request = await self._request(route, endpoint, call, headers)
+            reply = await (self._send_blocking(call, request) if _blocks(call) else self._link.upstream.send(request))
+        except ServerError as error:
+            if not call.request.raw_path.startswith(CONSUL_PREFIX):
+                raise
+            return call.app.respond(500, problem_text(error), TEXT, problem.headers(error))  # Consul clients retry 500
+        if reply.stream is not None:
+            return await _relay_stream(call, reply, reply.stream)
+        response = _relay(call, reply)
+        if reply.status < 300 and call.request.method not in ("GET", "HEAD") and not _is_renewal(route, call):
+            visible = await self._wait_until_visible(route, reply)
+            if VISIBLE in response.headers or not visible:
+                response.headers[VISIBLE] = "true" if visible else "false"
+        return response
+
+    def _check_old_nodes(self, call: Call, endpoint: Endpoint) -> None:
+        """Keep the edge's certificate from widening a token's scope. Raises Unauthorized, Forbidden.
+
+        Nodes of release 0.2 that rely on certificates alone check no scope, and only a handler knows the resources.
+        """
+        registry = self._registry
+        if not (self._link.has_certificate and self._identity.has_policy and endpoint.scope == "each"):
+            return
+        checks_tokens = isinstance(registry, EdgeRegistry) and registry.token_required
+        if not checks_tokens and registry.status().level < feature_levels.AGENTS:
+            call.require(endpoint.permission, acl.EVERYTHING)
+
+    async def _request(self, route: Route, endpoint: Endpoint, call: Call, headers: Mapping[str, str]) -> Request:
+        method, is_backup = call.request.method, route.name in BACKUPS
+        body: bytes | Upload = call.body
+        if is_backup and method == "PUT":
+            body = Upload(stream_body(call.request))
+        elif endpoint.kind == "plain" and method not in ("GET", "HEAD"):
+            body = await read_body(call.app.bodies, call.request, limits.HTTP_BATCH_BYTES_MAX)
+        is_agent = not is_relayed(call) and await self._is_agent(route, call)
+        is_renewal = _is_renewal(route, call) or route.name in CONSUL_RENEWALS
+        has_key = call.has_idempotency_key and route.name in HONOR_IDEMPOTENCY_KEY
+        attempt_s = RENEWAL_ATTEMPT_S if is_renewal else ATTEMPT_TIMEOUT_S
+        if isinstance(body, Upload) or _blocks(call):
+            attempt_s += limits.HTTP_RESTORE_S_MAX if is_backup else limits.WAIT_S_MAX
+        return Request(
+            method,
+            _target(call.request.raw_path),
+            {**headers, **await self._identity.description(call, is_agent=is_agent)},
+            body,
+            repeatable=method in ("GET", "HEAD") or is_renewal or has_key,
+            attempt_s=attempt_s,
+            retry_s=0.0 if is_relayed(call) else self._retry_s(),  # only the first edge of a chain waits
+            streams=is_backup and method == "GET",
+            history=self._history,
+        )
+
+    def _history(self) -> str:
+        return self._registry.store.history
+
+    def _retry_s(self) -> float:
+        return RETRY_S if self._registry.staleness_ms() < OUTAGE_MS else 0.0
+
+    async def _is_agent(self, route: Route, call: Call) -> bool:
+        """Return whether this edge is an agent. Raises Forbidden or NotApplied if it must be one."""
+        registration = self._link.registration
+        if not registration.registered and self._registry.status().level >= feature_levels.AGENTS and self._retry_s():
+            for _ in range(round(REGISTRATION_WAIT_S / POLL_S)):
+                if registration.registered or registration.refusal:
+                    break
+                await asyncio.sleep(POLL_S)
+        if registration.registered or not (route.name.startswith(_AGENT_SCOPED) and call.agent_scoped):
+            return registration.registered
+        if not registration.refusal:
+            raise NotApplied("this edge has not registered as an agent yet, and nothing was changed; retry")
+        # As remote clients of one node, two hosts would overwrite each other's IDs.
+        raise Forbidden(f"this edge cannot accept /v1/agent writes, because it is not an agent: {registration.refusal}")
+
+    async def _send_blocking(self, call: Call, request: Request) -> Reply:
+        """Forward a blocking query, and give up when its client disconnects or the edge shuts down."""
+        connection = call.request.protocol
+        assert isinstance(connection, Connection)
+        if self._blocking_reads >= BLOCKING_READS_MAX:
+            raise Overloaded(f"this edge already forwards {BLOCKING_READS_MAX} blocking queries; send it to a node")
+        waiter = self._registry.waiting.add_waiter(ANYTHING, 2**63 - 1)
+        if waiter is None:
+            raise Unavailable("this edge is shutting down; use a node")
+        sending = asyncio.ensure_future(self._link.upstream.send(request))
+        connection.long_poll = waiter
+        self._blocking_reads += 1
+        try:
+            await asyncio.wait((sending, waiter.future), return_when=asyncio.FIRST_COMPLETED)
+            if not sending.done():
+                raise Unavailable("this edge is shutting down or has loaded a new state; repeat the query")
+            return sending.result()
+        finally:
+            self._blocking_reads -= 1
+            connection.long_poll = None
+            waiter.close()
+            sending.cancel()
+
+    async def _wait_until_visible(self, route: Route, reply: Reply) -> bool:
+        revision = reply.headers.get(REVISION, "")
+        if route.name in TOKENS:  # they have no revision
+            try:
+                async with asyncio.timeout(limits.TOKEN_CATCH_UP_S_MAX):
+                    await self._registry.tokens()
+            except (TimeoutError, Unavailable):
+                return False
+        return revision.isdecimal() and await self._link.caught_up(reply.headers[HISTORY], int(revision))
+
+    # Batches
+
+    async def _renew_in_batch(self, route: Route, call: Call, headers: Mapping[str, str]) -> object | None:
+        """Return the response body if the request is a renewal that succeeded in a batch. Raises ServerError."""
+        if call.request.method != "PUT" or route.name not in ("heartbeat", "lease") or is_relayed(call):
+            return None
+        credentials = tuple(sorted(item for item in headers.items() if item[0].lower() in _CREDENTIALS))
+        if route.name == "lease":
+            if self._registry.status().level < feature_levels.AGENTS:
+                return None
+            return await self._renewals.submit(
+                credentials, lease_text(codec.lease_id("lease", call.parameters["lease"]))
+            )
+        names = (call.parameters["namespace"], call.parameters["service"], call.parameters["id"])
+        record, holder = call.store.instance(*names), call.lease_option()
+        if record is None or holder not in (0, record.lease) or not (lease := call.store.brief_lease(record.lease)):
+            return None
+        # With the lease, the node confirms that the TTL in this edge's copy is that of the instance.
+        if not lease.ttl_ms or await self._heartbeats.submit(credentials, (*names, lease_text(lease.id))) is None:
+            return None
+        return {"ttl": codec.seconds(lease.ttl_ms), "remaining": codec.seconds(lease.ttl_ms)}
+
+    async def _send_heartbeats(self, credentials: Credentials, beats: Sequence[_Beat]) -> dict[_Beat, bool]:
+        result = await self._post_batch("/api/v1/heartbeats", credentials, {"instances": beats})
+        if result is None:
+            return {}
+        failed = {tuple(names) for names in (*result["missing"], *result["conflict"])}
+        return {beat: True for beat in beats if beat[:3] not in failed}
+
+    async def _send_renewals(self, credentials: Credentials, ids: Sequence[str]) -> dict[str, object]:
+        result = await self._post_batch(renewals.PATH, credentials, {"leases": ids})
+        return {} if result is None else {lease["id"]: lease for lease in result["leases"]}
+
+    async def _post_batch(self, path: str, credentials: Credentials, body: object) -> Any:
+        """Return the node's result, or ``None`` if it refused the batch. Raises ServerError if no node can serve it."""
+        headers = {**dict(credentials), **self._identity.own_description("127.0.0.1", "remote")}
+        request = Request(
+            "POST", path, headers, codec.encode(body), True, RENEWAL_ATTEMPT_S, self._retry_s(), history=self._history
+        )
+        reply = await self._link.upstream.send(request)
+        if reply.not_applied:
+            raise reply.error()
+        return msgspec.json.decode(reply.body) if reply.status == 200 else None
+
+
+def _is_renewal(route: Route, call: Call) -> bool:
+    return (call.request.method, route.name) in RENEWALS
+
+
+def _blocks(call: Call) -> bool:
+    return call.request.method in ("GET", "HEAD") and any(
+        part.startswith(("index=", "wait=")) for part in call.raw_query.split("&")
+    )
+
+
+def _target(raw: str) -> str:
+    """Return the path and query, also of an absolute target, with any raw non-ASCII bytes percent-encoded."""
+    if not raw.startswith("/"):
+        raw = "/" + raw.partition("://")[2].partition("/")[2]
+    return quote(raw, safe=string.punctuation, errors="surrogateescape")
+
+
+def _relayed_headers(reply: Reply) -> dict[str, str]:
+    return {name: value for name, value in reply.headers.items() if name.lower() not in _NOT_RELAYED}
+
+
+def _relay(call: Call, reply: Reply) -> web.Response:
+    response = call.app.respond(reply.status, reply.body or None, "")
+    response.headers.popall(hdrs.CONTENT_TYPE, None)
+    response.headers.update(_relayed_headers(reply))
+    return response
+
+
+async def _relay_stream(call: Call, reply: Reply, source: aiohttp.ClientResponse) -> web.StreamResponse:
+    response = call.app.stream("", {})
+    response.headers.update(_relayed_headers(reply))
+    complete = False
+    try:
+        with contextlib.suppress(aiohttp.ClientError, OSError):
+            await response.prepare(call.request)
+            async for chunk in _chunks(source):
+                await response.write(chunk)
+            await response.write_eof()
+            complete = True
+    finally:
+        source.close()
+        if not complete and call.request.transport is not None:
+            call.request.transport.abort()  # a truncated file must not look complete
+    return response
+
+
+async def _chunks(source: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
+    while True:
+        async with asyncio.timeout(limits.HTTP_SEND_S_MAX):
+            chunk = await source.content.readany()
+        if not chunk:
+            return
+        yield chunk

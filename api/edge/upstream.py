@@ -1,0 +1,342 @@
+"""Send requests from an edge to the nodes that it follows, over pooled connections.
+
+A request goes to another node only if it certainly was not applied, or if it is safe to repeat. Otherwise a failure is
+an unknown outcome, as for a client that talks to the node itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import ssl
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Mapping, Sequence
+from typing import Final
+
+import aiohttp
+import msgspec
+from aiohttp import hdrs
+from yarl import URL
+
+from discovery import limits
+from discovery.errors import BY_CODE, NotApplied, OutcomeUnknown, Overloaded, RegistryError
+from discovery.security import client_tls
+
+HISTORY: Final = "X-Registry-History"
+CONNECT_TIMEOUT_S: Final = 1.5
+ATTEMPT_TIMEOUT_S: Final = limits.WRITE_TIMEOUT_S + 2 * limits.VISIBLE_TIMEOUT_S + 3
+"""Longer than a node takes to answer a write, so that the client gets the node's own verdict."""
+FIRST_ROUND_S_MAX: Final = 10.0  # to look for a node that accepts a connection
+PAUSE_S_MIN: Final = 0.05
+PAUSE_S_MAX: Final = 0.5
+IDLE_S_MAX: Final = 30.0  # far below the node's limit, so that a node does not close a connection as it is reused
+TLS_CONTEXT_TTL_S: Final = 60.0  # the CA file is read again after this time
+IN_FLIGHT_MAX: Final = 256
+QUEUED_MAX: Final = 4_096
+QUEUED_BYTES_MAX: Final = limits.HTTP_BODIES_BYTES_MAX
+QUEUE_TIMEOUT_S: Final = 5.0
+RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
+_KEEPALIVE: Final = ((socket.TCP_KEEPIDLE, 3), (socket.TCP_KEEPINTVL, 1), (socket.TCP_KEEPCNT, 3))
+_AUTO_HEADERS: Final = (hdrs.ACCEPT, hdrs.ACCEPT_ENCODING, hdrs.CONTENT_TYPE, hdrs.USER_AGENT)
+
+
+class Upload:
+    """A request body that is passed on as it arrives. Once it has started, it cannot be sent again."""
+
+    def __init__(self, chunks: AsyncIterable[bytes]) -> None:
+        self._chunks = chunks
+        self.started = False
+        self.error: Exception | None = None  # the HTTP client would hide it in an error of its own
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        """Yield the chunks."""
+        self.started = True
+        try:
+            async for chunk in self._chunks:
+                yield chunk
+        except Exception as error:
+            self.error = error
+            raise
+
+
+class Request(msgspec.Struct, frozen=True):
+    """A request to a node.
+
+    Args:
+        target: the encoded path and query.
+        repeatable: sending it twice has the same effect as sending it once.
+        attempt_s: how long to wait for the response of one node.
+        retry_s: how long to keep trying nodes that cannot serve it.
+        streams: the body of a 200 response is not buffered.
+        history: returns the history ID that the node must have; empty for any.
+    """
+
+    method: str
+    target: str
+    headers: Mapping[str, str]
+    body: bytes | Upload = b""
+    repeatable: bool = False
+    attempt_s: float = ATTEMPT_TIMEOUT_S
+    retry_s: float = 0.0
+    streams: bool = False
+    history: Callable[[], str] = str
+
+
+class Reply(msgspec.Struct, frozen=True):
+    """The response of a node. With a ``stream``, the body is still to be read, and the receiver must close it."""
+
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+    stream: aiohttp.ClientResponse | None = None
+
+    @property
+    def not_applied(self) -> bool:
+        """Whether the node could not serve the request and changed nothing. The Consul API says so with 500."""
+        return self.status in (500, 503) and hdrs.RETRY_AFTER in self.headers
+
+    def error(self) -> RegistryError:
+        """Return the error in a problem document. One that this release does not know counts as not applied."""
+        try:
+            document = msgspec.json.decode(self.body, type=_Problem)
+        except (msgspec.MsgspecError, ValueError):
+            return NotApplied(f"the node responded with status {self.status}")
+        kind = BY_CODE.get(document.type.removeprefix("/problems/").replace("-", "_"), NotApplied)
+        return kind(document.detail)
+
+
+class _Problem(msgspec.Struct):
+    type: str
+    detail: str
+
+
+class _Failure(Exception):
+    """An attempt got no response. ``sent`` is false if the node cannot have received the request."""
+
+    def __init__(self, reason: str, *, sent: bool) -> None:
+        super().__init__(reason)
+        self.sent = sent
+
+
+class Upstream:
+    """A connection pool to the followed nodes.
+
+    Args:
+        urls: returns the URLs of the nodes, the preferred one first. It may raise NotApplied.
+        avoid_s: how long a node that failed is tried last.
+
+    Attributes:
+        requests: the number of requests sent, including repeats.
+    """
+
+    def __init__(self, urls: Callable[[], Sequence[str]], avoid_s: float = 3.0) -> None:
+        self._urls = urls
+        self._avoid_s = avoid_s
+        self._failed_at: dict[str, float] = {}
+        self._session: aiohttp.ClientSession | None = None
+        self._slots = asyncio.Semaphore(IN_FLIGHT_MAX)
+        self._pending = self._pending_bytes = 0
+        self._tls: tuple[float, ssl.SSLContext] | None = None
+        self._closed = False
+        self.requests = 0
+
+    async def close(self) -> None:
+        """Close all connections. Later requests are not applied."""
+        self._closed = True
+        if self._session is not None:
+            await self._session.close()
+
+    async def send(self, request: Request) -> Reply:
+        """Return the response of the first node that serves the request, or else that of the last one that did not.
+
+        Raises:
+            NotApplied: no node received the request, or too many requests are waiting.
+            OutcomeUnknown: a node may have applied the request, but did not respond.
+        """
+        size = len(request.body) if isinstance(request.body, bytes) else 0
+        if self._pending >= IN_FLIGHT_MAX + QUEUED_MAX or self._pending_bytes + size > QUEUED_BYTES_MAX:
+            raise Overloaded("too many requests are waiting for this edge to forward them; retry later")
+        self._pending += 1
+        self._pending_bytes += size
+        try:
+            async with self._slot():
+                return await self._send_with_failover(request)
+        finally:
+            self._pending -= 1
+            self._pending_bytes -= size
+
+    @contextlib.asynccontextmanager
+    async def _slot(self) -> AsyncIterator[None]:
+        try:
+            async with asyncio.timeout(QUEUE_TIMEOUT_S):
+                await self._slots.acquire()
+        except TimeoutError:
+            raise Overloaded("timed out waiting for a free connection to a node; retry later") from None
+        try:
+            yield
+        finally:
+            self._slots.release()
+
+    async def _send_with_failover(self, request: Request) -> Reply:
+        clock = asyncio.get_running_loop().time
+        started, pause_s = clock(), PAUSE_S_MIN
+        attempts = _Attempts(request)
+        while True:
+            for url in self._candidates(clock()):
+                outcome = await self._attempt(url, request)
+                if isinstance(outcome, Reply) and not attempts.is_failure(outcome):
+                    self._failed_at.pop(url, None)
+                    return outcome
+                self._failed_at[url] = clock()
+                patience_s = request.retry_s if isinstance(outcome, Reply) else max(request.retry_s, FIRST_ROUND_S_MAX)
+                if not attempts.record(url, outcome) or clock() - started >= patience_s:
+                    return attempts.give_up()
+            if self._closed or clock() - started + pause_s >= request.retry_s:
+                return attempts.give_up()
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, PAUSE_S_MAX)
+
+    def _candidates(self, now: float) -> list[str]:
+        """Return the URLs in order of preference, with those that failed recently at the end."""
+        recent = {url: at for url, at in self._failed_at.items() if now - at < self._avoid_s}
+        return sorted(self._urls(), key=lambda url: recent.get(url, float("-inf")))
+
+    async def _attempt(self, url: str, request: Request) -> Reply | _Failure:
+        try:
+            async with asyncio.timeout(request.attempt_s):
+                reply = await self._exchange(url + request.target, request)
+                location = reply.headers.get(hdrs.LOCATION, "")
+                # An edge of release 0.2 redirects to its node. The token must not leave TLS on the way.
+                if reply.status == 307 and location.startswith(("https://", url[:7])) and not _is_consumed(request):
+                    reply = await self._exchange(location, request)
+                return reply
+        except TimeoutError:
+            return _Failure(f"no response within {request.attempt_s:g} s", sent=True)
+        except _Failure as failure:
+            return failure
+
+    async def _exchange(self, url: str, request: Request) -> Reply:
+        """Send the request once. Raises _Failure."""
+        self.requests += 1
+        history = request.history()
+        try:
+            session, tls = self._open(), self._tls_context() if url.startswith("https:") else True
+            target = URL(url, encoded=True)
+        except (OSError, ValueError) as error:
+            raise _Failure(str(error), sent=False) from None
+        try:
+            response = await session.request(
+                request.method,
+                target,
+                headers={**request.headers, HISTORY: history} if history else request.headers,
+                data=request.body or None,
+                ssl=tls,
+                allow_redirects=False,
+            )
+            return await _read(response, request)
+        except (aiohttp.ClientError, OSError) as error:
+            raise _failure_of(error) from None
+
+    def _open(self) -> aiohttp.ClientSession:
+        if self._closed:
+            raise OSError("this edge is shutting down")
+        if self._session is None:
+            self._session = aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=IDLE_S_MAX, socket_factory=_new_socket),
+                cookie_jar=aiohttp.DummyCookieJar(),
+                timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT_S),
+                auto_decompress=False,
+                skip_auto_headers=_AUTO_HEADERS,
+                middlewares=(_never_repeat,),
+            )
+        return self._session
+
+    def _tls_context(self) -> ssl.SSLContext:
+        now = asyncio.get_running_loop().time()
+        if self._tls is None or now - self._tls[0] >= TLS_CONTEXT_TTL_S:
+            self._tls = now, client_tls.context()
+        return self._tls[1]
+
+
+class _Attempts:
+    """The failed attempts at one request, and what the client can conclude from them. No I/O."""
+
+    def __init__(self, request: Request) -> None:
+        self._request = request
+        self._reasons: dict[str, str] = {}
+        self._last_reply: Reply | None = None
+        self._maybe_applied = False
+
+    def is_failure(self, reply: Reply) -> bool:
+        """Return whether another node might do better than this response."""
+        return reply.not_applied or (reply.status == 504 and self._request.repeatable)
+
+    def record(self, url: str, outcome: Reply | _Failure) -> bool:
+        """Record a failure, and return whether the request may be sent again."""
+        if isinstance(outcome, Reply):
+            self._last_reply, self._reasons[url] = outcome, f"status {outcome.status}"
+            self._maybe_applied |= not outcome.not_applied
+            if b"/problems/overloaded" in outcome.body:
+                return False  # a repeat would add to the load
+        else:
+            self._reasons[url] = str(outcome)
+            self._maybe_applied |= outcome.sent
+        return not _is_consumed(self._request) and (self._request.repeatable or not self._maybe_applied)
+
+    def give_up(self) -> Reply:
+        """Return a node's own refusal if it holds for all attempts. Otherwise raise NotApplied or OutcomeUnknown."""
+        request = self._request
+        if isinstance(request.body, Upload) and request.body.error is not None:
+            raise request.body.error
+        reasons = "; ".join(f"{url}: {reason}" for url, reason in self._reasons.items())
+        if self._maybe_applied and request.method not in ("GET", "HEAD"):
+            raise OutcomeUnknown(f"no result from a node, so the request may or may not have been applied: {reasons}")
+        if self._last_reply is not None:
+            return self._last_reply
+        raise NotApplied(f"this edge cannot reach a node, and nothing was changed: {reasons or 'it follows none'}")
+
+
+def _is_consumed(request: Request) -> bool:
+    return isinstance(request.body, Upload) and request.body.started
+
+
+async def _read(response: aiohttp.ClientResponse, request: Request) -> Reply:
+    if request.streams and response.status == 200 and HISTORY in response.headers:
+        return Reply(response.status, response.headers, b"", response)
+    async with response:
+        if HISTORY not in response.headers:  # a proxy may have passed the request on before it failed
+            raise _Failure(f"status {response.status} from a server that is not a discovery node", sent=True)
+        body = bytearray()
+        async for chunk in response.content.iter_any():
+            body += chunk
+            if len(body) > RESPONSE_BYTES_MAX:
+                raise _Failure("the response is too large", sent=True)
+    return Reply(response.status, response.headers, bytes(body))
+
+
+async def _never_repeat(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+    """Keep aiohttp from repeating a PUT or DELETE on a broken connection. Many of Consul's are not idempotent."""
+    try:
+        return await send(request)
+    except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+        raise _failure_of(error) from None
+
+
+def _failure_of(error: Exception) -> _Failure:
+    if isinstance(error, aiohttp.ClientConnectorCertificateError):
+        return _Failure(client_tls.describe_error(error.certificate_error), sent=False)
+    if isinstance(error, aiohttp.ClientConnectorError):
+        return _Failure(client_tls.describe_error(error.os_error), sent=False)
+    if isinstance(error, aiohttp.ConnectionTimeoutError):
+        return _Failure("timed out connecting", sent=False)
+    # aiohttp's own text may quote the URL, and with it a token in the query
+    return _Failure(f"the connection failed ({type(error).__name__})", sent=True)
+
+
+def _new_socket(address: aiohttp.AddrInfoType) -> socket.socket:
+    """Return a socket that notices within seconds if the node's host vanishes."""
+    sock = socket.socket(*address[:3])
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for option, value in _KEEPALIVE:
+        sock.setsockopt(socket.IPPROTO_TCP, option, value)
+    return sock

@@ -1,0 +1,141 @@
+"""The edge as an agent: its identity and address, and its own requests to the cluster.
+
+These use connections of their own, so that a slow feed or a busy forwarder cannot delay a renewal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import random
+import uuid
+from collections.abc import Callable, Sequence
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+import msgspec
+from aiohttp import hdrs
+
+from discovery.api.edge.upstream import Request, Upstream
+from discovery.core.agents import AgentInfo, Registration
+from discovery.errors import NotApplied
+from discovery.security import client_tls
+from discovery.system import host
+
+logger: Final = logging.getLogger(__name__)
+
+ID_FILE: Final = "agent-id"
+ATTEMPT_S: Final = 2.5  # three nodes can fail in turn within the TTL
+ADDRESS_INTERVAL_S: Final = 30.0
+ADDRESS_RETRY_S: Final = 0.5
+TOKEN_TTL_S: Final = 1.0
+
+
+def load_id(directory: Path) -> str:
+    """Return the UUID in the data directory, creating it if necessary. Empty if it cannot be stored."""
+    path = directory / ID_FILE
+    try:
+        return str(uuid.UUID(path.read_text("ascii").strip()))
+    except (OSError, ValueError):
+        id = str(uuid.uuid4())
+    try:
+        path.write_text(id + "\n")
+    except OSError as error:
+        logger.warning("cannot save the agent's ID, so another edge with this name may replace it: %s", error)
+        return ""
+    return id
+
+
+def route_address(urls: Sequence[str]) -> str | None:
+    """Return the address from which this host reaches the nodes, or ``None``. Blocks to resolve their names.
+
+    It is a loopback address only if all reachable nodes are on loopback.
+    """
+    loopback = None
+    for url in urls:
+        source = host.route_source(urlsplit(url).hostname or "", 9)
+        if source and not ip_address(source).is_loopback:
+            return source
+        loopback = loopback or source
+    return loopback
+
+
+class TokenFile:
+    """The edge's own token. A new one in the file takes effect within a second."""
+
+    def __init__(self, path: str, clock: Callable[[], float]) -> None:
+        self._path = path
+        self._clock = clock
+        self._token = ""
+        self._read_at = -math.inf
+
+    def __call__(self) -> str:
+        """Return the token, or an empty string if there is none."""
+        if self._path and self._clock() - self._read_at >= TOKEN_TTL_S:
+            self._token, self._read_at = client_tls.read_token(self._path, self._token), self._clock()
+        return self._token
+
+
+class ClusterClient:
+    """The transport of :class:`discovery.node.agent_loop.AgentLoop`. It stays with one node until that node fails.
+
+    Args:
+        usable: returns whether a node may be used.
+        revision: returns the revision of the edge's copy, from which the cluster computes its lag.
+    """
+
+    def __init__(
+        self, urls: Sequence[str], usable: Callable[[str], bool], token: Callable[[], str], revision: Callable[[], int]
+    ) -> None:
+        shuffled = random.sample(urls, len(urls))  # need not be unpredictable
+        self._upstream = Upstream(lambda: list(filter(usable, shuffled)), avoid_s=math.inf)
+        self._token = token
+        self._revision = revision
+
+    async def close(self) -> None:
+        """Close the connections."""
+        await self._upstream.close()
+
+    async def register(self, agent: AgentInfo) -> str:
+        """Register the agent and return its registration. Raises RegistryError."""
+        body = await self._send("PUT", f"/api/v1/agents/{agent.name}", msgspec.json.encode(agent))
+        try:
+            return msgspec.json.decode(body, type=Registration).registration
+        except msgspec.MsgspecError as error:
+            raise NotApplied(f"cannot decode the node's response: {error}") from None
+
+    async def renew(self, name: str, registration: str) -> None:
+        """Renew the agent's lease. Raises RegistryError."""
+        body = msgspec.json.encode({"registration": registration, "revision": self._revision()})
+        await self._send("PUT", f"/api/v1/agents/{name}/heartbeat", body)
+
+    async def post(self, path: str, body: bytes) -> bytes:
+        """Post a report that is safe to repeat. Raises RegistryError."""
+        return await self._send("POST", path, body)
+
+    async def _send(self, method: str, path: str, body: bytes) -> bytes:
+        headers: dict[str, str] = {hdrs.CONTENT_TYPE: "application/json"}
+        if token := self._token():
+            headers[hdrs.AUTHORIZATION] = f"Bearer {token}"
+        reply = await self._upstream.send(Request(method, path, headers, body, repeatable=True, attempt_s=ATTEMPT_S))
+        if reply.status >= 300:
+            raise reply.error()
+        return reply.body
+
+
+async def track_address(urls: Sequence[str], fallback: str, on_change: Callable[[str], None]) -> None:
+    """Report the source address of the route to the nodes, and each change of it, until canceled.
+
+    Args:
+        fallback: the address to report if the nodes are on loopback.
+    """
+    known = ""
+    while True:
+        source = await asyncio.to_thread(route_address, urls)
+        address = fallback if source and ip_address(source).is_loopback else source
+        if address and address != known:
+            on_change(known := address)
+        await asyncio.sleep(ADDRESS_INTERVAL_S if known else ADDRESS_RETRY_S)
