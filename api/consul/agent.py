@@ -1,17 +1,19 @@
 """Handlers for ``/v1/agent``.
 
-Consul clients see the whole cluster as one agent, the virtual node :data:`names.CLUSTER_NODE`, whichever member they
-connect to. The generators here yield ``None`` where a long scan may pause; responses omit those items.
+Requests act on the agent that took them, or in cluster scope on the virtual node :data:`names.CLUSTER_NODE`; see
+:mod:`.agent_scope`. The generators here yield ``None`` where a long scan may pause; responses omit those items.
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from aiohttp import web
+from msgspec.structs import replace
 
+from discovery.api.consul.agent_scope import AgentScope
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.catalog_reader import (
     CHECK_TOPICS,
@@ -23,21 +25,34 @@ from discovery.api.consul.backend.catalog_reader import (
     service_topics,
 )
 from discovery.api.consul.backend.catalog_writer import CatalogWriter
-from discovery.api.consul.protocol import names, parsing
+from discovery.api.consul.backend.owner_index import Kind
+from discovery.api.consul.backend.ownership import Action
+from discovery.api.consul.backend.plan import Plan
+from discovery.api.consul.protocol import check_definition, known_fields, names, parsing
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import CHECK, SERVICE
-from discovery.api.consul.protocol.records import MAINTENANCE, CheckRecord, Status, encode, worst
+from discovery.api.consul.protocol.records import (
+    MAINTENANCE,
+    CheckRecord,
+    ServiceRecord,
+    Status,
+    encode,
+    instance_of,
+    worst,
+)
 from discovery.api.consul.protocol.request import (
-    DATACENTER,
+    TEXT,
     ConsulRequest,
     decode_object,
-    local_address,
     reject,
     string_field,
 )
 from discovery.api.request.pagination import in_slices
+from discovery.core.agents import LIVENESS_CHECK
 
 OUTPUT_CHARS_MAX: Final = 4096  # same limit as Consul
+NODE_MAINTENANCE: Final = "_node_maintenance"
+_CATALOG_FIELDS: Final = frozenset({"CreateIndex", "ModifyIndex", "Proxy", "Connect"})
 
 
 def catalog_writer(request: ConsulRequest) -> CatalogWriter:
@@ -45,22 +60,50 @@ def catalog_writer(request: ConsulRequest) -> CatalogWriter:
     return CatalogWriter(request.call.registry, request.call.actor, request.call.access)
 
 
-def client_address(request: ConsulRequest) -> str:
-    """Return the default address of a service: the client's address, or this node's if the client is on loopback."""
-    remote = request.call.request.remote or ""
-    if remote.startswith("127.") or remote in ("", "::1"):
-        return local_address(request)
-    return remote.removeprefix("::ffff:")
+def _agent_entries(request: ConsulRequest, reader: CatalogReader) -> Iterator[ServiceEntry | None]:
+    """Yield the services of the agent. An entry of its own comes last, and so hides a cluster-wide one with its ID."""
+    for node in AgentScope.of(request).nodes:
+        yield from (entry if entry and entry.record else None for entry in reader.node_entries(node))
 
 
-def _agent_entries(reader: CatalogReader) -> Iterator[ServiceEntry | None]:
-    return (entry if entry and entry.record else None for entry in reader.node_entries(names.CLUSTER_NODE))
-
-
-def _agent_service_json(entry: ServiceEntry) -> dict[str, Any]:
+def _agent_service_json(entry: ServiceEntry, datacenter: str) -> dict[str, Any]:
     """Format a service as a Consul agent does. The indexes are omitted because they also change with its checks."""
-    fields = {**service_json(entry), "Datacenter": DATACENTER}
-    return {name: value for name, value in fields.items() if name not in ("CreateIndex", "ModifyIndex")}
+    fields = {**service_json(entry), "Datacenter": datacenter}
+    return {name: value for name, value in fields.items() if name not in _CATALOG_FIELDS}
+
+
+def _admitted(request: ConsulRequest, check: CheckRecord) -> CheckRecord:
+    """Assign an active check to the caller's agent. Raises ConsulError if the client may not use its target."""
+    call = request.call
+    level = call.registry.status().level
+    return check_definition.admit(check, call.caller, call.app.allowed, own_agent=call.app.agent.name, level=level)
+
+
+# Lookups by ID
+
+
+def _service(request: ConsulRequest, catalog: CatalogPlan, id: str, action: Action) -> ServiceRecord:
+    record = catalog.service(AgentScope.of(request).find_service(catalog.plan, id, action), id)
+    return record or _reject_unknown(request, "service", id)
+
+
+def _check(request: ConsulRequest, catalog: CatalogPlan, id: str, action: Action) -> CheckRecord:
+    check = catalog.check(AgentScope.of(request).find_check(catalog.plan, id, action), id)
+    return check or _reject_unknown(request, "check", id)
+
+
+def _reject_unknown(request: ConsulRequest, kind: Kind, id: str) -> NoReturn:
+    """Reject an unknown ID with 404. If another node has it and the client may read that entry, name the node."""
+    text = f'Unknown {kind} ID "{id}". Ensure that the {kind} ID is passed, not the {kind} name.'
+    reader = CatalogReader.for_request(request)
+    find = reader.find if kind == "service" else reader.check
+    others = AgentScope.of(request).other_nodes(Plan(request.call.store), kind, id)
+    node = next((node for node in others if find(node, id)), None)
+    if node == names.CLUSTER_NODE:
+        text += f" Another host registered this ID on node {node}; register it at this agent too."
+    elif node is not None:
+        text += f" Agent {node} has this ID; send the request there, or register it at this agent too."
+    reject(text, 404)
 
 
 # Services
@@ -70,10 +113,9 @@ async def services(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/agent/services``: the agent's services by ID."""
     await request.wait(*SERVICE_TOPICS)
     predicate = parse(request.param("filter"), SERVICE)
-    reader = CatalogReader.for_request(request)
     items = (
-        (entry.id, fields) if entry and predicate(fields := _agent_service_json(entry)) else None
-        for entry in _agent_entries(reader)
+        (entry.id, fields) if entry and predicate(fields := _agent_service_json(entry, request.datacenter)) else None
+        for entry in _agent_entries(request, CatalogReader.for_request(request))
     )
     return await request.respond_map(items, *SERVICE_TOPICS)
 
@@ -84,7 +126,7 @@ async def service(request: ConsulRequest) -> web.Response:
     await request.wait(*watched)
 
     def read() -> tuple[str, dict[str, Any]]:
-        fields = _agent_service_json(_service_in_path(request))
+        fields = _agent_service_json(_service_in_path(request), request.datacenter)
         return hashlib.blake2b(encode(fields), digest_size=8).hexdigest(), fields
 
     content_hash, fields = await request.wait_until_differs(request.param("hash"), read, *watched)
@@ -96,51 +138,54 @@ async def service(request: ConsulRequest) -> web.Response:
 def _service_in_path(request: ConsulRequest) -> ServiceEntry:
     """Return the service whose ID is in the path, or reject the request with 404."""
     reader, id = CatalogReader.for_request(request), request.call.parameters["id"]
-    record = reader.find(names.CLUSTER_NODE, id)
+    record = reader.find(AgentScope.of(request).find_service(Plan(request.call.store), id), id)
     entry = None if record is None else reader.entry(record)
-    return entry or reject(_unknown_service(id), 404)
+    return entry or _reject_unknown(request, "service", id)
 
 
 async def register_service(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/agent/service/register``. ``?replace-existing-checks`` removes checks that are not listed."""
     replace_checks = request.flag("replace-existing-checks")
-    registration = parsing.service(names.CLUSTER_NODE, await request.body(), client_address(request))
+    fields = await request.body(known=known_fields.SERVICE)
+    parsed = parsing.service(AgentScope.of(request).node, fields, datacenter=request.datacenter)
+    registration = replace(parsed, checks=tuple(_admitted(request, check) for check in parsed.checks))
     await catalog_writer(request).request(
-        lambda catalog: catalog.put_service(registration, replace_checks=replace_checks)
+        lambda catalog: AgentScope.of(request).register(catalog, registration, replace_checks=replace_checks)
     )
     return request.respond_empty()
-
-
-def _unknown_service(id: str) -> str:
-    return f'Unknown service ID "{id}". Ensure that the service ID is passed, not the service name.'
 
 
 async def deregister_service(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/agent/service/deregister/{id}``."""
     id = request.call.parameters["id"]
-
-    def operation(catalog: CatalogPlan) -> None:
-        catalog.remove_service(catalog.service(names.CLUSTER_NODE, id) or reject(_unknown_service(id), 404))
-
-    await catalog_writer(request).request(operation)
+    await catalog_writer(request).request(
+        lambda catalog: catalog.remove_service(_service(request, catalog, id, "disrupt"))
+    )
     return request.respond_empty()
+
+
+# Maintenance
+
+
+def _maintenance_request(request: ConsulRequest, subject: str) -> tuple[bool, str]:
+    """Return whether maintenance starts, and the reason."""
+    if not request.has("enable"):
+        reject("Missing value for enable")
+    default = f"Maintenance mode is enabled for this {subject}, but no reason was provided. This is a default message."
+    return request.flag("enable"), request.param("reason") or default
 
 
 async def service_maintenance(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/agent/service/maintenance/{id}?enable=&reason=``. Maintenance removes a service from DNS."""
     id = request.call.parameters["id"]
-    if not request.has("enable"):
-        reject("Missing value for enable")
-    enable, reason = request.flag("enable"), request.param("reason")
+    enable, reason = _maintenance_request(request, "service")
 
     def operation(catalog: CatalogPlan) -> None:
-        record = catalog.service(names.CLUSTER_NODE, id) or reject(_unknown_service(id), 404)
+        record = _service(request, catalog, id, "disrupt" if enable else "keep_alive")
         catalog.authorize_service(record)
         check = CheckRecord(
-            names.CLUSTER_NODE, f"_service_maintenance:{id}", record.label, names.instance_id(names.CLUSTER_NODE, id),
-            "Service Maintenance Mode", "critical", notes=reason or "Maintenance mode is enabled for this service, "
-            "but no reason was provided. This is a default message.", service_id=id, service_name=record.name,
-            kind=MAINTENANCE,
+            record.node, f"_service_maintenance:{id}", record.label, instance_of(record), "Service Maintenance Mode",
+            notes=reason, service_id=id, service_name=record.name, kind=MAINTENANCE,
         )  # fmt: skip
         if enable:
             catalog.put_check(check)
@@ -152,11 +197,26 @@ async def service_maintenance(request: ConsulRequest) -> web.Response:
 
 
 async def maintenance(request: ConsulRequest) -> web.Response:
-    """Reject ``PUT /v1/agent/maintenance``, because the agent represents the whole cluster."""
-    reject(
-        "Agent maintenance is not supported, because the agent represents the whole cluster: "
-        "use /v1/agent/service/maintenance/ID for each service"
-    )
+    """Handle ``PUT /v1/agent/maintenance?enable=&reason=``. It removes all services of the agent from DNS."""
+
+    def operation(catalog: CatalogPlan) -> None:
+        scope = AgentScope.of(request)
+        node = scope.caller.agent
+        if scope.node == names.CLUSTER_NODE and catalog.check(node, NODE_MAINTENANCE) is None:
+            reject(
+                "Agent maintenance is not supported while Consul IDs are cluster-wide: "
+                "set consul_ids to agent, or use /v1/agent/service/maintenance/ID for each service"
+            )
+        enable, reason = _maintenance_request(request, "node")
+        check = CheckRecord(node, NODE_MAINTENANCE, "", node, "Node Maintenance Mode", notes=reason, kind=MAINTENANCE)
+        if enable:
+            scope.ensure_node(catalog, node)
+            catalog.put_check(check)
+        else:
+            catalog.remove_check(check)
+
+    await catalog_writer(request).request(operation)
+    return request.respond_empty()
 
 
 # Checks
@@ -166,48 +226,41 @@ async def checks(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/agent/checks``: the agent's checks by ID."""
     await request.wait(*CHECK_TOPICS)
     predicate = parse(request.param("filter"), CHECK)
-    items = (
-        (check["CheckID"], check) if check and predicate(check) else None
-        for check in _checks(CatalogReader.for_request(request))
-    )
+    items = ((check["CheckID"], check) if check and predicate(check) else None for check in _checks(request))
     return await request.respond_map(items, *CHECK_TOPICS)
 
 
-def _checks(reader: CatalogReader) -> Iterator[dict[str, Any] | None]:
-    yield from map(check_json, reader.checks_of_node(reader.agent())[1:])  # without serfHealth
-    for entry in _agent_entries(reader):
+def _checks(request: ConsulRequest) -> Iterator[dict[str, Any] | None]:
+    reader = CatalogReader.for_request(request)
+    for node in filter(None, map(reader.node, AgentScope.of(request).nodes)):
+        yield from (check_json(check) for check in reader.checks_of_node(node) if check.id != LIVENESS_CHECK)
+    for entry in _agent_entries(request, reader):
         yield None
         if entry is not None:
             yield from (check_json(check, entry.tags) for check in reader.checks_of(entry))
 
 
 async def register_check(request: ConsulRequest) -> web.Response:
-    """Handle ``PUT /v1/agent/check/register``."""
-    fields = await request.body()
-    id = fields.get("serviceid")
+    """Handle ``PUT /v1/agent/check/register``. A check without ``ServiceID`` affects all services of the agent."""
+    fields = await request.body(known=known_fields.CHECK)
+    id = string_field(fields, "ServiceID")
 
     def operation(catalog: CatalogPlan) -> None:
-        record = catalog.service(names.CLUSTER_NODE, id) if isinstance(id, str) and id else None
-        if id and record is None:
-            reject(f'ServiceID "{id}" does not exist', 404)
-        catalog.put_check(parsing.check(names.CLUSTER_NODE, fields, record))
+        scope = AgentScope.of(request)
+        node = scope.find_service(catalog.plan, id, "disrupt") if id else scope.node  # a new check starts critical
+        record = (catalog.service(node, id) or reject(f'ServiceID "{id}" does not exist', 404)) if id else None
+        check = _admitted(request, parsing.check(node, fields, record, datacenter=request.datacenter))
+        scope.ensure_node(catalog, node)
+        catalog.put_check(scope.owned(check, node))
 
     await catalog_writer(request).request(operation)
     return request.respond_empty()
 
 
-def _unknown_check(id: str) -> str:
-    return f'Unknown check ID "{id}". Ensure that the check ID is passed, not the check name.'
-
-
 async def deregister_check(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/agent/check/deregister/{id}``."""
     id = request.call.parameters["id"]
-
-    def operation(catalog: CatalogPlan) -> None:
-        catalog.remove_check(catalog.check(names.CLUSTER_NODE, id) or reject(_unknown_check(id), 404))
-
-    await catalog_writer(request).request(operation)
+    await catalog_writer(request).request(lambda catalog: catalog.remove_check(_check(request, catalog, id, "disrupt")))
     return request.respond_empty()
 
 
@@ -216,8 +269,10 @@ async def _report(request: ConsulRequest, status: Status, output: str) -> web.Re
     id = request.call.parameters["id"]
 
     def operation(catalog: CatalogPlan) -> None:
-        check = catalog.check(names.CLUSTER_NODE, id) or reject(_unknown_check(id), 404)
+        check = _check(request, catalog, id, "disrupt" if status == "critical" else "keep_alive")
         catalog.report(check, status, output[:OUTPUT_CHARS_MAX])
+        if check.node not in (names.CLUSTER_NODE, request.call.caller.agent):
+            catalog.detach(check)
 
     await catalog_writer(request).heartbeat(operation)
     return request.respond_empty()
@@ -240,51 +295,67 @@ async def fail_check(request: ConsulRequest) -> web.Response:
 
 async def update_check(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/agent/check/update/{id}`` with the body ``{"Status", "Output"}``."""
-    fields = decode_object(await request.raw_body())
-    output = fields.get("output") or ""
-    if not isinstance(output, str):
-        reject("Request decode failed: Output must be a string")
-    return await _report(request, parsing.status(string_field(fields, "Status")), output)
+    fields = decode_object(await request.raw_body(), known_fields.CHECK_UPDATE)
+    return await _report(request, parsing.status(string_field(fields, "Status")), string_field(fields, "Output"))
 
 
-# Service health for load balancers, reported in the HTTP status
+# Service health for load balancers, reported in the HTTP status. It never describes another agent's service.
 
-_HTTP_STATUS: Final = {"passing": 200, "warning": 429, "critical": 503}
+_HTTP_STATUS: Final = {"passing": 200, "warning": 429, "critical": 503, MAINTENANCE: 503}  # from best to worst
+
+
+def _wants_text(request: ConsulRequest) -> bool:
+    if request.has("format"):
+        return request.param("format") == "text"
+    return request.call.request.headers.get("Accept", "").startswith("text/plain")
+
+
+def _health_json(reader: CatalogReader, entry: ServiceEntry) -> dict[str, Any]:
+    tags, checks = entry.tags, reader.effective_checks(entry)
+    in_maintenance = reader.agent_scoped and any(check.kind == MAINTENANCE for check in checks)
+    service = service_json(entry) | {"Datacenter": reader.datacenter}
+    return {
+        "AggregatedStatus": MAINTENANCE if in_maintenance else worst([check.status for check in checks]),
+        "Service": {name: value for name, value in service.items() if name not in ("Proxy", "Connect")},
+        "Checks": [
+            check_json(check, tags if check.label else ())
+            for check in checks
+            if check.label or check.id != LIVENESS_CHECK
+        ],
+    }
 
 
 async def health_by_id(request: ConsulRequest) -> web.Response:
-    """Handle ``GET /v1/agent/health/service/id/{id}``."""
+    """Handle ``GET /v1/agent/health/service/id/{id}``. With ``?format=text`` the body is only the status."""
     await request.admit()
-    reader = CatalogReader.for_request(request)
-    record = reader.find(names.CLUSTER_NODE, request.call.parameters["id"])
-    entry = None if record is None else reader.entry(record)
+    reader, id = CatalogReader.for_request(request), request.call.parameters["id"]
+    records = (reader.find(node, id) for node in reversed(AgentScope.of(request).nodes))
+    entry = next((reader.entry(record) for record in records if record is not None), None)
     if entry is None:
-        reject(f"ServiceId {request.call.parameters['id']} not found", 404)
-    return _health_response(request, reader, entry, reader.status_of(entry))
-
-
-def _health_response(
-    request: ConsulRequest, reader: CatalogReader, entry: ServiceEntry, status: Status
-) -> web.Response:
-    tags = entry.tags
-    body = {
-        "AggregatedStatus": status,
-        "Service": service_json(entry),
-        "Checks": [check_json(check, tags) for check in reader.checks_of(entry)],
-    }
-    return request.respond(body, *service_topics(request, entry.name), status=_HTTP_STATUS[status])
+        reject(f"ServiceId {id} not found", 404)
+    body, watched = _health_json(reader, entry), service_topics(request, entry.name)
+    status = body["AggregatedStatus"]
+    if _wants_text(request):
+        return request.respond_bytes(status.encode(), TEXT, *watched, status=_HTTP_STATUS[status])
+    return request.respond(body, *watched, status=_HTTP_STATUS[status])
 
 
 async def health_by_name(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/agent/health/service/name/{name}``. The HTTP status is that of the worst instance."""
     await request.admit()
-    reader = CatalogReader.for_request(request)
+    reader, nodes = CatalogReader.for_request(request), AgentScope.of(request).nodes
     name = request.call.parameters["name"]
-    index = request.index(*service_topics(request, name))
-    items: list[dict[str, Any]] = [
-        {"AggregatedStatus": reader.status_of(entry), "Service": service_json(entry),
-         "Checks": [check_json(check, entry.tags) for check in reader.checks_of(entry)]}
-        async for entry in in_slices(reader.entries(name)) if entry.node.name == names.CLUSTER_NODE
-    ]  # fmt: skip
-    status = _HTTP_STATUS[worst([item["AggregatedStatus"] for item in items])] if items else 404
-    return request.respond(items, status=status, index=index)
+    index, label = request.index(*service_topics(request, name)), names.label(name)
+    entries = reader.entries(name) if names.CLUSTER_NODE in nodes else reader.node_entries(nodes[0])
+    items = [
+        _health_json(reader, entry)
+        async for entry in in_slices(entries)
+        if entry is not None and entry.node.name in nodes and entry.instance.spec.service == label
+    ]
+    if not items:
+        text = f"ServiceName {name} Not Found"
+        return reject(text, 404) if _wants_text(request) else request.respond(items, status=404, index=index)
+    status = max((item["AggregatedStatus"] for item in items), key=list(_HTTP_STATUS).index)
+    if _wants_text(request):
+        return request.respond_bytes(status.encode(), TEXT, status=_HTTP_STATUS[status], index=index)
+    return request.respond(items, status=_HTTP_STATUS[status], index=index)

@@ -1,8 +1,7 @@
 """Handlers for ``/v1/catalog``: list nodes and services, and register external ones.
 
-The catalog has three kinds of node: the cluster members, external nodes registered here (stored under the key prefix
-:data:`names.NODES`), and the virtual node :data:`names.CLUSTER_NODE`. That node holds the services registered through
-``/v1/agent`` or the native API (``/api/v1``).
+The catalog has three kinds of node: agents, external nodes registered here, and the virtual node
+:data:`names.CLUSTER_NODE`. That node holds the services with cluster-wide IDs and those of the native API.
 
 An item of ``None`` in a list marks a skipped entry. It lets a long scan pause, and is omitted from the response.
 """
@@ -30,10 +29,10 @@ from discovery.api.consul.backend.catalog_reader import (
     service_json,
     service_topics,
 )
-from discovery.api.consul.protocol import names, parsing
+from discovery.api.consul.protocol import known_fields, names, parsing
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import CATALOG, NODE, SERVICE
-from discovery.api.consul.protocol.records import NodeRecord, ServiceRecord
+from discovery.api.consul.protocol.records import NodeRecord, ServiceRecord, node_named
 from discovery.api.consul.protocol.request import ConsulRequest, filter_items, reject, string_field
 from discovery.api.request.pagination import in_slices
 from discovery.model import Instance, InstanceRecord, Port
@@ -46,7 +45,8 @@ def server_entries(reader: CatalogReader) -> list[ServiceEntry]:
     entries = []
     for node in reader.servers():
         spec = Instance(names.NAMESPACE, SERVER_SERVICE, SERVER_SERVICE, (node.address,), (Port(None, SERVER_PORT),))
-        record = ServiceRecord(node.name, SERVER_SERVICE, SERVER_SERVICE, SERVER_SERVICE)
+        spec = msgspec.structs.replace(spec, inherits_address=reader.agent_scoped)
+        record = ServiceRecord(node.name, SERVER_SERVICE, SERVER_SERVICE, SERVER_SERVICE, local=True)
         entries.append(ServiceEntry(node, InstanceRecord(spec, 0, 1, 1, 1), record))
     return entries
 
@@ -76,7 +76,9 @@ async def services(request: ConsulRequest) -> web.Response:
     index = request.index(*SERVICE_TOPICS)
     tags: dict[str, set[str]] = {}
     async for entry in in_slices(itertools.chain(server_entries(reader), reader.all_entries())):
-        if node_matches(request, entry.node) and (not request.has("filter") or predicate(catalog_json(entry))):
+        if node_matches(request, entry.node) and (
+            not request.has("filter") or predicate(catalog_json(entry, reader.datacenter))
+        ):
             tags.setdefault(entry.name, set()).update(entry.tags)
     return await request.respond_map(((name, sorted(tags[name])) for name in sorted(tags)), index=index)
 
@@ -88,7 +90,7 @@ async def service(request: ConsulRequest) -> web.Response:
     await request.wait(*watched)
     predicate = parse(request.param("filter"), CATALOG)
     entries = service_entries(CatalogReader.for_request(request), name)
-    items = (catalog_json(entry) if entry_matches(request, entry) else None for entry in entries)
+    items = (catalog_json(entry, request.datacenter) if entry_matches(request, entry) else None for entry in entries)
     return await request.respond_list(filter_items(predicate, items), *watched)
 
 
@@ -97,7 +99,8 @@ async def nodes(request: ConsulRequest) -> web.Response:
     await request.wait(*NODE_TOPICS)
     predicate = parse(request.param("filter"), NODE)
     items = (
-        node_json(node) if node_matches(request, node) else None for node in CatalogReader.for_request(request).nodes()
+        node_json(node, request.datacenter) if node_matches(request, node) else None
+        for node in CatalogReader.for_request(request).nodes()
     )
     return await request.respond_list(filter_items(predicate, items), *NODE_TOPICS)
 
@@ -129,36 +132,47 @@ async def _node_response(request: ConsulRequest, by_id: bool) -> web.Response:
     reader = CatalogReader.for_request(request)
     record = reader.node(name)
     if record is None:
-        return request.respond(None, *watched)
+        empty = {"Node": None, "Services": None} if reader.agent_scoped and not by_id else None
+        return request.respond(empty, *watched)
     items = filter_items(predicate, (service_json(entry) if entry else None for entry in _node_entries(reader, name)))
-    head = {"Node": node_json(record)}
+    head = {"Node": node_json(record, request.datacenter)}
     if by_id:
         pairs = (None if item is None else (item["ID"], item) for item in items)
         return await request.respond_map(pairs, *watched, envelope=(head, "Services"))
     return await request.respond_list(items, *watched, envelope=(head, "Services"))
 
 
+def require_writable_node(request: ConsulRequest, name: str) -> None:
+    """Reject a catalog write to the cluster node, or to a member that is not registered as an agent."""
+    is_member = any(member.id == name for member in request.call.registry.status().members)
+    node = node_named(name, request.call.store.key(names.key(names.NODES, name)))
+    if name == names.CLUSTER_NODE or (is_member and not (node and node.role)):
+        reject(f"Node name {name} is reserved for the cluster: choose another name")
+
+
 async def register(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/catalog/register``: register a node, and optionally a service and checks on it."""
-    fields = await request.body()
-    node = parsing.node(fields)
-    if node.name == names.CLUSTER_NODE or node.name in {
-        item.name for item in CatalogReader.for_request(request).servers()
-    }:
-        reject(f"Node name {node.name} is reserved for the cluster: choose another name")
+    fields, datacenter = await request.body(known=known_fields.CATALOG_REGISTRATION), request.datacenter
+    node = parsing.node(fields, datacenter)
     registration = None
     if fields.get("service"):
-        registration = parsing.service(
-            node.name, _require_object(fields["service"], "Service"), node.address, catalog=True
-        )
+        body = _require_object(fields["service"], "Service")
+        registration = parsing.service(node.name, body, datacenter=datacenter, catalog=True)
     check_bodies = [
         _check_fields(item) for item in (fields.get("check"), *parsing.list_field(fields, "Checks")) if item
     ]
 
     def operation(catalog: CatalogPlan) -> None:
+        require_writable_node(request, node.name)
         catalog.put_node(node, update=not fields.get("skipnodeupdate"))
         records = [
-            parsing.check(node.name, item, _check_service(catalog, node.name, item, registration))
+            parsing.check(
+                node.name,
+                item,
+                _check_service(catalog, node.name, item, registration),
+                datacenter=datacenter,
+                catalog=True,
+            )
             for item in check_bodies
         ]
         checks = {check.id: check for check in (*(registration.checks if registration else ()), *records)}
@@ -199,7 +213,7 @@ def _check_service(
 
 async def deregister(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/catalog/deregister``: remove a service, a check, or a node with its services and checks."""
-    fields = await request.body()
+    fields = await request.body(known=known_fields.CATALOG_DEREGISTRATION)
     node, service, check = (string_field(fields, name) for name in ("Node", "ServiceID", "CheckID"))
     if not node:
         reject("Must provide node")
@@ -222,11 +236,12 @@ async def deregister(request: ConsulRequest) -> web.Response:
                 if node == names.CLUSTER_NODE and check.startswith("service:"):
                     catalog.reject_if_native_instance(check.removeprefix("service:"))
         else:
-            catalog.remove_node(node)
-            if catalog.plan.empty and any(
-                server.name == node for server in CatalogReader.for_request(request).servers()
-            ):
+            is_member = any(member.id == node for member in request.call.registry.status().members)
+            stored = catalog.node(node)
+            if is_member and (stored is None or stored.role):
+                catalog.authorize_nodes()
                 reject(f"Node {node} is a member of the cluster: remove it with `discovery members remove`")
+            catalog.remove_node(node)
 
     await catalog_writer(request).request(operation)
     return request.respond_json(True)

@@ -52,7 +52,11 @@ def health_json(reader: CatalogReader, entry: ServiceEntry) -> dict[str, Any]:
     tags = entry.tags
     node_checks = [check_json(check) for check in reader.effective_checks(entry) if not check.service_id]
     service_checks = [check_json(check, tags) for check in reader.effective_checks(entry) if check.service_id]
-    return {"Node": node_json(entry.node), "Service": service_json(entry), "Checks": [*node_checks, *service_checks]}
+    return {
+        "Node": node_json(entry.node, reader.datacenter),
+        "Service": service_json(entry),
+        "Checks": [*node_checks, *service_checks],
+    }
 
 
 async def checks(request: ConsulRequest) -> web.Response:

@@ -11,31 +11,44 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
+from itertools import count
 from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.api.consul.backend.catalog_reader import decode_name
+from discovery import model
+from discovery.api.consul.backend import catalog_instance
+from discovery.api.consul.backend.owner_index import Kind, OwnerIndex
+from discovery.api.consul.backend.ownership import Owner, endpoint, is_default_id
 from discovery.api.consul.backend.plan import Plan
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.parsing import ServiceRegistration
 from discovery.api.consul.protocol.records import (
+    ACTIVE_KINDS,
     LIVENESS,
+    LIVENESS_OUTPUT,
     MAINTENANCE,
     CheckRecord,
     NodeRecord,
     ServiceRecord,
     Status,
+    applies_to,
     check_at,
+    check_by_id,
     encode,
+    instance_of,
     instance_status,
     key_of,
+    liveness_check,
+    node_named,
     service_at,
+    service_by_id,
+    service_pointer,
 )
 from discovery.api.consul.protocol.request import reject
 from discovery.api.request.context import new_lease_id, permission_error
 from discovery.command import Deregister, DeregisterReason, Register, SetStatus
-from discovery.core import acl
+from discovery.core import acl, agents, feature_levels
 from discovery.core.acl import Access, AccessTarget
 from discovery.model import Instance, Port
 from discovery.store import Store
@@ -49,6 +62,7 @@ class CatalogPlan:
 
     Args:
         access: the client's permissions.
+        level: the cluster's feature level.
         store_outputs: False discards check outputs and maintenance reasons, so that a status fits into a full store.
 
     Attributes:
@@ -59,8 +73,11 @@ class CatalogPlan:
         resume_after: by node, the service ID key at which the previous plan stopped. It only affects the order.
     """
 
-    def __init__(self, store: Store, access: Access = acl.FULL, *, store_outputs: bool = True) -> None:
+    def __init__(
+        self, store: Store, access: Access = acl.FULL, *, level: int = feature_levels.LEVEL, store_outputs: bool = True
+    ) -> None:
         self.plan = Plan(store)
+        self.level = level
         self.renewals: set[int] = set()
         self.affected: set[tuple[str, str]] = set()
         self.remainder: Callable[[CatalogPlan], None] | None = None
@@ -81,6 +98,10 @@ class CatalogPlan:
     def authorize_service(self, record: ServiceRecord) -> None:
         """Require permission for a service that the request named by its ID."""
         self._authorize(record.label, f'service ID "{record.id}"')
+
+    def authorize_nodes(self) -> None:
+        """Require permission for nodes."""
+        self._authorize("")
 
     def _authorize_check(self, check: CheckRecord) -> None:
         """Require permission for a check that the request named by its ID."""
@@ -108,25 +129,28 @@ class CatalogPlan:
 
     # Lookups
 
+    def node(self, name: str) -> NodeRecord | None:
+        """Find a stored node."""
+        return node_named(name, self.plan.key(names.key(names.NODES, name)))
+
     def service(self, node: str, id: str) -> ServiceRecord | None:
         """Find a service that the client may read."""
-        record = self._service(names.instance_id(node, id))
+        record = self._service(node, id)
         return record if record is not None and self._visible(record.label) else None
 
-    def _service(self, instance: str) -> ServiceRecord | None:
-        label = self.plan.key(names.key(names.SERVICE_IDS, instance))
-        return None if label is None else self._service_at(decode_name(label.value), instance)
+    def _service(self, node: str, id: str) -> ServiceRecord | None:
+        record = service_by_id(self.plan.key, names.service_id_key(node, id))
+        return record if record is not None and (record.node, record.id) == (node, id) else None
 
     def _service_at(self, label: str, instance: str) -> ServiceRecord | None:
         return service_at(label, instance, self.plan.key(names.key(names.SERVICES, label, instance)))
 
     def _services_of(self, node: str) -> Iterator[ServiceRecord]:
-        """Yield the stored services of a catalog node, without adding guards."""
-        scratch = CatalogPlan(self.plan.store)
+        """Yield the stored services of a node, without adding guards."""
         keys = [key for key, _ in self.plan.store.keys(names.service_ids_prefix(node))]
         start = bisect_right(keys, self.resume_after.get(node, ""))
         for key in keys[start:] + keys[:start]:
-            record = scratch._service(key.removeprefix(names.SERVICE_IDS))
+            record = service_by_id(self.plan.store.key, key)
             if record is not None and record.node == node:
                 yield record
 
@@ -140,9 +164,7 @@ class CatalogPlan:
         return check if check is not None and self._visible(check.label) else None
 
     def _check(self, node: str, id: str) -> CheckRecord | None:
-        pointer = self.plan.key(names.key(names.CHECK_IDS, node, id))
-        check = None if pointer is None else self._check_at(decode_name(pointer.value))
-        return check if check is not None and (check.node, check.id) == (node, id) else None
+        return check_by_id(self.plan.key, node, id)
 
     def _check_at(self, key: str) -> CheckRecord | None:
         return check_at(key, self.plan.key(key))
@@ -158,66 +180,205 @@ class CatalogPlan:
         alive = self.plan.key(_liveness_key(check))
         if alive is not None and alive.lease == check.lease:
             return check
-        return replace(check, status="critical", output=EXPIRED, lease=0)
+        output = LIVENESS_OUTPUT["critical"] if check.kind == LIVENESS else EXPIRED
+        return replace(check, status="critical", output=output, lease=0)
 
     # Nodes
 
     def put_node(self, node: NodeRecord, *, update: bool) -> None:
-        """Register a catalog node. Without ``update``, an existing node is left as it is."""
-        key = names.key(names.NODES, node.name)
-        changed = (update or self.plan.key(key) is None) and self.plan.ensure(key, encode(node))
+        """Register a catalog node. An agent is left as it is, and so is any existing node without ``update``."""
+        stored = self.node(node.name)
+        changed = (stored is None or (update and not stored.role)) and self._write_node(node, stored)
         self.changes_definitions |= changed
         if changed or not self._visible(""):
-            self._authorize("")
+            self.authorize_nodes()
+        unusable = changed and not catalog_instance.node_address(node)
+        if unusable and any(record.inherits_address for record in self._services_of(node.name)):
+            reject(
+                f"Invalid Address: services inherit the address of node {node.name}; give an IP address or host name"
+            )
+
+    def _write_node(self, node: NodeRecord, stored: NodeRecord | None) -> bool:
+        """Return whether the record changes. Services that inherit the node's address follow it."""
+        if stored is not None and (stored.address, stored.tagged_addresses) != (node.address, node.tagged_addresses):
+            self.affected.add(("", node.name))
+        return self.plan.ensure(names.key(names.NODES, node.name), encode(replace(node, create=1, modify=1)))
 
     def remove_node(self, name: str) -> None:
-        """Remove a node with its services and checks."""
-        self._authorize("")
-        self.plan.keys(names.service_ids_prefix(name))  # guards against a concurrent registration on this node
-        removed = all(self._has_capacity() and self._remove_service(record) for record in self._services_of(name))
-        if not (removed and self._delete_checks("", name)):
+        """Remove a node with its services and checks. Raises ConsulError for a live agent."""
+        self.authorize_nodes()
+        liveness = self._check(name, agents.LIVENESS_CHECK)
+        if liveness is not None and liveness.kind == LIVENESS and self._current(liveness).lease:
+            reject(
+                f"Cannot deregister node {name}, because its agent is running: "
+                "stop the agent and wait until serfHealth is critical, or deregister its services"
+            )
+        if not (self._remove_services(name) and self._delete_checks("", name)):
             self.remainder = lambda catalog: catalog.remove_node(name)
         elif self.plan.key(key := names.key(names.NODES, name)) is not None:
             self.plan.delete(key)
 
+    def _remove_services(self, node: str, *, only_local: bool = False) -> bool:
+        """Return whether all removals fit into the plan."""
+        self.plan.keys(names.service_ids_prefix(node))  # guards against a concurrent registration on this node
+        records = (record for record in self._services_of(node) if record.local or not only_local)
+        return all(self._has_capacity() and self._remove_service(record) for record in records)
+
+    # Agents. The caller of these methods checks permissions.
+
+    def put_agent(self, node: NodeRecord, ttl_ms: int = agents.TTL_MS) -> None:
+        """Register an agent with a passing ``serfHealth``. If nothing has changed, this only renews the lease."""
+        if node.name == names.CLUSTER_NODE:
+            reject(f"Agent name {node.name} is reserved for the cluster: choose another name")
+        self._write_node(node, self.node(node.name))
+        check = replace(liveness_check(node.name, alive=True), ttl_ms=ttl_ms)
+        displaced = self._check(node.name, check.id)
+        if displaced is not None and displaced.label:
+            self._drop_check(displaced)
+        self._write_check(self._leased(check, self._check_at(key_of(check))))
+
+    def remove_agent(self, name: str) -> None:
+        """Remove an agent with its checks and local services. Its node stays while it has other services."""
+        if not (self._remove_services(name, only_local=True) and self._delete_checks("", name)):
+            self.remainder = lambda catalog: catalog.remove_agent(name)
+        elif (node := self.node(name)) is not None:
+            self._write_node(replace(node, role="", url="", version="", left=True), node)
+            self.affected.add(("", name))
+            self._remove_if_left(name)
+
+    def remove_local_services(self, name: str) -> None:
+        """Remove the services that an agent's local clients registered."""
+        if not self._remove_services(name, only_local=True):
+            self.remainder = lambda catalog: catalog.remove_local_services(name)
+
+    def _remove_if_left(self, name: str) -> None:
+        """Remove the node of a removed agent once it has no services."""
+        node = self.node(name)
+        if node is None or not node.left:
+            return
+        remaining = dict(self.plan.keys(names.service_ids_prefix(name)))
+        if not any(names.service_id_key(name, record.id) in remaining for record in self._services_of(name)):
+            self.plan.delete(names.key(names.NODES, name))
+
     # Services
 
     def put_service(
-        self, registration: ServiceRegistration, *, keep_status: bool = True, replace_checks: bool = False
+        self,
+        registration: ServiceRegistration,
+        *,
+        keep_status: bool = True,
+        replace_checks: bool = False,
+        predecessor: ServiceRecord | None = None,
     ) -> None:
-        """Register a service with its checks.
+        """Register a service with its checks. Without an address, it inherits that of its node.
 
         Args:
             keep_status: as for :meth:`put_check`.
             replace_checks: remove checks that the registration does not list, except for maintenance.
+            predecessor: the entry with this ID on another node. It moves here with its instance and its checks.
         """
         record = registration.record
-        instance = names.instance_id(record.node, record.id)
         self._authorize(record.label)
-        previous = self._service(instance)
-        if previous is not None and previous.label != record.label:
-            self._authorize(previous.label, f'service ID "{record.id}"')
-            for check in self._checks_of(previous.label, instance):  # all of them: a registration is never split
-                self._delete_check(check)
-            self._remove_service(previous)
-        self.plan.ensure(names.key(names.SERVICE_IDS, instance), record.label.encode())
-        self.changes_definitions |= self.plan.ensure(names.key(names.SERVICES, record.label, instance), encode(record))
+        previous = self._previous(record, predecessor)
+        spec = self._spec(registration)
+        instance = self._free_instance_id(record, spec) if previous is None else instance_of(previous)
+        record = replace(
+            record,
+            instance="" if instance == names.instance_id(record.node, record.id) else instance,
+            inherits_address=spec.inherits_address,
+        )
+        self._specs[record.label, instance] = replace(spec, id=instance)
+        self.affected.add((record.label, instance))
+        self._write_service(record, previous)
         for check in registration.checks:
-            self.put_check(check, keep_status=keep_status)
+            is_own = check.label and check.service_id == record.id
+            self.put_check(
+                replace(check, node=record.node, instance=instance) if is_own else check, keep_status=keep_status
+            )
         named = {check.id for check in registration.checks}
         for check in self._checks_of(record.label, instance) if replace_checks else ():
             if check.id not in named and check.kind != MAINTENANCE:
                 self._delete_check(check)
-        self.affected.add((record.label, instance))
-        self._specs[record.label, instance] = Instance(
+
+    def _previous(self, record: ServiceRecord, predecessor: ServiceRecord | None) -> ServiceRecord | None:
+        """Return the entry that a registration updates, and remove any other entry that it replaces."""
+        replaced = [entry for entry in (predecessor, self._service(record.node, record.id)) if entry is not None]
+        previous = next((entry for entry in replaced if entry.label == record.label), None)
+        for entry in replaced:
+            self.authorize_service(entry)
+            if entry is not previous:
+                for check in self._checks_of(entry.label, instance_of(entry)):  # a registration is never split
+                    self._delete_check(check)
+                self._remove_service(entry)
+        return previous
+
+    def _spec(self, registration: ServiceRegistration) -> Instance:
+        """Return the instance of a registration, without its ID and health."""
+        record = registration.record
+        if registration.address:
+            addresses = catalog_instance.addresses(registration.address, record)
+        elif not (addresses := catalog_instance.inherited_addresses(record, self.node(record.node))):
+            reject(f"Missing service address: node {record.node} has no valid address to inherit")
+        if model.is_host_name(addresses[0]) and self.level < feature_levels.AGENTS:
+            reject(
+                f"Invalid service address: host names need feature level {feature_levels.AGENTS}; "
+                "upgrade all nodes or use an IP address"
+            )
+        return Instance(
             namespace=names.NAMESPACE,
             service=record.label,
-            id=instance,
-            addresses=(registration.address,),
+            id="",
+            addresses=addresses,
             ports=(Port(None, registration.port),) if registration.port else (),
             tags=record.tags,
             meta=tuple(sorted(record.meta.items())),
+            inherits_address=not registration.address and self.level >= feature_levels.AGENTS,
         )
+
+    def _free_instance_id(self, record: ServiceRecord, spec: Instance) -> str:
+        """Choose the instance ID of a new service. The first agent with a service ID gets it without a qualifier."""
+        if record.origin or record.node == names.CLUSTER_NODE:
+            plain = names.instance_id(names.CLUSTER_NODE, record.id)
+            if self._service_at(record.label, plain) is None:
+                native = None if record.node == names.CLUSTER_NODE else self.plan.instance(record.label, plain)
+                if native is None or native.spec.addresses == spec.addresses:
+                    return plain
+        qualified = (names.qualified_id(record.node, record.id, attempt) for attempt in count())
+        return next(instance for instance in qualified if self._service_at(record.label, instance) is None)
+
+    def _write_service(self, record: ServiceRecord, previous: ServiceRecord | None) -> None:
+        """Write a service record and its indexes. A catalog registration, which has no origin, keeps the owner."""
+        instance = instance_of(record)
+        moves = previous is not None and previous.node != record.node
+        if previous is not None and moves:
+            self.plan.delete(names.service_id_key(previous.node, previous.id))
+        if previous is not None and not record.origin:
+            record = replace(record, origin=previous.origin, local=previous.local)
+        else:
+            if previous is not None and (previous.node, previous.origin) != (record.node, record.origin):
+                self._release("service", previous)
+            spec = self._specs[record.label, instance]
+            owner = Owner(record.node, record.origin, record.local, endpoint=endpoint(spec.addresses[0], _port(spec)))
+            self._claim("service", record.id, replace(owner, private=self._has_default_id(record)))
+        self.plan.ensure(names.service_id_key(record.node, record.id), service_pointer(record))
+        self.changes_definitions |= self.plan.ensure(names.key(names.SERVICES, record.label, instance), encode(record))
+        if previous is not None and moves:
+            for check in self._checks_of(record.label, instance):
+                self._move_check(check, record)
+            self._remove_if_left(previous.node)
+
+    def _has_default_id(self, record: ServiceRecord) -> bool:
+        location = (record.label, instance_of(record))
+        stored = self.plan.store.instance(names.NAMESPACE, *location)
+        spec = self._specs.get(location, stored.spec if stored else None)
+        return is_default_id(record.id, record.name, _port(spec) if spec else 0)
+
+    def detach(self, check: CheckRecord) -> None:
+        """Make the service of a check independent of its agent's life, because its client reports elsewhere."""
+        record = self._service_at(check.label, check.instance) if check.label else None
+        if record is not None and record.local:
+            self.plan.put(names.key(names.SERVICES, check.label, check.instance), encode(replace(record, local=False)))
+            self.affected.add((check.label, check.instance))
 
     def remove_service(
         self, record: ServiceRecord, reason: DeregisterReason = "deregistered", detail: str = ""
@@ -226,20 +387,48 @@ class CatalogPlan:
         self.authorize_service(record)
         if not self._remove_service(record, reason, detail):
             self.remainder = lambda catalog: catalog.remove_service(record, reason, detail)
+        else:
+            self._remove_if_left(record.node)
 
     def _remove_service(
         self, record: ServiceRecord, reason: DeregisterReason = "deregistered", detail: str = ""
     ) -> bool:
         """Return whether the whole removal fits into the plan."""
-        instance = names.instance_id(record.node, record.id)
-        if self._service_at(record.label, instance) is None:
+        instance = instance_of(record)
+        stored = self._service_at(record.label, instance)
+        if stored is None or stored.node != record.node:
             return True
         self.plan.change(Deregister(names.NAMESPACE, record.label, instance, reason=reason, detail=detail))
         if not self._delete_checks(record.label, instance):
             return False
         self.plan.delete(names.key(names.SERVICES, record.label, instance))
-        self.plan.delete(names.key(names.SERVICE_IDS, instance))
+        self.plan.delete(names.service_id_key(record.node, record.id))
+        self._release("service", stored)
         return True
+
+    # Owners
+
+    def _claim(self, kind: Kind, id: str, owner: Owner) -> None:
+        """Add an entry to the index of owners. One on the cluster node is added only once an agent has its ID too."""
+        if self.level < feature_levels.AGENTS:
+            return
+        index = OwnerIndex(self.plan, kind, id)
+        if owner.node == names.CLUSTER_NODE:
+            if index.sample():
+                index.put(Owner(names.CLUSTER_NODE))
+        elif owner.origin:
+            find = self._service if kind == "service" else self._check
+            is_new = index.get(owner.origin, owner.node) is None
+            if is_new and find(names.CLUSTER_NODE, id) is not None:
+                index.put(Owner(names.CLUSTER_NODE))
+            index.put(owner)
+
+    def _release(self, kind: Kind, entry: ServiceRecord | CheckRecord) -> None:
+        """Remove an entry from the index of owners."""
+        if entry.node == names.CLUSTER_NODE and self.level >= feature_levels.AGENTS:
+            OwnerIndex(self.plan, kind, entry.id).remove("", entry.node)
+        elif entry.origin:
+            OwnerIndex(self.plan, kind, entry.id).remove(entry.origin, entry.node)
 
     # Checks
 
@@ -251,25 +440,57 @@ class CatalogPlan:
                 every registration, whereas catalog clients send the current one.
         """
         self._authorize_check(check)
-        displaced = self._check(check.node, check.id)
-        if displaced is not None and key_of(displaced) != key_of(check):
-            self.remove_check(displaced)
+        self._displace(check)
         old = self._check_at(key_of(check))
+        if old is not None and old.origin != check.origin:
+            self._release("check", old)
+        self._claim_check(check)
+        redefined = old is None or _definition(old) != _definition(check)
         if check.kind != MAINTENANCE:
-            self.changes_definitions |= old is None or _definition(old) != _definition(check)
+            self.changes_definitions |= redefined
         elif not self._store_outputs:
             check = replace(check, notes="")
-        if old is not None and keep_status:
-            current = self._current(old)
+        if old is not None and keep_status and check.kind != "script":
+            current = self._current(replace(old, output=self._output(old)) if redefined else old)
             check = replace(check, status=current.status, output=current.output)
         elif old is not None and not self._store_outputs:
             check = replace(check, output="")
         self._write_check(self._leased(check, old))
         self._enforce(check)
 
+    def _displace(self, check: CheckRecord) -> None:
+        """Remove the check of another service or of the node that has this check's ID."""
+        displaced = self._check(check.node, check.id)
+        if displaced is not None:
+            _reject_liveness(displaced)
+            if key_of(displaced) != key_of(check):
+                self.remove_check(displaced)
+
+    def _claim_check(self, check: CheckRecord) -> None:
+        if check.kind != MAINTENANCE:
+            record = self._service_at(check.label, check.instance) if check.label else None
+            private = record is None or self._has_default_id(record)
+            self._claim("check", check.id, Owner(check.node, check.origin, check.locality != "remote", private=private))
+
+    def _move_check(self, check: CheckRecord, record: ServiceRecord) -> None:
+        """Move a check to the node of its service. It keeps its key, status and lease."""
+        self._release("check", check)
+        self.plan.delete(_id_key(check))
+        indexed = record.node != names.CLUSTER_NODE and check.kind != MAINTENANCE
+        moved = replace(check, node=record.node, origin=record.origin if indexed else "", output=self._output(check))
+        if check.kind not in ACTIVE_KINDS:  # the locality of an active check decides which targets it may probe
+            moved = replace(moved, locality="host" if record.local else "remote")
+        self._displace(moved)
+        self._claim_check(moved)
+        self._write_check(self._current(moved))
+
     def remove_check(self, check: CheckRecord) -> None:
         """Remove a check if it exists."""
         self._authorize_check(check)
+        _reject_liveness(check)
+        self._drop_check(check)
+
+    def _drop_check(self, check: CheckRecord) -> None:
         if self.plan.key(key_of(check)) is not None:
             self._delete_check(check)
         self.affected.add((check.label, check.instance))
@@ -277,17 +498,37 @@ class CatalogPlan:
     def report(self, check: CheckRecord, status: Status, output: str) -> None:
         """Set the status of a TTL check and restart its TTL. A new output alone wakes no blocking query."""
         self._authorize_check(check)
+        _reject_liveness(check)
         if check.kind != "ttl":
             reject(f'CheckID "{check.id}" does not have associated TTL')
-        reported = self._leased(replace(check, status=status), check)
-        if reported != check:
-            self._write_check(replace(reported, output=output if self._store_outputs else ""))
+        self._write_result(check, self._leased(replace(check, status=status), check), output)
+
+    def record_result(self, check: CheckRecord, status: Status, output: str) -> bool:
+        """Record the result of an active check. A new output alone wakes no blocking query.
+
+        Returns:
+            False if the check was removed, or its definition or agent has changed. Nothing is recorded then.
+        """
+        stored = self._check_at(key_of(check))
+        if stored is None or stored.kind not in ACTIVE_KINDS or _definition(stored) != _definition(check):
+            return False
+        self._write_result(stored, replace(stored, status=status), output)
+        if stored.label:
+            self.affected.add((stored.label, stored.instance))
+        return True
+
+    def _write_result(self, check: CheckRecord, updated: CheckRecord, output: str) -> None:
+        if updated != check:
+            self._write_check(replace(updated, output=output if self._store_outputs else ""))
             return
         self._enforce(check)
+        if self._store_outputs and self._output(check) != output:
+            self.plan.put(names.output_key(key_of(check)), output.encode())
+
+    def _output(self, check: CheckRecord) -> str:
+        """Return the latest output of a stored check."""
         key = key_of(check)
-        latest = check_at(key, self.plan.key(key), self.plan.store.key(names.output_key(key)))
-        if self._store_outputs and latest is not None and latest.output != output:
-            self.plan.put(names.output_key(key), output.encode())
+        return (check_at(key, self.plan.key(key), self.plan.store.key(names.output_key(key))) or check).output
 
     def expire(self, key: str) -> None:
         """Mark the check at ``key`` critical if its lease has expired."""
@@ -339,6 +580,7 @@ class CatalogPlan:
     def _delete_check(self, check: CheckRecord) -> None:
         for key in (key_of(check), _id_key(check), _liveness_key(check), names.output_key(key_of(check))):
             self.plan.delete(key)
+        self._release("check", check)
 
     def _delete_checks(self, label: str, instance: str) -> bool:
         """Return whether all deletions fit into the plan."""
@@ -360,19 +602,22 @@ class CatalogPlan:
                 self._reconcile_node(node)
 
     def _reconcile_node(self, node: str) -> None:
-        node_checks = self._node_checks(node)
-        scratch = CatalogPlan(self.plan.store)  # instances that stay as they are must not fill the plan with guards
+        node_checks, stored = self._node_checks(node), self.node(node)
+        # instances that stay as they are must not fill the plan with guards
+        scratch = CatalogPlan(self.plan.store, level=self.level, store_outputs=self._store_outputs)
         for record in self._services_of(node):
             if not self._has_capacity() and not self.plan.empty:
                 return
-            if scratch._instance_change(record, node_checks) is not None:
-                instance = names.instance_id(node, record.id)
-                self._reconcile(record.label, instance)
-                self.resume_after[node] = names.key(names.SERVICE_IDS, instance)
+            if scratch._instance_change(record, node_checks, stored) is not None:
+                self._reconcile(record.label, instance_of(record))
+                self.resume_after[node] = names.service_id_key(node, record.id)
 
     def _reconcile(self, label: str, instance: str) -> None:
         record = self._service_at(label, instance)
-        if record is not None and (change := self._instance_change(record, self._node_checks(record.node))):
+        if record is None:
+            return
+        node = self.node(record.node) if record.inherits_address else None
+        if change := self._instance_change(record, self._node_checks(record.node), node):
             self.plan.change(change)
 
     def _node_checks(self, node: str) -> list[CheckRecord]:
@@ -380,21 +625,37 @@ class CatalogPlan:
         return [] if node == names.CLUSTER_NODE else list(map(self._current, self._checks_of("", node)))
 
     def _instance_change(
-        self, record: ServiceRecord, node_checks: Sequence[CheckRecord]
+        self, record: ServiceRecord, node_checks: Sequence[CheckRecord], node: NodeRecord | None
     ) -> Register | SetStatus | None:
         """Return the command that makes an instance match its registration and checks. ``draining`` is preserved."""
-        location = (record.label, names.instance_id(record.node, record.id))
+        location = (record.label, instance_of(record))
         stored = self.plan.instance(*location)
         spec = self._specs.get(location, stored.spec if stored else None)
         if spec is None:
             return None
-        checks = [*map(self._current, self._checks_of(*location)), *node_checks]
+        checks = [*map(self._current, self._checks_of(*location))]
+        checks += [check for check in node_checks if applies_to(check, record)]
         status = "draining" if stored and stored.spec.status == "draining" else instance_status(checks)
-        weight = record.warning if any(check.status == "warning" for check in checks) else record.passing
-        spec = replace(spec, status=status, weight=weight)
+        warning = any(check.status == "warning" for check in checks)
+        spec = replace(spec, status=status, weight=record.warning if warning else record.passing)
+        if spec.inherits_address:
+            spec = replace(spec, addresses=catalog_instance.inherited_addresses(record, node) or spec.addresses)
+        if self.level >= feature_levels.AGENTS:
+            spec = replace(spec, warning=warning)
+            if self._store_outputs or spec.node or location in self._specs:  # a full store has no space to add the name
+                spec = replace(spec, node="" if record.node == names.CLUSTER_NODE else record.node, local=record.local)
         if stored is None or replace(stored.spec, status=status) != spec or (stored.lease and location in self._specs):
             return Register(spec, status_given=True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0)
         return None if stored.spec.status == status else SetStatus(names.NAMESPACE, *location, status)
+
+
+def _port(spec: Instance) -> int:
+    return spec.ports[0].port if spec.ports else 0
+
+
+def _reject_liveness(check: CheckRecord) -> None:
+    if check.kind == LIVENESS:
+        reject(f'Check "{check.id}" shows whether agent {check.node} is alive and cannot be changed: use another ID')
 
 
 def _needs_lease(check: CheckRecord) -> bool:

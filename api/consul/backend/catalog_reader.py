@@ -1,7 +1,8 @@
 """Read-only view of the registry as a Consul catalog: nodes, their services, and the checks of both.
 
-Consul clients see the whole cluster as one virtual node (:data:`names.CLUSTER_NODE`), also called the agent node. An
-instance registered through the native API (``/api/v1``) appears on that node, with one synthetic check for its status.
+The nodes are the agents, the nodes registered through ``catalog/register``, and one virtual node for the whole cluster
+(:data:`names.CLUSTER_NODE`). That node has the services with cluster-wide IDs, and the instances registered through the
+native API (``/api/v1``), each with one synthetic check for its status.
 A *label* is a service's name in the registry. A *topic* is a part of the state that a blocking query can wait on.
 """
 
@@ -12,24 +13,31 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.api.consul.protocol import names
+from discovery.api.consul.protocol import check_definition, names
 from discovery.api.consul.protocol.names import node_id
 from discovery.api.consul.protocol.records import (
+    LIVENESS,
     CheckRecord,
     NodeRecord,
     ServiceRecord,
     Status,
+    applies_to,
     check_at,
-    decode,
-    encode,
+    check_by_id,
+    instance_of,
+    key_of,
+    liveness_check,
+    node_named,
     read,
     service_at,
+    service_by_id,
     worst,
 )
-from discovery.api.consul.protocol.request import DATACENTER, ConsulRequest, local_address
+from discovery.api.consul.protocol.request import ConsulRequest, local_address
 from discovery.config.validation import split_address
 from discovery.core import acl, consul_names
-from discovery.model import InstanceRecord
+from discovery.core.agents import LIVENESS_CHECK
+from discovery.model import InstanceRecord, is_host_name
 from discovery.raft.protocol.types import MemberStatus
 from discovery.registry import topics
 from discovery.registry.topics import Topic
@@ -85,8 +93,9 @@ class ServiceEntry(msgspec.Struct, frozen=True):
 
     @property
     def address(self) -> str:
-        """The first address."""
-        return self.instance.spec.addresses[0]
+        """The first address, or an empty string if the service inherits that of its node."""
+        spec = self.instance.spec
+        return "" if spec.inherits_address else spec.addresses[0]
 
     @property
     def weights(self) -> dict[str, int]:
@@ -102,9 +111,10 @@ class CatalogReader:
 
     Args:
         members: the cluster members.
-        address: the address to report for the agent node.
+        address: the address to report for the cluster node.
         can_read: returns whether the client may read the service with this label, or nodes if the label is empty.
             ``None`` allows everything.
+        agent_scoped: IDs belong to agents, so the cluster node is not listed.
     """
 
     def __init__(
@@ -113,7 +123,12 @@ class CatalogReader:
         members: Sequence[MemberStatus],
         address: str = "127.0.0.1",
         can_read: Callable[[str], bool] | None = None,
+        datacenter: str = consul_names.DATACENTER,
+        *,
+        agent_scoped: bool = False,
     ) -> None:
+        self.datacenter = datacenter
+        self.agent_scoped = agent_scoped
         self._can_read = can_read
         self._store = store
         self._members = members
@@ -132,9 +147,13 @@ class CatalogReader:
                 call.can_read(names.NAMESPACE, label) if label else call.access.allows_any_in("read", names.NAMESPACE)
             )
 
-        unrestricted = call.access is acl.FULL
         return cls(
-            call.store, call.registry.status().members, local_address(request), None if unrestricted else can_read
+            call.store,
+            call.registry.status().members,
+            local_address(request),
+            None if call.access is acl.FULL else can_read,
+            call.app.agent.datacenter,
+            agent_scoped=call.agent_scoped,
         )
 
     # Nodes
@@ -145,24 +164,27 @@ class CatalogReader:
 
     def servers(self) -> list[NodeRecord]:
         """Return the cluster members as nodes."""
-        return [
-            NodeRecord(member.id, (split_address(member.raft) or ("", 0))[0], node_id(member.id))
-            for member in self._members
-        ]
+        return [self._server(member) for member in self._members]
+
+    def _server(self, member: MemberStatus) -> NodeRecord:
+        stored = self._stored_node(member.id)
+        if stored is not None and stored.role:
+            return stored
+        return NodeRecord(member.id, (split_address(member.raft) or ("", 0))[0], node_id(member.id))
+
+    def _stored_node(self, name: str) -> NodeRecord | None:
+        return None if self._hidden("") else node_named(name, self._store.key(names.key(names.NODES, name)))
 
     def node(self, name: str) -> NodeRecord | None:
         """Find a node by name."""
         if name == names.CLUSTER_NODE:
             return self.agent()
-        stored = None if self._hidden("") else self._store.key(names.key(names.NODES, name))
-        record = None if stored is None else read(stored, NodeRecord)
-        if record is not None and record.name == name:
-            return record
-        return next((server for server in self.servers() if server.name == name), None)
+        return self._stored_node(name) or next((server for server in self.servers() if server.name == name), None)
 
     def nodes(self) -> Iterator[NodeRecord]:
         """Yield the current nodes in name order, decoding each only when it is needed."""
-        cluster_nodes = {member.name: member for member in (self.agent(), *self.servers())}
+        virtual = () if self.agent_scoped else (self.agent(),)
+        cluster_nodes = {member.name: member for member in (*virtual, *self.servers())}
         stored = {} if self._hidden("") else dict(self._store.keys(names.NODES))
         unstored = (key for name in cluster_nodes if (key := names.key(names.NODES, name)) not in stored)
         for key in sorted([*stored, *unstored], key=names.unescape):
@@ -171,6 +193,10 @@ class CatalogReader:
                 node = cluster_nodes.get(key.removeprefix(names.NODES))
             if node is not None:
                 yield node
+
+    def agents(self) -> Iterator[NodeRecord]:
+        """Yield the registered agents in name order."""
+        return (node for node in self.nodes() if node.role)
 
     def _node_of(self, record: ServiceRecord | None) -> NodeRecord | None:
         name = record.node if record else names.CLUSTER_NODE
@@ -189,11 +215,8 @@ class CatalogReader:
 
     def find(self, node: str, id: str) -> ServiceRecord | None:
         """Find a service registered through the Consul API by its node and service ID."""
-        instance = names.instance_id(node, id)
-        label = self._store.key(names.key(names.SERVICE_IDS, instance))
-        if label is None or self._hidden(decode_name(label.value)):
-            return None
-        return self.record(instance, decode_name(label.value))
+        record = service_by_id(self._store.key, names.service_id_key(node, id))
+        return record if record and (record.node, record.id) == (node, id) and not self._hidden(record.label) else None
 
     def _hidden(self, label: str) -> bool:
         """Return whether a service must be hidden from the client. An empty label stands for nodes and their checks."""
@@ -201,7 +224,7 @@ class CatalogReader:
 
     def entry(self, record: ServiceRecord) -> ServiceEntry | None:
         """Return the instance that belongs to a service record."""
-        instance = self._store.instance(names.NAMESPACE, record.label, names.instance_id(record.node, record.id))
+        instance = self._store.instance(names.NAMESPACE, record.label, instance_of(record))
         return None if instance is None else self._entry(instance)
 
     def entries(self, name: str) -> Iterator[ServiceEntry]:
@@ -240,36 +263,42 @@ class CatalogReader:
         """Yield the current services of a node, and ``None`` for instances skipped, so that a long scan can pause."""
         if name == names.CLUSTER_NODE:
             return (entry if entry.node.name == name else None for entry in self.all_entries())
-        needle = b'"node":' + encode(name)  # decoding every record would take a second, so search the JSON first
-        values = [stored.value for _, stored in self._store.keys(names.SERVICES) if needle in stored.value]
-        records = (record for value in values if (record := decode(value, ServiceRecord)) is not None)
-        entries = (self.entry(record) for record in records if record.node == name)
-        return (entry for entry in entries if entry is not None and entry.record is not None)
+        keys = [key for key, _ in self._store.keys(names.service_ids_prefix(name))]
+        records = (service_by_id(self._store.key, key) for key in keys)
+        return (self.entry(record) if record is not None and record.node == name else None for record in records)
 
     # Checks
 
+    def liveness(self, node: NodeRecord) -> CheckRecord | None:
+        """Return the ``serfHealth`` check of an agent, a cluster member or the cluster node. Other nodes have none."""
+        stored = self.check_at(names.key(names.CHECKS, "", node.name, LIVENESS_CHECK)) if node.role else None
+        if stored is not None and stored.kind == LIVENESS:
+            return stored
+        alive = {names.CLUSTER_NODE: True} | {member.id: member.alive for member in self._members}
+        return liveness_check(node.name, alive=alive[node.name], kind="") if node.name in alive else None
+
     def serf_check(self, node: NodeRecord) -> CheckRecord:
-        """Return the ``serfHealth`` check that every node has. It fails only for an unreachable cluster member."""
-        alive = {member.id: member.alive for member in self._members}.get(node.name, True)
-        output = "Agent alive and reachable" if alive else "Agent not live or unreachable"
-        status: Status = "passing" if alive else "critical"
-        return CheckRecord(node.name, "serfHealth", "", node.name, "Serf Health Status", status, output=output)
+        """Return the node's ``serfHealth`` check, or a passing one if it has none."""
+        return self.liveness(node) or liveness_check(node.name, alive=True, kind="")
 
     def checks_of_node(self, node: NodeRecord) -> list[CheckRecord]:
-        """Return the node's own checks, with ``serfHealth`` first."""
+        """Return the node's own checks. If it has a liveness check, that is the first."""
         if node.name not in self._node_checks:
             checks = [] if self._hidden("") else self._checks(names.key(names.CHECKS, "", node.name) + "/")
-            self._node_checks[node.name] = [self.serf_check(node), *checks]
+            if (liveness := self.liveness(node)) is not None:
+                checks = [liveness, *(check for check in checks if check.kind != LIVENESS)]
+            self._node_checks[node.name] = checks
         return self._node_checks[node.name]
 
     def effective_checks(self, entry: ServiceEntry) -> list[CheckRecord]:
         """Return the checks that determine the health of a service: its own and those of its node.
 
-        Checks that clients added to the agent node do not count. They describe one host, but that node has the services
-        of many.
+        Checks that clients added to the cluster node do not count. They describe one host, but that node has the
+        services of many.
         """
         node = self.checks_of_node(entry.node)
-        return [*self.checks_of(entry), *(node[:1] if entry.node.name == names.CLUSTER_NODE else node)]
+        node = node[:1] if entry.node.name == names.CLUSTER_NODE else node
+        return [*self.checks_of(entry), *(check for check in node if applies_to(check, entry.record))]
 
     def checks_of(self, entry: ServiceEntry) -> list[CheckRecord]:
         """Return the checks of a service, including a synthetic one if it is draining or is a native instance."""
@@ -299,21 +328,14 @@ class CatalogReader:
 
     def check(self, node: str, id: str) -> tuple[str, CheckRecord] | None:
         """Find a check by node and check ID. Return its key and the check."""
-        pointer = self._store.key(names.key(names.CHECK_IDS, node, id))
-        key = "" if pointer is None else decode_name(pointer.value)
-        record = self.check_at(key)
-        if record is None or (record.node, record.id) != (node, id):
+        check = check_by_id(self._store.key, node, id)
+        if check is None or self._hidden(check.label):
             return None
-        return None if self._hidden(record.label) else (key, record)
+        return key_of(check), self.check_at(key_of(check)) or check
 
     def status_of(self, entry: ServiceEntry) -> Status:
         """Return the worst status among the checks of a service and of its node."""
         return worst([check.status for check in self.effective_checks(entry)])
-
-
-def decode_name(value: bytes) -> str:
-    """Decode a name stored in a key. Invalid UTF-8 yields a name that matches nothing."""
-    return value.decode("utf-8", "replace")
 
 
 def service_topics(request: ConsulRequest, name: str) -> tuple[Topic, ...]:
@@ -339,14 +361,22 @@ CHECK_TOPICS: Final[tuple[Topic, ...]] = (topics.prefix(names.CHECKS), *SERVICE_
 # Consul's JSON representations
 
 
-def node_json(node: NodeRecord) -> dict[str, Any]:
+def _family_tags(address: str) -> tuple[str, ...]:
+    """Return the names of the tagged addresses that a Consul agent derives from an address."""
+    if not address or is_host_name(address):
+        return ()
+    return ("lan_ipv6", "wan_ipv6") if ":" in address else ("lan_ipv4", "wan_ipv4")
+
+
+def node_json(node: NodeRecord, datacenter: str) -> dict[str, Any]:
     """Format a node as Consul does."""
-    tagged = node.tagged_addresses or {"lan": node.address, "wan": node.address}
+    tags = ("lan", "wan", *(_family_tags(node.address) if node.role else ()))
+    tagged = node.tagged_addresses or dict.fromkeys(tags, node.address)
     return {
-        "ID": node.id,
+        "ID": node.id or (node_id(node.name) if node.role else ""),
         "Node": node.name,
         "Address": node.address,
-        "Datacenter": DATACENTER,
+        "Datacenter": datacenter,
         "TaggedAddresses": tagged,
         "Meta": node.meta,
         "CreateIndex": node.create,
@@ -365,21 +395,27 @@ def service_json(entry: ServiceEntry) -> dict[str, Any]:
         "Port": entry.port,
         "Weights": entry.weights,
         "EnableTagOverride": bool(entry.record and entry.record.enable_tag_override),
+        "Proxy": {"MeshGateway": {}, "Expose": {}},
+        "Connect": {},
         "CreateIndex": entry.instance.create_revision,
         "ModifyIndex": entry.instance.mod_revision,
     }
-    if entry.record is not None and entry.record.tagged_addresses:
-        fields["TaggedAddresses"] = entry.record.tagged_addresses
-    return fields
+    if (record := entry.record) is None:
+        return fields
+    tagged = record.tagged_addresses
+    if record.origin and entry.node.role:
+        tagged = {tag: {"Address": entry.address, "Port": entry.port} for tag in _family_tags(entry.address)} | tagged
+    return record.extra | fields | ({"TaggedAddresses": tagged} if tagged else {})
 
 
-def catalog_json(entry: ServiceEntry) -> dict[str, Any]:
+def catalog_json(entry: ServiceEntry, datacenter: str) -> dict[str, Any]:
     """Format a service together with its node for ``catalog/service``."""
-    node, service = node_json(entry.node), service_json(entry)
+    node, service = node_json(entry.node, datacenter), service_json(entry)
     head = {name: node[name] for name in ("ID", "Node", "Address", "Datacenter", "TaggedAddresses")}
     return {
         **head,
         "NodeMeta": node["Meta"],
+        "ServiceKind": "",
         "ServiceID": service["ID"],
         "ServiceName": service["Service"],
         "ServiceTags": service["Tags"],
@@ -389,6 +425,8 @@ def catalog_json(entry: ServiceEntry) -> dict[str, Any]:
         "ServiceMeta": service["Meta"],
         "ServicePort": service["Port"],
         "ServiceEnableTagOverride": service["EnableTagOverride"],
+        "ServiceProxy": service["Proxy"],
+        "ServiceConnect": service["Connect"],
         "CreateIndex": service["CreateIndex"],
         "ModifyIndex": service["ModifyIndex"],
     }
@@ -406,8 +444,9 @@ def check_json(check: CheckRecord, tags: Sequence[str] = ()) -> dict[str, Any]:
         "ServiceID": check.service_id,
         "ServiceName": check.service_name,
         "ServiceTags": list(tags),
-        "Type": check.kind,
-        "Definition": check.definition,
+        "Type": "" if check.kind == LIVENESS else check.kind,
+        **check_definition.timing(check),
+        "Definition": check_definition.shown(check),
         "CreateIndex": check.create,
         "ModifyIndex": check.modify,
     }

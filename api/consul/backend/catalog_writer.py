@@ -63,9 +63,13 @@ class CatalogWriter:
     """The executor of one request.
 
     An *operation* is a function that plans the request in a :class:`CatalogPlan`. It may run several times.
+
+    Attributes:
+        revision: the revision of the first command that it committed, or 0.
     """
 
     def __init__(self, registry: Registry, actor: str, access: acl.Access = acl.FULL) -> None:
+        self.revision = 0
         self._registry = registry
         self._actor = actor
         self._access = access
@@ -138,7 +142,8 @@ class CatalogWriter:
         If the store is full, try again without check outputs. A plan that only changes health may then use the part of
         the quota that is reserved for this.
         """
-        catalog = CatalogPlan(self._registry.store, self._access, store_outputs=store_outputs)
+        level = self._registry.status().level
+        catalog = CatalogPlan(self._registry.store, self._access, level=level, store_outputs=store_outputs)
         catalog.affected |= self._recheck
         catalog.resume_after |= self._resume_after
         result = operation(catalog)
@@ -180,6 +185,7 @@ class CatalogWriter:
         elif not result.succeeded:
             raise PreconditionFailed("a key changed after it was read")
         self._has_effect = True
+        self.revision = self.revision or result.revision
 
     async def _renew(self, catalog: CatalogPlan) -> None:
         for lease in catalog.renewals - self._renewed:

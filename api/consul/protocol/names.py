@@ -15,16 +15,17 @@ from discovery import limits, model
 from discovery.core import consul_names
 
 NAMESPACE: Final = consul_names.NAMESPACE
-CLUSTER_NODE: Final = consul_names.CLUSTER_NODE  # Consul clients see the cluster as one node (agent) with this name
+CLUSTER_NODE: Final = consul_names.CLUSTER_NODE  # the virtual node of native instances and cluster-wide IDs
 
 # Key prefixes. They are a stored format; :mod:`.records` describes the values.
 ALL: Final = consul_names.ALL
 KV: Final = consul_names.KV
 NODES: Final = consul_names.NODES
 SERVICES: Final = "consul/service/"
-SERVICE_IDS: Final = "consul/service-id/"  # index: instance ID -> service label
+SERVICE_IDS: Final = "consul/service-id/"  # index: node and service ID -> service label, and "/INSTANCE" if stored
 CHECKS: Final = "consul/check/"
 CHECK_IDS: Final = "consul/check-id/"  # index: node and check ID -> key of the check
+OWNERS: Final = "consul/owner/"  # index: service or check ID -> the nodes that have it
 ALIVE: Final = consul_names.ALIVE  # keys that exist until the TTL of a check expires
 OUTPUTS: Final = "consul/says/"  # not longer than CHECKS, so that any valid check key has a valid output key
 SESSIONS: Final = "consul/session/"
@@ -43,17 +44,25 @@ label: Final = consul_names.label
 
 
 def instance_id(node: str, id: str) -> str:
-    """Return the instance ID of a Consul service. A service of the cluster node keeps its ID if that is valid."""
-    if node == CLUSTER_NODE and model.is_instance_id(id):
-        return id
+    """Return the instance ID of a service whose record stores none. On the cluster node a valid ID is unchanged."""
+    return id if node == CLUSTER_NODE and model.is_instance_id(id) else qualified_id(node, id)
+
+
+def qualified_id(node: str, id: str, attempt: int = 0) -> str:
+    """Return an instance ID that differs for each node, service ID and attempt."""
     text = id if node == CLUSTER_NODE else f"{node}.{id}"
-    digest = consul_names.digest(f"{node}/{id}")
+    digest = consul_names.digest(f"{node}/{id}" + "\0" * attempt)
     stem = _INVALID_ID_CHARS.sub("-", text)[: limits.INSTANCE_ID_CHARS_MAX - len(digest) - 1]
     return f"{stem}-{digest}"
 
 
+def service_id_key(node: str, id: str) -> str:
+    """Return the index key of a service ID on a node."""
+    return key(SERVICE_IDS, instance_id(node, id))
+
+
 def service_ids_prefix(node: str) -> str:
-    """Return a key prefix that covers the service IDs of a catalog node, and possibly those of similar node names."""
+    """Return a key prefix that covers the service IDs of a node, and possibly those of similar node names."""
     return SERVICE_IDS + instance_id(node, "").rpartition("-")[0]
 
 

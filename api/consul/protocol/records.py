@@ -5,7 +5,7 @@ All records are JSON, so ``discovery kv get consul/…`` can print them. Their f
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Annotated, Any, Final, Literal, TypeVar
 from uuid import UUID
 
@@ -13,7 +13,7 @@ import msgspec
 
 from discovery import limits, model
 from discovery.api.consul.protocol import names
-from discovery.core.agents import Locality
+from discovery.core.agents import LIVENESS_CHECK, Locality
 from discovery.model import KeyRecord
 
 Status = Literal["passing", "warning", "critical"]
@@ -21,6 +21,7 @@ STATUSES: Final[tuple[Status, ...]] = ("passing", "warning", "critical")
 MAINTENANCE: Final = "maintenance"
 LIVENESS: Final = "serf"
 """The kind of an agent's ``serfHealth`` check. Like a TTL check it has a lease, but only its agent renews it."""
+LIVENESS_OUTPUT: Final = {"passing": "Agent alive and reachable", "critical": "Agent not live or unreachable"}
 ACTIVE_KINDS: Final = frozenset({"http", "tcp", "grpc", "alias"})
 LOCK_DELAY_MS_MAX: Final = 60_000
 """The same limit as in Consul."""
@@ -33,6 +34,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     Args:
         role: ``node`` or ``edge`` for an agent, otherwise empty.
         url, version: the API URL and the release of an agent.
+        left: the agent was removed. Its node lasts as long as it has services of remote clients.
         create, modify: the revisions of the key, filled in by :func:`read`.
     """
 
@@ -44,6 +46,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     role: str = ""
     url: str = ""
     version: str = ""
+    left: bool = False
     create: int = 1
     modify: int = 1
 
@@ -59,6 +62,8 @@ class ServiceRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         inherits_address: the registration had no address, so the instance follows that of its node.
         local: a local client of the agent registered it, so it fails with the agent's liveness check.
         origin: the host of the client that registered it (:attr:`discovery.core.agents.Caller.origin`).
+        instance: the instance ID, if it differs from the one that follows from the node and the ID.
+        extra: fields that are only returned to clients, in Consul's JSON form.
     """
 
     node: str
@@ -74,6 +79,8 @@ class ServiceRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     inherits_address: bool = False
     local: bool = False
     origin: str = ""
+    instance: str = ""
+    extra: dict[str, Any] = {}
 
 
 class CheckRecord(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -90,7 +97,8 @@ class CheckRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         deregister_after_ms: how long the check may be critical before its service is removed; 0 means no limit.
         definition: fields of the client's definition, with lower-case names and times as Go durations.
         agent: the agent that runs an active check; empty if no agent does.
-        locality: where the client that registered an active check runs, relative to ``agent``.
+        locality: where the client that registered the check runs, relative to the agent that it called.
+        origin: the host of that client; empty if the check was not registered in agent scope.
     """
 
     node: str
@@ -110,6 +118,7 @@ class CheckRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     definition: dict[str, Any] = {}
     agent: str = ""
     locality: Locality = "remote"
+    origin: str = ""
     create: int = 1
     modify: int = 1
 
@@ -164,6 +173,9 @@ class QueryRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     Args:
         ignored: the IDs of checks to ignore.
         ttl_ms: the TTL of its DNS answers.
+        template, regexp, remove_empty_tags: the query is a template that matches names by prefix, and its options.
+        session: the session with which the query ends.
+        nearest_n, datacenters, targets: the failover options.
     """
 
     id: str
@@ -176,6 +188,13 @@ class QueryRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     ignored: tuple[str, ...] = ()
     near: str = ""
     ttl_ms: int = 0
+    template: bool = False
+    regexp: str = ""
+    remove_empty_tags: bool = False
+    session: str = ""
+    nearest_n: int = 0
+    datacenters: tuple[str, ...] = ()
+    targets: tuple[dict[str, str], ...] = ()
 
 
 _Record = TypeVar(
@@ -201,10 +220,52 @@ def read(stored: KeyRecord, kind: type[_Versioned]) -> _Versioned | None:
     return msgspec.structs.replace(record, create=stored.create_revision, modify=stored.mod_revision)
 
 
+def instance_of(record: ServiceRecord) -> str:
+    """Return the instance ID of a service."""
+    return record.instance or names.instance_id(record.node, record.id)
+
+
+def service_pointer(record: ServiceRecord) -> bytes:
+    """Return the value of a service's key in the index of service IDs."""
+    return (f"{record.label}/{record.instance}" if record.instance else record.label).encode()
+
+
+def service_by_id(get: Callable[[str], KeyRecord | None], id_key: str) -> ServiceRecord | None:
+    """Follow a key in the index of service IDs to its record. ``get`` reads a key."""
+    pointer = get(id_key)
+    if pointer is None:
+        return None
+    label, _, instance = pointer.value.decode("utf-8", "replace").partition("/")
+    instance = instance or names.unescape(id_key.removeprefix(names.SERVICE_IDS))
+    record = service_at(label, instance, get(names.key(names.SERVICES, label, instance)))
+    return record if record is not None and names.service_id_key(record.node, record.id) == id_key else None
+
+
+def check_by_id(get: Callable[[str], KeyRecord | None], node: str, id: str) -> CheckRecord | None:
+    """Find a check by its node and ID, without its latest output. ``get`` reads a key."""
+    pointer = get(names.key(names.CHECK_IDS, node, id))
+    if pointer is None:
+        return None
+    key = pointer.value.decode("utf-8", "replace")
+    check = check_at(key, get(key))
+    return check if check is not None and (check.node, check.id) == (node, id) else None
+
+
+def node_named(name: str, stored: KeyRecord | None) -> NodeRecord | None:
+    """Decode the record of a node; ``None`` if it is absent, invalid or belongs to another node."""
+    node = None if stored is None else read(stored, NodeRecord)
+    return node if node is not None and node.name == name else None
+
+
+def applies_to(node_check: CheckRecord, record: ServiceRecord | None) -> bool:
+    """Return whether a node check counts for a service of that node. An agent's failure affects only local services."""
+    return node_check.kind != LIVENESS or node_check.status != "critical" or bool(record and record.local)
+
+
 def service_at(label: str, instance: str, stored: KeyRecord | None) -> ServiceRecord | None:
     """Decode the service record of an instance; ``None`` if it is absent, invalid or belongs to another instance."""
     record = None if stored is None else decode(stored.value, ServiceRecord)
-    if record is None or (record.label, names.instance_id(record.node, record.id)) != (label, instance):
+    if record is None or (record.label, instance_of(record)) != (label, instance):
         return None
     return record
 
@@ -228,6 +289,13 @@ def session_at(key: str, stored: KeyRecord | None) -> SessionRecord | None:
     """Decode a session; ``None`` if it is absent, invalid or belongs to another key."""
     session = None if stored is None else read(stored, SessionRecord)
     return session if session is not None and names.key(names.SESSIONS, session.id) == key else None
+
+
+def liveness_check(node: str, *, alive: bool, kind: str = LIVENESS) -> CheckRecord:
+    """Return the ``serfHealth`` check of a node, without a lease."""
+    status: Status = "passing" if alive else "critical"
+    output = LIVENESS_OUTPUT[status]
+    return CheckRecord(node, LIVENESS_CHECK, "", node, "Serf Health Status", status, output=output, kind=kind)
 
 
 def instance_status(checks: Iterable[CheckRecord]) -> model.Status:

@@ -1,0 +1,42 @@
+"""Derive the addresses of an instance from its Consul records. No I/O."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from discovery import model
+from discovery.api.consul.protocol.records import NodeRecord, ServiceRecord
+from discovery.core import validation
+
+_FAMILY_TAGS: Final = ("lan_ipv4", "lan_ipv6")
+
+
+def addresses(address: str, record: ServiceRecord, node: NodeRecord | None = None) -> tuple[str, ...]:
+    """Return ``address``, followed by the tagged address of the other IP family if the service or ``node`` has one."""
+    if model.is_host_name(address):
+        return (address,)
+    tagged = [_tagged_address(record, tag) for tag in _FAMILY_TAGS]
+    tagged += [node.tagged_addresses.get(tag, "") for tag in _FAMILY_TAGS] if node else []
+    for other in map(validation.canonical_address, filter(None, tagged)):
+        if (":" in other) != (":" in address) and not validation.address_rule(other):
+            return address, other
+    return (address,)
+
+
+def _tagged_address(record: ServiceRecord, tag: str) -> str:
+    match record.tagged_addresses.get(tag):
+        case {"Address": str(address)}:
+            return address
+    return ""
+
+
+def node_address(node: NodeRecord) -> str:
+    """Return a node's address in canonical form, or an empty string if it is neither an IP address nor a host name."""
+    address = validation.canonical_host(node.address.removeprefix("::ffff:") if "." in node.address else node.address)
+    return "" if not address or validation.host_rule(address) else address
+
+
+def inherited_addresses(record: ServiceRecord, node: NodeRecord | None) -> tuple[str, ...]:
+    """Return the addresses that a service inherits; none if its node has no valid address."""
+    address = node_address(node) if node else ""
+    return addresses(address, record, node) if address else ()
