@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from discovery import limits
-from discovery.api.agents import membership, settings
+from discovery.api.agents import check_results, membership, settings
 from discovery.api.request.router import Endpoint, Route
 from discovery.core.agents import ClusterSettings, Registration
 from discovery.registry import topics
@@ -51,6 +51,21 @@ ROUTES: Final = (
                 body_max=limits.HTTP_BODY_BYTES_MAX,
                 body=membership.HEARTBEAT,
                 responses={204: None},
+                permission="register",
+                scope="each",
+            )
+        },
+    ),
+    Route(
+        "agent_checks",
+        "/api/v1/agents/{name}/checks",
+        {
+            "POST": Endpoint(
+                check_results.post,
+                "write",
+                body_max=check_results.BODY_BYTES_MAX,
+                body=check_results.BODY,
+                responses={200: check_results.Receipt},
                 permission="register",
                 scope="each",
             )

@@ -26,17 +26,15 @@ import uvloop
 import discovery
 from discovery.api import auth
 from discovery.api.consul.backend.check_reaper import CheckReaper
-from discovery.checks.allowlist import Allowlist
-from discovery.checks.runner import Runner
 from discovery.config.schema import Config
-from discovery.config.validation import is_loopback, read_secret
+from discovery.config.validation import read_secret
 from discovery.core.feature_levels import UnsupportedFeatureLevel, supported
 from discovery.dns.zone.settings import Settings as DnsSettings
 from discovery.errors import ConfigError, CorruptData, DiskFull
 from discovery.feed.connection import reject_update
 from discovery.feed.server import FeedHub
 from discovery.lease.leadership import BackgroundTasks
-from discovery.node import self_registration
+from discovery.node import checks, self_registration
 from discovery.node.agent import REGISTERING, NodeAgent
 from discovery.node.backups import BackupScheduler
 from discovery.node.bootstrap import Bootstrap
@@ -91,7 +89,9 @@ class Node:
         self._self_registration = _create_self_registration(settings, self._registry)
         self._frontend = Frontend(settings, self._registry)
         self._agent = NodeAgent(self._registry, self._frontend.agent, abort_process)
-        self._checks = Runner(self._registry, _check_allowlist(settings.config), abort_process)
+        self._checks = checks.create(
+            self._registry, settings.config, lambda: self._frontend.agent.address, abort_process
+        )
         self._registry.samples.append(self._checks.samples)
         self._xds = self._xds_server() if settings.xds_fds else None
 
@@ -231,11 +231,6 @@ def check_compatibility(config: Config) -> None:
     """
     verify_source()
     data_dir.check_directory(Path(config.data_dir), config.id, config.zone, supported())
-
-
-def _check_allowlist(config: Config) -> Allowlist:
-    """Return the networks that checks may connect to. Loopback counts only if the node itself listens only there."""
-    return Allowlist(config.checks.allow, loopback=all(map(is_loopback, (*config.http.listen, config.raft.listen))))
 
 
 def _peer_reloader(config: Config) -> CertReloader | None:

@@ -18,7 +18,7 @@ from discovery.api.consul.backend import lock_delay
 from discovery.api.consul.backend.key_commit import Write, commit_keys
 from discovery.api.consul.backend.plan import Plan
 from discovery.api.consul.protocol import kv_entry, names
-from discovery.api.consul.protocol.records import LockRecord, decode
+from discovery.api.consul.protocol.records import LockRecord, QueryRecord, decode
 from discovery.command import Delete, Revoke
 from discovery.core import feature_levels, validation
 from discovery.errors import ClientError, Overloaded, PreconditionFailed, TooLarge
@@ -98,6 +98,10 @@ def _plan_release(plan: Plan, marker: str) -> None:
     lock = None if record is None else decode(record.value, LockRecord)
     if lock is None or not _is_valid_marker(marker, lock) or (stored := plan.key(lock.key)) is None:
         return
+    if lock.key.startswith(names.QUERIES):  # a prepared query that is bound to the session
+        if (query := decode(stored.value, QueryRecord)) is not None and query.session == lock.session:
+            plan.delete(lock.key)
+        return
     entry = kv_entry.read(stored)
     released = kv_entry.unlocked(entry, lock.session, entry.value, entry.flags)
     if released is None:
@@ -112,5 +116,5 @@ def _plan_release(plan: Plan, marker: str) -> None:
 
 def _is_valid_marker(marker: str, lock: LockRecord) -> bool:
     """Return whether a marker matches its lock. Clients of ``/api/v1`` can write arbitrary values to these keys."""
-    is_consul_key = lock.key.startswith(names.KV) and not validation.key(lock.key)
+    is_consul_key = lock.key.startswith((names.KV, names.QUERIES)) and not validation.key(lock.key)
     return is_consul_key and marker == names.lock_key(lock.session, lock.key)
