@@ -28,6 +28,8 @@ PRIVATE_DOMAINS: Final = (
 )  # fmt: skip
 """Domains in which no name can be registered publicly."""
 
+_SINGLE_LABEL: Final = re.compile(r"(?!(?:[0-9]+|0x[0-9a-f]*)\Z)[a-z0-9_-]+")
+"""A name that only local resolvers know. A number is an IPv4 address, and with a final dot it is a top-level domain."""
 _AUTHORITY: Final = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9._-]+))(?::[0-9]{1,5})?")
 
 
@@ -142,7 +144,7 @@ class RequestGuard:
         host = host_of(authority)
         if host is None:
             return False
-        if is_address(host) or ("." not in host and not authority.startswith("[")):  # "label." is a top-level domain
+        if is_address(host) or (_SINGLE_LABEL.fullmatch(host) and not authority.startswith("[")):
             return True
         name = host.removesuffix(".")
         if name in self._names or name.endswith(self._suffixes):

@@ -32,7 +32,7 @@ from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
 from discovery.config.schema import Config
 from discovery.core.agents import AgentInfo
-from discovery.edge import agent
+from discovery.edge import agent, checks
 from discovery.edge.feed_client import FeedClient
 from discovery.edge.replica import Replica
 from discovery.errors import ConfigError, CorruptData
@@ -215,7 +215,10 @@ class Edge:
         self._frontend.set_agent(msgspec.structs.replace(self._frontend.agent, id=agent.load_id(Path(config.data_dir))))
         self._has_address = bool(config.agent.address)
         self._agent_loop = AgentLoop(self._describe, self._cluster)
-        self._replica.samples.append(self._samples)
+        self._checks = checks.create(
+            self._replica, config, lambda: self._frontend.agent.address, self._cluster.post, self._on_fatal
+        )
+        self._replica.samples += [self._samples, self._checks.samples]
 
     def _describe(self) -> AgentInfo | None:
         return self._frontend.agent if self._has_address else None
@@ -247,6 +250,7 @@ class Edge:
         if self._frontend.cert_reloader is not None:
             self._tasks.spawn("certificate", self._frontend.cert_reloader.run())
         self._cluster_tasks.spawn("feed", self._feed_client.run())
+        await self._checks.start()
         self._tasks.spawn("freshness", self._publish_freshness_loop())
         self._tasks.spawn("cluster changes", self._register_on_change_loop())
         self._tasks.spawn("api", self._start_api())
@@ -325,7 +329,7 @@ class Edge:
         self._tasks.cancel()
         await self._frontend.finish_requests()
         self._cluster_tasks.cancel()
-        await asyncio.gather(self._state_file.save(self._replica), self._agent_loop.renew_last())
+        await asyncio.gather(self._state_file.save(self._replica), self._agent_loop.renew_last(), self._checks.stop())
         await self._cluster.close()
         await self._hub.stop()
         self._control.close()

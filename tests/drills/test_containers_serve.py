@@ -1,4 +1,4 @@
-"""The container agent as a child process of ``discovery serve``."""
+"""The container agent as a child process of ``discovery serve`` or ``discovery edge``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.edges import running_edge
+from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
 from harness.cluster.processes import children
 from harness.containers.engine_base import Engine
 from harness.containers.engines import docker
@@ -76,3 +77,14 @@ def test_killed_agent_is_restarted_without_dns_gap(node: Node, engine: Engine) -
     assert kinds == ["registered"]
     [died] = node.request("GET", "events?namespace=default&service=dies").json()["events"][1:]
     assert died["kind"] == "container_died"
+
+
+def test_edge_registers_containers_in_a_cluster_that_requires_tokens(engine: Engine, tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "nodes", 1, options=["--http-anonymous", "none"]) as cluster:
+        [node] = cluster
+        options = ["--containers-engine", engine.url, "--token-file", str(node.data / "operator-token")]
+        with running_edge(tmp_path / "edges", cluster.urls, options=options) as edge:
+            worker = engine.run("worker", labels={"discovery.service": "worker", **LABELS})
+            eventually(lambda: resolve(edge, "worker") == [worker.address()], TIMEOUT_S, "the container in DNS")
+            worker.kill()
+            eventually(lambda: not resolve(edge, "worker"), TIMEOUT_S, "the container to leave DNS")

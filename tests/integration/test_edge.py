@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -72,14 +73,70 @@ def test_strong_read_at_an_edge_sees_all_acknowledged_writes(cluster: Cluster, e
         assert edge.request("GET", "kv/count?consistency=strong").body == str(number).encode()
 
 
-def test_edge_redirects_writes_to_the_followed_node(cluster: Cluster, edge: Edge) -> None:
-    response = edge.register("web", "web-0", "10.0.0.1")
-    assert response.status == 307
-    assert (
-        response.headers["location"] == f"{edge.followed_url()}/api/v1/namespaces/default/services/web/instances/web-0"
-    )
-    strong = edge.request("GET", "namespaces/default/services/web/instances?consistency=strong")
-    assert strong.json()["instances"] == []
+def test_write_at_an_edge_is_visible_there_when_it_returns(edge: Edge) -> None:
+    for number in range(20):
+        response = edge.register("web", "web-0", f"10.0.0.{number + 1}")
+        assert (response.status, response.headers["x-registry-visible"]) == (200 if number else 201, "true")
+        assert addresses(edge) == {f"10.0.0.{number + 1}"}
+        assert edge.request("PUT", "/v1/kv/count", str(number).encode()).json() is True
+        assert edge.request("GET", "/v1/kv/count?raw&stale").body == str(number).encode()
+
+
+def test_edge_stays_an_agent_and_forwards_while_nodes_fail(cluster: Cluster, edge: Edge) -> None:
+    assert edge.request("PUT", "/v1/agent/service/register", {"Name": "web", "Port": 80}).status == 200
+    for number, pick in enumerate((lambda: edge.followed_node(cluster), cluster.leader)):
+        victim = eventually(pick, what="the node to kill")
+        victim.kill()
+        response = edge.request("PUT", "kv/a", b"%d" % number, headers={"Idempotency-Key": str(number)}, timeout_s=60)
+        assert response.status == 200
+        victim.restart()
+    assert edge.terminate() == 0
+    edge.restart()
+    [entry] = edge.request("GET", "/v1/health/service/web?passing").json()
+    assert entry["Node"]["Node"] == edge.id
+    assert entry["Node"]["ID"] == (edge.data / "agent-id").read_text().strip()
+
+
+def test_chain_of_edges_keeps_the_identity_of_the_first(tmp_path: Path) -> None:
+    with (
+        running_cluster(tmp_path / "nodes", 1) as cluster,
+        running_edge(tmp_path / "edges", cluster.urls, "site", options=["--agent-address", "10.0.0.4"]) as site,
+        running_edge(tmp_path / "edges", [site.url], "leaf", options=["--agent-address", "10.0.0.5"]) as leaf,
+    ):
+        for edge in (site, leaf):
+            assert edge.request("PUT", "/v1/agent/service/register", {"Name": "web", "Port": 80}).status == 200
+        assert addresses(leaf) == {"10.0.0.4", "10.0.0.5"}
+        assert leaf.register("api", "api-0", "10.0.0.5", ttl=60).status == 201
+        assert leaf.request("PUT", "namespaces/default/services/api/instances/api-0/heartbeat").json()["ttl"] == 60
+        assert leaf.request("PUT", "/v1/agent/service/deregister/web").status == 200
+        assert addresses(leaf) == {"10.0.0.4"}
+
+
+def test_edge_runs_the_checks_of_its_clients(tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "nodes", 1) as cluster, running_edge(tmp_path / "edges", cluster.urls) as edge:
+
+        def status() -> str:
+            return edge.request("GET", "/v1/agent/checks").json()["service:web"]["Status"]
+
+        with socket.create_server(("127.0.0.1", 0)) as service:
+            check = {"TCP": f"127.0.0.1:{service.getsockname()[1]}", "Interval": "1s"}
+            assert edge.request("PUT", "/v1/agent/service/register", {"Name": "web", "Check": check}).status == 200
+            eventually(lambda: status() == "passing", what="the check to pass")
+        eventually(lambda: status() == "critical", what="the check to fail")
+
+
+def test_backup_and_restore_through_an_edge(tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "nodes", 1) as cluster, running_edge(tmp_path / "edges", cluster.urls) as edge:
+        value = os.urandom(400_000)
+        for key in "abcdef":
+            assert edge.request("PUT", f"kv/{key}", value).status == 200
+        backup = edge.request("GET", "snapshot").body
+        assert edge.request("DELETE", "kv/a").status == 200
+        assert edge.request("PUT", "snapshot", backup[:100_000]).status == 409
+        assert edge.request("PUT", "snapshot?force=true", backup[:-9]).status == 400
+        assert edge.request("PUT", "snapshot?force=true", backup, timeout_s=60).status == 200
+        eventually(lambda: edge.request("GET", "kv/a").body == value, what="the restored key")
+        eventually(lambda: edge.request("PUT", "/v1/agent/service/register", {"Name": "web"}).status == 200)
 
 
 def test_edge_keeps_serving_through_node_failures(cluster: Cluster, edge: Edge) -> None:

@@ -12,9 +12,11 @@ import pytest
 
 from discovery.config import loader
 from discovery.errors import ConfigError
+from discovery.node.frontend import describe_agent
 from discovery.security import tokens
 from discovery.supervisor import launch
 from discovery.supervisor import sockets as listeners
+from discovery.supervisor.launch import NodeSettings
 
 
 @pytest.fixture
@@ -64,7 +66,7 @@ def _is_accepted(**flags: Any) -> bool:
 
 
 def test_edge_has_its_own_module_and_no_raft_socket(make_launcher: Any) -> None:
-    launcher = make_launcher(follow=("http://10.0.0.1:8500",))
+    launcher = make_launcher(follow=("http://10.0.0.1:8500",), id="edge")
     arguments, fds = launcher.node(99)
     assert arguments[0] == "discovery.edge"
     assert launcher.sockets.raft == []
@@ -86,6 +88,35 @@ def test_worker_gets_every_dns_address_with_its_tcp_listener(make_launcher: Any)
     assert addresses == [listeners.bound_address(sock) for sock in launcher.sockets.dns]
     assert dict(pairs)["--join"] == "synced"
     assert settings["ns_addresses"] == ["127.0.0.1", "127.0.0.2"]
+
+
+def test_new_options_reach_the_node_process_only_if_they_are_set(make_launcher: Any) -> None:
+    """A node process of release 0.2 rejects keys that it does not know, and would serve a zone named auto."""
+    launcher = make_launcher()
+    text = launcher.node(99)[0][2]
+    config = json.loads(text)["config"]
+    assert {"datacenter", "agent", "hosts", "consul_zone"}.isdisjoint({*config, *config["http"], *config["dns"]})
+    assert msgspec.json.decode(text, type=NodeSettings).config == launcher.config
+    assert (launcher.settings()["consul_zone"], launcher.settings()["consul_auto"]) == ("", True)
+    launcher = make_launcher(datacenter="eu", agent_meta=("rack=1",), http_host=("a.example",), dns_consul_zone="off")
+    assert msgspec.json.decode(launcher.node(99)[0][2], type=NodeSettings).config == launcher.config
+    assert (launcher.settings()["datacenter"], launcher.settings()["consul_auto"]) == ("eu", False)
+
+
+@pytest.mark.parametrize(
+    ("flags", "address"),
+    [
+        ({}, "127.0.0.1"),
+        ({"http_advertise": "http://10.0.0.7:8500", "raft_advertise": "10.0.0.8:8300"}, "10.0.0.7"),
+        ({"http_advertise": "http://localhost:8500", "raft_advertise": "[FD00::8]:8300"}, "fd00::8"),
+        ({"http_advertise": "http://balancer.example:8500", "dns_advertise": "10.0.0.9"}, "10.0.0.9"),
+        ({"raft_advertise": "N1.example:8300"}, "n1.example"),
+        ({"http_advertise": "http://10.0.0.7:8500", "agent_address": "H1.example."}, "h1.example"),
+    ],
+)
+def test_address_of_a_node_as_an_agent(make_launcher: Any, flags: dict[str, str], address: str) -> None:
+    settings = msgspec.json.decode(make_launcher(**flags).node(99)[0][2], type=NodeSettings)
+    assert describe_agent(settings).address == address
 
 
 def test_name_server_gets_the_advertised_address(make_launcher: Any) -> None:

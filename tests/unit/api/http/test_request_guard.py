@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from multidict import CIMultiDict
 
-from discovery.api.http.request_guard import HOST_CACHE_MAX, RateLimiter, RequestGuard
-from discovery.errors import ClientError, TooManyRequests
+from discovery.api.http.request_guard import HOST_CACHE_MAX, RateLimiter, RequestGuard, zone_patterns
+from discovery.errors import ClientError, Forbidden, TooManyRequests
 
 GUARD = RequestGuard(frozenset({"n1.example.org"}), frozenset({"n1.discovery.system"}))
 
@@ -93,6 +93,56 @@ def test_every_value_of_a_repeated_header_is_checked(name: str, good: str, bad: 
         with pytest.raises(ClientError) as caught:
             GUARD.check(CIMultiDict([("Host", "127.0.0.1:8500"), *((name, value) for value in pair)]))
         assert caught.value.status == status
+
+
+@pytest.mark.parametrize(
+    ("host", "accepted"),
+    [
+        ("consul:8500", True),
+        ("Compose_Service_1", True),
+        ("3f2a9c1b7d44:8500", True),
+        ("ai.", False),
+        ("2130706433", False),
+        ("[abc]", False),
+        ("web.service.consul:8500", True),
+        ("web.service.dc1.consul.", True),
+        ("web.service.consul.evil.example", False),
+        ("evilconsul.com", False),
+        ("api.example.com", True),
+        ("a.nodes.example.com", True),
+        ("a.b.nodes.example.com", False),
+        ("nodes.example.com", False),
+        ("www.example.com", False),
+    ],
+)
+def test_single_labels_zones_and_certificate_names(host: str, accepted: bool) -> None:
+    guard = RequestGuard(frozenset(), frozenset({"*.consul"}), lambda: ("api.example.com", "*.nodes.example.com"))
+    assert guard.accepts(host) == accepted
+
+
+@pytest.mark.parametrize("origin", ["http://other", "http://web.service.consul", "http://api.example.com"])
+def test_accepted_host_is_not_an_accepted_origin(origin: str) -> None:
+    guard = RequestGuard(frozenset(), frozenset({"*.consul", "api.example.com"}), lambda: ("api.example.com",))
+    with pytest.raises(Forbidden, match="foreign Origin"):
+        guard.check(CIMultiDict({"Host": "consul:8500", "Origin": origin}))
+
+
+@pytest.mark.parametrize(
+    ("zone", "patterns"),
+    [
+        ("cluster.local", {"*.cluster.local"}),
+        ("consul", {"*.consul"}),
+        ("example.com", {"*.svc.example.com"}),
+        ("dev", set()),
+    ],
+)
+def test_only_our_own_part_of_a_public_zone_is_accepted(zone: str, patterns: set[str]) -> None:
+    assert zone_patterns(zone, ["svc"]) == patterns
+
+
+def test_rejection_says_how_to_add_the_name() -> None:
+    with pytest.raises(Forbidden, match=r"--http-host consul\.example\.com \(key http\.hosts\)"):
+        check(Host="Consul.Example.com:8500")
 
 
 def test_host_cache_is_bounded() -> None:

@@ -88,13 +88,14 @@ def test_configuration_error_exits_2_and_names_option_and_rule(served, arguments
     assert served == []
 
 
-def test_follow_is_accepted_by_edge_and_rejected_by_serve(served, tmp_path) -> None:
+def test_follow_is_accepted_by_edge_and_rejected_by_serve(served, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("socket.gethostname", lambda: "Web_17.example.com")
     file = tmp_path / "edge.toml"
     file.write_text('[edge]\nfollow = ["https://n1:8500", "https://n2:8500"]\n')
     result = CliRunner().invoke(group, ["edge", "--config", str(file), "--dns", "127.0.0.1:1"])
     assert result.exit_code == 7
     assert served[0].edge.follow == ("https://n1:8500", "https://n2:8500")
-    assert (served[0].id, served[0].dns.listen) == ("edge", ("127.0.0.1:1",))
+    assert (served[0].id, served[0].dns.listen) == ("web-17", ("127.0.0.1:1",))
     result = serve("--config", str(file))
     assert (result.exit_code, "edge.follow: is for `discovery edge`" in result.stderr) == (2, True)
 

@@ -1,0 +1,357 @@
+"""An edge forwards requests with its client's identity and permissions, and a node believes only edges."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+import logging
+import re
+import socket
+from collections.abc import AsyncIterator, Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from discovery.api.consul.routes import ROUTES as CONSUL_ROUTES
+from discovery.api.edge import forwarder, upstream
+from discovery.api.edge.forwarder import Link
+from discovery.api.edge.routes import is_forwarded
+from discovery.api.edge.upstream import Upstream
+from discovery.api.routes import ROUTES
+from discovery.command import PutToken
+from discovery.core.agents import AgentInfo
+from discovery.security import tokens
+
+INSTANCES = "/api/v1/namespaces/default/services/web/instances"
+AGENT = SimpleNamespace(registered=True, refusal="")
+NO_AGENT = SimpleNamespace(registered=False, refusal="give it a token")
+OK = b"HTTP/1.1 200 OK\r\nX-Registry-History: h1\r\nX-Registry-Revision: 1\r\nContent-Length: 4\r\n\r\ntrue"
+NO_LEADER = b"HTTP/1.1 500 No\r\nX-Registry-History: h1\r\nRetry-After: 1\r\nContent-Length: 9\r\n\r\nno leader"
+UNKNOWN = b"HTTP/1.1 500 No\r\nX-Registry-History: h1\r\nContent-Length: 7\r\n\r\nunknown"
+
+
+def url(server: Any) -> str:
+    return f"http://127.0.0.1:{server.port}"
+
+
+def bearer(token: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {token}"}
+
+
+async def create_token(registry: Any, name: str, *rules: str) -> str:
+    text, token = tokens.generate(name, rules)
+    await registry.write(PutToken(token))
+    return text
+
+
+@pytest.fixture
+def edge(registry: Any, node: Any) -> Callable[..., Any]:
+    """A context manager that serves an edge whose copy is the node's store, and yields a client of it."""
+
+    def serve(*urls: str, registration: Any = NO_AGENT, token: str = "", name: str = "e1", **settings: Any) -> Any:
+        async def caught_up(history: str, revision: int) -> bool:
+            return registry.visibility[0]
+
+        replica = copy.copy(registry)
+        replica.node_id, replica.token_required = name, False
+        link = Link(Upstream(lambda: urls), registration, lambda: token, caught_up, settings.pop("certificate", False))
+        agent = AgentInfo(name, "10.0.0.4", "edge")
+        return node(replica, **{"anonymous": "inherit", **settings}, link=link, agent=agent)
+
+    return serve
+
+
+@contextlib.asynccontextmanager
+async def scripted_node(response: bytes | None) -> AsyncIterator[Any]:
+    """Serve one fixed response, or none at all, and record the request heads. ``b""`` closes the connection."""
+    heads: list[str] = []
+
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
+            while True:
+                heads.append((await reader.readuntil(b"\r\n\r\n")).decode())
+                length = re.search(r"content-length: (\d+)", heads[-1], re.IGNORECASE)
+                await reader.readexactly(int(length[1]) if length else 0)
+                if "chunked" in heads[-1]:
+                    await reader.readuntil(b"0\r\n\r\n")
+                if script.response == b"":
+                    return
+                writer.write(script.response or b"")
+
+    server = await asyncio.start_server(handle, "127.0.0.1", 0)
+    script = SimpleNamespace(port=server.sockets[0].getsockname()[1], heads=heads, response=response)
+    async with server:
+        yield script
+
+
+@pytest.fixture
+def dead() -> Any:
+    """The URL of a port that refuses connections."""
+    with socket.socket() as sock:
+        sock.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{sock.getsockname()[1]}"
+
+
+# What is forwarded
+
+
+async def test_every_write_is_forwarded_with_its_target(edge: Any) -> None:
+    async with scripted_node(OK) as node, edge(url(node)) as client:
+        for route in (*ROUTES, *CONSUL_ROUTES):
+            for method, endpoint in route.methods.items():
+                if is_forwarded(route, endpoint):
+                    path = re.sub(r"\{[^}]*\}", "00000000000000a1", route.pattern)
+                    assert (await client.request(method, path)).body == b"true", (method, path)
+                    assert node.heads[-1].startswith(f"{method} {path} HTTP")
+                else:
+                    assert endpoint.permission in ("open", "read") or route.name.startswith("consul_agent_")
+
+
+async def test_credentials_conditions_and_query_are_preserved_and_other_headers_dropped(edge: Any) -> None:
+    passed = {"Authorization": "Bearer a.b", "X-Consul-Token": "c.d", "Idempotency-Key": "k", "If-None-Match": "*"}
+    async with scripted_node(OK) as node, edge(url(node), token="edge.secret") as client:
+        dropped = {
+            "Origin": url(client),
+            "Cookie": "a=b",
+            "X-Registry-Agent": "e2",
+            "X-Registry-Client": "1.1.1.1 host",
+        }
+        await client.request("PUT", "/v1/kv/a%2F/../b?cas=0&token=e.f", b"1", passed | dropped)
+    first, *lines = node.heads[0].lower().splitlines()
+    assert first == "put /v1/kv/a%2f/../b?cas=0&token=e.f http/1.1"
+    assert {f"{name}: {value}".lower() for name, value in passed.items()} <= set(lines)
+    assert {"x-registry-client: 10.0.0.4 remote", "x-registry-agent-token: edge.secret"} <= set(lines)
+    assert not [line for line in lines if line.startswith(("origin:", "cookie:", "x-registry-agent:"))]
+
+
+async def test_response_is_the_nodes_and_says_whether_the_edge_shows_the_write(registry, client, edge) -> None:
+    async with edge(url(client)) as local:
+        created = await local.request("PUT", "/api/v1/kv/a", b"1", {"If-None-Match": "*"})
+        assert (created.headers["X-Registry-Visible"], created.headers["X-Registry-Node"]) == ("true", "e1")
+        here, there = [await c.request("PUT", "/api/v1/kv/a", b"2", {"If-None-Match": "*"}) for c in (local, client)]
+        assert (here.status, here.body, here.headers["Content-Type"]) == (
+            412,
+            there.body,
+            there.headers["Content-Type"],
+        )
+        registry.visibility = (False, [])
+        assert (await local.request("PUT", "/v1/kv/a", b"1")).headers["X-Registry-Visible"] == "false"
+        assert (await local.request("PUT", "/v1/kv/a", bytes(5 * 2**20))).status == 413
+
+
+async def test_edge_of_release_0_2_is_followed_to_its_node(client: Any, edge: Any) -> None:
+    redirect = (
+        f"HTTP/1.1 307 R\r\nX-Registry-History: h1\r\nLocation: {url(client)}/v1/kv/a\r\nContent-Length: 0\r\n\r\n"
+    )
+    async with scripted_node(redirect.encode()) as old, edge(url(old)) as local:
+        assert (await local.request("PUT", "/v1/kv/a", b"1")).json is True
+
+
+async def test_blocking_query_ends_at_the_node_when_the_edge_shuts_down(registry: Any, edge: Any) -> None:
+    async with scripted_node(None) as node, edge(url(node)) as client:
+        query = asyncio.ensure_future(client.request("GET", "/api/v1/agents?index=5"))
+        while not node.heads:
+            await asyncio.sleep(0.01)
+        registry.waiting.close()
+        assert (await query).status == 503
+
+
+# Failures
+
+
+@pytest.mark.parametrize(("path", "status"), [("/api/v1/kv/a", 503), ("/v1/kv/a", 500)])
+async def test_unreachable_cluster_is_reported_as_not_applied(registry, edge, dead, path, status) -> None:
+    registry.stale_ms = forwarder.OUTAGE_MS
+    async with edge(dead) as client:
+        response = await client.request("PUT", path, b"1")
+    assert (response.status, response.headers["Retry-After"]) == (status, "1")
+    assert b"nothing was changed" in response.body
+
+
+async def test_write_goes_to_the_next_node_if_it_was_not_applied(client, edge, dead) -> None:
+    async with scripted_node(NO_LEADER) as lost, edge(dead, url(lost), url(client)) as local:
+        assert (await local.request("PUT", "/v1/kv/a?cas=0", b"1")).json is True
+        assert (await local.request("PUT", "/v1/kv/b?cas=0", b"1")).json is True
+    assert len(lost.heads) == 1, "a node that failed is avoided"
+
+
+async def test_write_waits_for_an_election(edge: Any) -> None:
+    async with scripted_node(NO_LEADER) as node, edge(url(node)) as client:
+        write = asyncio.ensure_future(client.request("PUT", "/v1/kv/a", b"1"))
+        while len(node.heads) < 2:
+            await asyncio.sleep(0.01)
+        node.response = OK
+        assert (await write).json is True
+
+
+@pytest.mark.parametrize("failure", [b"", None, UNKNOWN, b"HTTP/1.1 502 Proxy\r\nContent-Length: 0\r\n\r\n"])
+async def test_write_that_may_have_been_applied_is_not_repeated(edge, monkeypatch, failure) -> None:
+    async with scripted_node(OK) as first, scripted_node(OK) as second, edge(url(first), url(second)) as client:
+        await client.request("PUT", "/v1/session/create")  # aiohttp itself would repeat a PUT on a reused connection
+        first.response = failure
+        monkeypatch.setattr(forwarder, "ATTEMPT_TIMEOUT_S", 1.0)
+        response = await client.request("PUT", "/v1/session/create?token=a.secret")
+    assert (response.status, response.headers["Content-Type"][:10] == "text/plain" or failure == UNKNOWN) == (500, True)
+    assert ("Retry-After" in response.headers, b"secret" in response.body) == (False, False)
+    assert (len(first.heads), second.heads) == (2, [])
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "headers", "status"),
+    [
+        ("PUT", "/api/v1/kv/a", {}, 504),
+        ("PUT", "/api/v1/kv/a", {"Idempotency-Key": "k"}, 200),
+        ("POST", "/api/v1/tokens", {"Idempotency-Key": "k"}, 504),
+        ("PUT", "/v1/session/renew/a", {}, 200),
+        ("PUT", f"{INSTANCES}/a/heartbeat", {}, 200),
+        ("GET", "/api/v1/quotas", {}, 200),
+    ],
+)
+async def test_only_a_repeatable_request_survives_a_broken_connection(edge, method, path, headers, status) -> None:
+    async with scripted_node(b"") as first, scripted_node(OK) as second, edge(url(first), url(second)) as client:
+        assert (await client.request(method, path, None, headers)).status == status
+
+
+async def test_waiting_requests_are_bounded(edge: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(upstream, "IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr(upstream, "QUEUED_MAX", 1)
+    async with scripted_node(None) as node, edge(url(node)) as client:
+        writes = [asyncio.ensure_future(client.request("PUT", "/api/v1/kv/a", b"1")) for _ in range(3)]
+        first = await next(asyncio.as_completed(writes))
+        assert first.json["type"] == "/problems/overloaded"
+        assert len(node.heads) <= 1
+        for write in writes:
+            write.cancel()
+
+
+async def test_node_of_another_history_refuses_the_write(client: Any) -> None:
+    response = await client.remote("10.0.0.9").request("PUT", "/api/v1/kv/a", b"1", {"X-Registry-History": "other"})
+    assert (response.status, response.json["type"]) == (503, "/problems/not-applied")
+
+
+async def test_edges_that_follow_each_other_do_not_loop(registry: Any, edge: Any) -> None:
+    registry.stale_ms = forwarder.OUTAGE_MS
+    async with edge() as first, edge(url(first)) as second:
+        first.server.app.link.upstream._urls = lambda: [url(second)]
+        response = await first.request("PUT", "/api/v1/kv/a", b"1")
+    assert (response.status, "circle" in response.json["detail"]) == (503, True)
+
+
+# Identity and permissions
+
+
+async def test_events_and_audit_log_name_the_client(registry, agent_scope, client, caplog) -> None:
+    await client.add_edge("e1", "10.0.0.4")
+    with caplog.at_level(logging.INFO, "discovery.audit"):
+        for sender in (client.via("e1"), client.via("e1", "10.0.0.9", "remote")):
+            await sender.request("PUT", "/api/v1/namespaces/default/services/web", {})
+    assert registry.actors[-2:] == ["10.0.0.4", "10.0.0.9"]
+    assert "operator request: 10.0.0.9 PUT" in caplog.text
+
+
+async def test_node_believes_the_description_only_with_the_permission(registry, agent_scope, client, node) -> None:
+    await client.add_edge("e1", "10.0.0.4")
+    app = bearer(await create_token(registry, "app", "register:key:*"))
+    permitted = {"X-Registry-Agent-Token": await create_token(registry, "edge", "register:system/agents")}
+    async with node(registry, "none") as closed:
+        for vouching in ({}, {"X-Registry-Agent-Token": "edge.wrong"}):
+            assert (await closed.via("e1").request("PUT", "/api/v1/kv/a", b"", app | vouching)).status == 403
+            assert (await closed.remote("10.0.0.9").request("PUT", "/api/v1/kv/a", b"", app | vouching)).status == 200
+            assert registry.actors[-1] == "127.0.0.1 app"
+        assert (await closed.via("e1").request("PUT", "/api/v1/kv/a", b"", permitted)).status == 401
+        assert (await closed.via("e1").request("PUT", "/api/v1/kv/a", b"", app | permitted)).status == 200
+        assert registry.actors[-1] == "10.0.0.4 app"
+
+
+@pytest.mark.parametrize(
+    ("name", "description", "status"),
+    [
+        ("n1", "127.0.0.1 host", 403),
+        ("discovery", "127.0.0.1 host", 403),
+        ("external", "127.0.0.1 host", 403),
+        ("a/b", "127.0.0.1 host", 400),
+        ("e1", "localhost host", 400),
+        ("e1", "127.0.0.1 near", 400),
+        ("unregistered", "127.0.0.1 host", 500),
+    ],
+)
+async def test_invalid_description_changes_nothing(registry, agent_scope, client, name, description, status) -> None:
+    await client.request("PUT", "/v1/catalog/register", {"Node": "external", "Address": "10.0.0.8"})
+    before, headers = registry.store.revision, {"X-Registry-Agent": name, "X-Registry-Client": description}
+    response = await client.request("PUT", "/v1/agent/service/register", {"Name": "web"}, headers)
+    assert (response.status, registry.store.revision) == (status, before)
+
+
+async def test_client_of_an_edge_cannot_pose_as_another_agent(registry, agent_scope, client, edge) -> None:
+    await client.add_edge("e1", "10.0.0.4")
+    await client.add_edge("e2", "10.0.0.5")
+    async with edge(url(client), registration=AGENT) as local:
+        assert (await local.via("e2").request("PUT", "/api/v1/kv/a", b"1")).status == 200
+    assert registry.actors[-1] == "10.0.0.4"
+    async with edge(url(client), registration=AGENT, anonymous="none", token="a.b") as local:
+        headers = {"X-Registry-Hops": "1", **bearer(await create_token(registry, "app", "register:key:*"))}
+        assert (await local.via("e2").request("PUT", "/api/v1/kv/a", b"1", headers)).status == 403
+
+
+async def test_edge_that_is_no_agent_refuses_agent_writes_only_in_agent_scope(registry, client, edge) -> None:
+    async with edge(url(client)) as local:
+        assert (await local.request("PUT", "/v1/agent/service/register", {"Name": "web"})).status == 200
+    registry.enable_agents()
+    async with edge(url(client)) as local:
+        response = await local.request("PUT", "/v1/agent/service/register", {"Name": "web"})
+        assert (response.status, b"give it a token" in response.body) == (403, True)
+        assert (await local.request("PUT", "/v1/kv/a", b"1")).json is True
+
+
+@pytest.mark.parametrize("level", [7, 8])
+async def test_open_node_grants_no_more_than_the_policy_of_the_edge(registry, client, edge, level) -> None:
+    """A node that relies on client certificates trusts every request that comes through the edge's."""
+    registry.level = level
+    scoped = bearer(await create_token(registry, "app", "register:key:app/*"))
+    async with edge(url(client), anonymous="read", certificate=True) as local:
+        assert (await local.request("PUT", "/api/v1/kv/a", b"1")).status == 401
+        assert (await local.request("PUT", "/api/v1/kv/a", b"1", scoped)).status == 403
+        assert (await local.request("PUT", "/v1/kv/a", b"1")).status == 403
+        assert (await local.request("PUT", "/api/v1/kv/app/a", b"1", scoped)).status == 200
+        batch = {"instances": [["default", "web", "a"]]}
+        assert (await local.request("POST", "/api/v1/heartbeats", batch, scoped)).status == 403
+        assert local.server.app.link.upstream.requests == level - 6
+
+
+async def test_rate_limit_counts_each_client_of_an_edge(registry: Any, node: Any) -> None:
+    async with node(registry, rate_limit=1) as limited, node(registry, "read", rate_limit=1) as closed:
+        for server, expected in ((limited, {200}), (closed, {200, 429})):
+            clients = [server.remote(f"10.0.0.{number}") for number in range(1, 40)]
+            responses = await asyncio.gather(*(client.request("GET", "/api/v1/quotas") for client in clients))
+            assert {response.status for response in responses} == expected
+        repeats = await asyncio.gather(*(limited.remote("10.0.0.1").request("GET", "/healthz") for _ in range(40)))
+        assert 429 in {response.status for response in repeats}
+
+
+# Batches
+
+
+async def test_renewals_are_batched_with_the_results_of_single_requests(registry, agent_scope, client, node, edge):
+    web = bearer(await create_token(registry, "web", "register:default/web"))
+    other = bearer(await create_token(registry, "other", "register:default/other"))
+    leases = []
+    for number in range(40):
+        body = {"addresses": ["10.0.0.1"], "ttl": 10 + number}
+        leases.append((await client.request("PUT", f"{INSTANCES}/i{number}", body)).json["lease"]["id"])
+    good = [(f"{INSTANCES}/i{number}/heartbeat", web) for number in range(40)]
+    good += [(f"/api/v1/leases/{lease}", web) for lease in leases]
+    bad = [(path, headers) for path, _ in (good[0], good[40]) for headers in (other, {})]
+    bad += [(f"{INSTANCES}/missing/heartbeat", web), (f"{INSTANCES}/i0/heartbeat?lease={leases[1]}", web)]
+    bad += [("/api/v1/leases/00000000000000a1", web), ("/api/v1/leases/x", web)]
+    async with node(registry, "read") as closed, edge(url(closed)) as local:
+
+        async def results(server: Any, requests: Any) -> list[tuple[int, Any]]:
+            responses = await asyncio.gather(*(server.request("PUT", path, None, token) for path, token in requests))
+            return [(response.status, response.json) for response in responses]
+
+        assert await results(local, good) == await results(closed, good)
+        assert local.server.app.link.upstream.requests < len(good) / 2
+        assert await results(local, good + bad) == await results(closed, good + bad)
+        assert [status for status, _ in await results(local, bad)] == [403, 401, 403, 401, 404, 409, 404, 400]

@@ -1,0 +1,52 @@
+"""The options that describe an agent: the datacenter, its address and metadata, its names and the Consul zone."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from discovery.config.loader import load
+from discovery.errors import ConfigError
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ({"datacenter": ""}, "--datacenter: must have 1..63"),
+        ({"datacenter": "eu.west"}, "--datacenter: must have 1..63"),
+        ({"datacenter": "Service"}, "--datacenter: must not be one of"),
+        ({"agent_address": "0.0.0.0"}, "--agent-address: must be an IP address or a host name"),
+        ({"agent_address": "10.0.0.1:8500"}, "without a port"),
+        ({"agent_address": "10.0.0.256"}, "--agent-address"),
+        ({"agent_meta": ("a b=1",)}, "--agent-meta: must have keys"),
+        ({"agent_meta": ("a=" + "x" * 2000,)}, "--agent-meta: must have values"),
+        ({"agent_meta": tuple(f"k{number}=1" for number in range(65))}, "at most 64 entries"),
+        ({"http_host": ("consul.example.com:8500",)}, "--http-host: must be host names without a port"),
+        ({"http_host": ("*",)}, "--http-host"),
+    ],
+)
+def test_invalid_value_is_rejected(flags: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        load(None, {}, flags)
+
+
+def test_names_are_normalized() -> None:
+    config = load(None, {}, {"datacenter": "EU-West", "agent_address": "FD00:0::1", "http_host": ("*.Example.com.",)})
+    assert (config.datacenter, config.agent.address, config.http.hosts) == ("eu-west", "fd00::1", ("*.example.com",))
+
+
+@pytest.mark.parametrize(("given", "zone"), [(None, "auto"), ("AUTO", "auto"), ("off", ""), ("", ""), ("Sd.", "sd")])
+def test_consul_zone(given: str | None, zone: str) -> None:
+    assert load(None, {}, {"dns_consul_zone": given}).dns.consul_zone == zone
+
+
+def test_automatic_consul_zone_conflicts_with_nothing() -> None:
+    assert load(None, {}, {"dns_forward": ("consul=10.0.0.1",)}).dns.consul_zone == "auto"
+    assert load(None, {}, {"zone": "auto"}).zone == "auto"
+
+
+def test_edge_accepts_container_and_check_options() -> None:
+    flags = {"containers_engine": ("unix:///run/d.sock",), "checks_allow": ("10.0.0.0/8",)}
+    config = load(None, {}, {"follow": ("http://127.0.0.1:1",), **flags})
+    assert (config.containers.engines, config.checks.allow) == tuple(flags.values())
