@@ -88,6 +88,9 @@ class AgentScope:
         owner = ownership.resolve(list(owners.values()), self._client, action)
         if owner is None or (self.node == CLUSTER and CLUSTER in owners and owner.origin != self._client.origin):
             return self.node  # in cluster scope, that entry serves every client that has none of its own
+        is_borrowed = owner.node != self.caller.agent and owner.origin != self._client.origin
+        if is_borrowed and kind == "check" and _has_shared_service(plan, owner.node, id):
+            return self.node
         return owner.node
 
     def _owners(self, plan: Plan, kind: Kind, id: str) -> dict[str, Owner]:
@@ -193,7 +196,7 @@ class AgentScope:
         node, own = catalog.node(name), self._own
         if node is not None and node.role:
             return
-        if node is not None and not node.left:
+        if node is not None and not node.left and node.address != self.caller.agent_address:
             reject(
                 f"Cannot register on agent {name}, because a catalog node has the same name: "
                 "remove that node with /v1/catalog/deregister",
@@ -224,6 +227,12 @@ def _owner_at(plan: Plan, kind: Kind, id: str, node: str) -> Owner | None:
     if entry is None:
         return None
     return OwnerIndex(plan, kind, id).get(entry.origin, node) or Owner(node, entry.origin)
+
+
+def _has_shared_service(plan: Plan, node: str, check_id: str) -> bool:
+    check = check_by_id(plan.key, node, check_id)
+    owners = OwnerIndex(plan, "service", check.service_id).sample() if check and check.label else []
+    return any(owner.shared for owner in owners)
 
 
 def _spec(store: Store, record: ServiceRecord) -> Instance | None:

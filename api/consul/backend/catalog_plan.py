@@ -32,7 +32,7 @@ from discovery.api.consul.protocol.records import (
     NodeRecord,
     ServiceRecord,
     Status,
-    applies_to,
+    applicable,
     check_at,
     check_by_id,
     encode,
@@ -188,6 +188,8 @@ class CatalogPlan:
     def put_node(self, node: NodeRecord, *, update: bool) -> None:
         """Register a catalog node. An agent is left as it is, and so is any existing node without ``update``."""
         stored = self.node(node.name)
+        external = self.level >= feature_levels.AGENTS if stored is None else stored.external or stored.left
+        node = replace(node, external=external)
         changed = (stored is None or (update and not stored.role)) and self._write_node(node, stored)
         self.changes_definitions |= changed
         if changed or not self._visible(""):
@@ -200,9 +202,10 @@ class CatalogPlan:
 
     def _write_node(self, node: NodeRecord, stored: NodeRecord | None) -> bool:
         """Return whether the record changes. Services that inherit the node's address follow it."""
-        if stored is not None and (stored.address, stored.tagged_addresses) != (node.address, node.tagged_addresses):
+        changed = self.plan.ensure(names.key(names.NODES, node.name), encode(replace(node, create=1, modify=1)))
+        if changed and stored is not None and self.level >= feature_levels.AGENTS:
             self.affected.add(("", node.name))
-        return self.plan.ensure(names.key(names.NODES, node.name), encode(replace(node, create=1, modify=1)))
+        return changed
 
     def remove_node(self, name: str) -> None:
         """Remove a node with its services and checks. Raises ConsulError for a live agent."""
@@ -243,7 +246,6 @@ class CatalogPlan:
             self.remainder = lambda catalog: catalog.remove_agent(name)
         elif (node := self.node(name)) is not None:
             self._write_node(replace(node, role="", url="", version="", left=True), node)
-            self.affected.add(("", name))
             self._remove_if_left(name)
 
     def remove_local_services(self, name: str) -> None:
@@ -616,7 +618,7 @@ class CatalogPlan:
         record = self._service_at(label, instance)
         if record is None:
             return
-        node = self.node(record.node) if record.inherits_address else None
+        node = None if record.node == names.CLUSTER_NODE else self.node(record.node)
         if change := self._instance_change(record, self._node_checks(record.node), node):
             self.plan.change(change)
 
@@ -633,8 +635,7 @@ class CatalogPlan:
         spec = self._specs.get(location, stored.spec if stored else None)
         if spec is None:
             return None
-        checks = [*map(self._current, self._checks_of(*location))]
-        checks += [check for check in node_checks if applies_to(check, record)]
+        checks = [*map(self._current, self._checks_of(*location)), *applicable(node_checks, record)]
         status = "draining" if stored and stored.spec.status == "draining" else instance_status(checks)
         warning = any(check.status == "warning" for check in checks)
         spec = replace(spec, status=status, weight=record.warning if warning else record.passing)
@@ -642,7 +643,8 @@ class CatalogPlan:
             spec = replace(spec, addresses=catalog_instance.inherited_addresses(record, node) or spec.addresses)
         if self.level >= feature_levels.AGENTS:
             spec = replace(spec, warning=warning)
-            if self._store_outputs or spec.node or location in self._specs:  # a full store has no space to add the name
+            # An instance from an earlier level gets its node only if DNS can select it by metadata, and there is space.
+            if spec.node or location in self._specs or (node and node.meta and self._store_outputs):
                 spec = replace(spec, node="" if record.node == names.CLUSTER_NODE else record.node, local=record.local)
         if stored is None or replace(stored.spec, status=status) != spec or (stored.lease and location in self._specs):
             return Register(spec, status_given=True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0)

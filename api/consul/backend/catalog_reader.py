@@ -21,7 +21,7 @@ from discovery.api.consul.protocol.records import (
     NodeRecord,
     ServiceRecord,
     Status,
-    applies_to,
+    applicable,
     check_at,
     check_by_id,
     instance_of,
@@ -58,11 +58,13 @@ class ServiceEntry(msgspec.Struct, frozen=True):
 
     Args:
         record: ``None`` if the instance was registered through ``/api/v1``.
+        record_revision: the revision of the record's key.
     """
 
     node: NodeRecord
     instance: InstanceRecord
     record: ServiceRecord | None
+    record_revision: int = 0
 
     @property
     def name(self) -> str:
@@ -248,11 +250,12 @@ class CatalogReader:
         spec = instance.spec
         if self._hidden(spec.service):
             return None
-        record = self.record(spec.id, spec.service)
+        stored = self._store.key(names.key(names.SERVICES, spec.service, spec.id))
+        record = service_at(spec.service, spec.id, stored)
         if record is None and self._store.instance(names.NAMESPACE, spec.service, spec.id) is None:
             return None  # deregistered while a long list was being built
         node = self._node_of(record)
-        return None if node is None else ServiceEntry(node, instance, record)
+        return None if node is None else ServiceEntry(node, instance, record, stored.mod_revision if stored else 0)
 
     def all_entries(self) -> Iterator[ServiceEntry]:
         """Return the current instances of all services. Each record is decoded only when it is needed."""
@@ -270,16 +273,14 @@ class CatalogReader:
     # Checks
 
     def liveness(self, node: NodeRecord) -> CheckRecord | None:
-        """Return the ``serfHealth`` check of an agent, a cluster member or the cluster node. Other nodes have none."""
+        """Return the ``serfHealth`` check of a node. Only that of an agent is stored, and external nodes have none."""
         stored = self.check_at(names.key(names.CHECKS, "", node.name, LIVENESS_CHECK)) if node.role else None
         if stored is not None and stored.kind == LIVENESS:
             return stored
-        alive = {names.CLUSTER_NODE: True} | {member.id: member.alive for member in self._members}
-        return liveness_check(node.name, alive=alive[node.name], kind="") if node.name in alive else None
-
-    def serf_check(self, node: NodeRecord) -> CheckRecord:
-        """Return the node's ``serfHealth`` check, or a passing one if it has none."""
-        return self.liveness(node) or liveness_check(node.name, alive=True, kind="")
+        if node.external or node.left:
+            return None
+        alive = next((member.alive for member in self._members if member.id == node.name), True)
+        return liveness_check(node.name, alive=alive, kind="")
 
     def checks_of_node(self, node: NodeRecord) -> list[CheckRecord]:
         """Return the node's own checks. If it has a liveness check, that is the first."""
@@ -298,7 +299,7 @@ class CatalogReader:
         """
         node = self.checks_of_node(entry.node)
         node = node[:1] if entry.node.name == names.CLUSTER_NODE else node
-        return [*self.checks_of(entry), *(check for check in node if applies_to(check, entry.record))]
+        return [*self.checks_of(entry), *applicable(node, entry.record)]
 
     def checks_of(self, entry: ServiceEntry) -> list[CheckRecord]:
         """Return the checks of a service, including a synthetic one if it is draining or is a native instance."""
@@ -398,7 +399,7 @@ def service_json(entry: ServiceEntry) -> dict[str, Any]:
         "Proxy": {"MeshGateway": {}, "Expose": {}},
         "Connect": {},
         "CreateIndex": entry.instance.create_revision,
-        "ModifyIndex": entry.instance.mod_revision,
+        "ModifyIndex": max(entry.instance.mod_revision, entry.record_revision),
     }
     if (record := entry.record) is None:
         return fields

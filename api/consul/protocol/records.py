@@ -5,7 +5,7 @@ All records are JSON, so ``discovery kv get consul/…`` can print them. Their f
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Annotated, Any, Final, Literal, TypeVar
 from uuid import UUID
 
@@ -35,6 +35,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         role: ``node`` or ``edge`` for an agent, otherwise empty.
         url, version: the API URL and the release of an agent.
         left: the agent was removed. Its node lasts as long as it has services of remote clients.
+        external: ``catalog/register`` created it at feature level 8. Older nodes show a passing ``serfHealth``.
         create, modify: the revisions of the key, filled in by :func:`read`.
     """
 
@@ -47,6 +48,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     url: str = ""
     version: str = ""
     left: bool = False
+    external: bool = False
     create: int = 1
     modify: int = 1
 
@@ -257,9 +259,15 @@ def node_named(name: str, stored: KeyRecord | None) -> NodeRecord | None:
     return node if node is not None and node.name == name else None
 
 
-def applies_to(node_check: CheckRecord, record: ServiceRecord | None) -> bool:
-    """Return whether a node check counts for a service of that node. An agent's failure affects only local services."""
-    return node_check.kind != LIVENESS or node_check.status != "critical" or bool(record and record.local)
+def applicable(node_checks: Sequence[CheckRecord], record: ServiceRecord | None) -> Sequence[CheckRecord]:
+    """Return the checks of a node that count for one of its services.
+
+    An agent's failure affects only local services. The others then also ignore the checks that its host maintained.
+    """
+    failed = any(check.kind == LIVENESS and check.status == "critical" for check in node_checks)
+    if not failed or (record is not None and record.local):
+        return node_checks
+    return [check for check in node_checks if check.kind != LIVENESS and check.locality == "remote"]
 
 
 def service_at(label: str, instance: str, stored: KeyRecord | None) -> ServiceRecord | None:

@@ -61,7 +61,7 @@ async def test_registered_service_is_a_native_instance_and_in_every_list(client:
 
 
 async def test_field_names_ignore_case_and_service_id_is_optional(client: Any) -> None:
-    body = {"name": "db", "port": 5432, "address": "10.0.0.9", "enable_tag_override": True, "unknown": 1}
+    body = {"name": "db", "port": 5432, "address": "10.0.0.9", "enable_tag_override": True}
     await client.request("PUT", "/v1/agent/service/register", body)
     item = (await client.request("GET", "/v1/agent/services")).json["db"]
     assert (item["EnableTagOverride"], item["Port"]) == (True, 5432)
@@ -308,7 +308,7 @@ async def test_index_blocking_query_returns_when_service_changes(client: Any, wa
 async def test_script_check_is_listed_but_never_run(client: Any) -> None:
     await register(client, Check={"Args": ["touch", "/tmp/x"], "Interval": "1s", "Status": "passing"})
     check = (await client.request("GET", "/v1/agent/checks")).json["service:web-1"]
-    assert (check["Type"], check["Status"]) == ("script", "passing")
+    assert (check["Type"], check["Status"]) == ("script", "critical")
     assert (await client.request("PUT", "/v1/agent/check/pass/service:web-1")).status == 400
 
 
@@ -333,21 +333,21 @@ async def test_agent_health_endpoints_report_status_in_http_code(client: Any) ->
         ({"Name": "web", "Tags": [1]}, 400, "Tags: must contain strings"),
         ({"Name": "web", "Meta": {"a": 1}}, 400, "Meta must contain strings"),
         ({"Name": "web", "Meta": {"a": "x" * 2000}}, 400, "Meta: must be at most 1024"),
-        ({"Name": "web", "Address": "web.example.com"}, 400, "is not an IP address"),
+        ({"Name": "web", "Address": "web example"}, 400, "Invalid service address"),
         ({"Name": "web", "Address": "0.0.0.0"}, 400, "unspecified"),
-        ({"Name": "w" * 200}, 400, "must be 1..128"),
+        ({"Name": "w" * 600}, 400, "at most 512"),
         ({"Name": "web\n"}, 400, "printable"),
-        ({"Name": "web", "Check": {"HTTP": "http://10.0.0.7", "Interval": "10s"}}, 400, "http is not supported"),
+        ({"Name": "web", "Check": {"HTTP": "http://10.0.0.7"}}, 400, "Interval"),
         ({"Name": "web", "Check": {"TTL": "soon"}}, 400, "Invalid TTL"),
-        ({"Name": "web", "Check": {"TTL": "1s", "Interval": ""}}, 400, "Invalid Interval"),
+        ({"Name": "web", "Check": {"TTL": "1s", "Interval": "often"}}, 400, "Invalid Interval"),
         ({"Name": "web", "Check": {"TTL": "1s", "Timeout": "10"}}, 400, "Invalid Timeout"),
         ({"Name": "web", "Check": {"TTL": "1s", "Timeout": "3000000h"}}, 400, "Invalid Timeout"),
-        ({"Name": "web", "Check": {"TTL": "48h"}}, 400, "Invalid TTL: must be at most 24h"),
+        ({"Name": "web", "Chek": {"TTL": "1s"}}, 400, "unknown field"),
         ({"Name": "web", "Check": {"TTL": "1s", "Status": "fine"}}, 400, "Invalid check status"),
         ({"Name": "web", "Checks": [{"TTL": "1s", "CheckID": "a"}] * 2}, 400, "duplicate check ID"),
-        ({"Name": "web", "Checks": [{"TTL": "1s"}] * 40}, 400, "at most 32"),
-        ({"Name": "web", "Kind": "connect-proxy"}, 400, "kind is not supported"),
-        ({"Name": "web", "Connect": {"Native": True}}, 400, "connect is not supported"),
+        ({"Name": "web", "Checks": [{"TTL": "1s"}] * 70}, 400, "at most 64"),
+        ({"Name": "web", "Kind": "connect-proxy"}, 400, "Kind is not supported"),
+        ({"Name": "web", "Connect": {"Native": True}}, 400, "Connect is not supported"),
         ({"Name": "web", "Namespace": "team"}, 400, "namespace must be default"),
         ({"Name": "web", "Weights": {"Passing": -1}}, 400, "Weights.Passing"),
     ],

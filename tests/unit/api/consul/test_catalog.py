@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from discovery.core import feature_levels
 from discovery.model import InstanceRecord
 
 pytestmark = pytest.mark.usefixtures("level")
@@ -28,18 +29,19 @@ async def get(client: Any, path: str) -> Any:
     return (await client.request("GET", f"/v1/{path}")).json
 
 
-async def test_register_node_with_service_and_checks(client: Any) -> None:
+async def test_register_node_with_service_and_checks(client: Any, level: int) -> None:
+    inherited, liveness = ("", []) if level >= feature_levels.AGENTS else ("192.0.2.1", ["serfHealth"])
     response = await client.request("PUT", "/v1/catalog/register", ROUTER)
     assert (response.status, response.json) == (200, True)
     [item] = await get(client, "catalog/service/dns")
-    assert (item["Node"], item["Address"], item["ServiceAddress"]) == ("router", "192.0.2.1", "192.0.2.1")
+    assert (item["Node"], item["Address"], item["ServiceAddress"]) == ("router", "192.0.2.1", inherited)
     assert item["NodeMeta"] == {"rack": "7"}
     assert "router" in [node["Node"] for node in await get(client, "catalog/nodes")]
     assert list((await get(client, "catalog/node/router"))["Services"]) == ["dns1"]
     assert [item["ID"] for item in (await get(client, "catalog/node-services/router"))["Services"]] == ["dns1"]
-    assert [item["CheckID"] for item in await get(client, "health/node/router")] == ["serfHealth", "up", "dns"]
+    assert [item["CheckID"] for item in await get(client, "health/node/router")] == [*liveness, "up", "dns"]
     [instance] = await get(client, "health/service/dns?passing")
-    assert [check["CheckID"] for check in instance["Checks"]] == ["serfHealth", "up", "dns"]
+    assert [check["CheckID"] for check in instance["Checks"]] == [*liveness, "up", "dns"]
 
 
 async def test_critical_node_check_makes_its_services_not_ready(client: Any) -> None:
@@ -66,10 +68,11 @@ async def test_critical_service_is_never_ready_during_registration(client: Any, 
     assert revisions == revisions[:1] * 3  # a repeated registration writes nothing
 
 
-async def test_deregister_check_service_and_node(client: Any, registry: Any) -> None:
+async def test_deregister_check_service_and_node(level: int, client: Any, registry: Any) -> None:
     await client.request("PUT", "/v1/catalog/register", ROUTER)
     await client.request("PUT", "/v1/catalog/deregister", {"Node": "router", "CheckID": "up"})
-    assert [item["CheckID"] for item in await get(client, "health/node/router")] == ["serfHealth", "dns"]
+    liveness = [] if level >= feature_levels.AGENTS else ["serfHealth"]
+    assert [item["CheckID"] for item in await get(client, "health/node/router")] == [*liveness, "dns"]
     await client.request("PUT", "/v1/catalog/deregister", {"Node": "router", "ServiceID": "dns1"})
     assert (await get(client, "catalog/node/router"))["Services"] == {}
     await client.request("PUT", "/v1/catalog/register", ROUTER)
@@ -145,7 +148,7 @@ async def test_blocking_query_waits_for_missing_service(client: Any) -> None:
         ({"Node": "n1", "Address": "10.0.0.1"}, 400, "is reserved for the cluster"),
         ({"Node": "a", "Address": "10.0.0.1", "Service": [1]}, 400, "Service must be an object"),
         ({"Node": "a", "Address": "10.0.0.1", "Check": {"ServiceID": "x", "Name": "y"}}, 404, "does not exist"),
-        ({"Node": "a", "Address": "host.example.com", "Service": {"Service": "x"}}, 400, "is not an IP address"),
+        ({"Node": "a", "Address": "no address", "Service": {"Service": "x"}}, 400, "no valid address"),
     ],
 )
 async def test_invalid_registration_is_rejected_and_writes_nothing(

@@ -75,7 +75,7 @@ async def test_health_change_succeeds_at_a_full_share(registry, put, fill, path,
 async def test_new_data_cannot_use_the_reserve(put, fill):
     fill()
     await put(REGISTER, {"Name": "new"}, 500)
-    await put("agent/check/register", {"Name": "new"}, 500)
+    await put("agent/check/register", {"Name": "new", "TTL": "30s"}, 500)
     await put("catalog/register", {"Node": "new", "Address": "10.0.0.8"}, 500)
     await put("catalog/register", {**EXTERNAL, "Check": {**CHECK, "Status": "passing", "Notes": "more"}}, 500)
     await put("session/create", {}, 500)

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from discovery import limits
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.catalog_reader import CatalogReader
 from discovery.api.consul.backend.catalog_writer import CatalogWriter
@@ -18,6 +19,7 @@ from discovery.api.consul.protocol.records import NodeRecord
 from discovery.command import Batch, Revoke
 from discovery.core import feature_levels
 from discovery.core.agents import AgentInfo, ClusterSettings, liveness_key
+from discovery.security import tokens
 
 TTL = {"TTL": "300s", "Status": "passing"}
 CLUSTER_SCOPE = ClusterSettings("cluster")
@@ -210,6 +212,12 @@ async def test_id_is_not_shared_after_its_last_owner_left(hosts: Any, registry: 
     assert await put(remote(hosts, "h3"), "agent/service/deregister/unique") == 200
 
 
+async def test_check_of_a_shared_service_is_unknown_to_other_hosts(hosts: Any) -> None:
+    await register(hosts.h2, ID="unique")
+    await register(hosts.h3, ID="unique", Check=None)
+    assert await put(hosts.h3, "agent/check/pass/service:unique") == 404
+
+
 async def test_default_id_of_another_host_is_unknown(hosts: Any) -> None:
     await register(hosts.h2)
     assert await put(hosts.h3, "agent/check/pass/service:web") == 404
@@ -247,7 +255,29 @@ async def test_agents_of_one_machine_keep_replicas_with_different_ports(hosts: A
     assert await nodes_of(hosts.n1) == ["h3"]
 
 
+async def test_unknown_id_does_not_name_an_owner_that_the_client_may_not_read(
+    hosts: Any, registry: Any, node: Any
+) -> None:
+    await register(hosts.h2)
+    secret, token = tokens.generate("other", ("register:default/db",))
+    async with node(registry, "none", token) as client:
+        response = await client.request(
+            "PUT", "/v1/agent/service/deregister/web", headers={"Authorization": f"Bearer {secret}"}
+        )
+    assert (response.status, b"h2" in response.body) == (404, False)
+
+
 # Host death
+
+
+async def test_agent_returns_in_a_full_store(hosts: Any, registry: Any, monkeypatch: Any) -> None:
+    await register(hosts.h2)
+    await kill(registry, "h2")
+    used = {usage.resource: usage.used for usage in registry.store.usage(0, registry.level)}
+    monkeypatch.setattr(limits, "CONSUL_RECORDS_MAX", used["consul_records"])
+    assert await put(hosts.h3, "agent/service/register", {"Name": "new"}) == 500
+    await start_edge(registry, "h2", "10.0.0.2")
+    assert ready(registry) == ["10.0.0.2"]
 
 
 async def test_dead_agent_takes_out_only_local_services_until_it_returns(hosts: Any, registry: Any) -> None:
@@ -262,6 +292,14 @@ async def test_dead_agent_takes_out_only_local_services_until_it_returns(hosts: 
     assert checks == {"web": [("serfHealth", "critical")], "far": [("service:far", "passing")]}
     await start_edge(registry, "h2", "10.0.0.2")
     assert ready(registry) == ["10.0.0.2", "10.0.0.9"]
+
+
+async def test_node_check_of_a_dead_host_spares_remote_services(hosts: Any, registry: Any) -> None:
+    await register(remote(hosts, "h2"))
+    await put(hosts.h2, "agent/check/register", {"Name": "disk", "TTL": "300s"})
+    assert ready(registry) == []
+    await kill(registry, "h2")
+    assert (ready(registry), await nodes_of(hosts.n1, "?passing")) == (["10.0.0.9"], ["h2"])
 
 
 async def test_report_through_another_agent_detaches_a_service_once(hosts: Any, registry: Any) -> None:
@@ -326,6 +364,18 @@ async def test_cluster_scope_uses_the_advertised_address(hosts: Any, registry: A
 
 
 # Changes of scope
+
+
+async def test_external_service_of_an_earlier_level_reads_as_before(hosts: Any, registry: Any) -> None:
+    node = {"Node": "ext", "Address": "10.0.1.1"}
+    registry.level = feature_levels.AGENTS - 1
+    await put(hosts.n1, "catalog/register", {**node, "Service": {"Service": "db"}})
+    before = await get(hosts.n1, "health/service/db")
+    registry.enable_agents()
+    await plan(registry, lambda catalog: catalog.affected.add(("", "ext")))
+    assert await get(hosts.n1, "health/service/db") == before
+    await put(hosts.n1, "catalog/register", {**node, "NodeMeta": {"rack": "7"}})
+    assert [record.spec.node for record in registry.store.instances("default", "db").values()] == ["ext"]
 
 
 @pytest.mark.parametrize("level", [feature_levels.AGENTS - 1, feature_levels.AGENTS])

@@ -71,11 +71,11 @@ def state(registry):
 @pytest.mark.parametrize(
     ("path", "body", "status"),
     [
-        (REGISTER, {"Name": "new", "ID": "p1", "Tags": [""]}, 400),
-        (REGISTER, {**PAYMENTS, "Tags": ["v2", ""]}, 400),
+        (REGISTER, {"Name": "new", "ID": "p1", "Address": "no address"}, 400),
+        (REGISTER, {**PAYMENTS, "Tags": ["v2", 2]}, 400),
         (REGISTER, {**PAYMENTS, "Name": "alias"}, 409),
-        (REGISTER, {"Name": "new", "Check": {**PASSING, "Notes": "x" * limits.VALUE_BYTES_MAX}}, 400),
-        ("catalog/register", {**HOST, "Node": "new", "Service": {"Service": "new", "Tags": [""]}}, 400),
+        (REGISTER, {"Name": "new", "Check": {**PASSING, "Notes": "x" * limits.CONSUL_STORED_VALUE_BYTES_MAX}}, 400),
+        ("catalog/register", {"Node": "new", "Address": "no address", "Service": {"Service": "new"}}, 400),
     ],
 )
 async def test_invalid_registration_has_no_effect(client, registry, put, path, body, status):
@@ -132,7 +132,7 @@ async def test_service_token_can_use_an_existing_catalog_node(put):
         ("agent/check/fail/c", None, "payments"),
         ("agent/service/deregister/late", None, "late"),
         ("agent/service/maintenance/late?enable=true", None, "late"),
-        ("agent/check/register", {"Name": "x", "ServiceID": "late"}, "late"),
+        ("agent/check/register", {"Name": "x", "ServiceID": "late", "TTL": "30s"}, "late"),
     ],
 )
 async def test_lagging_node_catches_up_before_it_decides(registry, put, path, body, service):
@@ -233,7 +233,7 @@ async def test_work_larger_than_a_command_is_completed(registry, put, monkeypatc
     await put("catalog/register", {**HOST, "Node": "host.a", "Service": {"Service": "neighbor"}})
     for number in range(100):
         await put("catalog/register", {**HOST, "Service": {"Service": "big", "ID": f"b{number}"}})
-        await put("agent/check/register", {"Name": f"c{number}", "ServiceID": "p1"})
+        await put("agent/check/register", {"Name": f"c{number}", "ServiceID": "p1", "TTL": "30s"})
     monkeypatch.setattr(limits, "COMMAND_BYTES_MAX", 8_000)
     await put("catalog/register", {**HOST, "Check": {"Name": "disk"}})
     assert registry.store.counts("default", "big") == (100, 0)
@@ -275,7 +275,7 @@ async def test_each_step_of_a_node_check_continues_after_the_previous_one(regist
     [
         ("agent/check/fail/c", None, "payments"),
         ("agent/service/maintenance/p1?enable=true", None, "payments"),
-        ("agent/check/register", {"Name": "x", "ServiceID": "p1"}, "payments"),
+        ("agent/check/register", {"Name": "x", "ServiceID": "p1", "TTL": "30s"}, "payments"),
         ("catalog/register", {**HOST, "Check": {"Name": "disk"}}, "ledger"),
     ],
 )
