@@ -8,6 +8,7 @@ from typing import Final
 from discovery.api.consul.backend import agent_membership
 from discovery.core import feature_levels
 from discovery.core.agents import AgentInfo
+from discovery.errors import Conflict, NotApplied
 from discovery.lease.leadership import BackgroundTasks
 from discovery.model import Group
 from discovery.node.agent_loop import AgentLoop
@@ -15,6 +16,8 @@ from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.readiness import Problem
 from discovery.registry.service import Registry
 
+REQUEST_TIMEOUT_S: Final = 1.0
+_DATACENTER: Final = "datacenter"  # an RPC kind, which must not change
 REGISTERING: Final = Problem("agent", "this node is registering as an agent", frozenset({"writes"}))
 
 
@@ -37,6 +40,7 @@ class NodeAgent:
         self._tasks = BackgroundTasks(fatal)
         self._loop = AgentLoop(self._describe, self)
         registry.startup_problem = REGISTERING
+        registry.consensus().on_request(_DATACENTER, lambda peer, payload: agent.datacenter.encode())
         registry.waiting.listeners.append(self)
 
     def start(self) -> None:
@@ -62,7 +66,19 @@ class NodeAgent:
 
     async def register(self, agent: AgentInfo) -> str:
         """Register the node and return its registration."""
+        await self._require_leaders_datacenter()
         return await agent_membership.register(self._registry, agent, agent.name)
+
+    async def _require_leaders_datacenter(self) -> None:
+        leader, own = self._registry.lead.leader, self._agent.datacenter
+        if leader is None:
+            raise NotApplied("no leader is known")
+        response = await self._registry.consensus().request(leader, _DATACENTER, b"", REQUEST_TIMEOUT_S)
+        if (theirs := response.decode(errors="replace")) != own:
+            raise Conflict(
+                f"this node is in the datacenter {own}, but the leader {leader} is in {theirs}: "
+                "give all nodes and edges the same --datacenter"
+            )
 
     async def renew(self, name: str, registration: str) -> None:
         """Renew the node's lease. Raises NotFound if it must register again."""

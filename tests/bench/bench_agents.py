@@ -56,9 +56,9 @@ def measure(cluster: Cluster, report: Report) -> None:
             assert load.stdout is not None
             assert load.stdout.readline(), "the edges could not connect"
             time.sleep(SETTLE_S)
-            revision = cluster.leader().request("GET", "/api/v1/settings").headers["X-Registry-Revision"]
+            revision = cluster.leader().request("GET", "/api/v1/settings").headers["x-registry-revision"]
             leader, follower = usage(cluster)
-            after = cluster.leader().request("GET", "/api/v1/settings").headers["X-Registry-Revision"]
+            after = cluster.leader().request("GET", "/api/v1/settings").headers["x-registry-revision"]
             assert (after, load.poll()) == (revision, None), "an edge failed during the measurement"
             report.row(TABLE, f"{EDGES:,}", str(leader), str(follower), f"{listing_ms(cluster):.0f} ms")
         finally:

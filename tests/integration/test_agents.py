@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -42,3 +43,17 @@ def test_every_node_reports_the_lag_of_all_agents(tmp_path: Path) -> None:
             eventually(lambda node=node: lags(node) == {"e1": 0, "n1": 0, "n2": 0, "n3": 0})
         cluster["n3"].kill()
         eventually(lambda: lags(cluster["n2"]) == {"e1": 0, "n1": 0, "n2": 0, "n3": None})
+
+
+def test_older_cluster_and_its_backup_keep_their_settings(tmp_path: Path) -> None:
+    older = Node("n1", tmp_path / "older", prefix=("env", "DISCOVERY_TESTING_LEVEL=7"))
+    restored = Node("n1", tmp_path / "restored", options=["--restore", str(tmp_path / "backup")])
+    with closing(older), closing(restored):
+        older.start().wait_ready()
+        (tmp_path / "backup").write_bytes(older.request("GET", "/api/v1/snapshot").body)
+        assert agents(older) == {}
+        older.terminate()
+        older.prefix = ()
+        for node in (older.start(), restored.start()):
+            assert list(agents(node.wait_ready())) == ["n1"]
+            assert node.request("GET", "/api/v1/settings").json() == {"consul_ids": "cluster", "consul_zone": False}

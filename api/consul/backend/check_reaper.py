@@ -26,6 +26,7 @@ from discovery.core import feature_levels
 from discovery.errors import ClientError, Conflict, NotFound, RegistryError
 from discovery.lease.leadership import Leadership
 from discovery.model import Group, Instance, InstanceRecord
+from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.waiters import ChangeNotifier
 
 log: Final = logging.getLogger(__name__)
@@ -63,11 +64,14 @@ class CheckReaper:
         self._wake = asyncio.Event()
         self._agents = FailedAgents()
         self._agents.load(registry.store, clock())
-        self._sessions = SessionReaper(lambda: registry.store, self._write, registry.status)
+        self._sessions = SessionReaper(lambda: registry.store, self._write, self._status)
         registry.waiting.listeners.append(self)
 
     async def _write(self, command: Command) -> Written | TxnDone:
         return await self._registry.write(command, actor=ACTOR)
+
+    def _status(self) -> RaftStatus:
+        return self._registry.status()
 
     def _writer(self) -> catalog_writer.CatalogWriter:
         return catalog_writer.CatalogWriter(self._registry, ACTOR)

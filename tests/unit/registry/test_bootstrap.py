@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.command import Meta, Put, encode
+from discovery.core.agents import SETTINGS_KEY
 from discovery.errors import ConfigError, NotApplied
 from discovery.node.bootstrap import Bootstrap, Offer, choose_source, verify
 from discovery.store import Store
@@ -49,3 +50,10 @@ async def test_members_that_predate_the_bootstrap_request_do_not_block_it(cluste
     await until(lambda: all(member.alive for member in registry.status().members))
     Bootstrap(registry, registry.consensus(), tmp_path, "")
     await registry.before_founding()
+
+
+async def test_existing_history_does_not_get_new_settings(cluster, tmp_path):
+    [node] = await cluster(1)
+    Bootstrap(node.registry, node.raft, tmp_path, "")
+    await node.registry.before_founding()
+    assert node.registry.store.key(SETTINGS_KEY) is None

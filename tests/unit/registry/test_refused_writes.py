@@ -85,6 +85,16 @@ REQUESTS = [
     ("PUT", "/v1/event/fire/deploy?tag=v1", "payload"),
     ("PUT", "/v1/query/$query", QUERY),
     ("DELETE", "/v1/query/$query", None),
+    ("PUT", "/api/v1/agents/e1", {"address": "10.0.0.4", "meta": {"a": "b"}, "datacenter": "dc1"}),
+    ("PUT", "/api/v1/agents/e1/heartbeat", {"registration": "unknown", "revision": 1}),
+    ("POST", "/api/v1/agents/e1/checks", {"renewals": [["default", "web", "i1", 0]]}),
+    ("DELETE", "/api/v1/agents/e1", None),
+    ("PUT", "/api/v1/settings", {"consul_ids": "cluster", "consul_zone": True}),
+    ("POST", "/api/v1/renewals", {"leases": ["$lease"]}),
+    *(("PUT", f"/v1/agent/{path}", None) for path in ("force-leave/e1", "reload", "join/10.0.0.1", "leave")),
+    ("DELETE", "/v1/operator/raft/peer", None),
+    ("PUT", "/v1/operator/autopilot/configuration", None),
+    ("PUT", "/v1/snapshot", "not a snapshot"),
 ]
 CREATED_IDS = {"/api/v1/leases": ("lease", "id"), "/v1/session/create": ("session", "ID"), "/v1/query": ("query", "ID")}
 RULES = [("register:team-a",), ("read", "register:default/web"), ("register:default",), ("register:key:consul/kv/*",)]

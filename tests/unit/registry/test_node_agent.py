@@ -1,0 +1,34 @@
+"""A node as an agent, on real Raft members."""
+
+from __future__ import annotations
+
+import pytest
+
+from discovery.api.consul.backend import agent_membership
+from discovery.core.agents import AgentInfo
+from discovery.errors import Conflict
+from discovery.lease.leadership import log_task_failure
+from discovery.node.agent import REGISTERING, NodeAgent, supports_agents
+
+
+async def test_node_in_another_datacenter_is_refused(cluster, leader, followers, until):
+    nodes = await cluster(3)
+    await until(lambda: all(node.registry.status().level >= 8 for node in nodes))
+    infos = {node: AgentInfo(node.name, "10.0.0.1") for node in nodes}
+    same, other = followers(nodes)
+    infos[other] = AgentInfo(other.name, "10.0.0.1", datacenter="eu")
+    agents = {node: NodeAgent(node.registry, info, log_task_failure) for node, info in infos.items()}
+    with pytest.raises(Conflict, match=f"eu, but the leader {leader(nodes).name} is in dc1"):
+        await agents[other].register(infos[other])
+    await agents[same].register(infos[same])
+    assert [agent.name for agent in agent_membership.all_agents(same.registry.store)] == [same.name]
+
+
+async def test_node_becomes_ready_without_agents_below_their_level(cluster):
+    [node] = await cluster(1, 7)
+    agent = NodeAgent(node.registry, AgentInfo("n1", "10.0.0.1"), log_task_failure)
+    agent.start()
+    assert (REGISTERING in node.registry.readiness(), supports_agents(node.registry.status())) == (True, False)
+    await agent.finish_startup()
+    await agent.stop()
+    assert (REGISTERING in node.registry.readiness(), node.registry.store.keys("consul/")) == (False, [])
