@@ -42,7 +42,7 @@ def evaluate(query: Instance, name: str, nodes: ServiceView | None) -> tuple[str
             return None
         if node_meta:
             group = nodes.index().matching(Criteria(node_meta))
-            on_nodes = frozenset() if group is None else group.hostnames()
+            on_nodes = frozenset() if group is None else group.as_nodes()
     negated = {(kind, text) for kind, text in pairs if kind == "tag" and text.startswith("!")}
     required = frozenset(pair for pair in pairs if pair[0] != "node_meta") - negated
     return service, Criteria(required, frozenset((kind, text[1:]) for kind, text in negated), on_nodes)

@@ -15,7 +15,7 @@ from discovery.store import Store
 from harness.fakes.dns_case import instance, instance_record
 
 NAMED = instance("db", "a", "db.example.com")
-CHECKED = instance("web", "a", "10.0.0.1", checks=Checks("n1", (Check("https", 0, 443, "/"),)))
+CHECKED = instance("web", "a", "10.0.0.1", checks=Checks("n1", (Check("https", port=443, place=0, path="/"),)))
 
 
 def sent(spec: Instance, format: int) -> frames.ViewChange:

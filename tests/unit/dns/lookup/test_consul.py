@@ -354,7 +354,9 @@ def test_made_up_template_names_do_not_scan_service(monkeypatch: pytest.MonkeyPa
     for number in range(100):
         for prefix in ("m-", "not-", "strict-", "t-rack-"):
             server.handle_datagram(query_packet(f"{prefix}x{number}.query.consul"))
-    assert len(scanned) == 4, "two instances, once without criteria and once for an empty set of nodes"
+    assert len(scanned) == 2, "one pass over the service, for the query that excludes nothing"
+    server.handle_datagram(query_packet("strict-v1.query.consul"))
+    assert len(scanned) == 3, "only the instance with that tag"
     assert not server.errors
 
 

@@ -1,0 +1,76 @@
+"""The Consul zone of a real node: from a request to the Consul API to the answers of its workers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from harness.cluster.nodes import Node, eventually
+
+
+@pytest.fixture(name="node", scope="module")
+def _node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    options = ("--datacenter", "eu", "--agent-meta", "rack=a")
+    node = Node("n1", tmp_path_factory.mktemp("node"), options=options)
+    try:
+        node.start().wait_ready()
+        eventually(lambda: data(node, "n1.node", "TXT"), what="the agent's registration")
+        eventually(lambda: data(node, "consul.service"), what="the node's own instance")
+        yield node
+    finally:
+        node.close()
+
+
+def data(node: Node, name: str, rtype: str = "A") -> list[str]:
+    """Return the RDATA of the answers for a name in the Consul zone."""
+    return node.query(f"{name}.consul.", rtype).addresses
+
+
+def send(node: Node, path: str, body: object = None, method: str = "PUT") -> None:
+    response = node.request(method, f"/v1/{path}", body)
+    assert response.status == 200, response.body
+
+
+def test_inherited_address_has_node_as_srv_target(node: Node) -> None:
+    send(node, "agent/service/register", {"Name": "api", "Port": 80, "Weights": {"Passing": 7, "Warning": 2}})
+    assert data(node, "api.service.eu", "SRV") == ["1 7 80 n1.node.eu.consul."]
+    assert data(node, "api.service") == data(node, "n1.node.eu") == ["127.0.0.1"]
+    assert '"rack=a"' in data(node, "n1.node", "TXT")
+    assert data(node, "consul.service", "SRV")[0].endswith(" n1.node.eu.consul.")
+
+
+def test_service_follows_its_node_to_host_name(node: Node) -> None:
+    send(node, "catalog/register", {"Node": "ext", "Address": "10.0.0.1", "Service": {"Service": "mv", "Port": 80}})
+    assert data(node, "mv.service", "SRV") == ["1 1 80 ext.node.eu.consul."]
+    send(node, "catalog/register", {"Node": "ext", "Address": "db.corp.test"})
+    assert data(node, "mv.service") == data(node, "ext.node") == ["db.corp.test."]
+    assert data(node, "mv.service", "SRV") == ["1 1 80 db.corp.test."]
+    assert node.query("mv.default").answers[0] == "db.corp.test."
+
+
+def test_template_applies_warnings_and_node_metadata(node: Node) -> None:
+    check = {"TTL": "300s", "Status": "passing"}
+    send(node, "agent/service/register", {"Name": "shop", "Address": "10.0.0.2", "Check": check})
+    service = {"Service": "${match(1)}", "OnlyPassing": True, "NodeMeta": {"rack": "${match(2)}"}}
+    template = {"Type": "name_prefix_match", "Regexp": "^q-(.+)-(.+)$"}
+    send(node, "query", {"Name": "q-", "Template": template, "Service": service}, "POST")
+    assert (data(node, "q-shop-a.query"), data(node, "q-shop-b.query")) == (["10.0.0.2"], [])
+    send(node, "agent/check/warn/service:shop")
+    assert (data(node, "q-shop-a.query"), data(node, "shop.service")) == ([], ["10.0.0.2"])
+
+
+def test_check_reports_and_outputs_keep_serial(node: Node) -> None:
+    check = {"TTL": "300s", "Status": "passing"}
+    send(node, "agent/service/register", {"Name": "quiet", "Address": "10.0.0.3", "Check": check})
+    serial = node.serial()
+    for number in range(3):
+        send(node, f"agent/check/pass/service:quiet?note=output{number}")
+    assert node.serial() == serial
+
+
+def test_cluster_setting_switches_zone(node: Node) -> None:
+    for enabled, rcode in ((False, "REFUSED"), (True, "NOERROR")):
+        assert node.request("PUT", "settings", {"consul_ids": "agent", "consul_zone": enabled}).status == 200
+        eventually(lambda rcode=rcode: node.query("consul.service.consul.").rcode == rcode, what=rcode)
+        assert node.request("GET", "resolve?name=consul.service.consul&type=A").json()["rcode"] == rcode
