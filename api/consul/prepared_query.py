@@ -1,7 +1,8 @@
 """Handlers for ``/v1/query``: prepared queries, which store a service lookup under an ID or a name.
 
-A query selects the instances of one service by tags, metadata and health. Templates, other datacenters and sessions are
-rejected. ``Near`` is accepted but does not sort, like ``?near=`` on other endpoints.
+A query selects the instances of one service by tags, metadata and health. A *template* is a query for all names that
+start with its own. ``Failover`` is stored but finds nothing, because there is only one datacenter. ``Near`` is accepted
+but does not sort, like ``?near=`` on other endpoints.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from aiohttp import web
+from msgspec.structs import replace
 
 from discovery import limits
 from discovery.api.consul.backend.catalog_reader import SERVER_SERVICE, CatalogReader, ServiceEntry, service_topics
@@ -19,95 +21,160 @@ from discovery.api.consul.backend.key_commit import commit_keys
 from discovery.api.consul.backend.plan import Plan
 from discovery.api.consul.catalog import service_entries
 from discovery.api.consul.health import health_json
-from discovery.api.consul.protocol import names, parsing
-from discovery.api.consul.protocol.records import QueryRecord, decode, encode
-from discovery.api.consul.protocol.request import DATACENTER, ConsulRequest, duration_ms, reject, string_field
+from discovery.api.consul.protocol import known_fields, names, parsing
+from discovery.api.consul.protocol.records import LockRecord, QueryRecord, decode, encode
+from discovery.api.consul.protocol.request import ConsulRequest, duration_ms, reject, string_field
 from discovery.command import Delete
+from discovery.core import consul_names, feature_levels
+from discovery.core.acl import AccessTarget
+from discovery.core.regexp import Regexp, RegexpError
 from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.store import Store
 
 ATTEMPTS_MAX: Final = 16
 _TOPIC: Final[Topic] = topics.prefix(names.QUERIES)
-_UNSUPPORTED_FIELDS: Final = ("template", "session")
-_UNSUPPORTED_SERVICE_FIELDS: Final = ("failover", "connect", "peer", "samenessgroup")
+_UNSUPPORTED_SERVICE_FIELDS: Final = ("Connect", "Peer", "SamenessGroup")
+_TEMPLATE_TYPE: Final = "name_prefix_match"
+_QUERY_BYTES_MAX: Final = 256 * 1024
+_TEMPLATE_BYTES_MAX: Final = 16 * 1024  # each placeholder can grow to the length of a name
+_INT32_MAX: Final = 2**31 - 1
 
 
 def _key(id: str) -> str:
     return names.key(names.QUERIES, id)
 
 
+def _has_ended(store: Store, query: QueryRecord) -> bool:
+    """Return whether the query's session has ended. The leader deletes such a query together with its locks."""
+    return bool(query.session) and store.key(names.key(names.SESSIONS, query.session)) is None
+
+
 def _queries(store: Store) -> list[QueryRecord]:
     queries = (decode(record.value, QueryRecord) for _, record in store.keys(names.QUERIES))
-    return [query for query in queries if query is not None]
+    return [query for query in queries if query is not None and not _has_ended(store, query)]
 
 
-def _find(store: Store, name: str) -> QueryRecord | None:
-    """Find a query by ID, or else by name."""
-    record = store.key(_key(name))
-    by_id = None if record is None else decode(record.value, QueryRecord)
-    return by_id or next((query for query in _queries(store) if query.name == name), None)
+def _by_id(store: Store, id: str) -> QueryRecord | None:
+    record = store.key(_key(id))
+    query = None if record is None else decode(record.value, QueryRecord)
+    return None if query is None or _has_ended(store, query) else query
+
+
+def _resolve(store: Store, name: str) -> QueryRecord | None:
+    """Find a query by ID, by name in any case, or as the template with the longest prefix, which is rendered."""
+    if (query := _by_id(store, name)) is not None:
+        if query.template:
+            reject("A prepared query template can be resolved only by name, not by ID")
+        return query
+    queries, folded = _queries(store), name.lower()
+    named = [query for query in queries if not query.template and query.name.lower() == folded]
+    if named:
+        return min(named, key=lambda query: query.name != name)
+    templates = [query for query in queries if query.template and folded.startswith(query.name.lower())]
+    template = max(templates, key=lambda query: len(query.name), default=None)
+    return None if template is None else _render(template, parsing.check_name("query name", name))
+
+
+def _render(template: QueryRecord, name: str) -> QueryRecord:
+    """Expand the placeholders of a template for a query name. Raises :class:`ConsulError`."""
+    try:
+        groups = Regexp(template.regexp).groups(name) if template.regexp else ()
+        render = partial(consul_names.render_template, name=name, prefix=template.name, groups=groups)
+        return replace(
+            template,
+            service=render(template.service),
+            tags=tuple(tag for tag in map(render, template.tags) if tag or not template.remove_empty_tags),
+            node_meta={key: render(value) for key, value in template.node_meta.items()},
+            service_meta={key: render(value) for key, value in template.service_meta.items()},
+            ignored=tuple(map(render, template.ignored)),
+            near=render(template.near),
+            datacenters=tuple(map(render, template.datacenters)),
+        )
+    except (RegexpError, consul_names.TemplateError) as error:
+        reject(f"Invalid Template: {error}")
 
 
 def parse_query(id: str, fields: Mapping[str, Any]) -> QueryRecord:
     """Parse a query from a request body with lower-case field names. Raises :class:`ConsulError`."""
-    for name in _UNSUPPORTED_FIELDS:
-        if not parsing.is_empty(fields.get(name)):
-            reject(f"{name.capitalize()} is not supported")
-    service = parsing.object_field(fields, "Service")
+    service, template = parsing.object_field(fields, "Service"), parsing.object_field(fields, "Template")
+    parsing.check_scope(service, "")
     for name in _UNSUPPORTED_SERVICE_FIELDS:
-        if not parsing.is_empty(service.get(name)):
-            reject(f"Service.{name.capitalize()} is not supported: there is only one datacenter")
+        if not parsing.is_empty(service.get(name.lower())):
+            reject(f"Service.{name} is not supported: service mesh features and peering are not implemented")
     service_name = string_field(service, "Service")
     if not service_name:
         reject("Must provide a Service name to query.")
-    ttl = parsing.object_field(fields, "DNS").get("ttl") or "0"
-    return QueryRecord(
+    if string_field(template, "Type") != _TEMPLATE_TYPE and not parsing.is_empty(template):
+        reject(f"Invalid Template.Type: must be {_TEMPLATE_TYPE}")
+    failover = parsing.object_field(service, "Failover")
+    query = QueryRecord(
         id=id,
-        name=_check_name("Name", string_field(fields, "Name")),
-        service=_check_name("Service.Service", service_name),
+        name=parsing.check_name("Name", string_field(fields, "Name")),
+        service=parsing.check_name("Service.Service", service_name),
         only_passing=parsing.bool_field(service, "OnlyPassing"),
         tags=tuple(parsing.string_list(service, "Tags")),
         node_meta=parsing.string_map(service, "NodeMeta"),
         service_meta=parsing.string_map(service, "ServiceMeta"),
         ignored=tuple(parsing.string_list(service, "IgnoreCheckIDs")),
         near=string_field(service, "Near"),
-        ttl_ms=duration_ms("DNS.TTL", ttl),
+        ttl_ms=duration_ms("DNS.TTL", parsing.object_field(fields, "DNS").get("ttl") or "0"),
+        template=not parsing.is_empty(template),
+        regexp=string_field(template, "Regexp"),
+        remove_empty_tags=parsing.bool_field(template, "RemoveEmptyTags"),
+        session=parsing.check_name("Session", string_field(fields, "Session")),
+        nearest_n=parsing.integer_field(failover, "NearestN", _INT32_MAX, "Failover."),
+        datacenters=tuple(parsing.string_list(failover, "Datacenters")),
+        targets=tuple(
+            {name: string_field(target, name) for name in ("Peer", "Datacenter", "Partition", "Namespace")}
+            for target in parsing.object_list(failover, "Targets")
+        ),
     )
+    if len(encode(query)) > (limit := _TEMPLATE_BYTES_MAX if query.template else _QUERY_BYTES_MAX):
+        reject(f"Prepared query is too large: the limit is {limit} bytes", 413)
+    if query.template:
+        _render(query, query.name)
+    return query
 
 
-def _check_name(name: str, text: str) -> str:
-    if len(text) > limits.CONSUL_NAME_CHARS_MAX or not (text.isprintable() or not text):
-        reject(f"Invalid {name}: must be at most {limits.CONSUL_NAME_CHARS_MAX} printable characters")
-    return text
-
-
-def query_json(query: QueryRecord) -> dict[str, Any]:
+def query_json(store: Store, query: QueryRecord) -> dict[str, Any]:
     """Format a query as Consul does."""
+    stored = store.key(_key(query.id))
+    failover = {"NearestN": query.nearest_n, "Datacenters": query.datacenters or None}
     return {
         "ID": query.id,
         "Name": query.name,
-        "Session": "",
+        "Session": query.session,
         "Token": "",
-        "Template": {"Type": "", "Regexp": "", "RemoveEmptyTags": False},
+        "Template": {
+            "Type": _TEMPLATE_TYPE if query.template else "",
+            "Regexp": query.regexp,
+            "RemoveEmptyTags": query.remove_empty_tags,
+        },
         "Service": {
             "Service": query.service,
-            "Failover": {"NearestN": 0, "Datacenters": None},
+            "Failover": {**failover, "Targets": query.targets} if query.targets else failover,
             "OnlyPassing": query.only_passing,
             "IgnoreCheckIDs": list(query.ignored) or None,
             "Near": query.near,
             "Tags": list(query.tags) or None,
             "NodeMeta": query.node_meta or None,
             "ServiceMeta": query.service_meta or None,
+            "Connect": False,
         },
-        "DNS": {"TTL": f"{query.ttl_ms / 1000:g}s" if query.ttl_ms else ""},
+        "DNS": _dns_json(query),
+        "CreateIndex": stored.create_revision if stored else 0,
+        "ModifyIndex": stored.mod_revision if stored else 0,
     }
+
+
+def _dns_json(query: QueryRecord) -> dict[str, str]:
+    return {"TTL": f"{query.ttl_ms / 1000:.15g}s" if query.ttl_ms else ""}
 
 
 async def create(request: ConsulRequest) -> web.Response:
     """Handle ``POST /v1/query``."""
-    request.check_datacenter()
-    fields, key = await request.body(), request.call.idempotency_key()
+    fields, key = await request.body(known=known_fields.QUERY), request.call.idempotency_key()
     # A repeated request gets the same ID, so it does not create a second query.
     id = uuid.uuid4() if key is None else uuid.uuid5(uuid.NAMESPACE_OID, repr((request.call.access.name, key, fields)))
     query = parse_query(str(id), fields)
@@ -117,9 +184,8 @@ async def create(request: ConsulRequest) -> web.Response:
 
 async def update(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/query/{id}``."""
-    request.check_datacenter()
     id = request.call.parameters["id"]
-    query = parse_query(id, await request.body())
+    query = parse_query(id, await request.body(known=known_fields.QUERY))
     await _put(request, query, must_exist=True)
     return request.respond_empty()
 
@@ -130,6 +196,10 @@ async def _put(request: ConsulRequest, query: QueryRecord, *, must_exist: bool =
     Every write changes the key :data:`names.QUERY_GUARD` and is conditional on it, so no two queries get one name.
     """
     registry = request.call.registry
+    if (query.template or query.session) and registry.status().level < feature_levels.AGENTS:
+        reject(f"Template and Session need feature level {feature_levels.AGENTS}: upgrade all members first")
+    if query.session:
+        request.call.require("read", AccessTarget(key=names.KV, prefix=True))
     await registry.barrier()
     for _ in range(ATTEMPTS_MAX):
         store, plan = registry.store, Plan(registry.store)
@@ -138,10 +208,11 @@ async def _put(request: ConsulRequest, query: QueryRecord, *, must_exist: bool =
         if not must_exist and plan.key(_key(query.id)) is not None:
             return  # a repeated creation must not undo a later update
         queries = _queries(store)
-        if query.name and any(other.name == query.name and other.id != query.id for other in queries):
-            reject(f"Query name {query.name!r} is already in use", 500)
+        _check_unique_name(query, queries)
         if len(queries) >= limits.CONSUL_QUERIES_MAX and store.key(_key(query.id)) is None:
             reject(f"The limit of {limits.CONSUL_QUERIES_MAX} prepared queries is reached: delete some", 500)
+        if query.session:
+            _bind_to_session(plan, query)
         plan.key(names.QUERY_GUARD)
         plan.put(_key(query.id), encode(query))
         plan.put(names.QUERY_GUARD, str(uuid.uuid4()).encode())
@@ -150,27 +221,56 @@ async def _put(request: ConsulRequest, query: QueryRecord, *, must_exist: bool =
     reject("Cannot store the query because of too many concurrent writes; try again", 500)
 
 
+def _check_unique_name(query: QueryRecord, queries: list[QueryRecord]) -> None:
+    """Reject a name that another query has in any case. A query that keeps its name is exempt."""
+    if any((other.id, other.name, other.template) == (query.id, query.name, query.template) for other in queries):
+        return
+    same = [other for other in queries if other.id != query.id and other.name.lower() == query.name.lower()]
+    if query.name and same:
+        reject(f"Query name {query.name!r} is already in use", 500)
+    if query.template and any(other.template for other in same):
+        reject("A query template with an empty name already exists", 500)
+
+
+def _bind_to_session(plan: Plan, query: QueryRecord) -> None:
+    """Add the marker through which the end of the session deletes the query, as it does a locked key."""
+    if plan.key(names.key(names.SESSIONS, query.session)) is None:
+        reject(f'invalid session "{query.session}"', 500)
+    key = _key(query.id)
+    plan.put(names.lock_key(query.session, key), encode(LockRecord(key, query.session, "delete", 0)))
+
+
 async def delete(request: ConsulRequest) -> web.Response:
     """Handle ``DELETE /v1/query/{id}``. The response is 200 even if the query does not exist."""
-    request.check_datacenter()
-    await request.write(Delete(_key(request.call.parameters["id"])))
+    id = request.call.parameters["id"]
+    query = _by_id(request.call.store, id)
+    await request.write(Delete(_key(id)))
+    if query is not None and query.session:
+        await request.write(Delete(names.lock_key(query.session, _key(id))))
     return request.respond_empty()
+
+
+def _shown(request: ConsulRequest, query: QueryRecord) -> dict[str, Any]:
+    """Format a query. Its session is hidden from a client that may not list sessions."""
+    if not request.call.access.allows("read", AccessTarget(key=names.KV, prefix=True)):
+        query = replace(query, session="")
+    return query_json(request.call.store, query)
 
 
 async def list_all(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/query``."""
     await request.wait(_TOPIC)
-    return await request.respond_list(map(query_json, _queries(request.call.store)), _TOPIC)
+    store = request.call.store
+    return await request.respond_list((_shown(request, query) for query in _queries(store)), _TOPIC)
 
 
 async def get(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/query/{id}``."""
     await request.wait(_TOPIC)
-    record = request.call.store.key(_key(request.call.parameters["id"]))
-    query = None if record is None else decode(record.value, QueryRecord)
+    query = _by_id(request.call.store, request.call.parameters["id"])
     if query is None:
         reject("Query not found", 404)
-    return request.respond([query_json(query)], _TOPIC)
+    return request.respond([_shown(request, query)], _TOPIC)
 
 
 async def execute(request: ConsulRequest) -> web.Response:
@@ -178,15 +278,14 @@ async def execute(request: ConsulRequest) -> web.Response:
 
     Instances with a warning are included unless the query has ``OnlyPassing``.
     """
-    request.check_datacenter()
     limit = request.number("limit")
     await request.admit(consistent=request.flag("consistent"))
-    query = _find(request.call.store, request.call.parameters["id"])
+    query = _resolve(request.call.store, request.call.parameters["id"])
     if query is None or not (
         query.service == SERVER_SERVICE or request.call.can_read(names.NAMESPACE, names.label(query.service))
     ):
         reject("Query not found", 404)
-    head = {"Service": query.service, "DNS": query_json(query)["DNS"], "Datacenter": DATACENTER, "Failovers": 0}
+    head = {"Service": query.service, "DNS": _dns_json(query), "Datacenter": request.datacenter, "Failovers": 0}
     nodes = _results(query, CatalogReader.for_request(request), limit)
     return await request.respond_list(nodes, *service_topics(request, query.service), envelope=(head, "Nodes"))
 
@@ -218,10 +317,9 @@ def _matches(query: QueryRecord, reader: CatalogReader, entry: ServiceEntry) -> 
 
 
 async def explain(request: ConsulRequest) -> web.Response:
-    """Handle ``GET /v1/query/{id}/explain``. Without templates, the result is the query itself."""
-    request.check_datacenter()
+    """Handle ``GET /v1/query/{id}/explain``. The result is the query, or the rendered template."""
     await request.admit()
-    query = _find(request.call.store, request.call.parameters["id"])
+    query = _resolve(request.call.store, request.call.parameters["id"])
     if query is None:
         reject("Query not found", 404)
-    return request.respond({"Query": query_json(query)}, _TOPIC)
+    return request.respond({"Query": _shown(request, query)}, _TOPIC)

@@ -92,7 +92,7 @@ ROUTES: Final = (
     _route("session/info/{id+}", "consul keys", GET=session.info),
     _route("session/list", "consul keys", GET=session.list_all),
     _route("session/node/{node+}", "consul keys", GET=session.list_node),
-    _route("txn", "consul keys", PUT=txn.transact),
+    _route("txn", "each", PUT=txn.transact),
     _route("event/fire/{name+}", PUT=event.fire),
     _route("event/list", GET=event.list_all),
     _route("query", GET=prepared_query.list_all, POST=prepared_query.create),

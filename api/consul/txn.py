@@ -1,4 +1,4 @@
-"""Handler for ``/v1/txn``: atomic transactions on keys."""
+"""Handler for ``/v1/txn``: atomic transactions on keys, nodes, services and checks."""
 
 from __future__ import annotations
 
@@ -11,14 +11,19 @@ import msgspec
 from aiohttp import web
 
 from discovery import limits
+from discovery.api.consul.backend import txn_catalog
+from discovery.api.consul.backend.txn_batch import execute_batch, needs_batch
+from discovery.api.consul.backend.txn_catalog import CatalogOp
 from discovery.api.consul.backend.txn_executor import execute_txn
 from discovery.api.consul.backend.txn_plan import READ_VERBS, VERBS, Op, OpError, OpResult, TxnPlan, Verb
-from discovery.api.consul.kv import check_key, check_value, key_json, sort_by_name
-from discovery.api.consul.protocol import kv_entry, names
+from discovery.api.consul.catalog import require_writable_node
+from discovery.api.consul.kv import check_key, check_level, check_value, key_json, sort_by_name
+from discovery.api.consul.protocol import known_fields, kv_entry, names, parsing
 from discovery.api.consul.protocol.kv_entry import KVEntry
-from discovery.api.consul.protocol.request import ConsulRequest, decode_json, fold_keys, reject, string_field
+from discovery.api.consul.protocol.request import ConsulRequest, decode_folded, reject, string_field
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
+from discovery.core.acl import AccessTarget
 
 _TREE_VERBS: Final = ("get-tree", "delete-tree")
 _U64: Final = 2**64
@@ -26,20 +31,33 @@ _U64: Final = 2**64
 
 async def transact(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/txn``: 200 with the results, or 409 with the errors if nothing was applied."""
-    request.check_datacenter()
-    try:
-        body = fold_keys(decode_json(await request.raw_body()))
-    except RecursionError:
-        reject("Request decode failed: nested too deeply")
+    body = decode_folded(await request.raw_body(), known_fields.TXN)
     if not isinstance(body, list):
         reject("Request decode failed: must be a JSON list")
     if len(body) > limits.TXN_OPS_MAX:
         reject(f"Transaction contains too many operations ({len(body)} > {limits.TXN_OPS_MAX})", 413)
-    ops = [_parse_op(item) for item in body]
-    if all(op.verb in READ_VERBS for op in ops):
-        return await _read(request, ops)
-    outcome = await execute_txn(request, ops)
+    ops = [_parse_op(item, request.datacenter) for item in body]
+    key_ops = [op for op in ops if isinstance(op, Op)]
+    if key_ops or not ops:
+        request.call.require("register", AccessTarget(key=names.KV, prefix=True))
+    for op in key_ops:
+        check_level(request, op.key, op.value)
+    if needs_batch(ops):
+        return await _run_batch(request, ops)
+    if all(op.verb in READ_VERBS for op in key_ops):
+        return await _read(request, key_ops)
+    outcome = await execute_txn(request, key_ops)
     return _response(request, ({"KV": _result_json(request, item)} for item in outcome.results), outcome.errors)
+
+
+async def _run_batch(request: ConsulRequest, ops: Sequence[Op | CatalogOp]) -> web.Response:
+    def check_op(op: CatalogOp) -> None:
+        if op.value is not None or (op.kind == "Node" and op.verb != "get"):
+            require_writable_node(request, op.node)
+
+    outcome = await execute_batch(request, ops, check_op)
+    results = ({"KV": _result_json(request, item)} if isinstance(item, OpResult) else item for item in outcome.results)
+    return _response(request, results, outcome.errors)
 
 
 async def _read(request: ConsulRequest, ops: Sequence[Op]) -> web.Response:
@@ -84,16 +102,47 @@ def _result_json(request: ConsulRequest, result: OpResult) -> dict[str, Any]:
     return key_json(request.call.store, result.key, result.entry or KVEntry(b""), with_value=result.with_value)
 
 
-def _parse_op(item: object) -> Op:
+def _parse_op(item: object, datacenter: str) -> Op | CatalogOp:
     if not isinstance(item, Mapping):
         reject("Request decode failed: an operation must be an object")
-    kinds = [kind for kind, value in item.items() if value is not None]
-    if kinds != ["kv"]:
-        reject(f"Unsupported operation type {', '.join(kinds)[:60] or 'none'}: only KV is supported")
-    fields = item["kv"]
-    if not isinstance(fields, Mapping):
-        reject("Request decode failed: KV must be an object")
+    if sum(value is not None for value in item.values()) != 1:
+        reject("Invalid operation: it must have exactly one of KV, Node, Service and Check")
+    for kind in txn_catalog.KINDS:
+        if item.get(kind.lower()) is not None:
+            return _parse_catalog_op(kind, parsing.object_field(item, kind), datacenter)
+    fields = parsing.object_field(item, "KV")
+    parsing.check_scope(fields, datacenter)
     return _parse_kv_op(fields)
+
+
+def _parse_catalog_op(kind: txn_catalog.Kind, fields: Mapping[str, Any], datacenter: str) -> CatalogOp:
+    verb, body = string_field(fields, "Verb"), parsing.object_field(fields, kind)
+    if verb not in txn_catalog.VERBS:
+        reject(f"Unknown {kind} verb {verb[:40]!r}: must be one of {', '.join(txn_catalog.VERBS)}")
+    parsing.check_scope(body, datacenter)
+    node = parsing.check_name("Node", string_field(fields if kind == "Service" else body, "Node"))
+    id_fields = {"Node": ("Node",), "Service": ("ID", "Service"), "Check": ("CheckID", "Name")}[kind]
+    id = parsing.check_name(id_fields[0], next(filter(None, (string_field(body, name) for name in id_fields)), ""))
+    if not (node and id):
+        reject(f"Invalid {kind} operation: must provide {id_fields[0] if node else 'Node'}")
+    op = CatalogOp(kind, verb, node, id, _parse_uint64(body, "ModifyIndex"))
+    return _with_value(op, body, datacenter) if verb in ("set", "cas") else op
+
+
+def _with_value(op: CatalogOp, body: Mapping[str, Any], datacenter: str) -> CatalogOp:
+    """Add the object that an operation writes."""
+    if op.kind == "Node":
+        registration = {**body, "nodemeta": parsing.string_map(body, "Meta"), "skipnodeupdate": True}
+        return msgspec.structs.replace(op, value=parsing.node(registration, datacenter))
+    if op.kind == "Service":
+        service = parsing.service(op.node, body, datacenter=datacenter, catalog=True)
+        if service.checks:
+            reject("Invalid Service operation: it cannot contain checks; add a Check operation for each")
+        return msgspec.structs.replace(op, value=service)
+    check = parsing.check(op.node, {**body, "id": op.id}, None, datacenter=datacenter, catalog=True)
+    if check.ttl_ms:
+        reject("Invalid Check operation: it cannot have a TTL; register the check through /v1/agent/check/register")
+    return msgspec.structs.replace(op, value=check, service_id=string_field(body, "ServiceID"))
 
 
 def _parse_kv_op(fields: Mapping[str, Any]) -> Op:
@@ -120,9 +169,4 @@ def _parse_value(text: str) -> bytes:
 
 
 def _parse_uint64(fields: Mapping[str, Any], name: str) -> int:
-    value = fields.get(name.lower())
-    if value is None:
-        return 0
-    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value < _U64:
-        reject(f"Request decode failed: {name} must be a non-negative integer")
-    return value
+    return parsing.integer_field(fields, name, _U64 - 1)

@@ -59,7 +59,7 @@ class TxnExecutor:
         """Apply all operations, or none of them.
 
         Raises:
-            ConsulError: if the transaction is not supported, or keeps conflicting with other writes.
+            ConsulError: if the transaction keeps conflicting with other writes.
             RegistryError: if the write failed or its outcome is unknown.
         """
         caught_up = False
@@ -91,10 +91,11 @@ def _committed_outcome(ops: Sequence[Op], plan: TxnPlan, result: TxnDone, expire
     if plan.read_prefixes:
         trees = {prefix: item.items for prefix, item in zip(plan.read_prefixes, result.results, strict=False)}
         plan = TxnPlan(ops, RecordedView(plan.read_keys, trees), expired_lock_delays)
-    return TxnOutcome(tuple(_with_revision(item, result.revision) for item in plan.results))
+    return TxnOutcome(tuple(with_revision(item, result.revision) for item in plan.results))
 
 
-def _with_revision(result: OpResult, revision: int) -> OpResult:
+def with_revision(result: OpResult, revision: int) -> OpResult:
+    """Return a result with the revision of the commit in place of its pending indexes."""
     entry = result.entry
     if entry is None or entry.modify:
         return result

@@ -7,11 +7,13 @@ lets a session's locks be found when it ends.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from typing import Final, Literal, Protocol, get_args
 
 import msgspec
 
+from discovery import limits
+from discovery.api.consul.backend.plan import Plan
 from discovery.api.consul.protocol import kv_entry, names
 from discovery.api.consul.protocol.kv_entry import KVEntry
 from discovery.api.consul.protocol.records import LockRecord, SessionRecord, encode, session_at
@@ -106,9 +108,14 @@ class TxnPlan:
         self.results: list[OpResult] = []
         self.errors: list[OpError] = []
         for position, op in enumerate(ops):
-            error = _HANDLERS[op.verb](self, op)
-            if error is not None:
-                self.errors.append(msgspec.structs.replace(error, position=position))
+            self.run(position, op)
+
+    def run(self, position: int, op: Op) -> list[OpResult]:
+        """Evaluate one more operation, and return its results."""
+        start = len(self.results)
+        if (error := _HANDLERS[op.verb](self, op)) is not None:
+            self.errors.append(msgspec.structs.replace(error, position=position))
+        return self.results[start:]
 
     # Reads
 
@@ -144,7 +151,8 @@ class TxnPlan:
     def _put(self, op: Op, new: KVEntry) -> None:
         old = self._get(op.key)
         if old is None or not old.same(new):
-            new = msgspec.structs.replace(new, modify=0)
+            record = self._record(names.kv_key(op.key))  # a key that is deleted and set again is only overwritten
+            new = msgspec.structs.replace(new, create=record.create_revision if record else 0, modify=0)
             self._entries[names.kv_key(op.key)] = new
         self.results.append(OpResult(op.key, new, with_value=False))
 
@@ -267,23 +275,37 @@ class TxnPlan:
 
     # Writes
 
+    def _key_writes(self) -> Iterator[Put | Delete]:
+        for stored, new in self._entries.items():
+            if new is None and self.read_keys.get(stored) is not None:
+                yield Delete(stored)
+            elif new is not None and not new.modify:
+                yield Put(stored, new.encoded())
+        for marker, lock in self._lock_markers.items():
+            yield Delete(marker) if lock is None else Put(marker, encode(lock))
+
+    def add_writes(self, plan: Plan) -> None:
+        """Add the writes to the plan that served as the view. Raises :class:`ConsulError` if a tree is too large."""
+        remaining = limits.DELETIONS_PER_COMMAND_MAX
+        for prefix in self._deleted_prefixes:
+            remaining -= len(plan.store.keys(prefix, None, remaining + 1))
+            if remaining < 0:
+                limit = limits.DELETIONS_PER_COMMAND_MAX
+                reject(f"Transaction deletes more than {limit} keys: delete the tree first with DELETE ?recurse", 413)
+            for key, _ in plan.keys(prefix):
+                plan.delete(key)
+        for write in self._key_writes():
+            if isinstance(write, Put):
+                plan.put(write.key, write.value)
+            else:
+                plan.delete(write.key)
+
     def transaction(self) -> Txn | None:
         """Return the conditional command, or ``None`` if nothing changes. It reads the trees before it writes.
 
-        Raises:
-            ConsulError: if the transaction writes a key below a tree that it deletes.
+        That command cannot write below a tree that it deletes; such a transaction needs :meth:`add_writes`.
         """
-        ops: list[TxnOp] = [Delete(prefix, prefix=True) for prefix in self._deleted_prefixes]
-        for stored, new in self._entries.items():
-            record = self.read_keys.get(stored)
-            if new is None and record is not None:
-                ops.append(Delete(stored))
-            elif new is not None and not new.modify:
-                ops.append(Put(stored, new.encoded()))
-                if any(stored.startswith(prefix) for prefix in self._deleted_prefixes):
-                    reject("A transaction cannot write below a tree that it deletes: split it into two")
-        for marker, lock in self._lock_markers.items():
-            ops.append(Delete(marker) if lock is None else Put(marker, encode(lock)))
+        ops: list[TxnOp] = [*(Delete(prefix, prefix=True) for prefix in self._deleted_prefixes), *self._key_writes()]
         if not self._changes_keys(ops):
             return None
         compares = tuple(

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import random
 from typing import Any
 
 import pytest
 
 from discovery import limits
-from discovery.command import Put
+from discovery.command import Put, PutToken
+from discovery.core import feature_levels
+from discovery.security import tokens
 
 
 async def put(client: Any, key: str, value: bytes = b"v", query: str = "") -> Any:
@@ -215,8 +218,10 @@ async def test_large_tree_is_deleted_in_steps(client: Any, registry: Any, monkey
     assert registry.store.keys("consul/") == []
 
 
-async def test_value_of_maximum_size_round_trips(client: Any) -> None:
-    value = bytes(range(256)) * (limits.CONSUL_VALUE_BYTES_MAX // 256)
+@pytest.mark.parametrize(("feature_level", "size"), [(1, 512 * 1024 - 512), (feature_levels.AGENTS, 512 * 1024)])
+async def test_value_of_maximum_size_round_trips(client: Any, registry: Any, feature_level: int, size: int) -> None:
+    registry.level = feature_level
+    value = bytes(range(256)) * (size // 256)
     await put(client, "a", value, f"?flags={2**64 - 1}")
     assert (await client.request("GET", "/v1/kv/a?raw")).body == value
     assert (await get_entry(client, "a"))["Flags"] == 2**64 - 1
@@ -261,3 +266,95 @@ async def test_oversized_value_is_rejected(client: Any, registry: Any) -> None:
     index_before = registry.index
     response = await client.request("PUT", "/v1/kv/a", b"x" * (limits.CONSUL_VALUE_BYTES_MAX + 1))
     assert (response.status, registry.index) == (413, index_before)
+
+
+async def index_of(client: Any, query: str, headers: dict[str, str] | None = None) -> int:
+    return int((await client.request("GET", f"/v1/kv/{query}", None, headers)).headers["X-Consul-Index"])
+
+
+@pytest.mark.parametrize(
+    ("key", "size", "status"), [("k" * 4096, 1, 400), ("k", 512 * 1024, 413)], ids=["key", "value"]
+)
+async def test_largest_key_and_value_need_feature_level(
+    client: Any, registry: Any, key: str, size: int, status: int
+) -> None:
+    registry.level = feature_levels.AGENTS - 1
+    response = await client.request("PUT", f"/v1/kv/{key}", b"v" * size)
+    assert (response.status, b"feature level 8" in response.body) == (status, True)
+    registry.level = feature_levels.AGENTS
+    session = (await client.request("PUT", "/v1/session/create")).json["ID"]
+    assert await put(client, key, b"v" * size, f"?flags={2**64 - 1}&acquire={session}") is True
+    assert (await client.request("PUT", f"/v1/session/destroy/{session}")).status == 200
+    assert (await client.request("GET", f"/v1/kv/{key}?raw")).body == b"v" * size
+    assert (await client.request("DELETE", f"/v1/kv/{key}?recurse")).json is True
+    assert await get_list(client, key) == 404
+
+
+@pytest.mark.parametrize(
+    ("path", "location"),
+    [
+        ("kv?keys", "/v1/kv/?keys"),
+        ("kv//a/b?raw", "/v1/kv/a/b?raw"),
+        ("kv/a//?recurse", "/v1/kv/a/?recurse"),
+        ("kv//?keys", "/v1/kv/?keys"),
+        ("kv/x/../a/./b%20c", "/v1/kv/a/b%20c"),
+    ],
+)
+async def test_read_of_unclean_path_is_redirected(client: Any, path: str, location: str) -> None:
+    response = await client.raw(f"GET /v1/{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode())
+    assert response.startswith(b"HTTP/1.1 301")
+    assert f"\r\nLocation: {location}\r\n".encode() in response
+
+
+async def test_stored_key_with_empty_segment_is_not_redirected(client: Any) -> None:
+    await put(client, "a/b", b"clean")
+    await put(client, "a//b", b"literal")
+    assert (await client.request("GET", "/v1/kv/a//b?raw")).body == b"literal"
+    assert await get_list(client, "a//?keys") == ["a//b"]
+    for _ in range(2):
+        assert (await client.request("DELETE", "/v1/kv/a//b")).json is True
+    assert await get_list(client, "?keys") == ["a/b"]
+    assert await get_list(client, "a%2F%2Fb") == 404
+
+
+async def test_index_without_value_does_not_block(client: Any) -> None:
+    await put(client, "a")
+    assert await get_list(client, "a?index=&wait=") == await get_list(client, "a")
+
+
+@pytest.mark.parametrize("query", ["config/orders,default/?recurse", "config/orders,default/?keys", "config/none?"])
+async def test_query_for_nothing_ends_when_neighbor_changes(client: Any, query: str) -> None:
+    await put(client, "config/orders/greeting")
+    index = await index_of(client, query)
+    await put(client, "elsewhere")
+    assert await index_of(client, query) == index
+    waiting = asyncio.create_task(client.request("GET", f"/v1/kv/{query}&index={index}&wait=10m"))
+    async with asyncio.timeout(30):
+        while not client.server.app.long_polls.count:
+            await asyncio.sleep(0.01)
+        await put(client, "config/orders/greeting", b"changed")
+        response = await waiting
+    assert (response.status, int(response.headers["X-Consul-Index"]) > index) == (404, True)
+
+
+async def test_index_never_decreases_as_keys_come_and_go(client: Any) -> None:
+    rng = random.Random(1)
+    keys = ["a/b/c/1", "a/b/2", "a/3", "4"]
+    indexes = dict.fromkeys([*keys, "a/b/c/?recurse", "a/b/?keys", "a/x/y"], 0)
+    for step in range(60):
+        await client.request(rng.choice(["PUT", "DELETE"]), f"/v1/kv/{rng.choice(keys)}", str(step).encode())
+        for query, before in indexes.items():
+            indexes[query] = await index_of(client, query)
+            assert indexes[query] >= before, (step, query)
+
+
+async def test_index_of_missing_key_hides_unreadable_neighbors(node: Any, registry: Any) -> None:
+    text, token = tokens.generate("app", ("read:key:consul/kv/config/app/*",))
+    await registry.write(PutToken(token))
+    headers = {"X-Consul-Token": text}
+    async with node(registry, anonymous="none") as client:
+        index = await index_of(client, "config/app/dev/?recurse", headers)
+        await registry.write(Put("consul/kv/config/secret", b""))
+        assert await index_of(client, "config/app/dev/?recurse", headers) == index
+        await registry.write(Put("consul/kv/config/app/a", b""))
+        assert await index_of(client, "config/app/dev/?recurse", headers) > index

@@ -1,4 +1,4 @@
-"""Prepared queries: storage, execution by ID or name, and rejection of unsupported features."""
+"""Prepared queries: storage, execution by ID or name, templates and sessions."""
 
 from __future__ import annotations
 
@@ -6,6 +6,10 @@ import asyncio
 from typing import Any
 
 import pytest
+
+from discovery.core import feature_levels
+
+TEMPLATE = {"Type": "name_prefix_match"}
 
 
 async def create(client: Any, **fields: Any) -> Any:
@@ -86,13 +90,18 @@ async def test_query_filters_by_tags_meta_and_health(
     ("body", "status", "text"),
     [
         ({"Service": {}}, 400, "Must provide a Service name"),
-        ({"Service": {"Service": "web", "Failover": {"NearestN": 2}}}, 400, "Service.Failover is not supported"),
-        ({"Service": {"Service": "web"}, "Template": {"Type": "name_prefix_match"}}, 400, "Template is not supported"),
-        ({"Service": {"Service": "web"}, "Session": "x"}, 400, "Session is not supported"),
+        ({"Service": {"Service": "web", "Failover": {"NearestN": -1}}}, 400, "Invalid Failover.NearestN"),
+        ({"Service": {"Service": "web", "Connect": True}}, 400, "Service.Connect is not supported"),
+        ({"Service": {"Service": "web", "Tag": "a"}}, 400, 'did you mean "Tags"?'),
+        ({"Service": {"Service": "web"}, "Template": {"Regexp": "a"}}, 400, "Invalid Template.Type"),
+        ({"Service": {"Service": "web"}, "Template": {**TEMPLATE, "Regexp": "("}}, 400, "invalid regular expression"),
+        ({"Service": {"Service": "${nme}"}, "Template": TEMPLATE}, 400, "invalid placeholder"),
+        ({"Service": {"Service": "web", "Tags": ["t" * 9000] * 2}, "Template": TEMPLATE}, 413, "too large"),
+        ({"Service": {"Service": "web"}, "Session": "x"}, 500, 'invalid session "x"'),
         ({"Service": {"Service": "web", "Tags": [1]}}, 400, "Tags"),
         ({"Service": {"Service": "web", "OnlyPassing": 1}}, 400, "OnlyPassing"),
         ({"Service": [1]}, 400, "Service must be an object"),
-        ({"Service": {"Service": "web"}, "Name": "n" * 200}, 400, "Invalid Name"),
+        ({"Service": {"Service": "web"}, "Name": "n" * 600}, 400, "Invalid Name"),
         ({"Service": {"Service": "web"}, "DNS": {"TTL": "soon"}}, 400, "Invalid DNS.TTL"),
         (b"[]", 400, "must be a JSON object"),
     ],
@@ -100,6 +109,7 @@ async def test_query_filters_by_tags_meta_and_health(
 async def test_invalid_query_is_rejected_and_writes_nothing(
     client: Any, registry: Any, body: Any, status: int, text: str
 ) -> None:
+    registry.level = feature_levels.AGENTS
     index_before = registry.index
     response = await client.request("POST", "/v1/query", body)
     assert (response.status, text in response.body.decode(), registry.index) == (status, True, index_before), (
@@ -111,6 +121,53 @@ async def test_unsupported_fields_with_zero_values_are_accepted(client: Any) -> 
     empty = {"Service": "web", "Failover": {"NearestN": 0, "Datacenters": None}, "Tags": None}
     body = {"Name": "", "Session": "", "Template": {"Type": "", "Regexp": ""}, "Service": empty}
     assert (await client.request("POST", "/v1/query", body)).status == 200
+
+
+async def test_template_with_longest_prefix_is_rendered(client: Any, agent_scope: None) -> None:
+    await register(client, "web-1", Tags=["v1"])
+    await register(client, "web-2", Tags=["v2"])
+    template = {**TEMPLATE, "Regexp": "^geo-([^-]*)(-(.*))?$", "RemoveEmptyTags": True}
+    service = {"Service": "${match(1)}", "Tags": ["${match(3)}"]}
+    id = (await create(client, Name="geo-", Template=template, Service=service)).json["ID"]
+    await create(client, Name="", Template=TEMPLATE, Service={"Service": "${name.full}"})
+    await create(client, Name="geo-web-v3", Service={"Service": "web", "Tags": ["v1"]})
+    assert await execute(client, "geo-web-v2") == ["web-2"]
+    assert await execute(client, "geo-web") == await execute(client, "web") == ["web-1", "web-2"]
+    assert await execute(client, "GEO-web-v3") == ["web-1"]
+    assert await execute(client, "a/b") == []
+    explained = (await client.request("GET", "/v1/query/geo-db-main/explain")).json["Query"]
+    assert (explained["ID"], explained["Service"]["Service"], explained["Service"]["Tags"]) == (id, "db", ["main"])
+    [stored] = (await client.request("GET", f"/v1/query/{id}")).json
+    assert (stored["Template"], stored["Service"]["Tags"]) == (template, service["Tags"])
+    assert (await client.request("GET", f"/v1/query/{id}/execute")).status == 400
+    assert (await create(client, Name="", Template=TEMPLATE)).status == 500
+    assert (await create(client, Name="GEO-")).status == 500
+
+
+async def test_template_needs_feature_level(client: Any, registry: Any) -> None:
+    registry.level = feature_levels.AGENTS - 1
+    response = await create(client, Template=TEMPLATE)
+    assert (response.status, b"feature level 8" in response.body) == (400, True)
+
+
+async def test_failover_is_stored_and_finds_nothing(client: Any) -> None:
+    failover = {"NearestN": 2, "Datacenters": ["dc2"]}
+    await create(client, Service={"Service": "web", "Failover": failover})
+    assert (await client.request("GET", "/v1/query")).json[0]["Service"]["Failover"] == failover
+    result = (await client.request("GET", "/v1/query/near/execute")).json
+    assert (result["Nodes"], result["Failovers"]) == ([], 0)
+
+
+async def test_query_ends_with_its_session(client: Any, registry: Any) -> None:
+    registry.level = feature_levels.AGENTS
+    session = (await client.request("PUT", "/v1/session/create")).json["ID"]
+    await create(client, Session=session)
+    released = (await create(client, Name="released", Session=session)).json["ID"]
+    await client.request("PUT", f"/v1/query/{released}", {"Service": {"Service": "web"}})
+    assert sorted(item["Session"] for item in (await client.request("GET", "/v1/query")).json) == ["", session]
+    await client.request("PUT", f"/v1/session/destroy/{session}")
+    assert (await client.request("GET", "/v1/query/near/execute")).status == 404
+    assert [key for key, _ in registry.store.keys("consul/query/")] == [f"consul/query/{released}"]
 
 
 async def test_query_name_is_unique_under_concurrent_creation(client: Any) -> None:

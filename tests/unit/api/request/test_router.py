@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from discovery.api.consul.routes import ROUTES as CONSUL_ROUTES
 from discovery.api.request.router import Endpoint, Route, Router
 from discovery.api.routes import ROUTES
 from discovery.errors import InvalidInput
@@ -34,6 +35,26 @@ def test_path_matches_its_route(path: str, name: str, parameters: dict[str, str]
     match = ROUTER.match(path)
     assert match is not None
     assert (match[0].name, match[1]) == (name, parameters)
+
+
+@pytest.mark.parametrize(
+    ("path", "pattern", "parameters"),
+    [
+        ("agent/service/deregister/pg/one", "agent/service/deregister/{id+}", {"id": "pg/one"}),
+        ("agent/service/pg%2Fone%2525/", "agent/service/{id+}", {"id": "pg/one%25/"}),
+        ("agent/service/register", "agent/service/register", {}),
+        ("agent/service/register/x", "agent/service/{id+}", {"id": "register/x"}),
+        ("agent/service/maintenance", "agent/service/{id+}", {"id": "maintenance"}),
+        ("query/a/b/execute", "query/{id+}/execute", {"id": "a/b"}),
+        ("query/execute", "query/{id+}", {"id": "execute"}),
+        ("query/a%2Fexecute", "query/{id+}", {"id": "a/execute"}),
+        ("connect/intentions/match", "connect/{rest*}", {"rest": "intentions/match"}),
+    ],
+)
+def test_rest_parameter_spans_segments(path: str, pattern: str, parameters: dict[str, str]) -> None:
+    match = Router(CONSUL_ROUTES).match(f"/v1/{path}")
+    assert match is not None
+    assert (match[0].pattern, match[1]) == (f"/v1/{pattern}", parameters)
 
 
 @pytest.mark.parametrize(

@@ -9,14 +9,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery import limits
-from discovery.api.consul.protocol.filter import OBJECT_LIST, STRING_LIST, STRING_MAP, parse
+from discovery.api.consul.protocol.filter import STRING_LIST, STRING_MAP, ListOf, MapOf, parse
 from discovery.api.consul.protocol.request import ConsulError
 
 FIELDS = {
     "ServiceID": str,
     "Port": int,
     "Service": {"Tags": STRING_LIST, "Meta": STRING_MAP, "Service": str, "EnableTagOverride": bool},
-    "Checks": OBJECT_LIST,
+    "Checks": ListOf({"Status": str, "ServiceTags": STRING_LIST}),
+    "Kind": str,
+    "Proxy": {"Native": bool, "Upstreams": ListOf({"Port": int})},
+    "Tagged": MapOf({"Port": int}),
 }
 SAMPLE = {
     "ServiceID": "web-1",
@@ -27,7 +30,8 @@ SAMPLE = {
         "Service": "web",
         "EnableTagOverride": False,
     },
-    "Checks": [{}],
+    "Checks": [{"Status": "passing", "ServiceTags": ["v1"]}, {"Status": "critical", "ServiceTags": None}],
+    "Tagged": {"wan": {"Port": 2}},
 }
 
 
@@ -65,6 +69,23 @@ SAMPLE = {
         ("not Port == 1 and not (Port == 2 or Port == 3)", True),
         ('ServiceID == "and" or ServiceID == "in" or Port == 8080', True),
         ('ServiceID == "we\\"b"', False),
+        ('ServiceID == "\\x77eb\\u002d1"', True),
+        ("Service.EnableTagOverride == F", True),
+        ("Checks.Status == passing", True),
+        ("Checks.Status != passing", True),
+        ("not Checks.Status == passing", False),
+        ("Checks.Status == warning", False),
+        ("v1 in Checks.ServiceTags and v1 not in Checks.ServiceTags", True),
+        ('Kind == "" and Kind is empty and Proxy.Native == false and Proxy.Upstreams is empty', True),
+        ("Proxy.Upstreams.Port != 1", False),
+        ("wan in Tagged and Tagged.wan.Port == 2", True),
+        ("Tagged.lan.Port == 0", False),
+        ("ServiceID matches `^w`", True),
+        ("ServiceID matches `^e`", False),
+        ("ServiceID not matches `b-\\d`", False),
+        ('ServiceID matches "-\\\\d$" and ServiceID matches "-\\d$"', True),
+        ("Service.Meta.gone matches `.*`", False),
+        ("Checks.Status matches `^crit`", True),
     ],
 )  # fmt: skip
 def test_expression_evaluates_as_expected(text: str, holds: bool) -> None:
@@ -85,7 +106,10 @@ def test_expression_evaluates_as_expected(text: str, holds: bool) -> None:
         ("Port is empty", "'is empty' cannot be applied to Port"),
         ("Port contains 1", "'contains' cannot be applied to Port"),
         ("Service.EnableTagOverride == yes", "is neither"),
-        ("ServiceID matches `^w`", "is not supported"),
+        ("ServiceID matches `(`", "invalid regular expression"),
+        ("Service.Tags matches v", "'matches' cannot be applied to Service.Tags (type list of strings)"),
+        (" or ".join(["Kind matches a"] * 9), "more than 8 regular expressions"),
+        ("Checks.Foo == 1", "Selector 'Checks.Foo' is not valid"),
         ("ServiceID", "expected an operator"),
         ("ServiceID ==", "unexpected end of expression"),
         ('"v1"', "expected 'in'"),

@@ -1,0 +1,199 @@
+"""Evaluate the ``Node``, ``Service`` and ``Check`` operations of a Consul transaction in a catalog plan. No I/O.
+
+Each operation sees the effects of the earlier ones. An index of 0 in a result stands for the revision of the commit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, Literal, get_args
+
+import msgspec
+from msgspec.structs import replace
+
+from discovery.api.consul.backend.catalog_plan import CatalogPlan
+from discovery.api.consul.backend.catalog_reader import ServiceEntry, check_json, node_json, service_json
+from discovery.api.consul.protocol import names
+from discovery.api.consul.protocol.parsing import ServiceRegistration
+from discovery.api.consul.protocol.records import CheckRecord, NodeRecord, ServiceRecord, instance_of, key_of
+from discovery.api.consul.protocol.request import reject
+from discovery.command import Register, SetStatus
+from discovery.core.acl import Access
+from discovery.model import Instance, InstanceRecord, Port
+from discovery.store.apply.batch import target
+
+Kind = Literal["Node", "Service", "Check"]
+KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
+VERBS: Final = ("get", "set", "cas", "delete", "delete-cas")
+Result = Callable[[int], dict[str, Any]]
+"""Formats a result, given the revision of the commit."""
+
+
+class CatalogOp(msgspec.Struct, frozen=True):
+    """One operation on a node, or on a service or check of that node.
+
+    Args:
+        id: the ID of the service or check.
+        index: the ``ModifyIndex`` that ``cas`` and ``delete-cas`` expect.
+        value: what ``set`` and ``cas`` write. A check is not bound to its service yet.
+        service_id: the service of that check.
+    """
+
+    kind: Kind
+    verb: str
+    node: str
+    id: str = ""
+    index: int = 0
+    value: NodeRecord | ServiceRegistration | CheckRecord | None = None
+    service_id: str = ""
+
+    @property
+    def subject(self) -> str:
+        """The object as Consul names it in errors."""
+        node = f'node "{self.node}"'
+        return node if self.kind == "Node" else f'{self.kind.lower()} "{self.id}" on {node}'
+
+
+class CatalogTxn:
+    """One evaluation of the catalog operations of a transaction."""
+
+    def __init__(self, catalog: CatalogPlan, datacenter: str, access: Access) -> None:
+        self._can_read_nodes = access.allows_any_in("read", names.NAMESPACE)
+        self._catalog = catalog
+        self._plan = catalog.plan
+        self._datacenter = datacenter
+        self._registered: dict[tuple[str, str], ServiceRegistration] = {}  # by node and ID
+        self._has_removed = False
+
+    def run(self, op: CatalogOp) -> Result | None:
+        """Plan an operation. Raises ConsulError if it fails, and Unauthorized or Forbidden."""
+        index = self._modify_index(op)
+        if op.verb == "get" and index is None:
+            reject(f"{op.subject} doesn't exist")
+        if op.verb == "cas" and (op.index != (index or 0) or index == 0):
+            reject(f"failed to set {op.subject}, index is stale")
+        if op.verb == "delete-cas" and (op.index != index or not index):
+            reject(f"failed to delete {op.subject}, index is stale")
+        if op.verb in ("delete", "delete-cas"):
+            self._delete(op)
+            return None
+        if op.verb != "get":
+            self._put(op)
+        return self._result(op)
+
+    def _modify_index(self, op: CatalogOp) -> int | None:
+        """Return the index of the object, 0 if this transaction has changed it, or ``None`` if there is none."""
+        if op.kind == "Service":
+            record = self._catalog.service(op.node, op.id)
+            return None if record is None else self._service_indexes(record)[1]
+        current = self._node(op.node) if op.kind == "Node" else self._catalog.check(op.node, op.id)
+        return None if current is None else current.modify
+
+    def _node(self, name: str) -> NodeRecord | None:
+        return self._catalog.node(name) if self._can_read_nodes else None
+
+    def _service_indexes(self, record: ServiceRecord) -> tuple[int, int]:
+        instance = self._plan.instance(record.label, instance_of(record))
+        stored = self._plan.key(names.key(names.SERVICES, record.label, instance_of(record)))
+        if instance is None or stored is None:
+            return 0, 0
+        return instance.create_revision, stored.mod_revision and max(stored.mod_revision, instance.mod_revision)
+
+    # Writes
+
+    def _put(self, op: CatalogOp) -> None:
+        node = self._node(op.node)
+        if isinstance(op.value, NodeRecord):
+            self._catalog.authorize_nodes()
+            if node is not None and node.role:
+                reject(f"{op.subject} is an agent: change its address and metadata in its configuration")
+            self._catalog.put_node(op.value, update=True)
+        elif node is None:
+            reject("Missing node registration")
+        elif isinstance(op.value, ServiceRegistration):
+            self._put_service(op, op.value)
+        elif op.value is not None:
+            self._catalog.put_check(self._bound(op.value, op.service_id), keep_status=False)
+
+    def _put_service(self, op: CatalogOp, registration: ServiceRegistration) -> None:
+        self._catalog.put_service(registration, keep_status=False)
+        self._registered[op.node, op.id] = registration
+        record = self._catalog.service(op.node, op.id) if self._has_removed else None
+        if record is not None and (stored := self._plan.instance(record.label, instance_of(record))):
+            # This replaces a planned removal of the instance, which would stay if nothing else about it differs.
+            self._plan.change(SetStatus(names.NAMESPACE, record.label, instance_of(record), stored.spec.status))
+
+    def _bound(self, check: CheckRecord, service_id: str) -> CheckRecord:
+        """Return a node check as a check of the service ``service_id``, if that is given."""
+        if not service_id:
+            return check
+        service = self._catalog.service(check.node, service_id) or reject("Missing service registration")
+        return replace(
+            check, label=service.label, instance=instance_of(service), service_id=service.id, service_name=service.name
+        )
+
+    def _delete(self, op: CatalogOp) -> None:
+        catalog = self._catalog
+        self._has_removed = True
+        if op.kind == "Node":
+            for node, id in self._registered:  # the catalog plan finds only the stored services of a node
+                if node == op.node and (pending := catalog.service(node, id)):
+                    catalog.remove_service(pending)
+            catalog.remove_node(op.node)
+        elif op.kind == "Service" and (record := catalog.service(op.node, op.id)):
+            catalog.remove_service(record)
+        elif op.kind == "Check" and (check := catalog.check(op.node, op.id)):
+            catalog.remove_check(check)
+        else:
+            catalog.reject_if_possibly_hidden(op.subject)
+        if catalog.remainder is not None:
+            reject(f"{op.subject} has too many services or checks for one transaction: use /v1/catalog/deregister")
+
+    # Results
+
+    def _result(self, op: CatalogOp) -> Result | None:
+        if op.kind == "Service":
+            record = self._catalog.service(op.node, op.id)
+            return None if record is None else self._service_result(record)
+        if op.kind == "Node" and (node := self._node(op.node)):
+            return self._key_result(node_json(node, self._datacenter), names.key(names.NODES, node.name))
+        if op.kind == "Check" and (check := self._catalog.check(op.node, op.id)):
+            service = self._catalog.service(op.node, check.service_id) if check.service_id else None
+            output = self._plan.key(names.output_key(key_of(check)))
+            check = check if output is None else replace(check, output=output.value.decode(errors="replace"))
+            return self._key_result(check_json(check, service.tags if service else ()), key_of(check))
+        return None
+
+    def _key_result(self, fields: dict[str, Any], key: str) -> Result:
+        stored = self._plan.store.key(key)
+        created, modified = stored.create_revision if stored else 0, fields["ModifyIndex"]
+        return lambda revision: fields | {"CreateIndex": created or revision, "ModifyIndex": modified or revision}
+
+    def _service_result(self, record: ServiceRecord) -> Result | None:
+        location = (names.NAMESPACE, record.label, instance_of(record))
+        stored, registration = self._plan.instance(*location[1:]), self._registered.get((record.node, record.id))
+        if registration is not None:
+            node = self._catalog.node(record.node)
+            address = registration.address or (node.address if node else "")
+            ports = (Port(None, registration.port),)
+            spec = Instance(*location, (address,), ports, inherits_address=record.inherits_address)
+        elif stored is not None:
+            spec = stored.spec
+        else:
+            return None
+        fields = service_json(ServiceEntry(NodeRecord(record.node, ""), InstanceRecord(spec, 0, 1, 1, 1), record))
+        created, modified = self._service_indexes(record)
+
+        def result(revision: int) -> dict[str, Any]:
+            is_changed = registration is not None and self._changes(location, stored)
+            index = revision if is_changed or not modified else modified
+            return fields | {"CreateIndex": created or revision, "ModifyIndex": index}
+
+        return result
+
+    def _changes(self, location: tuple[str, str, str], stored: InstanceRecord | None) -> bool:
+        """Return whether the finished plan changes an instance."""
+        change = next((change for change in self._plan.batch().instances if target(change) == location), None)
+        if isinstance(change, SetStatus):
+            return stored is None or change.status != stored.spec.status
+        return isinstance(change, Register)
