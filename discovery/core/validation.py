@@ -452,9 +452,12 @@ def stored_ttl(ttl_ms: int, level: int = LEVEL) -> list[FieldError]:
 
 def has_extended_value(spec: Instance) -> bool:
     """Return whether an instance has an address or tags that are valid only from feature level 8."""
-    if len(spec.addresses) == 1 and _is_valid_host_name(spec.addresses[0]):
+    for tag in spec.tags:  # every registration passes here, so avoid the cost of `tags`
+        if not 1 <= len(tag) <= limits.TAG_CHARS_MAX:
+            return True
+    if len(spec.tags) > limits.TAGS_PER_INSTANCE_MAX:
         return True
-    return bool(spec.tags and tags(spec.tags))
+    return len(spec.addresses) == 1 and _is_valid_host_name(spec.addresses[0])
 
 
 def is_extended_key(key: str, value: bytes = b"") -> bool:

@@ -7,6 +7,9 @@ import http.client
 import socket
 from pathlib import Path
 
+import pytest
+
+from harness.cluster.edges import running_edge
 from harness.cluster.nodes import HOST, Cluster, Node, eventually, running_cluster
 
 VALUE = bytes(range(256)) * 400
@@ -69,3 +72,30 @@ def test_large_restore_into_a_non_empty_cluster_gets_an_explanation(cluster: Clu
     assert response.status == 409
     assert b"it holds 1 key(s)" in response.read()
     connection.close()
+
+
+def live_agents(node: Node) -> list[str]:
+    checks = node.request("GET", "/v1/health/state/passing").json()
+    return sorted(check["Node"] for check in checks if check["CheckID"] == "serfHealth")
+
+
+@pytest.mark.long
+def test_restore_keeps_the_services_of_live_agents_and_fails_those_of_absent_ones(tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "old", 1) as old, running_edge(tmp_path / "edges", old.urls) as edge:
+        eventually(lambda: {"e1", "n1"} <= set(live_agents(old["n1"])), what="both agents")
+        for agent, address in ((old["n1"], "10.0.0.1"), (edge, "10.0.0.2")):
+            service = {"Name": "web", "Address": address}
+            eventually(lambda a=agent, s=service: a.request("PUT", "/v1/agent/service/register", s).status == 200)
+        data = old["n1"].request("GET", "snapshot?consistency=strong").body
+    with running_cluster(tmp_path / "new") as new:
+        node = new.leader()
+        eventually(lambda: {"n1", "n2", "n3"} <= set(live_agents(node)), what="three agents")
+        assert node.request("PUT", "snapshot", data).status == 200
+        assert {"e1", "n1", "n2", "n3"} <= set(live_agents(node))
+        eventually(lambda: "e1" not in live_agents(node), 60, "the absent edge to fail")
+        eventually(lambda: node.query("web.default").addresses == ["10.0.0.1"], what="only the live instance")
+        assert {"n1", "n2", "n3"} <= set(live_agents(node))
+        failures = [
+            event for event in node.request("GET", "events").json()["events"] if event["kind"] == "check_failed"
+        ]
+        assert [event["detail"] for event in failures] == ["agent e1 stopped renewing its lease"]

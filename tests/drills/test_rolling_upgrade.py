@@ -15,11 +15,13 @@ import pytest
 
 from discovery import __version__
 from discovery.core.feature_levels import BASE, LEVEL, MEMBERS, NETWORKS
-from harness.cluster.nodes import Cluster, HttpResponse, Node, eventually
+from harness.cluster.edges import running_edge
+from harness.cluster.nodes import Cluster, HttpResponse, Node, eventually, running_cluster
 from harness.dev.tree import ROOT
 
 OLDER = ("env", f"DISCOVERY_TESTING_LEVEL={BASE}")
 RELEASE = "54fe0b1"  # 0.1.0
+RELEASES = {"0.1.0": RELEASE, "0.2.0": "86737fb"}
 N4 = {"id": "n4", "raft": "127.0.0.1:1", "http": "http://127.0.0.1:1"}
 
 
@@ -163,6 +165,12 @@ def test_rolling_upgrade_loses_nothing_and_raises_the_level_after_the_last_node(
     assert cluster.nodes[2].request("DELETE", "cluster/members/n4").status == 204
 
 
+def check_out(commit: str, folder: Path) -> Path:
+    subprocess.run(["git", "clone", "--quiet", "--no-checkout", str(ROOT), str(folder)], check=True)
+    subprocess.run(["git", "-C", str(folder), "checkout", "--quiet", commit], check=True)
+    return folder
+
+
 def install(source: Path, site: Path) -> None:
     """Replace the package in ``site`` with that of a checkout, as pip does, while the daemon runs from it."""
     shutil.rmtree(site, ignore_errors=True)
@@ -182,9 +190,7 @@ def versions(node: Node) -> set[str]:
 @pytest.mark.long
 def test_live_upgrade_from_previous_release_loses_no_write_and_no_dns_answer(tmp_path: Path) -> None:
     """Run the real previous release, which needs the git history. DNS is queried on the upgrading node too."""
-    release = tmp_path / "release"
-    subprocess.run(["git", "clone", "--quiet", "--no-checkout", str(ROOT), str(release)], check=True)
-    subprocess.run(["git", "-C", str(release), "checkout", "--quiet", RELEASE], check=True)
+    release = check_out(RELEASE, tmp_path / "release")
     cluster = Cluster(tmp_path, workers=2)
     for node in cluster:
         install(release, tmp_path / f"site-{node.id}")
@@ -223,3 +229,48 @@ def test_live_upgrade_from_previous_release_loses_no_write_and_no_dns_answer(tmp
         for client in clients:
             client.stopped.set()
         cluster.close()
+
+
+def write_new_data(node: Node, suffix: str) -> None:
+    """Write one of everything that an edge below feature level 8 does not know."""
+    ports, alias = {"http": 80}, {"type": "alias", "alias": {"namespace": "system", "service": "discovery"}}
+    consul = {"Name": "db", "ID": f"c{suffix}", "Address": "db.example", "Port": 80, "Tags": ["", "t" * 300]}
+    responses = [
+        node.register("db", f"named.{suffix}", "db.example", ports=ports, ttl=None),
+        node.register("web", f"named.{suffix}", "web.example", ports=ports, ttl=None),
+        node.register("web", f"a{suffix}", f"10.0.0.{suffix}", ports=ports, checks=[alias]),
+        node.request("PUT", "/v1/agent/service/register", consul),
+        node.request("PUT", "/v1/agent/service/register", {**consul, "Name": "t", "ID": suffix, "Address": "10.0.1.1"}),
+        node.request("PUT", f"/v1/kv/{suffix}{'k' * 4_000}", bytes(512 * 1024)),
+    ]
+    assert [response.body for response in responses if response.status not in (200, 201)] == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("version", RELEASES)
+def test_edge_of_an_earlier_release_serves_what_it_can_until_it_is_upgraded(tmp_path: Path, version: str) -> None:
+    install(check_out(RELEASES[version], tmp_path / "release"), site := tmp_path / "site")
+    with running_cluster(tmp_path / "nodes", 1) as cluster:
+        node = cluster.leader()
+        eventually(lambda: node.request("GET", "agents").json()["agents"], what="the node as an agent")
+        write_new_data(node, "1")  # reaches the edge in a full state
+        with running_edge(tmp_path / "edges", cluster.urls, prefix=("env", f"PYTHONPATH={site}")) as edge:
+            write_new_data(node, "2")  # reaches it as changes
+            assert node.request("DELETE", "namespaces/default/services/web/instances/named.1").status == 204
+            assert node.register("last", "a", "10.0.0.9", ttl=None).status == 201
+            eventually(lambda: edge.query("last.default").addresses, what="the last write at the edge")
+            assert sorted(edge.query("web.default").addresses) == ["10.0.0.1", "10.0.0.2"]
+            assert edge.query("t.default").addresses == ["10.0.1.1"]
+            assert edge.query("db.default").answers == edge.query("_http._tcp.db.default", "SRV").answers == ()
+            assert edge.request("GET", "/v1/health/service/db?passing").json() == []
+            assert len(edge.request("GET", "/v1/kv/?keys").json()) == 2
+            for path in ("instances", "kv/?prefix=true", "/v1/catalog/nodes", "/v1/health/state/any"):
+                assert edge.request("GET", path).status == 200
+            envoy = edge.request("POST", "/v3/discovery:endpoints", {"resource_names": ["web.default"]})
+            assert (envoy.status, b".example" in envoy.body) == (200, False)
+            assert edge.full_syncs() == 1
+            assert edge.terminate() == 0
+            assert "Traceback" not in edge.log()
+            edge.prefix = ()
+            edge.start().wait_ready()
+            eventually(lambda: len(edge.request("GET", "/v1/health/service/db?passing").json()) == 4, what="db")

@@ -5,11 +5,15 @@ import sys
 from pathlib import Path
 from unittest.mock import patch
 
+from msgspec.structs import replace
+
 from discovery import command as c
 from discovery import limits
 from discovery.core import feature_levels
+from discovery.core.agents import SETTINGS_KEY
 from discovery.model import STATUSES, Check, Checks, Instance, Port, Service, Token, Verdict
 from discovery.store import Store
+from discovery.store.tables.agent_records import keys_of
 from harness.checkers import level_log
 
 STEPS = 1_200
@@ -34,6 +38,18 @@ SMALL_QUOTAS = {
     "DRAINS_RETAINED_MAX": 2,
     "DRAIN_RETENTION_MS": 300_000,
 }
+SMALL_AGENT_LIMITS = {
+    "AGENT_INSTANCES_MAX": 2,
+    "CONSUL_RECORDS_BYTES_MAX": 1_500,
+    "CONSUL_RECORDS_MAX": 16,
+}
+AGENTS = ("e1", "e2", "e3")
+NEW_CHECKS = (
+    Check("https", 443, path="/", method="POST", headers=(("X-Key", "k"),), body="{}", warning_statuses=(429,)),
+    Check("grpc", 80, tls=True, tls_server_name="db.example", tls_skip_verify=True, target="db.example"),
+    Check("alias", 0, alias=("default", "db", "")),
+    Check("tcp", 80, method="invalid"),
+)
 SERVICES = [("default", "web")] * 4 + [("default", "db"), ("shop", "pay"), ("system", "defaults")]
 
 
@@ -58,7 +74,13 @@ class Recorder:
     def name(self):
         return (*self.pick(*SERVICES), f"i{self.random.randrange(6)}")
 
+    def at_agents_level(self, probability):
+        """Return true with a probability from the level of agents on. It draws no random number below that level."""
+        return self.level >= feature_levels.AGENTS and self.random.random() < probability
+
     def key(self):
+        if self.at_agents_level(0.1):
+            return self.pick("consul/kv/" + "k" * 600, "a/" + "k" * 600, SETTINGS_KEY, *keys_of(self.pick(*AGENTS)))
         return self.pick("a/{}", "a/{}", "b/{}", "consul/alive/default/{}", "consul/alive/web/i{}/ttl").format(
             self.random.randrange(6)
         )
@@ -81,6 +103,8 @@ class Recorder:
             networks=self.pick(*[()] * 7, ("blue",)),
             checks=self.pick(*[None] * 4, Checks("n1", (Check("tcp", 80),))),
         )
+        if self.at_agents_level(0.6):
+            spec = self.extend(spec)
         old = self.store.instance(*name)
         join = self.pick(0, 0, 0, 0, self.lease())
         ttl_ms = None if join else self.pick(None, 3_000, 3_000, 120_000)
@@ -88,13 +112,35 @@ class Recorder:
         status_given, ttl_given = self.pick(True, False), self.pick(True, True, False)
         return c.Register(spec, status_given, ttl_ms, ttl_given, join, holder, len(self.entries) + 1)
 
+    def extend(self, spec):
+        pick = self.pick
+        checks = Checks(pick(*AGENTS), (pick(Check("tcp", 80), *NEW_CHECKS),), pick(False, True), pick(False, True))
+        return replace(
+            spec,
+            addresses=pick(*[spec.addresses] * 4, ("db.example",), ("10.0.0.256",), ("10.0.0.1", "db.example")),
+            tags=pick((), (), ("", "t" * 300)),
+            checks=pick(spec.checks, spec.checks, checks),
+            node=pick("", *AGENTS * 3),
+            inherits_address=pick(False, True),
+            warning=pick(False, False, True),
+            local=pick(False, True, True),
+        )
+
+    def agent(self, name):
+        node, check, alive, index, _ = keys_of(name)
+        lease = 100_000 + len(self.entries)
+        puts = (c.Put(node, b'{"role":"edge"}'), c.Put(check, b'{"kind":"serf"}'), c.Put(index, b""))
+        grant = c.Grant(lease, self.pick(12_000, 12_000, limits.CONSUL_CHECK_TTL_MS_MAX))
+        return c.Batch(c.Guards(), (grant,), (*puts, c.Put(alive, b"", lease)), use_reserve=True)
+
     def put(self):
         return c.Put(self.key(), b"v" * self.pick(0, 20, 150), self.pick(0, self.lease()))
 
     def verdict(self):
         name = self.name()
         revision = self.store.index_of_instance(*name)
-        return Verdict(*name, revision, self.pick("ready", "not_ready", "gone"), "probe", self.pick(False, False, True))
+        status = "warning" if self.at_agents_level(0.3) else self.pick("ready", "not_ready", "gone")
+        return Verdict(*name, revision, status, "probe", self.pick(False, False, True))
 
     def batch(self):
         key, lease = self.key(), len(self.entries) + 1
@@ -112,6 +158,9 @@ class Recorder:
         )
 
     def command(self):
+        if self.at_agents_level(0.1):
+            everything = self.pick(c.Delete("", True, None, 2), c.Txn((), (c.Get("", True),), ()))
+            return self.pick(everything, *[self.agent(self.pick(*AGENTS))] * 4)
         if self.level >= feature_levels.ATOMIC and self.random.random() < 0.15:
             return self.batch()
         pick, term = self.pick, self.pick(1, 1, 1, 1, 2)
@@ -166,6 +215,10 @@ def record(level, overrides):
         log.apply(c.encode(c.DeleteService("default", "unused")))
         for command in (c.StartHistory("first"), c.PutToken(token), c.Stage(6, 0, b""), c.Unstage(6)):
             log.apply(c.encode(command))
+        if level >= feature_levels.AGENTS:
+            log.apply(c.encode(c.Put(SETTINGS_KEY, b"{}")))
+            log.apply(c.encode(log.agent("n1")))
+            log.apply(c.encode(log.agent("e1")))
         log.restore(source.store, "restored")
         log.run(STEPS)
         log.restore(source.store, "refused")
@@ -181,4 +234,5 @@ def record(level, overrides):
 if __name__ == "__main__":
     level = int(sys.argv[1])
     small = SMALL_LIMITS | (SMALL_QUOTAS if level >= feature_levels.QUOTAS else {})
+    small |= SMALL_AGENT_LIMITS if level >= feature_levels.AGENTS else {}
     level_log.write(Path(__file__).with_name(f"{level}.msgpack.xz"), [record(level, {}), record(level, small)])

@@ -426,7 +426,8 @@ async def test_consul_nodes_and_queries_are_hidden_from_unrelated_tokens(closed:
     check = {"Name": "disk", "Status": "critical", "Output": "secret"}
     node = {"Node": "host", "Address": "10.0.0.9", "NodeMeta": {"rack": "secret"}, "Check": check}
     assert (await closed.request("PUT", "/v1/catalog/register", node, operator)).status == 200
-    assert (await closed.request("PUT", "/v1/agent/check/register", {"Name": "secret"}, operator)).status == 200
+    ttl_check = {"Name": "secret", "TTL": "30s"}
+    assert (await closed.request("PUT", "/v1/agent/check/register", ttl_check, operator)).status == 200
     query = {"Name": "find", "Service": {"Service": "secret"}}
     assert (await closed.request("POST", "/v1/query", query, operator)).status == 200
     for path in (
@@ -465,3 +466,13 @@ async def test_idempotency_key_is_scoped_to_the_token(closed: Any) -> None:
     ]
     assert (leases[0] == leases[1], leases[0] == leases[2]) == (True, False)
     assert (await closed.request("POST", "/api/v1/leases", {"ttl": 11}, first)).status == 422
+
+
+async def test_alias_checks_and_comparisons_of_hidden_values_need_permission(closed: Any) -> None:
+    web = bearer(await create_token(closed, "web", "register:default/web", "read:key:*"))
+    body = {"address": "10.0.0.1", "checks": [{"type": "alias", "alias": {"namespace": "default", "service": "db"}}]}
+    response = await closed.request("PUT", "/api/v1/namespaces/default/services/web/instances/a", body, web)
+    assert (response.status, "read service default/db" in response.json["detail"]) == (403, True)
+    for key, status in (("consul/check/web/a/http", 403), ("consul/kv/a", 200)):
+        txn = {"compare": [{"key": key, "target": "value_base64", "op": "<", "value": "eA=="}]}
+        assert (await closed.request("POST", "/api/v1/txn", txn, web)).status == status

@@ -1,4 +1,4 @@
-"""An edge and its upstream nodes in one process: which states it accepts, and which requests it redirects."""
+"""An edge and its upstream nodes in one process: which states it accepts, and which requests it forwards."""
 
 from __future__ import annotations
 
@@ -12,8 +12,6 @@ from typing import Any
 import pytest
 
 from discovery import limits
-from discovery.api.consul import routes as consul
-from discovery.api.routes import ROUTES
 from discovery.api.watch import edge_feed
 from discovery.command import Meta, Put, PutToken, StartHistory, encode
 from discovery.edge.feed_client import FeedClient
@@ -243,7 +241,7 @@ def test_edge_saves_token_changes_to_disk(tmp_path) -> None:
         replica.store.follow_tokens(current)
         asyncio.run(state_file.save(replica))
         again = Replica("e1", FeedHub())
-        state_file.load(again)
+        asyncio.run(state_file.load(again))
         assert again.store.tokens() == list(current)
     state_file.close()
 
@@ -289,7 +287,7 @@ async def test_last_frame_has_the_reason(registry, client) -> None:
 # Redirects
 
 
-async def test_edge_serves_reads_and_redirects_writes(registry, client, node) -> None:
+async def test_edge_serves_reads_and_forwards_writes(registry, client, node) -> None:
     await registry.write(Put("a", b"1"))
     async with following(client) as edge:
         await until(lambda: edge.follower.following)
@@ -298,12 +296,7 @@ async def test_edge_serves_reads_and_redirects_writes(registry, client, node) ->
             await registry.write(Put("a", b"2"))
             assert (await own.request("GET", "/api/v1/kv/a?consistency=strong")).body == b"2"
             assert registry.barriers == 1
-            for route in (*ROUTES, *consul.ROUTES):
-                for method, endpoint in route.methods.items():
-                    if endpoint.permission in ("register", "operate"):
-                        path = route.pattern.replace("{", "").replace("}", "").replace("*", "") + "?x=%2F"
-                        response = await own.request(method, path, b"{}" if method in ("PUT", "POST") else None)
-                        assert response.status == 307, (method, path)
-                        assert response.headers["Location"] == edge.follower.url + path
+            assert (await own.request("PUT", "/api/v1/kv/b", b"3")).status == 200
+            assert registry.store.key("b").value == b"3"
             async with following(own) as second:  # an edge of an edge
                 await until(lambda: second.knows("a"))
