@@ -35,7 +35,7 @@ AGENT_TOKEN: Final = istr("X-Registry-Agent-Token")
 ANONYMOUS: Final = istr("X-Registry-Anonymous")
 """The most that the edge permits without a token. It can only lower the client's permissions."""
 HOPS: Final = istr("X-Registry-Hops")
-"""The number of edges that the request has passed."""
+"""A random ID of each edge that the request has passed, separated by commas."""
 
 NETWORKS_TTL_S: Final = 1.0
 _LOCALITIES: Final = frozenset(get_args(Locality))

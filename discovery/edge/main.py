@@ -35,7 +35,7 @@ from discovery.core.agents import AgentInfo
 from discovery.edge import agent, checks
 from discovery.edge.feed_client import FeedClient
 from discovery.edge.replica import Replica
-from discovery.errors import ConfigError, CorruptData
+from discovery.errors import ConfigError, CorruptData, NotApplied
 from discovery.feed import edge_frames
 from discovery.feed.frames import Sample
 from discovery.feed.server import FeedHub
@@ -216,7 +216,7 @@ class Edge:
         self._has_address = bool(config.agent.address)
         self._agent_loop = AgentLoop(self._describe, self._cluster)
         self._checks = checks.create(
-            self._replica, config, lambda: self._frontend.agent.address, self._cluster.post, self._on_fatal
+            self._replica, config, lambda: self._frontend.agent.address, self._post_results, self._on_fatal
         )
         self._replica.samples += [self._samples, self._checks.samples]
 
@@ -227,6 +227,12 @@ class Edge:
         self._frontend.set_agent(msgspec.structs.replace(self._frontend.agent, address=address))
         self._has_address = True
         self._agent_loop.wake()
+
+    async def _post_results(self, path: str, body: bytes) -> None:
+        """Report check results only as an agent. Otherwise the checks may be those of another host with this name."""
+        if not self._agent_loop.registered:
+            raise NotApplied("this edge is not registered as an agent")
+        await self._cluster.post(path, body)
 
     def _on_fatal(self, task_name: str, error: BaseException) -> None:
         if isinstance(error, ConfigError):
@@ -286,10 +292,10 @@ class Edge:
             await asyncio.sleep(FRESHNESS_INTERVAL_S)
 
     async def _register_on_change_loop(self) -> None:
-        """Register at once after a restore or an upgrade of the cluster, rather than at the next renewal."""
+        """Register at once after a restore, an upgrade of the cluster or a change of the token."""
         known = None
         while True:
-            current = (self._replica.store.history, self._replica.status().level)
+            current = (self._replica.store.history, self._replica.status().level, self._token())
             if current != known:
                 known = current
                 self._agent_loop.wake()

@@ -125,6 +125,19 @@ def test_edge_runs_the_checks_of_its_clients(tmp_path: Path) -> None:
         eventually(lambda: status() == "critical", what="the check to fail")
 
 
+def test_second_edge_with_the_same_name_is_not_an_agent(tmp_path: Path) -> None:
+    with (
+        running_cluster(tmp_path / "nodes", 1) as cluster,
+        running_edge(tmp_path / "first", cluster.urls, options=["--agent-address", "10.0.0.4"]) as first,
+        running_edge(tmp_path / "second", cluster.urls, options=["--agent-address", "10.0.0.5"]) as second,
+    ):
+        assert first.request("PUT", "/v1/agent/service/register", {"Name": "web"}).status == 200
+        assert second.request("PUT", "/v1/agent/service/deregister/web").status == 403
+        assert second.request("PUT", "/v1/kv/a", b"1").json() is True
+        assert addresses(second) == {"10.0.0.4"}
+        assert b"discovery_edge_is_agent 0" in second.request("GET", "/metrics").body
+
+
 def test_backup_and_restore_through_an_edge(tmp_path: Path) -> None:
     with running_cluster(tmp_path / "nodes", 1) as cluster, running_edge(tmp_path / "edges", cluster.urls) as edge:
         value = os.urandom(400_000)
