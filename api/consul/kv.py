@@ -97,8 +97,7 @@ async def wait_consistent(request: ConsulRequest, *watched: Topic) -> None:
 def key_json(store: Store, key: str, entry: KVEntry, *, with_value: bool = True) -> dict[str, Any]:
     """Format a key as Consul does. ``Session`` is included only while that session exists."""
     fields: dict[str, Any] = {"LockIndex": entry.lock_index, "Key": key, "Flags": entry.flags}
-    if with_value:
-        fields["Value"] = entry.value or None
+    fields["Value"] = entry.value if with_value and entry.value else None
     if entry.session and store.key(names.key(names.SESSIONS, entry.session)) is not None:
         fields["Session"] = entry.session
     return {**fields, "CreateIndex": entry.create, "ModifyIndex": entry.modify}

@@ -285,9 +285,16 @@ async def execute(request: ConsulRequest) -> web.Response:
         query.service == SERVER_SERVICE or request.call.can_read(names.NAMESPACE, names.label(query.service))
     ):
         reject("Query not found", 404)
+    watched = service_topics(request, query.service)
     head = {"Service": query.service, "DNS": _dns_json(query), "Datacenter": request.datacenter, "Failovers": 0}
+    envelope = head | request.query_meta(request.index(*watched), _consistency(request)), "Nodes"
     nodes = _results(query, CatalogReader.for_request(request), limit)
-    return await request.respond_list(nodes, *service_topics(request, query.service), envelope=(head, "Nodes"))
+    return await request.respond_list(nodes, *watched, envelope=envelope)
+
+
+def _consistency(request: ConsulRequest) -> str:
+    """Return Consul's name for the requested consistency mode. ``leader`` is its default."""
+    return next((mode for mode in ("consistent", "stale") if request.present(mode)), "leader")
 
 
 def _results(query: QueryRecord, reader: CatalogReader, limit: int | None) -> Iterator[dict[str, Any] | None]:
@@ -322,4 +329,5 @@ async def explain(request: ConsulRequest) -> web.Response:
     query = _resolve(request.call.store, request.call.parameters["id"])
     if query is None:
         reject("Query not found", 404)
-    return request.respond({"Query": _shown(request, query)}, _TOPIC)
+    meta = request.query_meta(request.index(_TOPIC), _consistency(request))
+    return request.respond({"Query": _shown(request, query), **meta}, _TOPIC)

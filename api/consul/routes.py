@@ -84,7 +84,7 @@ ROUTES: Final = (
     _route("health/checks/{name+}", "each", GET=health.checks),
     _route("health/node/{name+}", "each", GET=health.node),
     _route("health/state/{state+}", "each", GET=health.state),
-    _route("kv", "each", "read", GET=kv.add_slash, PUT=kv.add_slash, DELETE=kv.add_slash),
+    _route("kv", "each", GET=kv.add_slash),
     _route("kv/{key*}", "consul key", GET=kv.get, PUT=kv.put, DELETE=kv.delete),
     _route("session/create", "consul keys", PUT=session.create),
     _route("session/renew/{id+}", "consul keys", PUT=session.renew),

@@ -56,22 +56,24 @@ async def _run_batch(request: ConsulRequest, ops: Sequence[Op | CatalogOp]) -> w
             require_writable_node(request, op.node)
 
     outcome = await execute_batch(request, ops, check_op)
+    is_read = all(op.verb in READ_VERBS for op in ops)
+    meta = request.query_meta(0) if is_read else {}
     results = ({"KV": _result_json(request, item)} if isinstance(item, OpResult) else item for item in outcome.results)
-    return _response(request, results, outcome.errors)
+    return _response(request, results, outcome.errors, **meta)
 
 
 async def _read(request: ConsulRequest, ops: Sequence[Op]) -> web.Response:
     """Run a read-only transaction. It collects all records before it yields to other tasks, so it sees one revision."""
     await request.admit(consistent=True)
     store = request.call.store
-    index = store.revision
+    meta = request.query_meta(store.revision)
     prefixes = {op.key for op in ops if op.verb == "get-tree"}
     trees = {
         prefix: [item for stored in names.kv_prefixes(prefix) for item in store.keys(stored)] for prefix in prefixes
     }
     plans = {position: TxnPlan([op], store) for position, op in enumerate(ops) if op.verb != "get-tree"}
     if errors := [OpError(position, error.text) for position, plan in plans.items() for error in plan.errors]:
-        return _response(request, (), errors, Index=index)
+        return _response(request, (), errors, **meta)
     singles = {position: [_result_json(request, item) for item in plan.results] for position, plan in plans.items()}
     results: list[msgspec.Raw] = []
     for position, op in enumerate(ops):
@@ -83,11 +85,11 @@ async def _read(request: ConsulRequest, ops: Sequence[Op]) -> web.Response:
             items = (key_json(store, names.kv_name(stored), kv_entry.read(record)) for stored, record in tree)
         results += [msgspec.Raw(msgspec.json.encode({"KV": item})) async for item in in_slices(items)]
         await read_budget.checkpoint()
-    return _response(request, results, (), Index=index)
+    return _response(request, results, (), **meta)
 
 
 def _response(
-    request: ConsulRequest, results: Iterable[object], op_errors: Sequence[OpError], **extra: int
+    request: ConsulRequest, results: Iterable[object], op_errors: Sequence[OpError], **extra: object
 ) -> web.Response:
     errors = [{"OpIndex": error.position, "What": error.text} for error in op_errors]
     response = request.respond_json(

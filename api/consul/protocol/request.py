@@ -33,11 +33,9 @@ from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema.codec import has_too_many_values
 from discovery.command import Command, Written
-from discovery.core import consul_names
 from discovery.errors import RegistryError
 from discovery.registry.topics import Topic, index_of
 
-DATACENTER: Final = consul_names.DATACENTER
 TEXT: Final = "text/plain; charset=utf-8"
 WAIT_MS_DEFAULT: Final = 300_000
 WAIT_MS_MAX: Final = 600_000
@@ -158,6 +156,8 @@ class ConsulRequest:
     async def wait(self, *watched: Topic, consistent: bool = False) -> None:
         """Block until a watched topic exceeds ``?index=``, if that is given, and then :meth:`admit` the read."""
         index, wait_s = self.known_index, self._wait_s()
+        if self.flag("consistent") and self.present("stale"):
+            reject("Cannot specify ?stale with ?consistent, conflicting semantics.")
         consistent = self.flag("consistent") or consistent
         woken = False
         if index:
@@ -260,6 +260,20 @@ class ConsulRequest:
     ) -> web.Response:
         """Like :meth:`respond`, but with a raw body."""
         return self._read_response(body, index or self.index(*watched), content_type, status)
+
+    def query_meta(self, index: int, consistency: str = "") -> dict[str, object]:
+        """Return the fields that Consul adds to the body of some reads, besides its headers.
+
+        Args:
+            consistency: Consul's name for the mode of the read; empty for a transaction, which is never stale.
+        """
+        registry = self.call.registry
+        return {
+            "Index": index,
+            "LastContact": registry.staleness_ms() * 1_000_000 if consistency else 0,
+            "KnownLeader": registry.status().leader is not None,
+            "ConsistencyLevel": consistency,
+        }
 
     def _read_response(self, body: bytes, index: int, content_type: str = JSON, status: int = 200) -> web.Response:
         registry = self.call.registry

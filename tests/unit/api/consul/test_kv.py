@@ -317,6 +317,12 @@ async def test_stored_key_with_empty_segment_is_not_redirected(client: Any) -> N
     assert await get_list(client, "a%2F%2Fb") == 404
 
 
+async def test_stale_conflicts_with_consistent(client: Any) -> None:
+    await put(client, "a")
+    assert await get_list(client, "a?stale&consistent") == 400
+    assert await get_list(client, "a?stale=false&consistent") == await get_list(client, "a")
+
+
 async def test_index_without_value_does_not_block(client: Any) -> None:
     await put(client, "a")
     assert await get_list(client, "a?index=&wait=") == await get_list(client, "a")

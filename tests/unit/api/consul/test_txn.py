@@ -45,7 +45,14 @@ async def test_set_result_omits_value_and_get_result_includes_it(client: Any) ->
     assert response["Errors"] is None
     set_result, get_result, empty_result = (item["KV"] for item in response["Results"])
     index = get_result["ModifyIndex"]
-    assert set_result == {"LockIndex": 0, "Key": "a", "Flags": 3, "CreateIndex": index, "ModifyIndex": index}
+    assert set_result == {
+        "LockIndex": 0,
+        "Key": "a",
+        "Flags": 3,
+        "Value": None,
+        "CreateIndex": index,
+        "ModifyIndex": index,
+    }
     assert get_result == {**set_result, "Value": "MQ=="}
     assert empty_result == {
         "LockIndex": 0,

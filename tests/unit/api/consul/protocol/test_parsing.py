@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from typing import Any
 
@@ -144,6 +145,9 @@ async def test_large_registration_needs_feature_level(client: Any, registry: Any
     registry.level = feature_levels.AGENTS
     assert (await client.request("PUT", REGISTER, body)).status == 200
     assert (await client.request("GET", "/v1/agent/service/web")).json["Tags"] == fields.get("Tags", [])
+    assert (await client.request("PUT", "/v1/agent/check/pass/service:web")).status == (
+        200 if "Check" in fields else 404
+    )
 
 
 @pytest.mark.parametrize(("id", "path"), [("pg/one", "pg/one"), ("pg/one", "pg%2Fone"), ("a/" * 256, "a/" * 256)])
@@ -159,6 +163,19 @@ async def test_id_is_the_rest_of_the_path(client: Any, agent_scope: None, id: st
     ):
         assert (await client.request(method, f"/v1/agent/{route}")).status == 200, route
     assert (await client.request("GET", "/v1/agent/services")).json == {}
+
+
+async def test_watchers_on_different_agents_do_not_share_a_response(client: Any, agent_scope: None) -> None:
+    hosts = [await client.add_edge(f"h{number}", f"10.0.0.{number}") for number in (4, 5)]
+    for port, host in enumerate(hosts, 1):
+        await host.request("PUT", REGISTER, {"Name": "web", "Port": port})
+    index = (await client.request("GET", "/v1/agent/services")).headers["X-Consul-Index"]
+    async with asyncio.timeout(30):
+        waiting = asyncio.gather(*(host.request("GET", f"/v1/agent/services?index={index}") for host in hosts))
+        while client.server.app.long_polls.count < len(hosts):
+            await asyncio.sleep(0.01)
+        await client.request("PUT", REGISTER, {"Name": "other"})
+        assert [response.json["web"]["Port"] for response in await waiting] == [1, 2]
 
 
 async def test_empty_id_is_rejected(client: Any) -> None:
