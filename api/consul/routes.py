@@ -4,7 +4,20 @@ from __future__ import annotations
 
 from typing import Final
 
-from discovery.api.consul import agent, catalog, event, health, kv, mesh, operator, prepared_query, session, status, txn
+from discovery.api.consul import (
+    agent,
+    catalog,
+    event,
+    health,
+    kv,
+    mesh,
+    operator,
+    prepared_query,
+    session,
+    snapshot,
+    status,
+    txn,
+)
 from discovery.api.consul.protocol import paths
 from discovery.api.consul.protocol.request import Handler, with_plain_errors
 from discovery.api.request.router import Endpoint, Route, Scope
@@ -13,13 +26,16 @@ from discovery.core.acl import Permission
 PREFIX: Final = paths.PREFIX
 
 
-def _route(path: str, scope: Scope = "default", write: Permission = "register", **methods: Handler) -> Route:
+def _route(
+    path: str, scope: Scope = "default", write: Permission = "register", read: Permission = "read", **methods: Handler
+) -> Route:
     """Build a route.
 
     Args:
         scope: the resources that the permission must cover: ``default`` (that namespace), ``all``, ``consul key`` (the
             key in the path), ``consul keys`` (all of them), or ``each`` if the handler checks every resource itself.
-        write: the permission for all methods except GET, which requires ``read``.
+        write: the permission for all methods except GET.
+        read: the permission for GET.
     """
     name = f"consul_{path.partition('{')[0].strip('/').replace('/', '_').replace('-', '_')}"
     return Route(
@@ -27,7 +43,7 @@ def _route(path: str, scope: Scope = "default", write: Permission = "register", 
         PREFIX + path,
         {
             method: Endpoint(
-                with_plain_errors(handler), "plain", permission="read" if method == "GET" else write, scope=scope
+                with_plain_errors(handler), "plain", permission=read if method == "GET" else write, scope=scope
             )
             for method, handler in methods.items()
         },
@@ -114,7 +130,7 @@ ROUTES: Final = (
         GET=operator.autopilot_configuration,
         PUT=operator.set_autopilot_configuration,
     ),
-    _route("snapshot", "each", "read", GET=operator.save_snapshot, PUT=operator.restore_snapshot),
+    _route("snapshot", "all", "operate", "operate", GET=snapshot.save, PUT=snapshot.restore),
     _mesh_route("config/{path+}", mesh.config_entry),
     *(_mesh_route(path, mesh.empty_list) for path in _EMPTY_MESH_LISTS),
     *map(_mesh_route, _REFUSED_MESH_PATHS),

@@ -314,7 +314,7 @@ def filter_items(predicate: Callable[[Item], bool], items: Iterable[Item | None]
     return (item if item is not None and predicate(item) else None for item in items)
 
 
-Handler = Callable[[ConsulRequest], Awaitable[web.Response]]
+Handler = Callable[[ConsulRequest], Awaitable[web.StreamResponse]]
 
 
 def with_plain_errors(handler: Handler) -> Callable[[Call], Awaitable[web.StreamResponse]]:
@@ -329,6 +329,8 @@ def with_plain_errors(handler: Handler) -> Callable[[Call], Awaitable[web.Stream
                 if call.parameters.get(name) == "":
                     reject(f"Missing {subject} in the path")
             response = await handler(request)
+            if not isinstance(response, web.Response):  # already streamed
+                return response
             if request.has("pretty"):
                 _indent(response)
             await call.app.coalescer.publish(
