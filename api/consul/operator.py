@@ -1,4 +1,4 @@
-"""Handlers for Consul's operator tools: Raft, autopilot, metrics and force-leave, and the refusals of the others."""
+"""Handlers for Consul's operator tools: Raft, autopilot, metrics, reload and force-leave. The others are refused."""
 
 from __future__ import annotations
 
@@ -179,16 +179,15 @@ async def force_leave(request: ConsulRequest) -> web.Response:
     return request.respond_empty()
 
 
-# Refusals
-
-
 async def reload(request: ConsulRequest) -> web.Response:
-    """Refuse ``PUT /v1/agent/reload``. Its callers expect Consul's service definition files to be read again."""
-    reject(
-        "Reloading through the API is not supported: send SIGHUP to discovery (systemctl reload) to reload its "
-        "configuration, and use `consul services register FILE` for service definitions",
-        _UNSUPPORTED,
-    )
+    """Handle ``PUT /v1/agent/reload``: reload the configuration and the certificates, as SIGHUP does."""
+    if request.call.app.reload is None:
+        reject("This process has no supervisor that could reload its configuration", _UNSUPPORTED)
+    await request.call.app.reload()
+    return request.respond_empty()
+
+
+# Refusals
 
 
 async def join(request: ConsulRequest) -> web.Response:
@@ -217,17 +216,3 @@ async def remove_peer(request: ConsulRequest) -> web.Response:
 async def set_autopilot_configuration(request: ConsulRequest) -> web.Response:
     """Refuse ``PUT /v1/operator/autopilot/configuration``."""
     reject("Autopilot has no settings here: change the servers with `discovery members`", _UNSUPPORTED)
-
-
-async def save_snapshot(request: ConsulRequest) -> web.Response:
-    """Refuse ``GET /v1/snapshot``."""
-    reject("Consul's snapshot format is not supported: use `discovery snapshot save FILE`", _UNSUPPORTED)
-
-
-async def restore_snapshot(request: ConsulRequest) -> web.Response:
-    """Refuse ``PUT /v1/snapshot``."""
-    reject(
-        "Consul's snapshot format is not supported and nothing was restored: copy keys from Consul with `consul kv "
-        "export` and `consul kv import`, or restore a backup of this system with `discovery snapshot restore FILE`",
-        _UNSUPPORTED,
-    )

@@ -12,24 +12,27 @@ import hashlib
 import logging
 import secrets
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Final
 
 from aiohttp import hdrs, web
 
 import discovery
 from discovery import limits
-from discovery.api.http.body import send_continue, translate_read_errors
+from discovery.api.http.body import stream_body
 from discovery.api.http.problem import RequestTimeout
 from discovery.api.request.context import BYTES, REVISION, Call, new_lease_id
 from discovery.api.schema import codec
 from discovery.command import Command, Idempotency, Stage, Switch, Unstage, Written
 from discovery.errors import Conflict, CorruptData, InvalidInput, NotApplied, OutcomeUnknown, Overloaded, RegistryError
+from discovery.store import Snapshot
 from discovery.store.snapshot import backup
 
 log: Final = logging.getLogger(__name__)
 
 ABORT_TIMEOUT_S: Final = 2.0
+
+Encoder = Callable[[Snapshot, backup.Header], Iterator[bytes]]
 
 
 async def get(call: Call) -> web.StreamResponse:
@@ -40,18 +43,23 @@ async def get(call: Call) -> web.StreamResponse:
         REVISION: str(store.revision),
         hdrs.CONTENT_DISPOSITION: f'attachment; filename="discovery-{store.revision}.snapshot"',
     }
+    return await download(call, headers, backup.write)
+
+
+async def download(call: Call, headers: dict[str, str], encode: Encoder) -> web.StreamResponse:
+    """Stream a backup. ``encode`` yields the chunks of the file, and runs in a thread. Raises Overloaded."""
     if call.request.method == "HEAD":
         return call.app.respond(200, None, BYTES, {hdrs.CONTENT_TYPE: BYTES, **headers})
     if call.app.backups >= limits.HTTP_BACKUPS_MAX:
         raise Overloaded(f"this node is already sending {call.app.backups} backups; retry later or use another node")
     call.app.backups += 1
     try:
-        return await _send(call, headers)
+        return await _send(call, headers, encode)
     finally:
         call.app.backups -= 1
 
 
-async def _send(call: Call, headers: dict[str, str]) -> web.StreamResponse:
+async def _send(call: Call, headers: dict[str, str], encode: Encoder) -> web.StreamResponse:
     snapshot = call.store.snapshot()
     head = backup.header(
         snapshot,
@@ -60,7 +68,7 @@ async def _send(call: Call, headers: dict[str, str]) -> web.StreamResponse:
         zone=call.app.zone,
         time_ms=time.time_ns() // 1_000_000,
     )
-    chunks = backup.write(snapshot, head)
+    chunks = encode(snapshot, head)
     response = call.app.stream(BYTES, headers)
     await response.prepare(call.request)
     try:
@@ -82,12 +90,26 @@ def _next(chunks: Iterator[bytes]) -> bytes:
 
 async def put(call: Call) -> web.StreamResponse:
     """Restore a backup and start a new revision history. 409 unless the cluster is empty or ``force`` is set."""
+    force = call.option("force")
+    result, head = await restore(
+        call, stream_body(call.request), force=force is not None and codec.query_flag("force", force)
+    )
+    body = {
+        "revision": result.revision,
+        "history": call.store.history,
+        "from": {"revision": head.revision, "history": head.history, "zone": head.zone, "counts": head.counts},
+    }
+    return await call.write_response(result, 200, body)
+
+
+async def restore(call: Call, file: AsyncIterator[bytes], *, force: bool) -> tuple[Written, backup.Header]:
+    """Restore a backup, and return the result and the file's header. Raises RegistryError."""
     if call.app.restoring:
         raise Overloaded("another restore is in progress on this node")
     call.app.restoring = True
     try:
         async with asyncio.timeout(limits.HTTP_RESTORE_S_MAX):
-            return await _Restore(call).run()
+            return await _Restore(call, file, force).run()
     except TimeoutError:
         raise RequestTimeout(f"a restore must finish within {limits.HTTP_RESTORE_S_MAX:.0f} s") from None
     finally:
@@ -97,19 +119,19 @@ async def put(call: Call) -> web.StreamResponse:
 class _Restore:
     """One restore request."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: Call, file: AsyncIterator[bytes], force: bool) -> None:
         self._call = call
+        self._file = file
         self._key = call.idempotency_key()
         self._id = new_lease_id()
-        force = call.option("force")
-        self._force = force is not None and codec.query_flag("force", force)
+        self._force = force
         self._splitter = backup.Splitter()
         self._request_digest = hashlib.blake2b(b"PUT\0", digest_size=16)
         self._request_digest.update(call.request.raw_path.encode("utf-8", "surrogateescape") + b"\0")
         self._staging = True
         self._parts = 0
 
-    async def run(self) -> web.StreamResponse:
+    async def run(self) -> tuple[Written, backup.Header]:
         """Stage the backup, then switch to it.
 
         With an idempotency key, a non-empty cluster is no immediate error: an earlier attempt may have filled it.
@@ -120,17 +142,11 @@ class _Restore:
             raise Conflict(not_empty.detail)
         self._staging = not_empty is None
         head = await self._stage_body()
-        result = await self._switch(head)
-        body = {
-            "revision": result.revision,
-            "history": self._call.store.history,
-            "from": {"revision": head.revision, "history": head.history, "zone": head.zone, "counts": head.counts},
-        }
-        return await self._call.write_response(result, 200, body)
+        return await self._switch(head), head
 
     async def _stage_body(self) -> backup.Header:
         try:
-            async for data in _body(self._call):
+            async for data in self._file:
                 self._request_digest.update(data)
                 for part in self._splitter.push(data):
                     await self._stage(part)
@@ -181,16 +197,3 @@ class _Restore:
         with contextlib.suppress(RegistryError, TimeoutError):
             async with asyncio.timeout(ABORT_TIMEOUT_S):
                 await self._write(Unstage(self._id))
-
-
-async def _body(call: Call) -> AsyncIterator[bytes]:
-    """Yield the request body as it arrives. The body timeout applies to each chunk."""
-    content = call.request.content
-    with translate_read_errors("the next part of the request body"):
-        send_continue(call.request)
-        while True:
-            async with asyncio.timeout(limits.HTTP_BODY_S_MAX):
-                data = await content.readany()
-            if not data:
-                return
-            yield data

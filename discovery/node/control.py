@@ -9,15 +9,20 @@ import asyncio
 import contextlib
 import json
 import logging
+import os
+import signal
 import socket
 from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
 
+from discovery.errors import ConfigError, OutcomeUnknown
+
 logger: Final = logging.getLogger(__name__)
 
 SEND_TIMEOUT_S: Final = 1.0
+RELOAD_TIMEOUT_S: Final = 10.0
 
 WorkerList = list[tuple[int, int]]
 ChildList = list[tuple[str, int, float]]
@@ -31,11 +36,13 @@ class SupervisorMessage(msgspec.Struct, frozen=True):
         reload: reload the certificates, and apply these DNS and log settings if there are any. Older supervisors send a
             bool.
         children: the name, start count and restart delay in seconds of each child process.
+        reload_error: why the configuration could not be reloaded. Older supervisors only log it.
     """
 
     workers: WorkerList
     reload: dict[str, Any] | bool = False
     children: ChildList = []
+    reload_error: str = ""
 
 
 class Control:
@@ -48,6 +55,10 @@ class Control:
         self._on_workers: Callable[[WorkerList], None] = lambda workers: None
         self._on_reload: Callable[[dict[str, Any]], None] = lambda settings: None
         self.children: ChildList = []
+        self._supervisor = os.getppid()  # read now: the parent of an orphan is init
+        self._reloaded = asyncio.Event()
+        self._reload_error = ""
+        self._reloading = asyncio.Lock()
         sock.settimeout(SEND_TIMEOUT_S)
 
     def listen(
@@ -64,6 +75,23 @@ class Control:
     def close(self) -> None:
         """Stop reading messages. Must be called in the event loop."""
         asyncio.get_running_loop().remove_reader(self._sock.fileno())
+
+    async def request_reload(self) -> None:
+        """Send SIGHUP to the supervisor, and wait until it has read the configuration.
+
+        Raises:
+            ConfigError: the configuration is invalid, and the current one stays in force.
+            OutcomeUnknown: the supervisor did not respond in time.
+        """
+        try:
+            async with asyncio.timeout(RELOAD_TIMEOUT_S), self._reloading:
+                self._reloaded.clear()
+                os.kill(self._supervisor, signal.SIGHUP)
+                await self._reloaded.wait()
+        except TimeoutError:
+            raise OutcomeUnknown("timed out waiting for the reload, which an upgrade postpones; see the log") from None
+        if self._reload_error:
+            raise ConfigError(f"reload failed, keeping the current configuration: {self._reload_error}")
 
     def ready(self) -> None:
         """Report that the node is serving."""
@@ -104,3 +132,5 @@ class Control:
             self._on_workers(message.workers)
             if message.reload is not False:
                 self._on_reload(message.reload if isinstance(message.reload, dict) else {})
+                self._reload_error = message.reload_error
+                self._reloaded.set()

@@ -88,6 +88,7 @@ class Node:
         self._bootstrap = Bootstrap(self._registry, self._raft, Path(settings.config.data_dir), settings.config.restore)
         self._self_registration = _create_self_registration(settings, self._registry)
         self._frontend = Frontend(settings, self._registry)
+        self._frontend.request_reload = control.request_reload
         self._agent = NodeAgent(self._registry, self._frontend.agent, abort_process)
         self._checks = checks.create(
             self._registry, settings.config, lambda: self._frontend.agent.address, abort_process

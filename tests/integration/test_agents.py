@@ -57,3 +57,16 @@ def test_older_cluster_and_its_backup_keep_their_settings(tmp_path: Path) -> Non
         for node in (older.start(), restored.start()):
             assert list(agents(node.wait_ready())) == ["n1"]
             assert node.request("GET", "/api/v1/settings").json() == {"consul_ids": "cluster", "consul_zone": False}
+
+
+def test_consul_reload_reports_an_invalid_file(tmp_path: Path) -> None:
+    file = tmp_path / "discovery.toml"
+    file.write_text("[dns]\nttl = 5\n")
+    with closing(Node("n1", tmp_path, options=["--config", str(file)])) as node:
+        node.start().wait_ready()
+        file.write_text("[dns]\ntll = 2\n")
+        refused = node.request("PUT", "/v1/agent/reload")
+        assert (refused.status, b"tll" in refused.body) == (500, True)
+        file.write_text("[dns]\nttl = 2\n")
+        assert node.request("PUT", "/v1/agent/reload").status == 200
+        assert "SIGHUP: dns.ttl changed" in node.log()

@@ -62,13 +62,10 @@ async def test_metrics_come_as_json_or_prometheus_text(client: Any) -> None:
 @pytest.mark.parametrize(
     ("method", "path", "remedy"),
     [
-        ("PUT", "agent/reload", "SIGHUP"),
         ("PUT", "agent/join/10.0.0.1", "discovery edge"),
         ("PUT", "agent/leave", "force-leave"),
         ("DELETE", "operator/raft/peer?id=1", "discovery members remove"),
         ("PUT", "operator/autopilot/configuration", "discovery members"),
-        ("GET", "snapshot", "discovery snapshot save"),
-        ("PUT", "snapshot", "consul kv import"),
     ],
 )
 async def test_unsupported_operation_names_remedy(client: Any, method: str, path: str, remedy: str) -> None:

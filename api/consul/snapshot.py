@@ -1,0 +1,58 @@
+"""Handlers for ``/v1/snapshot``: native backups, in the container that ``consul snapshot`` expects."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from typing import Final
+
+from aiohttp import web
+
+from discovery.api.consul.protocol import snapshot_archive
+from discovery.api.consul.protocol.request import INDEX_HEADER, ConsulRequest
+from discovery.api.handlers import snapshot as native
+from discovery.api.http.body import stream_body
+from discovery.errors import CorruptData
+from discovery.store import Snapshot
+from discovery.store.snapshot import backup
+
+_FOREIGN: Final = (
+    "cannot restore a snapshot that Consul itself wrote; nothing was changed. Copy its keys with `consul kv export` "
+    "and `consul kv import`, and let the services register again"
+)
+
+
+async def save(request: ConsulRequest) -> web.StreamResponse:
+    """Handle ``GET /v1/snapshot``. As in Consul, this needs a leader unless the request has ``?stale``."""
+    call = request.call
+    if not request.flag("stale"):
+        await call.registry.barrier()
+    status = call.registry.status()
+
+    def encode(snapshot: Snapshot, head: backup.Header) -> Iterator[bytes]:
+        return snapshot_archive.pack(lambda: backup.write(snapshot, head), head.revision, status.term, head.time_ms)
+
+    headers = {
+        INDEX_HEADER: str(max(1, call.store.revision)),
+        "X-Consul-Knownleader": "false" if status.leader is None else "true",
+        "X-Consul-Lastcontact": str(call.registry.staleness_ms()),
+    }
+    return await native.download(call, headers, encode)
+
+
+async def restore(request: ConsulRequest) -> web.Response:
+    """Handle ``PUT /v1/snapshot``. As in Consul, it replaces whatever the cluster holds."""
+    result, _ = await native.restore(request.call, _state(stream_body(request.call.request)), force=True)
+    await request.call.registry.visible(result)
+    return request.respond_empty()
+
+
+async def _state(archive: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """Yield the backup in an archive. Raises CorruptData."""
+    unpacker, start = snapshot_archive.Unpacker(), b""
+    async for data in archive:
+        for chunk in unpacker.push(data):
+            start += chunk[: len(backup.MAGIC) - len(start)]
+            if not backup.MAGIC.startswith(start):
+                raise CorruptData(_FOREIGN)
+            yield chunk
+    unpacker.finish()
