@@ -332,7 +332,9 @@ async def health_by_id(request: ConsulRequest) -> web.Response:
     records = (reader.find(node, id) for node in reversed(AgentScope.of(request).nodes))
     entry = next((reader.entry(record) for record in records if record is not None), None)
     if entry is None:
-        reject(f"ServiceId {id} not found", 404)
+        if _wants_text(request):
+            reject(f"ServiceId {id} not found", 404)
+        return request.respond({"AggregatedStatus": "critical", "Service": None, "Checks": None}, status=404, index=1)
     body, watched = _health_json(reader, entry), service_topics(request, entry.name)
     status = body["AggregatedStatus"]
     if _wants_text(request):

@@ -372,7 +372,7 @@ def _family_tags(address: str) -> tuple[str, ...]:
 def node_json(node: NodeRecord, datacenter: str) -> dict[str, Any]:
     """Format a node as Consul does."""
     tags = ("lan", "wan", *(_family_tags(node.address) if node.role else ()))
-    tagged = node.tagged_addresses or dict.fromkeys(tags, node.address)
+    tagged = node.tagged_addresses or ({} if node.external else dict.fromkeys(tags, node.address))
     return {
         "ID": node.id or (node_id(node.name) if node.role else ""),
         "Node": node.name,

@@ -114,7 +114,7 @@ class CheckRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     service_id: str = ""
     service_name: str = ""
     kind: str = ""
-    ttl_ms: Annotated[int, msgspec.Meta(ge=0, le=limits.LEASE_TTL_MS_MAX)] = 0
+    ttl_ms: Annotated[int, msgspec.Meta(ge=0, le=limits.CONSUL_CHECK_TTL_MS_MAX)] = 0
     lease: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)] = 0
     deregister_after_ms: Annotated[int, msgspec.Meta(ge=0, le=2**53)] = 0
     definition: dict[str, Any] = {}
