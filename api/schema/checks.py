@@ -3,32 +3,105 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 
 from discovery import limits
-from discovery.api.schema.codec import reject, seconds
-from discovery.model import Check, Checks, Instance, Port
+from discovery.api.schema.codec import ascii_lower, reject, reject_all, seconds, text
+from discovery.api.schema.types import (
+    DURATION,
+    FLAG,
+    LABEL_SCHEMA,
+    TEXT,
+    Body,
+    Field,
+    Kind,
+    choice,
+    integer_range,
+    list_of,
+    map_of,
+    number_or_text,
+)
+from discovery.checks.allowlist import Allowlist, Privileges
+from discovery.checks.redaction import HIDDEN
+from discovery.core import feature_levels, validation
+from discovery.core.agents import Caller
+from discovery.errors import FieldError
+from discovery.model import CHECK_TYPES, ON_FAILURE, Check, Checks, Instance, Port, is_host_name
+
+_HTTP_TYPES: Final = ("http", "https")
+_HOST: Final = Kind(lambda field, value: validation.canonical_host(text(field, value)), {"type": "string"})
+_LABEL: Final = Kind(lambda field, value: ascii_lower(text(field, value)), LABEL_SCHEMA)
+_THRESHOLD: Final = integer_range(1, limits.CHECK_THRESHOLD_MAX)
+_ALIAS: Final = Body(
+    {
+        "namespace": Field(_LABEL, required=True),
+        "service": Field(_LABEL, required=True),
+        "id": Field(TEXT, "The instance to follow (default: any instance of the service)"),
+    }
+)
+CHECK: Final = Body(
+    {
+        "type": Field(choice(*CHECK_TYPES), required=True),
+        "address": Field(_HOST, "One of the instance's addresses (default: the first)"),
+        "target": Field(_HOST, "An IP address or host name to probe instead of an address of the instance"),
+        "port": Field(
+            number_or_text(integer_range(1, validation.PORT_MAX), _LABEL),
+            "A port number or the name of one of the instance's ports (default: its first TCP port)",
+        ),
+        "path": Field(TEXT, "For http and https: the request path (default /). Only 2xx passes; redirects fail"),
+        "method": Field(TEXT, "For http and https: the request method (default GET)"),
+        "headers": Field(
+            map_of(TEXT, limits.CHECK_HEADERS_MAX), "For http and https: request headers. Responses hide their values"
+        ),
+        "body": Field(TEXT, "For http and https: the request body. Responses hide it"),
+        "warning_statuses": Field(
+            list_of(integer_range(100, 599), limits.CHECK_WARNING_STATUSES_MAX),
+            "For http and https: statuses, such as 429, that keep the instance ready with a warning",
+        ),
+        "service": Field(TEXT, "For grpc: the grpc.health.v1 service name (default: the entire server)"),
+        "tls": Field(FLAG, "For grpc: whether to use TLS (default false)"),
+        "tls_server_name": Field(_HOST, "With TLS: the name to send and to verify (default: the probed host)"),
+        "tls_skip_verify": Field(FLAG, "With TLS: accept any certificate (default false)"),
+        "alias": Field(_ALIAS.kind, "For alias: the service or instance whose health the check follows"),
+        "interval": Field(DURATION, "Time between probes, 1 s to 1 h (default 10 s)"),
+        "timeout": Field(DURATION, "Probe timeout, at most the interval and 60 s (default 2 s)"),
+        "success_threshold": Field(_THRESHOLD, "Consecutive passes after which the check passes (default 1)"),
+        "failure_threshold": Field(_THRESHOLD, "Consecutive failures after which the check fails (default 3)"),
+        "on_failure": Field(choice(*ON_FAILURE), "The action when the check fails (default not_ready)"),
+    }
+)
 
 
-class CheckView(msgspec.Struct, gc=False):
-    """A health check. Durations are in seconds. Only ``http`` has ``path``, and only ``grpc`` has ``service``."""
+class CheckView(msgspec.Struct, gc=False, kw_only=True):
+    """A health check. Durations are in seconds. Options that are unset or belong to another type are omitted."""
 
     type: str
-    address: str
-    port: int
+    address: str | UnsetType = UNSET
+    port: int | UnsetType = UNSET
     interval: float | int | None
     timeout: float | int | None
     success_threshold: int
     failure_threshold: int
     on_failure: str
-    path: str | msgspec.UnsetType = msgspec.UNSET
-    service: str | msgspec.UnsetType = msgspec.UNSET
+    path: str | UnsetType = UNSET
+    service: str | UnsetType = UNSET
+    target: str | UnsetType = UNSET
+    method: str | UnsetType = UNSET
+    headers: dict[str, str] | UnsetType = UNSET
+    body: str | UnsetType = UNSET
+    warning_statuses: tuple[int, ...] | UnsetType = UNSET
+    tls: bool | UnsetType = UNSET
+    tls_server_name: str | UnsetType = UNSET
+    tls_skip_verify: bool | UnsetType = UNSET
+    alias: dict[str, str] | UnsetType = UNSET
 
 
 def check_views(spec: Instance) -> tuple[CheckView, ...]:
-    """Return the checks of an instance for a response."""
+    """Return the checks of an instance for a response. Header values and bodies are hidden."""
     return (
         tuple([_check_view(check, spec.addresses[check.place]) for check in spec.checks.items]) if spec.checks else ()
     )
@@ -36,23 +109,70 @@ def check_views(spec: Instance) -> tuple[CheckView, ...]:
 
 def _check_view(check: Check, address: str) -> CheckView:
     return CheckView(
-        check.type,
-        address,
-        check.port,
-        seconds(check.interval_ms),
-        seconds(check.timeout_ms),
-        check.successes,
-        check.failures,
-        check.on_failure,
-        check.path if check.type == "http" else msgspec.UNSET,
-        check.service if check.type == "grpc" else msgspec.UNSET,
+        type=check.type,
+        address=UNSET if check.alias or check.target else address,
+        port=check.port or UNSET,
+        interval=seconds(check.interval_ms),
+        timeout=seconds(check.timeout_ms),
+        success_threshold=check.successes,
+        failure_threshold=check.failures,
+        on_failure=check.on_failure,
+        path=check.path if check.type in _HTTP_TYPES else UNSET,
+        service=check.service if check.type == "grpc" else UNSET,
+        target=check.target or UNSET,
+        method=check.method or UNSET,
+        headers={name: HIDDEN for name, _ in check.headers} or UNSET,
+        body=HIDDEN if check.body else UNSET,
+        warning_statuses=check.warning_statuses or UNSET,
+        tls=check.tls or UNSET,
+        tls_server_name=check.tls_server_name or UNSET,
+        tls_skip_verify=check.tls_skip_verify or UNSET,
+        alias={name: part for name, part in zip(_ALIAS.fields, check.alias or (), strict=False) if part} or UNSET,
     )
+
+
+def admit(spec: Instance, caller: Caller, allowlist: Allowlist, *, own_agent: str, level: int) -> Instance:
+    """Validate the check targets of a valid instance, and record the privileges of a local client if they are needed.
+
+    Checks that need none stay valid in every release, and keep their agent when the client registers elsewhere.
+
+    Args:
+        allowlist, own_agent: the allowlist and the name of this node.
+        level: the feature level in force.
+
+    Raises:
+        InvalidInput: if the client may not check one of the targets.
+    """
+    if spec.checks is None:
+        return spec
+    targets = {
+        f"checks[{position}].{'target' if check.target else 'address'}": check.target or spec.addresses[check.place]
+        for position, check in enumerate(spec.checks.items)
+        if check.type != "alias"
+    }
+    reject_all(
+        FieldError(field, rule, host)
+        for field, host in targets.items()
+        if (rule := allowlist.registration_violation(host, caller, own_agent))
+    )
+    usual = Privileges(loopback=allowlist.loopback_only)
+    special = [
+        (field, host)
+        for field, host in targets.items()
+        if caller.agent != own_agent or is_host_name(host) or allowlist.violation(host, usual)
+    ]
+    if not special:
+        return spec
+    if level < feature_levels.AGENTS:
+        rule = f"must not be checked below feature level {feature_levels.AGENTS}: upgrade all nodes, or use an IP"
+        reject(special[0][0], f"{rule} address in checks.allow other than loopback", special[0][1])
+    return replace(spec, checks=replace(spec.checks, loopback=caller.locality == "host", local=caller.is_local))
 
 
 def parse_checks(
     items: Sequence[Mapping[str, Any]], addresses: tuple[str, ...], ports: tuple[Port, ...], node: str
 ) -> Checks | None:
-    """Return the checks of a registration with these addresses and ports. ``node`` is the node that received it.
+    """Return the checks of a registration with these addresses and ports. ``node`` is the agent that received it.
 
     Raises:
         InvalidInput: a check has an address that is not the instance's, or no port.
@@ -66,17 +186,32 @@ def parse_checks(
 
 def _check(field: str, fields: Mapping[str, Any], addresses: tuple[str, ...], ports: tuple[Port, ...]) -> Check:
     interval_ms = fields.get("interval", limits.CHECK_INTERVAL_MS_DEFAULT)
+    is_alias, alias = fields["type"] == "alias", fields.get("alias")
+    if "address" in fields and (is_alias or "target" in fields):
+        reject(f"{field}.address", "must not be combined with target or with type alias")
+    headers, body = fields.get("headers", {}), fields.get("body", "")
+    if HIDDEN in (body, *headers.values()):
+        reject(field, f"must have the real header values and body: responses show {HIDDEN} in their place")
     return Check(
         type=fields["type"],
-        port=_port(field, fields.get("port"), ports),
+        port=0 if is_alias and "port" not in fields else _port(field, fields.get("port"), ports),
         place=_address_index(field, fields.get("address"), addresses),
-        path=fields.get("path", "/" if fields["type"] == "http" else ""),
+        path=fields.get("path", "/" if fields["type"] in _HTTP_TYPES else ""),
         service=fields.get("service", ""),
         interval_ms=interval_ms,
         timeout_ms=fields.get("timeout", min(interval_ms, limits.CHECK_TIMEOUT_MS_DEFAULT)),
         successes=fields.get("success_threshold", 1),
         failures=fields.get("failure_threshold", limits.CHECK_FAILURES_DEFAULT),
         on_failure=fields.get("on_failure", "not_ready"),
+        method=fields.get("method", ""),
+        headers=tuple(sorted(headers.items())),
+        body=body,
+        tls=fields.get("tls", False),
+        tls_server_name=fields.get("tls_server_name", ""),
+        tls_skip_verify=fields.get("tls_skip_verify", False),
+        target=fields.get("target", ""),
+        alias=None if alias is None else (alias["namespace"], alias["service"], alias.get("id", "")),
+        warning_statuses=tuple(sorted(set(fields.get("warning_statuses", ())))),
     )
 
 

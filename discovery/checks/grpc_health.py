@@ -1,11 +1,11 @@
-"""A minimal client for ``grpc.health.v1`` over cleartext HTTP/2 (github.com/grpc/grpc, doc/health-checking.md).
+"""A minimal client for ``grpc.health.v1`` over HTTP/2 (github.com/grpc/grpc, doc/health-checking.md).
 
 The h2 library implements HTTP/2. This module adds the gRPC framing and the two small messages; grpcio would add 10 MB
 and its own threads.
 
-Upgrade constraint: a running node of the previous release imports this module on its first gRPC check, which can be
+Upgrade constraint: a running node of release 0.2 imports this module on its first gRPC check, which can be
 after the new files are installed. Its other ``discovery`` modules are then still the old ones. Keep the path of this
-module and the signature of :func:`ask`, and use only ``discovery`` names that the previous release also has.
+module and the signature of :func:`ask`, and use only ``discovery`` names that release 0.2 also has.
 """
 
 from __future__ import annotations
@@ -49,9 +49,19 @@ class _Response(msgspec.Struct):
 
 
 async def ask(address: str, port: int, service: str) -> str:
-    """Check the health of a service, or of the server if ``service`` is empty.
+    """Connect without TLS and call :func:`check`.
 
-    Nodes of the previous release call this function, so its name and signature must not change (see above).
+    Nodes of release 0.2 call this function, so its name and signature must not change (see above).
+    """
+    reader, writer = await asyncio.open_connection(address, port)
+    try:
+        return await check(reader, writer, f"[{address}]:{port}" if ":" in address else f"{address}:{port}", service)
+    finally:
+        writer.close()
+
+
+async def check(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, authority: str, service: str) -> str:
+    """Check the health of a service on a new connection, or of the server if ``service`` is empty.
 
     Returns:
         The reason for the failure, or an empty string if the service is serving.
@@ -60,15 +70,12 @@ async def ask(address: str, port: int, service: str) -> str:
         OSError: if the connection fails.
         ValueError: if the response is not valid HTTP/2 or gRPC.
     """
-    authority = f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
-    reader, writer = await asyncio.open_connection(address, port)
     connection = H2Connection(H2Configuration(client_side=True, header_encoding=None))
     try:
         return _evaluate(await _exchange(connection, reader, writer, authority, service))
     except ProtocolError as error:
         raise ValueError("invalid HTTP/2 response") from error
     finally:
-        writer.close()
         vars(connection).clear()  # H2Connection refers to itself, so only the garbage collector would free it
 
 
@@ -81,7 +88,7 @@ async def _exchange(
         stream,
         [
             (":method", "POST"),
-            (":scheme", "http"),
+            (":scheme", "http" if writer.get_extra_info("sslcontext") is None else "https"),
             (":path", "/grpc.health.v1.Health/Check"),
             (":authority", authority),
             ("content-type", "application/grpc"),

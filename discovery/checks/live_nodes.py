@@ -1,5 +1,6 @@
-"""The leader's list of live nodes, broadcast twice a second so that all nodes assign checks the same way.
+"""The live nodes and edges, on which all nodes must agree to assign checks in the same way.
 
+An edge is alive while its liveness key exists. The leader broadcasts the list of live nodes twice a second.
 When the list is not refreshed in time, a node treats every node as dead, including itself. By then the others have
 taken over its checks, and without a leader it could not write results anyway.
 """
@@ -13,8 +14,10 @@ from typing import Final, Protocol
 
 import msgspec
 
+from discovery.core import agents, consul_names
 from discovery.lease.leadership import Consensus, Leadership
 from discovery.raft.protocol.types import RaftStatus
+from discovery.store import Store
 
 # The RPC kind is sent between nodes of different versions and must not change.
 KIND: Final = "living"
@@ -25,6 +28,7 @@ LIST_TTL_S: Final = 3.0
 """How long a received list stays valid."""
 
 _decoder: Final = msgspec.msgpack.Decoder(list[str])
+_AGENT_KEYS: Final = (consul_names.NODES, f"{consul_names.ALIVE}/")
 
 
 class Registry(Protocol):
@@ -107,3 +111,49 @@ def _ignore_error(done: asyncio.Future[bytes]) -> None:
     """Discard the error of a failed RPC. The next broadcast retries it."""
     if not done.cancelled():
         done.exception()
+
+
+class _Agent(msgspec.Struct):
+    """The field of an agent's record that the assignment uses."""
+
+    role: str = ""
+
+
+def is_edge(store: Store, name: str) -> bool:
+    """Return whether an edge has registered as an agent under this name."""
+    record = store.key(consul_names.NODES + name)
+    try:
+        return record is not None and msgspec.json.decode(record.value, type=_Agent).role == "edge"
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return False
+
+
+def is_alive(store: Store, name: str) -> bool:
+    """Return whether an agent holds its liveness lease. The lease outlasts a restart of the agent."""
+    return store.key(agents.liveness_key(name)) is not None
+
+
+class LiveEdges:
+    """The names of the live edges, kept up to date from the changes of the store."""
+
+    def __init__(self) -> None:
+        self.names: frozenset[str] = frozenset()
+
+    def load(self, store: Store) -> None:
+        """Read all agents."""
+        names = (_agent_of(key) for key, _ in store.keys(_AGENT_KEYS[1]))
+        self.names = frozenset(name for name in names if is_alive(store, name) and is_edge(store, name))
+
+    def update(self, store: Store, key: str) -> bool:
+        """Take note of a changed key. Return whether the names have changed."""
+        if not key.startswith(_AGENT_KEYS):
+            return False
+        name = _agent_of(key)
+        changed = (is_alive(store, name) and is_edge(store, name)) != (name in self.names)
+        if changed:
+            self.names ^= {name}
+        return changed
+
+
+def _agent_of(key: str) -> str:
+    return key.removeprefix(_AGENT_KEYS[0]).removeprefix(_AGENT_KEYS[1]).partition("/")[0]

@@ -1,140 +1,180 @@
-"""TCP, HTTP and gRPC probes. Each makes one connection to an IP address that the allowlist has approved.
+"""TCP, HTTP and gRPC probes, with or without TLS.
 
-Whatever the target does, a probe ends within its timeout, reads a bounded number of bytes, stores none of them and
-follows no redirect. It reports a failure as a message that contains no text from the target, and does not raise.
-
-Only the status line of an HTTP response matters, so little else is parsed. A full HTTP client costs three times as much
-CPU, and a node may run thousands of checks every few seconds (docs/decisions/024-checks.md).
+Every connection goes to an IP address that the allowlist has just approved; a name is never resolved a second time.
+Whatever the target does, a probe ends within its timeout, reads a bounded number of bytes and stores none of them. Its
+result contains no text from the target.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-import re
-from typing import Final, cast
+import ssl
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final, TypeVar
 
-from discovery import __version__, limits
-from discovery.config.validation import join_address
+from discovery import __version__
+from discovery.checks import grpc_health, urls
+from discovery.checks.allowlist import NO_PRIVILEGES, Allowlist, Privileges
+from discovery.checks.http_probe import HttpProbe, encode_request
+from discovery.checks.resolver import Resolver
+from discovery.checks.results import ProbeResult
+from discovery.core import validation
 from discovery.model import Check
 
 REFUSED: Final = "connection refused"
 INVALID_RESPONSE: Final = "invalid response"
-PATH_CHARS_MAX: Final = 200
-"""Limit for the path in a failure message. One Raft command must hold a thousand such messages."""
-_STATUS_LINE: Final = re.compile(rb"HTTP/1\.[01] ([1-5][0-9]{2})[ \r\n]")  # RFC 9112 section 4
-_INTERIM: Final = re.compile(rb"(?:HTTP/1\.[01] 1(?!01)[0-9]{2}(?=[ \r]).*?\r\n\r\n)+", re.DOTALL)
-_LENGTH: Final = re.compile(rb"\r\nContent-Length:[ \t]*([0-9]{1,15})[ \t]*\r\n", re.IGNORECASE)
-_BODILESS: Final = re.compile(rb"HTTP/1\.[01] (?:204|304)")  # RFC 9112 section 6.3
-_BLANK_LINE: Final = b"\r\n\r\n"
+REDIRECTS_MAX: Final = 10  # as in Consul
+_REDIRECTS: Final = (301, 302, 303, 307, 308)
+
+Connection = TypeVar("Connection")
+
+
+class _ProbeError(Exception):
+    """A probe ended without a connection."""
+
+    def __init__(self, error: str, *, forbidden: bool = False) -> None:
+        super().__init__(error)
+        self.result = ProbeResult("critical", error, forbidden=forbidden)
 
 
 class Prober:
-    """The prober of one node. It sends the node's ID to HTTP servers in ``User-Agent``."""
+    """The prober of one agent. It sends the agent's name to HTTP servers in ``User-Agent``."""
 
-    def __init__(self, node: str) -> None:
-        self._headers: Final = (
-            f"User-Agent: discovery/{__version__} (health check by {node})\r\nAccept: */*\r\nConnection: close\r\n\r\n"
-        )
+    def __init__(self, agent: str, allowlist: Allowlist, resolver: Resolver | None = None) -> None:
+        self._user_agent: Final = f"discovery/{__version__} (health check by {agent})"
+        self._allowlist: Final = allowlist
+        self._resolver: Final = resolver or Resolver()
+        self._contexts: Final[dict[tuple[bool, bool], asyncio.Future[ssl.SSLContext]]] = {}
 
-    async def attempt(self, check: Check, address: str) -> str:
-        """Run one probe. Return the failure message, or an empty string if it passed."""
+    async def attempt(
+        self, check: Check, host: str, privileges: Privileges = NO_PRIVILEGES, *, redirects: bool = False
+    ) -> ProbeResult:
+        """Run one probe of ``host``, an IP address or a host name. With ``redirects``, it follows HTTP redirects."""
         try:
             async with asyncio.timeout(check.timeout_ms / 1000):
-                failure = await self._probe(check, address)
+                if check.type in ("http", "https"):
+                    return await self._http(check, host, privileges, redirects)
+                error = await self._stream(check, host, privileges)
+        except _ProbeError as failure:
+            return failure.result
         except TimeoutError:
-            failure = f"timed out after {check.timeout_ms / 1000:g} s"
-        except OSError as error:
-            failure = os.strerror(error.errno).lower() if error.errno else "connection failed"
+            error = f"timed out after {check.timeout_ms / 1000:g} s"
+        except ssl.SSLCertVerificationError as problem:
+            error = f"cannot verify the TLS certificate: {problem.verify_message}"
+        except ssl.SSLError as problem:
+            error = f"TLS failed: {(problem.reason or 'unknown error').lower().replace('_', ' ')}"
+        except OSError as problem:
+            error = os.strerror(problem.errno).lower() if problem.errno else "connection failed"
         except ValueError:
-            failure = INVALID_RESPONSE
-        return f"{check.type} {join_address(address, check.port)}{_truncate(check.path)}: {failure}" if failure else ""
+            error = INVALID_RESPONSE
+        return ProbeResult("critical" if error else "passing", error)
 
-    async def _probe(self, check: Check, address: str) -> str:
+    async def _stream(self, check: Check, host: str, privileges: Privileges) -> str:
+        """Run a TCP or gRPC probe, and return its error or an empty string."""
         if check.type == "grpc":
-            from discovery.checks import grpc_health  # imported late, so that only nodes with gRPC checks load h2
+            reader, writer = await self._connect(asyncio.open_connection, check, host, privileges)
+            try:
+                return await grpc_health.check(reader, writer, urls.authority(check, host), check.service)
+            finally:
+                _close(writer.transport)
+        connect = partial(asyncio.get_running_loop().create_connection, asyncio.Protocol)
+        transport, _ = await self._connect(connect, check, host, privileges)
+        # The kernel can connect a local port to itself when nothing listens on it.
+        local = transport.get_extra_info("sockname")
+        self_connected = local is not None and local == transport.get_extra_info("peername")
+        _close(transport)
+        return REFUSED if self_connected else ""
 
-            return await grpc_health.ask(address, check.port, check.service)
-        protocol = _HttpProbe(self._request(check, address)) if check.type == "http" else _TcpProbe()
-        transport, _ = await asyncio.get_running_loop().create_connection(lambda: protocol, address, check.port)
+    async def _http(self, check: Check, host: str, privileges: Privileges, redirects: bool) -> ProbeResult:
+        loop = asyncio.get_running_loop()
+        for _ in range(REDIRECTS_MAX):
+            protocol = partial(HttpProbe, encode_request(check, host, self._user_agent))
+            transport, probe = await self._connect(partial(loop.create_connection, protocol), check, host, privileges)
+            try:
+                status, location = await probe.response()
+            finally:
+                _close(transport)
+            if not (redirects and location and status in _REDIRECTS):
+                if status in check.warning_statuses:
+                    return ProbeResult("warning", http_status=status)
+                return ProbeResult("passing" if 200 <= status < 300 else "critical", http_status=status)
+            check = _next_hop(check, host, status, location)
+            host = check.target
+        raise _ProbeError(f"stopped after {REDIRECTS_MAX} redirects")
+
+    async def _connect(
+        self, connect: Callable[..., Awaitable[Connection]], check: Check, host: str, privileges: Privileges
+    ) -> Connection:
+        """Connect to the first allowed address of ``host`` that accepts. The addresses share the check's timeout."""
+        addresses = await self._allowed_addresses(host, privileges)
+        options: dict[str, Any] = {}
+        if check.type == "https" or check.tls:
+            options = {"ssl": await self._context(check), "server_hostname": check.tls_server_name or host}
+        errors: list[OSError] = []
+        for position, address in enumerate(addresses, 1):
+            try:
+                if position == len(addresses):
+                    return await connect(address, check.port, **options)
+                async with asyncio.timeout(check.timeout_ms / 1000 / len(addresses)):
+                    return await connect(address, check.port, **options)
+            except ssl.SSLError:
+                raise
+            except OSError as error:
+                errors.append(error)
         try:
-            return await protocol.failure
+            raise errors[0]
         finally:
-            transport.close()
+            errors.clear()  # the traceback refers to this list
 
-    def _request(self, check: Check, address: str) -> bytes:
-        return f"GET {check.path} HTTP/1.1\r\nHost: {join_address(address, check.port)}\r\n{self._headers}".encode()
+    async def _allowed_addresses(self, host: str, privileges: Privileges) -> list[str]:
+        addresses = await self._resolver.resolve(host)
+        if not addresses:
+            raise _ProbeError("cannot resolve the host name")
+        is_own = host == privileges.own_address  # the agent may advertise a name
+        rules = [
+            self._allowlist.violation(address, Privileges(privileges.loopback, address) if is_own else privileges)
+            for address in addresses
+        ]
+        if None not in rules:
+            hint = "" if "checks.allow" in str(rules[0]) else " (see checks.allow)"
+            raise _ProbeError(f"{addresses[0]} {rules[0]}{hint}", forbidden=True)
+        return [address for address, rule in zip(addresses, rules, strict=True) if rule is None]
 
-
-def _truncate(path: str) -> str:
-    return path if len(path) <= PATH_CHARS_MAX else path[:PATH_CHARS_MAX] + "…"
-
-
-class _TcpProbe(asyncio.Protocol):
-    """A probe that passes if the connection is accepted."""
-
-    def __init__(self) -> None:
-        self.failure: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Pass, unless the kernel connected the local port to itself, which can happen when nothing listens on it."""
-        self_connected = transport.get_extra_info("sockname") == transport.get_extra_info("peername")
-        self.finish(REFUSED if self_connected else "")
-
-    def finish(self, failure: str) -> None:
-        """Set the result. Only the first call has an effect."""
-        if not self.failure.done():
-            self.failure.set_result(failure)
+    async def _context(self, check: Check) -> ssl.SSLContext:
+        """Return the TLS context of a check. The first use loads the system's CA certificates in a thread."""
+        key = (not check.tls_skip_verify, check.type == "grpc")
+        if key not in self._contexts:
+            self._contexts[key] = asyncio.get_running_loop().run_in_executor(None, _create_context, *key)
+        return await asyncio.shield(self._contexts[key])
 
 
-class _HttpProbe(_TcpProbe):
-    """A probe that passes on a 2xx status.
-
-    It reads the whole response first, because some servers log an error otherwise. Other servers keep the connection
-    open despite ``Connection: close``, so ``Content-Length`` also marks the end of the response.
-    """
-
-    def __init__(self, request: bytes) -> None:
-        super().__init__()
-        self._request = request
-        self._head = b""
-        self._received = 0
-        self._end = 0
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        cast(asyncio.Transport, transport).write(self._request)  # uvloop's transport is not a subclass
-
-    def data_received(self, data: bytes) -> None:
-        self._received += len(data)
-        if not self._end:
-            head = self._head + data
-            interim = _INTERIM.match(head)  # skip 1xx responses such as Early Hints (RFC 9110 section 15.2)
-            self._head = head[interim.end() :] if interim else head
-            end = _response_length(self._head)
-            self._end = end and self._received - len(self._head) + end
-        if self._received >= (self._end or limits.CHECK_ANSWER_BYTES_MAX):
-            self.finish(self._evaluate())
-
-    def connection_lost(self, error: Exception | None) -> None:
-        self.finish(self._evaluate())
-
-    def _evaluate(self) -> str:
-        match = _STATUS_LINE.match(self._head)
-        if match is None:
-            return INVALID_RESPONSE
-        status = int(match[1])
-        if 200 <= status < 300:
-            return ""
-        return f"status {status}{' (redirects are not followed)' if 300 <= status < 400 else ''}"
+def _create_context(verify: bool, http2: bool) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if verify:
+        context.load_default_certs()
+    else:
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    if http2:
+        context.set_alpn_protocols(["h2"])
+    return context
 
 
-def _response_length(head: bytes) -> int:
-    """Return how many bytes of the response to read, or 0 if its headers are incomplete."""
-    blank = head.find(_BLANK_LINE)
-    if blank < 0:
-        return 0
-    body_start, limit = blank + len(_BLANK_LINE), limits.CHECK_ANSWER_BYTES_MAX
-    if _BODILESS.match(head):
-        return body_start
-    length = _LENGTH.search(head, 0, body_start)
-    return min(body_start + int(length[1]), limit) if length else limit
+def _next_hop(check: Check, host: str, status: int, location: str) -> Check:
+    try:
+        hop = urls.redirected(check, host, status, location)
+    except ValueError:
+        raise _ProbeError("redirected to an invalid URL") from None
+    if validation.check("", Check("http", hop.port, path=hop.path)):
+        raise _ProbeError("redirected to an invalid URL")
+    return hop
+
+
+def _close(transport: asyncio.WriteTransport) -> None:
+    """Close a connection without waiting for the peer, which could otherwise keep the socket open."""
+    if transport.is_closing():
+        return
+    if transport.get_extra_info("sslcontext") is not None:
+        transport.close()  # sends close_notify
+    transport.abort()

@@ -1,6 +1,7 @@
-"""Run the health checks of one node: start the probes that are due, renew leases, and write status changes.
+"""Run the health checks of one agent: start the probes that are due, renew leases, and submit status changes.
 
-Probe results stay in memory. Only status changes (``Verdict`` in the model) go to the Raft log, in batches.
+Probe results stay in memory. Only changes are submitted, in batches: a node writes them to the Raft log, and an edge
+sends them to a node.
 """
 
 from __future__ import annotations
@@ -9,19 +10,21 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Final, Protocol
+
+import msgspec
 
 from discovery import limits
 from discovery.checks import live_nodes
 from discovery.checks.allowlist import Allowlist
-from discovery.checks.live_nodes import LiveNodes
-from discovery.checks.probes import Prober
+from discovery.checks.evaluator import Evaluator
+from discovery.checks.live_nodes import LiveEdges, LiveNodes
+from discovery.checks.results import ConsulCheck, Outcome, Report
 from discovery.checks.scheduler import Probe, Scheduler
-from discovery.command import Command, ReportChecks, TxnDone, Written
+from discovery.checks.subjects import consul_key
 from discovery.errors import RegistryError
 from discovery.feed.frames import Sample
-from discovery.lease.heartbeats import HeartbeatResult
 from discovery.lease.leadership import BackgroundTasks
 from discovery.model import CHECK_TYPES, Group, InstanceRecord
 from discovery.registry.waiters import ChangeNotifier
@@ -36,74 +39,119 @@ RENEW_INTERVAL_S: Final = 0.2
 BATCH_DELAY_S: Final = 0.2
 """Status changes within this time are written in one command."""
 RETRY_S: Final = 0.5
-INSTANCES_PER_TURN: Final = 2_000
+SUBJECTS_PER_TURN: Final = 2_000
 """Instances loaded or reassigned per event loop iteration, which takes a few milliseconds."""
 PROBES_PER_ROUND: Final = 16
 """Probes started per event loop iteration, which takes about 2 ms."""
 ROUND_INTERVAL_S: Final = 0.02
 """The shortest time between two scheduling rounds. Starting several probes together is cheaper than one by one."""
+TLS_PAUSE_S: Final = 0.01
+"""Added to a round for each probe with TLS, whose handshake costs as much as dozens of plain probes."""
+CONSUL_CHECKS_PER_TURN: Final = 100
+"""Consul checks loaded per event loop iteration. Each is decoded and validated."""
+FINAL_RENEWAL_S: Final = 1.0
+"""The longest time that the last renewal may delay a shutdown."""
 
 
-class Registry(live_nodes.Registry, Protocol):
-    """The part of :class:`discovery.registry.Registry` that the runner uses."""
+class State(Protocol):
+    """The part of a node's registry or an edge's replica that the runner uses."""
 
+    node_id: str
     store: Store
     waiting: ChangeNotifier
 
-    async def write(self, command: Command, *, actor: str = "") -> Written | TxnDone:
-        """Apply a command through Raft."""
 
-    async def heartbeat(self, items: Sequence[tuple[str, str, str, int]]) -> HeartbeatResult:
-        """Renew the leases of instances."""
+class ConsulSource(Protocol):
+    """The stored Consul checks."""
+
+    prefix: str
+    """The prefix of their keys."""
+
+    def affected_by(self, key: str) -> str | None:
+        """Return the key of the check whose state includes ``key``, if any."""
+
+    def load(self, store: Store, key: str) -> ConsulCheck | None:
+        """Return the check at a key, if there is one that an agent runs."""
+
+    def alias(self, store: Store, key: str) -> Outcome:
+        """Evaluate the alias check at a key."""
+
+
+class Backend(msgspec.Struct, frozen=True):
+    """The parts that connect a runner to a node or an edge.
+
+    Args:
+        address: returns the agent's advertised address.
+        submit: applies a report. Raises RegistryError.
+        results_max: the largest number of results in a report.
+        cluster: the node's registry, or ``None`` on an edge, which runs only its own checks.
+    """
+
+    address: Callable[[], str]
+    consul: ConsulSource
+    submit: Callable[[Report], Awaitable[object]]
+    results_max: int = limits.VERDICTS_PER_COMMAND_MAX
+    renewals_max: int = limits.HEARTBEATS_PER_REQUEST_MAX
+    cluster: live_nodes.Registry | None = None
 
 
 class Runner:
-    """The health check tasks of one node. Create it before Raft starts.
+    """The health check tasks of one agent. On a node, create it before Raft starts.
 
     Args:
-        allowlist: consulted before every probe, because another node may have validated the registration.
+        allowlist: consulted before every connection, because another agent may have validated the registration.
         fatal: called with the name and exception of a background task that failed. It ends the process.
         clock: returns monotonic seconds.
     """
 
     def __init__(
         self,
-        registry: Registry,
+        state: State,
+        backend: Backend,
         allowlist: Allowlist,
         fatal: Callable[[str, BaseException], object],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._registry = registry
+        self._state = state
+        self._backend = backend
         self.allowlist = allowlist
         self._clock = clock
         self._tasks = BackgroundTasks(fatal)
-        self._scheduler = Scheduler(registry.node_id)
+        self._scheduler = Scheduler(state.node_id)
         self._wake = asyncio.Event()
-        self._verdicts_ready = asyncio.Event()
-        self._prober = Prober(registry.node_id)
-        self._live_nodes = LiveNodes(registry, lambda: bool(self._scheduler.instances), self._wake.set, clock)
+        self._results_ready = asyncio.Event()
+        self._evaluator = Evaluator(state.node_id, backend.address, allowlist, backend.consul.alias)
+        self._live_nodes: LiveNodes | None = None
+        if backend.cluster is not None:
+            self._live_nodes = LiveNodes(backend.cluster, lambda: bool(self._scheduler.subjects), self._wake.set, clock)
+        self._live_edges = LiveEdges()
         self._probes: dict[asyncio.Task[None], None] = {}
         self._results = {(kind, result): 0 for kind in CHECK_TYPES for result in (PASSED, FAILED)}
         self._needs_reload = True
-        registry.waiting.listeners.append(self)
+        state.waiting.listeners.append(self)
 
     async def start(self) -> None:
         """Start the background tasks."""
-        self._tasks.spawn("live node broadcast", self._live_nodes.run())
+        if self._live_nodes is not None:
+            self._tasks.spawn("live node broadcast", self._live_nodes.run())
         self._tasks.spawn("checks", self._run())
         self._tasks.spawn("check lease renewal", self._renew())
-        self._tasks.spawn("check result writer", self._write_verdicts())
+        self._tasks.spawn("check result writer", self._submit_results())
 
     async def stop(self) -> None:
-        """Cancel all tasks and probes. Another node takes over the checks once this one is gone."""
+        """Cancel all tasks and probes, and renew the leases once more so that they outlast a restart."""
         self._tasks.cancel()
         for task in list(self._probes):
             task.cancel()
         await asyncio.gather(*self._probes, return_exceptions=True)
+        if items := self._scheduler.renewals(self._clock(), self._backend.renewals_max, early=True):
+            with contextlib.suppress(RegistryError, TimeoutError):
+                async with asyncio.timeout(FINAL_RENEWAL_S):
+                    await self._backend.submit(Report(renewals=tuple(items)))
 
     def samples(self) -> Iterator[Sample]:
         """Yield the samples for ``/metrics``."""
-        yield Sample("checks_assigned", (), sum(len(instance.checks) for instance in self._scheduler.assigned.values()))
+        yield Sample("checks_assigned", (), sum(len(subject.checks) for subject in self._scheduler.assigned.values()))
         yield Sample("checks_open", (), len(self._probes))
         yield Sample("checks_late_seconds", (), self._scheduler.late_s(self._clock()))
         for (kind, result), count in self._results.items():
@@ -112,56 +160,86 @@ class Runner:
     # Change notifications
 
     def applied(self, group: Group) -> None:
-        """Update the scheduler with the instances changed by ``group``, the changes of one revision."""
+        """Update the scheduler with ``group``, the changes of one revision."""
+        consul_keys = set()
         for change in group.changes:
-            if change.resource != "instance":
-                continue
-            if isinstance(change.record, InstanceRecord) and change.record.spec.checks is not None:
+            if change.resource == "key":
+                if key := self._backend.consul.affected_by(change.name):
+                    consul_keys.add(key)
+                elif self._live_nodes is not None and self._live_edges.update(self._state.store, change.name):
+                    self._wake.set()
+            elif isinstance(change.record, InstanceRecord) and self._tracks(change.record):
                 self._put(change.record)
-            elif self._scheduler.instances:
+            elif change.resource == "instance" and self._scheduler.subjects:
                 self._scheduler.drop((change.namespace, change.service, change.name))
+        for key in consul_keys:
+            self._load_consul(key)
+        if self._scheduler.has_results:
+            self._results_ready.set()
 
     def replaced(self) -> None:
-        """Reload all instances after the store was replaced."""
+        """Reload all checks after the store was replaced."""
         self._needs_reload = True
         self._wake.set()
 
     def closed(self) -> None:
-        """Do nothing: the node calls :meth:`stop` later."""
+        """Do nothing: the agent calls :meth:`stop` later."""
+
+    def _tracks(self, record: InstanceRecord) -> bool:
+        """Return whether this agent may ever run checks of an instance."""
+        checks = record.spec.checks
+        return checks is not None and (self._live_nodes is not None or checks.node == self._state.node_id)
 
     def _put(self, record: InstanceRecord) -> None:
         self._scheduler.put(record, self._ttl_ms(record), self._clock())
         self._wake.set()
 
+    def _load_consul(self, key: str) -> None:
+        check = self._backend.consul.load(self._state.store, key)
+        if check is not None and (
+            check.agent == self._state.node_id or (self._live_nodes is not None and not check.fails_with_agent)
+        ):
+            self._scheduler.put_consul(check, self._clock())
+            self._wake.set()
+        else:
+            self._scheduler.drop(consul_key(key))
+
     def _ttl_ms(self, record: InstanceRecord) -> int:
         """Return the TTL of the instance's own lease, or 0 for a separately granted lease, which its holder renews."""
-        terms = self._registry.store.lease_terms().get(record.lease)
+        terms = self._state.store.lease_terms().get(record.lease)
         return terms.ttl_ms if terms is not None and terms.implicit else 0
 
     async def _reload(self) -> None:
-        """Load all instances with checks, in slices.
+        """Load all checks, in slices.
 
         Each is read again when its slice runs, since it may have changed.
         """
         self._needs_reload = False
         self._scheduler.clear()
-        records = list(self._registry.store.all_instances())
-        for start in range(0, len(records), INSTANCES_PER_TURN):
-            for record in records[start : start + INSTANCES_PER_TURN]:
-                if record.spec.checks is not None:
-                    spec = record.spec
-                    current = self._registry.store.instance(spec.namespace, spec.service, spec.id)
-                    if current is not None:
-                        self._put(current)
+        if self._live_nodes is not None:
+            self._live_edges.load(self._state.store)
+        await self._reassign()
+        records = list(self._state.store.all_instances())
+        for start in range(0, len(records), SUBJECTS_PER_TURN):
+            for record in filter(self._tracks, records[start : start + SUBJECTS_PER_TURN]):
+                current = self._state.store.instance(record.spec.namespace, record.spec.service, record.spec.id)
+                if current is not None and self._tracks(current):
+                    self._put(current)
+            await asyncio.sleep(0)
+        last = None
+        while page := self._state.store.keys(self._backend.consul.prefix, last, CONSUL_CHECKS_PER_TURN):
+            for last, _ in page:
+                self._load_consul(last)
             await asyncio.sleep(0)
 
     async def _reassign(self) -> None:
-        """Reassign all checks if the list of live nodes has changed."""
-        if not self._scheduler.set_live_nodes(self._live_nodes.nodes()):
+        """Reassign all checks if the live agents have changed."""
+        nodes = (self._state.node_id,) if self._live_nodes is None else self._live_nodes.nodes()
+        if not self._scheduler.set_live_agents(nodes, self._live_edges.names):
             return
-        instances = list(self._scheduler.instances.values())
-        for start in range(0, len(instances), INSTANCES_PER_TURN):
-            self._scheduler.reassign(instances[start : start + INSTANCES_PER_TURN], self._clock())
+        subjects = list(self._scheduler.subjects.values())
+        for start in range(0, len(subjects), SUBJECTS_PER_TURN):
+            self._scheduler.reassign(subjects[start : start + SUBJECTS_PER_TURN], self._clock())
             await asyncio.sleep(0)
 
     # Background tasks
@@ -173,10 +251,13 @@ class Runner:
                 await self._reload()
             await self._reassign()
             free = limits.CHECKS_OPEN_MAX - len(self._probes)
-            for probe in self._scheduler.due(self._clock(), min(PROBES_PER_ROUND, free)):
+            probes = self._scheduler.due(self._clock(), min(PROBES_PER_ROUND, free))
+            for probe in probes:
                 task = asyncio.get_running_loop().create_task(self._run_probe(probe))
                 self._probes[task] = None
                 task.add_done_callback(self._on_probe_done)
+            if handshakes := sum(probe.check.type == "https" or probe.check.tls for probe in probes):
+                await asyncio.sleep(handshakes * TLS_PAUSE_S)
             await self._wait_until_due()
 
     async def _wait_until_due(self) -> None:
@@ -197,52 +278,51 @@ class Runner:
             self._wake.set()
 
     async def _run_probe(self, probe: Probe) -> None:
-        check = probe.check
-        if rule := self.allowlist.violation(probe.address):
-            failure = f"{probe.address} {rule}"
-        else:
-            try:
-                failure = await self._prober.attempt(check, probe.address)
-            except Exception:
-                log.exception("internal error in a %s check, counting it as failed; please report this", check.type)
-                failure = "internal error"
-        self._results[check.type, FAILED if failure else PASSED] += 1
-        self._scheduler.record_result(probe, failure, self._clock())
-        if self._scheduler.has_verdicts:
-            self._verdicts_ready.set()
+        kind = probe.check.type
+        try:
+            outcome = await self._evaluator.run(probe, self._state.store)
+        except Exception:
+            log.exception("internal error in a %s check, counting it as failed; please report this", kind)
+            outcome = Outcome("critical", "internal error")
+        if outcome is not None:
+            self._results[kind, FAILED if outcome.status == "critical" else PASSED] += 1
+        self._scheduler.record_result(probe, outcome, self._clock())
+        if self._scheduler.has_results:
+            self._results_ready.set()
 
     async def _renew(self) -> None:
         """Renew the leases of instances whose checks are not failing."""
         while True:
             await asyncio.sleep(RENEW_INTERVAL_S)
-            items = self._scheduler.renewals(self._clock(), limits.HEARTBEATS_PER_REQUEST_MAX)
+            items = self._scheduler.renewals(self._clock(), self._backend.renewals_max)
             if not items:
                 continue
             try:
-                await self._registry.heartbeat(items)
+                await self._backend.submit(Report(renewals=tuple(items)))
             except RegistryError as error:
                 log.debug("cannot renew the leases of checked instances: %s", error.detail)
                 self._scheduler.retry_renewals(items)
 
-    async def _write_verdicts(self) -> None:
-        """Write status changes in batches. Without a quorum, keep retrying."""
+    async def _submit_results(self) -> None:
+        """Submit status changes in batches. Without a quorum, keep retrying."""
+        done = True
         while True:
-            await self._verdicts_ready.wait()
+            await self._results_ready.wait()
             await asyncio.sleep(BATCH_DELAY_S)
-            self._verdicts_ready.clear()
-            while verdicts := self._scheduler.take_verdicts(
-                self._clock(), limits.VERDICTS_PER_COMMAND_MAX, self._brake_timeout_s
-            ):
-                done = False
+            self._results_ready.clear()
+            while self._scheduler.has_results:
+                report = self._scheduler.take_report(self._clock(), self._backend.results_max, self._brake_timeout_s)
                 try:
-                    await self._registry.write(ReportChecks(tuple(verdicts)), actor=self._registry.node_id)
+                    await self._backend.submit(report)
                     done = True
                 except RegistryError as error:
-                    log.info("cannot write check results, will retry: %s", error.detail)
+                    level = logging.INFO if done else logging.DEBUG
+                    log.log(level, "cannot write check results, will retry: %s", error.detail)
+                    done = False
                     await asyncio.sleep(RETRY_S)
-                self._scheduler.verdicts_written(verdicts, done=done)
+                self._scheduler.report_submitted(report, self._clock(), done=done)
 
     def _brake_timeout_s(self, namespace: str, service: str) -> float:
         """Return how long the eviction brake (``min_healthy``) may keep a failing instance of this service ready."""
-        timeout_ms = self._registry.store.brake_timeout_ms(namespace, service)
+        timeout_ms = self._state.store.brake_timeout_ms(namespace, service)
         return float("inf") if timeout_ms is None else timeout_ms / 1000

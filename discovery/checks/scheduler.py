@@ -1,206 +1,169 @@
-"""Schedule the probes of one node, and turn their results into status changes (verdicts). No I/O.
+"""Schedule the probes of one agent, and queue the status changes that follow from their results. No I/O.
 
-The scheduler tracks every instance that has checks, and probes those assigned to this node (:mod:`.assignment`). A node
-that takes over an instance starts from its stored status, so a takeover alone changes no status. All times are
-arguments, in seconds of a monotonic clock.
+The scheduler tracks every subject (:mod:`.subjects`) that this agent may have to check, and probes those assigned to it
+(:mod:`.assignment`). All times are arguments, in seconds of a monotonic clock.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Collection, Iterable
-from itertools import count
+from itertools import count, islice
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery import limits
-from discovery.checks.assignment import assigned_node, first_probe_s, instance_hash, next_probe_s
+from discovery.checks.assignment import assigned_node, first_probe_s, next_probe_s
 from discovery.checks.concurrency import ProbeLimiter
+from discovery.checks.results import ConsulCheck, ConsulResult, Outcome, Renewal, Report
+from discovery.checks.subjects import CheckedConsul, CheckedInstance, Key, Subject, consul_key
 from discovery.model import Check, InstanceRecord, Verdict
 
-Key = tuple[str, str, str]
-RENEWALS_PER_TTL: Final = 3
-PASSED: Final = "all checks passed"
 # obsolete queue entries tolerated before the queue is compacted
 _STALE_ENTRIES_MAX: Final = 1024
 _WAITING_SHARE_DIVISOR: Final = 2  # half of each round is offered to waiting probes first
 _ENTRIES_PER_ROUND_MAX: Final = 512  # examining this many queue entries takes about 1 ms
 
 
-class Health(msgspec.Struct, frozen=True, gc=False):
-    """The state of one check. It changes only after the configured number of consecutive results.
-
-    Args:
-        passing: the current state.
-        passes, failures: consecutive results, counted up to the largest threshold. At least one of them is 0.
-    """
-
-    passing: bool
-    passes: int = 0
-    failures: int = 0
-
-    def after(self, check: Check, passed: bool) -> Health:
-        """Return the state after one more result."""
-        if passed:
-            passes = min(self.passes + 1, limits.CHECK_THRESHOLD_MAX)
-            return Health(self.passing or passes >= check.successes, passes)
-        failures = min(self.failures + 1, limits.CHECK_THRESHOLD_MAX)
-        return Health(self.passing and failures < check.failures, 0, failures)
-
-    def failed(self, check: Check) -> bool:
-        """Return whether the failure threshold is reached. A check that has merely not passed yet has not failed."""
-        return self.failures >= check.failures
-
-
-class CheckedInstance(msgspec.Struct, eq=False):
-    """An instance that has checks.
-
-    Args:
-        record: the stored instance.
-        hash: its :func:`~discovery.checks.assignment.instance_hash`.
-        ttl_ms: the TTL of the lease that its checks renew, or 0 if there is none.
-        generation: incremented to invalidate its queued and running probes.
-        health: the state of each check; empty on nodes that do not run them.
-        renew_at_s: when to renew the lease next.
-        failing_since_s: since when a check has been failing, or ``None``.
-        last_failure: the message of the last failed probe.
-    """
-
-    record: InstanceRecord
-    hash: int
-    ttl_ms: int
-    generation: int = 0
-    health: list[Health] = []
-    renew_at_s: float = 0.0
-    failing_since_s: float | None = None
-    last_failure: str = ""
-
-    @property
-    def checks(self) -> tuple[Check, ...]:
-        """The instance's checks."""
-        checks = self.record.spec.checks
-        return checks.items if checks else ()
-
-
 class Probe(msgspec.Struct, frozen=True, eq=False):
-    """A probe to run now. ``position`` is the index of ``check`` among the instance's checks."""
+    """A probe of ``host`` to run now. ``position`` is the index of ``check`` among the subject's checks."""
 
-    instance: CheckedInstance
+    subject: Subject
     generation: int
     position: int
     check: Check
-    address: str
+    host: str
 
 
-QueueEntry = tuple[float, int, CheckedInstance, int, int]
-"""Due time, sequence number, instance, its generation, and the position of the check."""
+QueueEntry = tuple[float, int, Subject, int, int]
+"""Due time, sequence number, subject, its generation, and the position of the check."""
 
 
 class Scheduler:
-    """The check schedule of one node.
+    """The check schedule of one agent.
 
     Args:
-        node: this node's ID.
+        node: this agent's name.
 
     Attributes:
-        instances: all instances that have checks.
-        assigned: the instances whose checks this node runs.
+        subjects: all subjects that it tracks.
+        assigned: the subjects whose checks this agent runs.
     """
 
     def __init__(self, node: str) -> None:
         self._node: Final = node
-        self._alive: frozenset[str] = frozenset()
+        self._nodes: frozenset[str] = frozenset()
+        self._edges: frozenset[str] = frozenset()
         self._queue: list[QueueEntry] = []
         self._limiter: Final[ProbeLimiter[QueueEntry]] = ProbeLimiter(_is_current)
         self._sequence: Final = count()
-        self._verdicts: dict[Key, Verdict] = {}
-        self.instances: dict[Key, CheckedInstance] = {}
-        self.assigned: dict[Key, CheckedInstance] = {}
+        self._pending: dict[Key, Verdict | ConsulResult] = {}
+        self._renewing: dict[Key, CheckedInstance] = {}
+        self.subjects: dict[Key, Subject] = {}
+        self.assigned: dict[Key, Subject] = {}
 
     # Assignment
 
     def put(self, record: InstanceRecord, ttl_ms: int, now: float) -> None:
-        """Add or update an instance.
+        """Add or update an instance that has checks.
 
         Args:
             ttl_ms: the TTL of the lease that its checks renew, or 0 if there is none.
         """
-        key = _key(record)
-        old = self.instances.get(key)
-        if record.spec.checks is None:
-            self.drop(key)
-        elif old is None or not _same_checks(old.record, record):
-            self.drop(key)
-            instance = self.instances[key] = CheckedInstance(record, instance_hash(*key), ttl_ms)
-            self.reassign((instance,), now)
-            instance.renew_at_s = now + ttl_ms / 1000 / RENEWALS_PER_TTL
-        else:
-            if record.lease != old.record.lease or ttl_ms != old.ttl_ms:
-                old.renew_at_s = now + ttl_ms / 1000 / RENEWALS_PER_TTL
-            old.record, old.ttl_ms = record, ttl_ms
-            if key in self._verdicts:
-                self._evaluate(old)  # the pending verdict must refer to the new revision
+        old = self.subjects.get((record.spec.namespace, record.spec.service, record.spec.id))
+        if not isinstance(old, CheckedInstance) or not _same_checks(old.record, record):
+            self._add(CheckedInstance(record, ttl_ms), now)
+            return
+        new_lease = record.lease != old.record.lease or ttl_ms != old.ttl_ms
+        old.record, old.ttl_ms = record, ttl_ms
+        if new_lease:
+            old.postpone_renewal(now)
+        if old.unsettled:
+            self._evaluate(old, now)  # a verdict must refer to the current revision
+
+    def put_consul(self, record: ConsulCheck, now: float) -> None:
+        """Add or update a Consul check."""
+        old = self.subjects.get(consul_key(record.key))
+        if not isinstance(old, CheckedConsul) or not _same_definition(old.record, record):
+            self._add(CheckedConsul(record), now)
+            return
+        old.record = record
+        if old.unsettled:
+            self._evaluate(old, now)
+
+    def _add(self, subject: Subject, now: float) -> None:
+        self.drop(subject.key)
+        self.subjects[subject.key] = subject
+        self.reassign((subject,), now)
 
     def drop(self, key: Key) -> None:
-        """Forget an instance that was removed or no longer has checks."""
-        instance = self.instances.pop(key, None)
-        if instance is not None:
-            self._unassign(key, instance)
+        """Forget a subject that was removed or no longer has checks."""
+        subject = self.subjects.pop(key, None)
+        if subject is not None:
+            self._unassign(subject)
+            self._renewing.pop(key, None)
 
     def clear(self) -> None:
-        """Forget all instances after the store was replaced."""
-        for key in list(self.instances):
+        """Forget all subjects after the store was replaced."""
+        for key in list(self.subjects):
             self.drop(key)
         self._queue.clear()
         self._limiter.prune()
 
-    def set_live_nodes(self, nodes: Collection[str]) -> bool:
-        """Set the live nodes.
+    def set_live_agents(self, nodes: Collection[str], edges: Collection[str] = frozenset()) -> bool:
+        """Set the live nodes and edges.
 
         Return whether they changed, in which case the caller must :meth:`reassign` everything.
         """
-        changed = self._alive != frozenset(nodes)
-        self._alive = frozenset(nodes)
-        return changed
+        before = (self._nodes, self._edges)
+        self._nodes, self._edges = frozenset(nodes), frozenset(edges)
+        return before != (self._nodes, self._edges)
 
-    def reassign(self, instances: Iterable[CheckedInstance], now: float) -> None:
-        """Start checking the instances that now belong to this node, and stop checking those that do not."""
-        for instance in instances:
-            key = _key(instance.record)
-            checks = instance.record.spec.checks
-            if checks is None or self.instances.get(key) is not instance:
+    def reassign(self, subjects: Iterable[Subject], now: float) -> None:
+        """Start checking the subjects that now belong to this agent, and stop checking those that do not.
+
+        An edge counts as alive for some seconds after it has stopped. So that no lease expires in that time, the node
+        that would take over an instance of an edge always renews its lease too.
+        """
+        for subject in subjects:
+            key = subject.key
+            if self.subjects.get(key) is not subject:
                 continue
-            is_assigned = assigned_node(checks.node, instance.hash, self._alive) == self._node
+            agent = subject.home if subject.pinned else assigned_node(subject.home, subject.hash, self._nodes)
+            is_assigned = agent == self._node and (agent == subject.home or subject.home not in self._edges)
             if is_assigned and key not in self.assigned:
-                self._assign(key, instance, now)
+                self._assign(subject, now)
             elif not is_assigned and key in self.assigned:
-                self._unassign(key, instance)
+                self._unassign(subject)
+            if agent != self._node:
+                self._renewing.pop(key, None)
+            elif isinstance(subject, CheckedInstance) and key not in self._renewing:
+                self._renewing[key] = subject
+                subject.renew_at_s = now  # its previous agent may have failed a while ago
 
-    def _assign(self, key: Key, instance: CheckedInstance, now: float) -> None:
-        """Start checking an instance. Its previous node may have failed a while ago, so renew its lease at once."""
-        self.assigned[key] = instance
-        passing = instance.record.spec.status != "not_ready"
-        instance.health = [Health(passing) for _ in instance.checks]
-        instance.renew_at_s, instance.failing_since_s = now, None
-        for position, check in enumerate(instance.checks):
-            self._schedule(instance, position, first_probe_s(now, check.interval_ms / 1000, instance.hash))
+    def _assign(self, subject: Subject, now: float) -> None:
+        self.assigned[subject.key] = subject
+        delay_s = subject.start()
+        for position, check in enumerate(subject.checks):
+            self._schedule(subject, position, first_probe_s(now, min(check.interval_ms / 1000, delay_s), subject.hash))
 
-    def _unassign(self, key: Key, instance: CheckedInstance) -> None:
-        instance.generation += 1
-        instance.health = []
-        self.assigned.pop(key, None)
-        self._verdicts.pop(key, None)
+    def _unassign(self, subject: Subject) -> None:
+        subject.generation += 1
+        subject.health, subject.unsettled = [], False
+        self.assigned.pop(subject.key, None)
+        self._pending.pop(subject.key, None)
 
     # Scheduling
 
-    def _schedule(self, instance: CheckedInstance, position: int, due_s: float) -> None:
+    def _schedule(self, subject: Subject, position: int, due_s: float) -> None:
         size = len(self._queue) + self._limiter.waiting
         if size > _STALE_ENTRIES_MAX + 2 * limits.CHECKS_PER_INSTANCE_MAX * len(self.assigned):
-            self._queue = list(filter(_is_current, self._queue))  # drop the entries of removed instances
+            self._queue = list(filter(_is_current, self._queue))  # drop the entries of removed subjects
             heapq.heapify(self._queue)
             self._limiter.prune()
-        heapq.heappush(self._queue, (due_s, next(self._sequence), instance, instance.generation, position))
+        heapq.heappush(self._queue, (due_s, next(self._sequence), subject, subject.generation, position))
 
     def due_s(self) -> float:
         """Return when the next queued probe is due, or ``inf``. Probes that wait for a slot are not considered."""
@@ -225,116 +188,102 @@ class Scheduler:
             if not self._limiter.left or self.due_s() > now:
                 break
             entry = heapq.heappop(self._queue)
-            spec = entry[2].record.spec
-            if _is_current(entry) and self._limiter.acquire(spec.namespace, spec.service, entry):
+            if _is_current(entry) and self._limiter.acquire(*entry[2].owner, entry):
                 entries.append(entry)
         entries += self._limiter.resume_waiting(limit)
         return list(map(_probe, entries))
 
-    def renewals(self, now: float, limit: int) -> list[tuple[str, str, str, int]]:
-        """Return up to ``limit`` leases to renew as (namespace, service, ID, lease). Failing instances are skipped."""
-        items: list[tuple[str, str, str, int]] = []
-        for key, instance in self.assigned.items():
-            if (
-                instance.ttl_ms
-                and instance.renew_at_s <= now
-                and instance.failing_since_s is None
-                and len(items) < limit
-            ):
-                instance.renew_at_s = now + instance.ttl_ms / 1000 / RENEWALS_PER_TTL
+    # Leases
+
+    def renewals(self, now: float, limit: int, *, early: bool = False) -> list[Renewal]:
+        """Return up to ``limit`` leases that are due, or with ``early`` all. Failing instances are skipped."""
+        items: list[Renewal] = []
+        for key, instance in self._renewing.items():
+            if instance.ttl_ms and (early or instance.renew_at_s <= now) and len(items) < limit and instance.renewable:
+                instance.postpone_renewal(now)
                 items.append((*key, instance.record.lease))
         return items
 
-    def retry_renewals(self, items: Iterable[tuple[str, str, str, int]]) -> None:
+    def retry_renewals(self, items: Iterable[Renewal]) -> None:
         """Make failed renewals due again immediately."""
-        for *names, _ in items:
-            instance = self.assigned.get((names[0], names[1], names[2]))
+        for item in items:
+            instance = self._renewing.get(item[:3])
             if instance is not None:
                 instance.renew_at_s = float("-inf")
 
     # Results
 
     @property
-    def has_verdicts(self) -> bool:
-        """Whether there are verdicts to write."""
-        return bool(self._verdicts)
+    def has_results(self) -> bool:
+        """Whether there are results to submit."""
+        return bool(self._pending)
 
-    def record_result(self, probe: Probe, failure: str, now: float) -> None:
-        """Record the result of a probe. ``failure`` is its message, or empty if it passed."""
-        spec = probe.instance.record.spec
-        self._limiter.release(spec.namespace, spec.service)
-        if probe.generation == probe.instance.generation:
-            self._update_health(probe, failure, now)
+    def record_result(self, probe: Probe, outcome: Outcome | None, now: float) -> None:
+        """Record the outcome of a probe, or ``None`` if it says nothing about the subject."""
+        subject = probe.subject
+        self._limiter.release(*subject.owner)
+        if probe.generation != subject.generation:
+            return
+        self._schedule(subject, probe.position, next_probe_s(now, probe.check.interval_ms / 1000, subject.hash))
+        if outcome is not None:
+            subject.observe(probe.position, outcome, now)
+            self._evaluate(subject, now)
 
-    def _update_health(self, probe: Probe, failure: str, now: float) -> None:
-        instance, check = probe.instance, probe.check
-        instance.health[probe.position] = instance.health[probe.position].after(check, not failure)
-        self._schedule(instance, probe.position, next_probe_s(now, check.interval_ms / 1000, instance.hash))
-        failed = any(health.failed(check) for health, check in zip(instance.health, instance.checks, strict=True))
-        if not failed:
-            instance.failing_since_s = None
-        elif instance.failing_since_s is None:
-            instance.failing_since_s = now
-        instance.last_failure = failure or instance.last_failure
-        self._evaluate(instance)
+    def _evaluate(self, subject: Subject, now: float) -> None:
+        self._pending.pop(subject.key, None)
+        result = subject.evaluate(now)
+        subject.unsettled = result is not None
+        if result is not None:
+            self._pending[subject.key] = result
 
-    def _evaluate(self, instance: CheckedInstance) -> None:
-        """Queue a verdict if the stored status of the instance does not match its checks."""
-        record, key = instance.record, _key(instance.record)
-        status = record.spec.status
-        pairs = list(zip(instance.health, instance.checks, strict=True))
-        self._verdicts.pop(key, None)
-        remove = any(health.failed(check) and check.on_failure == "deregister" for health, check in pairs)
-        if remove and status != "maintenance":
-            self._verdicts[key] = Verdict(*key, record.mod_revision, "gone", instance.last_failure)
-        elif all(health.passing for health, _ in pairs):
-            if status == "not_ready":
-                self._verdicts[key] = Verdict(*key, record.mod_revision, "ready", PASSED)
-        elif status == "ready":
-            self._verdicts[key] = Verdict(*key, record.mod_revision, "not_ready", instance.last_failure)
-
-    def take_verdicts(self, now: float, limit: int, brake_timeout_s: Callable[[str, str], float]) -> list[Verdict]:
-        """Remove and return up to ``limit`` verdicts. One that has no effect is queued again by the next probe.
+    def take_report(self, now: float, limit: int, brake_timeout_s: Callable[[str, str], float]) -> Report:
+        """Remove and return up to ``limit`` results. One that has no effect is queued again by the next probe.
 
         Args:
             brake_timeout_s: returns how long the eviction brake (``min_healthy``) may keep a failing instance of a
-                service ready. After that time its verdict is marked ``overdue``, which overrides the brake.
+                service ready. After that time its result is marked ``overdue``, which overrides the brake.
         """
-        verdicts = []
-        for key in list(self._verdicts)[:limit]:
-            verdict, since = self._verdicts.pop(key), self.assigned[key].failing_since_s
-            overdue = since is not None and now - since >= brake_timeout_s(*key[:2])
-            verdicts.append(msgspec.structs.replace(verdict, overdue=overdue) if overdue else verdict)
-        return verdicts
+        results = []
+        for key in list(islice(self._pending, limit)):
+            result, subject = self._pending.pop(key), self.assigned[key]
+            since = subject.failing_since_s
+            overdue = since is not None and now - since >= brake_timeout_s(*subject.owner)
+            results.append(replace(result, overdue=True) if overdue else result)
+        return Report(
+            tuple(result for result in results if isinstance(result, Verdict)),
+            tuple(result for result in results if isinstance(result, ConsulResult)),
+        )
 
-    def verdicts_written(self, verdicts: Iterable[Verdict], *, done: bool) -> None:
-        """Handle the outcome of writing verdicts. ``done`` is false if the write failed.
+    def report_submitted(self, report: Report, now: float, *, done: bool) -> None:
+        """Handle the outcome of submitting a report. ``done`` is false if that failed.
 
-        The store skips a verdict if the instance has changed meanwhile, so such an instance is evaluated again. A
-        verdict that the eviction brake held back is queued again by the next probe.
+        A result is skipped if its subject has changed meanwhile, so such a subject is evaluated again. A result that
+        the eviction brake held back is queued again by the next probe.
         """
-        for verdict in verdicts:
-            instance = self.assigned.get((verdict.namespace, verdict.service, verdict.id))
-            if instance is not None and not (done and instance.record.mod_revision == verdict.revision):
-                self._evaluate(instance)
-
-
-def _key(record: InstanceRecord) -> Key:
-    spec = record.spec
-    return spec.namespace, spec.service, spec.id
+        revisions = {(item.namespace, item.service, item.id): item.revision for item in report.verdicts}
+        revisions |= {consul_key(item.key): item.revision for item in report.consul}
+        for key, revision in revisions.items():
+            if (subject := self.assigned.get(key)) is not None:
+                subject.submitted(now, done=done)
+                if not (done and subject.revision == revision):
+                    self._evaluate(subject, now)
 
 
 def _is_current(entry: QueueEntry) -> bool:
-    """Return whether a queue entry belongs to the current generation of its instance."""
+    """Return whether a queue entry belongs to the current generation of its subject."""
     return entry[2].generation == entry[3]
 
 
 def _probe(entry: QueueEntry) -> Probe:
-    _, _, instance, generation, position = entry
-    check = instance.checks[position]
-    return Probe(instance, generation, position, check, instance.record.spec.addresses[check.place])
+    _, _, subject, generation, position = entry
+    return Probe(subject, generation, position, subject.checks[position], subject.host(position))
 
 
 def _same_checks(old: InstanceRecord, new: InstanceRecord) -> bool:
     """Return whether both records have the same checks and addresses, so that earlier results still apply."""
     return old.spec.checks == new.spec.checks and old.spec.addresses == new.spec.addresses
+
+
+def _same_definition(old: ConsulCheck, new: ConsulCheck) -> bool:
+    """Return whether both records differ only in their state, so that earlier results still apply."""
+    return old == replace(new, status=old.status, output=old.output, revision=old.revision)

@@ -1,4 +1,4 @@
-"""Active checks survive the node that ran them: another node takes over before any lease expires."""
+"""Active checks on real nodes and edges: results, restarts, and takeovers before any lease expires."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ import pytest
 
 from discovery import limits
 from discovery.checks import runner
+from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
 
 INSTANCES = 12
@@ -25,19 +26,19 @@ TAKEOVER_S_MAX = 20.0  # ten times the target
 
 
 class Target:
-    """An HTTP server that records which node probed which path, and when. Set ``failing`` to return 500."""
+    """An HTTP server that records which node probed which path, and when. It responds with ``status``."""
 
     def __init__(self) -> None:
         target = self
         self.probes: list[tuple[float, str, str]] = []
-        self.failing = False
+        self.status = 204
 
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
                 node = re.search(r"health check by (\w+)", self.headers["User-Agent"])
                 assert node is not None
                 target.probes.append((time.monotonic(), node[1], self.path))
-                self.send_response(500 if target.failing else 204)
+                self.send_response(target.status)
                 self.end_headers()
 
             def log_message(self, *_: Any) -> None:
@@ -113,13 +114,88 @@ def test_checks_fail_over_and_return_to_home_node(
 
     home.start().wait_ready()
     wait_for_probes(target, lambda nodes: nodes == {home.id}, "probes from the home node again")
-    target.failing = True
+    target.status = 500
     eventually(lambda: statuses(other) == {"not_ready": INSTANCES}, TAKEOVER_S_MAX, "all instances not ready")
     events = other.request("GET", "events?service=web").json()["events"]
     failed = [event for event in events if event["kind"] == "check_failed"]
     assert len(failed) == INSTANCES
     assert {event["actor"] for event in failed} == {home.id}
     eventually(lambda: not statuses(other), TAKEOVER_S_MAX, "expiry of the failing instances")
+
+
+def register_consul(agent: Node, target: Target) -> None:
+    check = {"HTTP": f"http://localhost:{target.port}/consul", "Interval": "1s"}
+    response = agent.request("PUT", "/v1/agent/service/register", {"Name": "api", "Port": 80, "Check": check})
+    assert response.status == 200, response.body
+
+
+def consul_check(node: Node) -> dict[str, Any]:
+    (check,) = node.request("GET", "/v1/health/checks/api").json()
+    return dict(check)
+
+
+def wait_for_consul_status(node: Node, status: str) -> None:
+    eventually(lambda: consul_check(node)["Status"] == status, what=f"a {status} Consul check")
+
+
+def test_edge_runs_checks_of_both_apis_and_its_restart_changes_nothing(tmp_path: Path, target: Target) -> None:
+    with running_cluster(tmp_path, size=1) as cluster, running_edge(tmp_path, cluster.urls) as edge:
+        [node] = cluster.nodes
+        eventually(lambda: node.request("GET", "/v1/catalog/node/e1").json(), what="the edge's registration")
+        register_consul(edge, target)
+        check = {"type": "http", "port": target.port, "interval": 1, "failure_threshold": 1, "warning_statuses": [429]}
+        assert edge.register("web", "a", "127.0.0.1", ttl=TTL_S, checks=[check]).status == 201
+        wait_for_consul_status(node, "passing")
+        assert consul_check(node)["Output"] == f"HTTP GET http://localhost:{target.port}/consul: 204 No Content"
+
+        serial, events = node.serial(), node.request("GET", "events").json()["events"]
+        edge.kill()
+        killed = time.monotonic()
+        edge.start().wait_ready()
+        eventually(lambda: len(target.runners(killed + TTL_S)) == 2, what="probes after one TTL")
+        assert (node.serial(), node.request("GET", "events").json()["events"]) == (serial, events)
+
+        target.status = 429
+        wait_for_consul_status(node, "warning")
+        path = "namespaces/default/services/web/instances/a"
+        eventually(lambda: node.request("GET", path).json().get("warning"), what="a warning of the native instance")
+        assert statuses(node) == {"ready": 1}
+        target.status = 500
+        wait_for_consul_status(node, "critical")
+        eventually(lambda: not statuses(node)["ready"], what="the failure of the native instance")
+        assert not node.query("api.default").answers
+        assert target.runners(0) == {"/": {"e1"}, "/consul": {"e1"}}
+
+
+@pytest.mark.long
+def test_node_takes_over_from_dead_edge_except_for_loopback_checks(tmp_path: Path, target: Target) -> None:
+    with running_cluster(tmp_path, size=1) as cluster, running_edge(tmp_path, cluster.urls) as edge:
+        [node] = cluster.nodes
+        eventually(lambda: node.request("GET", "/v1/catalog/node/e1").json(), what="the edge's registration")
+        register_consul(edge, target)
+        node.register("db", "a", "127.0.0.1", ttl=None)
+        alias = {"type": "alias", "alias": {"namespace": "default", "service": "db"}, "interval": 1}
+        assert edge.register("web", "alias", "127.0.0.1", ttl=TTL_S, checks=[alias]).status == 201
+        check = {"type": "http", "port": target.port, "interval": 1}
+        assert edge.register("web", "loopback", "127.0.0.1", checks=[check]).status == 201
+        wait_for_consul_status(node, "passing")
+        edge.kill()
+        eventually(lambda: statuses(node) == {"ready": 1, "not_ready": 1}, 60, "the failure of the loopback check")
+        assert not node.query("api.default").answers
+        assert set().union(*target.runners(0).values()) == {"e1"}
+        node.request("DELETE", "namespaces/default/services/db/instances/a")
+        eventually(lambda: not statuses(node)["ready"], what="the node's result for the alias check")
+
+
+@pytest.mark.long
+def test_consul_result_is_written_after_an_election(cluster: Cluster, target: Target) -> None:
+    leader, home = cluster.leader(), cluster.followers()[0]
+    register_consul(home, target)
+    wait_for_consul_status(home, "passing")
+    leader.kill()
+    target.status = 500
+    wait_for_consul_status(home, "critical")
+    assert target.runners(0) == {"/consul": {home.id}}
 
 
 def probe_count(node: Node) -> float:

@@ -1,7 +1,8 @@
 """The ReportChecks command: health check results mark instances ready or not ready, or deregister them.
 
 A :class:`Verdict` is the combined result of one instance's checks. Checks switch only between ``ready`` and
-``not_ready``; they never override ``draining`` or ``maintenance``.
+``not_ready``; they never override ``draining`` or ``maintenance``. From feature level 8, a ready instance can also
+carry a warning.
 
 The eviction *brake* keeps a fraction (``min_healthy``) of a service's instances ready, for at most ``brake_timeout``.
 It covers failed checks as well as expired leases, because a node that cannot reach a network sees all its instances
@@ -14,12 +15,14 @@ import msgspec
 
 from discovery import limits
 from discovery.command import Failure, ReportChecks, Result
+from discovery.core import feature_levels
 from discovery.model import InstanceRecord, Status, Verdict
 from discovery.store.apply.context import ApplyContext
 from discovery.store.tables.brakes import policy_of
 
 _APPLIES_TO: dict[str, tuple[Status, ...]] = {
     "ready": ("not_ready",),
+    "warning": ("not_ready",),
     "not_ready": ("ready",),
     "gone": ("ready", "not_ready", "draining"),
 }
@@ -40,17 +43,26 @@ def report_checks(ctx: ApplyContext, command: ReportChecks) -> Result:
 
 
 def _apply(ctx: ApplyContext, verdict: Verdict, record: InstanceRecord) -> None:
-    status = record.spec.status
-    if status not in _APPLIES_TO[verdict.to] or (status == "ready" and _is_braked(ctx, verdict)):
+    status, warning = record.spec.status, verdict.to == "warning"
+    if warning and ctx.level < feature_levels.AGENTS:
         return
-    if verdict.to == "gone":
+    if status == "ready" and verdict.to in ("ready", "warning"):
+        if record.spec.warning != warning:
+            _set_status(ctx, record, "ready", warning, verdict.detail)
+    elif status not in _APPLIES_TO[verdict.to] or (status == "ready" and _is_braked(ctx, verdict)):
+        return
+    elif verdict.to == "gone":
         ctx.remove_instance(record, "check_failed", None, verdict.detail)
         if record.lease:
             ctx.detach(record.lease, record.spec)
-        return
-    spec = msgspec.structs.replace(record.spec, status=verdict.to)
+    else:
+        _set_status(ctx, record, "not_ready" if verdict.to == "not_ready" else "ready", warning, verdict.detail)
+
+
+def _set_status(ctx: ApplyContext, record: InstanceRecord, status: Status, warning: bool, detail: str) -> None:
+    spec = msgspec.structs.replace(record.spec, status=status, warning=warning)
     changed = InstanceRecord(spec, record.lease, record.create_revision, ctx.revision, record.version + 1)
-    ctx.put_instance(changed, "updated" if verdict.to == "ready" else "check_failed", verdict.detail)
+    ctx.put_instance(changed, "updated" if status == "ready" else "check_failed", detail)
     if record.lease:
         ctx.attach(record.lease, spec)
 

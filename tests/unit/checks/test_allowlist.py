@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.checks.allowlist import Allowlist
+from discovery.checks.allowlist import Allowlist, Privileges
+from discovery.core.agents import Caller
 
 EVERYWHERE = ("0.0.0.0/0", "::/0")
 
@@ -25,16 +26,37 @@ def test_other_networks_require_configuration(address):
     [
         "169.254.169.254", "169.254.1.1", "fe80::1", "fd00:ec2::254", "fd20:ce::254", "100.100.100.200",
         "168.63.129.16", "192.0.0.192", "0.0.0.7", "255.255.255.255", "::a9fe:a9fe",
-        "64:ff9b::a9fe:a9fe", "2002:a9fe:a9fe::1",
+        "64:ff9b::a9fe:a9fe", "2002:a9fe:a9fe::1", "::ffff:a9fe:a9fe", "::ffff:127.0.0.1", "fe80::1%lo",
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("loopback", [False, True])
 def test_metadata_and_special_addresses_can_never_be_allowed(address, loopback):
-    assert "must not be checked" in Allowlist((*EVERYWHERE, "169.254.0.0/16"), loopback=loopback).violation(address)
+    allowlist = Allowlist((*EVERYWHERE, "169.254.0.0/16"), loopback=loopback)
+    assert "must not be checked" in allowlist.violation(address, Privileges(loopback, own_address=address))
+    assert allowlist.registration_violation(address, Caller("e1", address, "127.0.0.1", "host"), "n1")
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "127.8.8.8", "::1"])
-def test_loopback_is_allowed_only_on_loopback_nodes(address):
+def test_loopback_needs_the_privilege_and_an_entry(address):
     assert "loopback" in Allowlist(EVERYWHERE).violation(address)
-    assert Allowlist(loopback=True).violation(address) is None
-    assert "checks.allow" in Allowlist(("10.0.0.0/8",), loopback=True).violation(address)
+    assert "loopback" in Allowlist(EVERYWHERE).violation(address, Privileges(own_address=address))
+    assert Allowlist().violation(address, Privileges(loopback=True)) is None
+    assert "checks.allow" in Allowlist(("10.0.0.0/8",)).violation(address, Privileges(loopback=True))
+
+
+@pytest.mark.parametrize(
+    ("host", "agent", "allowed"),
+    [
+        ("127.0.0.1", "n1", {"host"}),
+        ("localhost", "n1", {"host"}),
+        ("app.localhost", "e1", {"host"}),
+        ("203.0.113.1", "n1", {"host", "container"}),
+        ("203.0.113.2", "n1", set()),
+        ("203.0.113.2", "e1", {"host", "container", "remote"}),
+        ("db.example", "n1", {"host", "container", "remote"}),
+    ],
+)
+def test_registration_depends_on_locality_and_leaves_networks_of_an_edge_to_it(host, agent, allowed):
+    callers = [Caller(agent, "203.0.113.1", "10.0.0.9", locality) for locality in ("host", "container", "remote")]
+    accepted = [caller for caller in callers if Allowlist().registration_violation(host, caller, "n1") is None]
+    assert {caller.locality for caller in accepted} == allowed

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import resource
+import ssl
 import time
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -16,23 +17,35 @@ from h2.connection import H2Connection
 from h2.events import DataReceived, RequestReceived, StreamEnded
 
 from discovery import limits
-from discovery.checks import grpc_health
+from discovery.checks import grpc_health, outputs
+from discovery.checks.allowlist import Allowlist, Privileges
 from discovery.checks.probes import Prober
+from discovery.checks.resolver import Resolver
+from discovery.checks.results import OUTPUT_CHARS_MAX, ProbeResult
 from discovery.command import ReportChecks, encode
 from discovery.model import Check, Verdict
+from discovery.security import ca
+from harness.cluster.certificates import Authority
 
 HTTP = Check("http", 0, path="/health?a=%20b", timeout_ms=500)
+LOCAL = Privileges(loopback=True)
+NAMES = {
+    "web.test": ("127.0.0.1",),
+    "other.test": ("127.0.0.1",),
+    "mixed.test": ("127.0.1.1", "127.0.0.2", "127.0.0.1"),
+    "unlisted.test": ("127.0.1.1",),
+}
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 HINTS = b"HTTP/1.1 103 Early Hints\r\nLink: </a.css>\r\n\r\n"
 
 
 @pytest.fixture
 def prober():
-    return Prober("n1")
+    return Prober("n1", Allowlist(("127.0.0.0/24", "::1/128")), Resolver(lambda name: NAMES.get(name, ())))
 
 
 @asynccontextmanager
-async def server(handler, host="127.0.0.1"):
+async def server(handler, host="127.0.0.1", tls=None):
     """Serve each connection with ``handler(reader, writer)``, and yield the port."""
 
     async def handle(reader, writer):
@@ -43,7 +56,7 @@ async def server(handler, host="127.0.0.1"):
         finally:
             writer.close()
 
-    listener = await asyncio.start_server(handle, host, 0)
+    listener = await asyncio.start_server(handle, host, 0, ssl=tls)
     try:
         yield listener.sockets[0].getsockname()[1]
     finally:
@@ -54,7 +67,8 @@ def responding_with(data, requests=None):
     async def handler(reader, writer):
         head = await reader.readuntil(b"\r\n\r\n")
         if requests is not None:
-            requests.append(head)
+            length = re.search(rb"Content-Length: (\d+)", head)
+            requests.append(head + await reader.readexactly(int(length[1]) if length else 0))
         writer.write(data)
         await writer.drain()
 
@@ -62,7 +76,18 @@ def responding_with(data, requests=None):
 
 
 async def attempt(prober, check, port, address="127.0.0.1"):
-    return await prober.attempt(msgspec.structs.replace(check, port=port), address)
+    """Return the failure of a native probe, or an empty string."""
+    check = msgspec.structs.replace(check, port=port)
+    return outputs.native(check, address, await prober.attempt(check, address, LOCAL)).output
+
+
+async def follow(prober, port, host="127.0.0.1", kind="http", **fields):
+    """Run a probe that follows redirects."""
+    return await prober.attempt(Check(kind, port, path="/", timeout_ms=10_000, **fields), host, LOCAL, redirects=True)
+
+
+def redirect_to(location, status=302):
+    return responding_with(f"HTTP/1.1 {status} X\r\nlocation: {location}\r\nContent-Length: 0\r\n\r\n".encode(), [])
 
 
 async def test_http_probe_requests_path_and_passes_on_200(prober):
@@ -129,6 +154,7 @@ async def test_status_line_is_parsed_byte_by_byte(prober):
         (b"HTTP/1.1 503 No\r\ncontent-length:0\r\n\r\n", "status 503"),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nok", "timed out after 0.5 s"),
         (HINTS + OK, ""),
+        (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n", ""),
         (b"HTTP/1.1 102\r\n\r\n" + HINTS + b"HTTP/1.1 503 No\r\nContent-Length: 0\r\n\r\n", "status 503"),
         (HINTS, "timed out after 0.5 s"),
         (b"HTTP/1.1 101 Switching Protocols\r\nContent-Length: 0\r\n\r\n", "status 101"),
@@ -152,7 +178,7 @@ async def test_full_batch_of_longest_verdicts_fits_one_command(prober):
         failure = await attempt(prober, Check("http", 0, path=path), port, "::1")
     assert failure.endswith("…: status 302 (redirects are not followed)")
     names = ("n" * limits.LABEL_CHARS_MAX, "s" * limits.LABEL_CHARS_MAX, "i" * limits.INSTANCE_ID_CHARS_MAX)
-    verdict = Verdict(*names, 2**63 - 1, "not_ready", failure + "f" * 64, overdue=True)
+    verdict = Verdict(*names, 2**63 - 1, "not_ready", "f" * OUTPUT_CHARS_MAX, overdue=True)
     command = ReportChecks((verdict,) * limits.VERDICTS_PER_COMMAND_MAX)
     assert len(encode(command, None, "n1")) <= limits.COMMAND_BYTES_MAX
 
@@ -162,7 +188,7 @@ async def test_closed_port_fails_with_connection_refused(prober):
         pass
     for kind in ("http", "tcp", "grpc"):
         check = Check(kind, port, path="/" if kind == "http" else "", timeout_ms=500)
-        assert "connection refused" in await prober.attempt(check, "127.0.0.1")
+        assert "connection refused" in await attempt(prober, check, port)
 
 
 async def trickle(reader, writer):
@@ -289,9 +315,179 @@ def test_grpc_health_imports_only_limits_from_this_package():
     assert re.findall(r"^ *(?:from|import) discovery.*", source, re.M) == ["from discovery import limits"]
 
 
+async def test_grpc_entry_point_of_older_nodes_still_works():
+    async with server(grpc({"": 1, "down": 2}, [])) as port:
+        assert await grpc_health.ask("127.0.0.1", port, "") == ""
+        assert await grpc_health.ask("127.0.0.1", port, "down") == "status NOT_SERVING"
+
+
 def test_grpc_health_messages_match_protobuf_encoding():
     assert grpc_health.encode_request("") == b""
     assert grpc_health.encode_request("ab") == b"\x0a\x02ab"
     assert grpc_health.encode_request("a" * 255)[:3] == b"\x0a\xff\x01"
     with pytest.raises(ValueError, match="invalid HealthCheckResponse"):
         grpc_health.decode_response(b"\x12\x01a")
+
+
+async def test_request_has_method_headers_and_body(prober):
+    requests, headers = [], (("host", "virtual"), ("X-Key", "a"), ("X-Key", "b"))
+    async with server(responding_with(OK, requests)) as port:
+        assert (await follow(prober, port, method="POST", headers=headers, body="é")).status == "passing"
+    lines = requests[0].decode().split("\r\n")
+    assert (lines[0], lines[-1]) == ("POST / HTTP/1.1", "é")
+    assert [line for line in lines if line.lower().startswith(("host", "x-"))] == [
+        "host: virtual",
+        "X-Key: a",
+        "X-Key: b",
+    ]
+
+
+async def test_head_response_ends_after_headers(prober):
+    async def keep_open(reader, writer):
+        writer.write(OK.removesuffix(b"ok"))
+        await reader.read()
+
+    async with server(keep_open) as port:
+        assert (await follow(prober, port, method="HEAD")).status == "passing"
+
+
+@pytest.mark.parametrize(("statuses", "status"), [((), "critical"), ((429,), "warning")])
+async def test_429_warns_only_if_listed_and_output_omits_response_text(prober, statuses, status):
+    async with server(responding_with(b"HTTP/1.1 429 secret\r\nContent-Length: 6\r\n\r\nsecret")) as port:
+        result = await follow(prober, port, warning_statuses=statuses)
+    outcome = outputs.consul(Check("http", port, path="/"), "127.0.0.1", result)
+    assert (outcome.status, outcome.output) == (status, f"HTTP GET http://127.0.0.1:{port}/: 429 Too Many Requests")
+
+
+@pytest.mark.parametrize(
+    ("status", "host", "method", "sent"),
+    [
+        (302, "web.test", b"GET", [b"secret-header"]),
+        (307, "web.test", b"POST", [b"secret-header", b"secret-body"]),
+        (302, "other.test", b"GET", []),
+        (307, "other.test", b"POST", []),
+    ],
+)
+async def test_redirect_sends_secrets_only_to_same_host(prober, status, host, method, sent):
+    requests, secrets = [], {"method": "POST", "headers": (("X-Key", "secret-header"),), "body": "secret-body"}
+    async with (
+        server(responding_with(OK, requests)) as other,
+        server(redirect_to(f"http://{host}:{other}/a b", status)) as port,
+    ):
+        assert (await follow(prober, port, "web.test", **secrets)).status == "passing"
+    assert requests[0].startswith(method + b" /a%20b HTTP/1.1\r\n")
+    assert re.findall(rb"secret-\w+", requests[0]) == sent
+
+
+@pytest.mark.parametrize("host", ["127.0.1.1", "unlisted.test", "[::ffff:127.0.1.1]"])
+async def test_every_redirect_passes_allowlist(prober, host):
+    requests = []
+    async with (
+        server(responding_with(OK, requests), "127.0.1.1") as other,
+        server(redirect_to(f"http://{host}:{other}/")) as port,
+    ):
+        result = await follow(prober, port)
+    assert (result.status, result.forbidden, requests) == ("critical", True, [])
+    assert "checks.allow" in result.error
+
+
+@pytest.mark.parametrize(
+    ("location", "error"),
+    [
+        ("/again", "stopped after 10 redirects"),
+        ("ftp://web.test/", "redirected to an invalid URL"),
+        ("http://web.test:0/", "redirected to an invalid URL"),
+        ("http://a b/", "redirected to an invalid URL"),
+        ("/" + "x" * 2_000, "redirected to an invalid URL"),
+        ("http://missing.test/", "cannot resolve the host name"),
+    ],
+)
+async def test_bad_redirect_fails(prober, location, error):
+    async with server(redirect_to(location)) as port:
+        assert await follow(prober, port) == ProbeResult("critical", error)
+
+
+async def test_name_is_probed_at_first_allowed_address_that_accepts(prober):
+    requests = []
+    async with server(responding_with(OK, requests)) as port:
+        assert (await follow(prober, port, "mixed.test")).status == "passing"
+        assert (await follow(prober, port, "localhost")).status == "passing"
+    assert f"Host: mixed.test:{port}\r\n".encode() in requests[0]
+    assert (await follow(prober, port, "localhost")).error == "connection refused"
+
+
+@pytest.mark.parametrize("kind", ["tcp", "http", "grpc"])
+@pytest.mark.parametrize("address", ["169.254.169.254", "::ffff:169.254.169.254", "127.0.0.1", "203.0.113.9"])
+async def test_name_that_resolves_to_refused_address_makes_no_connection(monkeypatch, kind, address):
+    attempts = []
+
+    async def connect(*arguments, **options):
+        attempts.append(arguments)
+        raise ConnectionRefusedError
+
+    monkeypatch.setattr(asyncio, "get_running_loop", lambda real=asyncio.get_running_loop: Loop(real(), connect))
+    monkeypatch.setattr(asyncio, "open_connection", connect)
+    prober, check = Prober("n1", Allowlist(), Resolver(lambda name: (address,))), Check(kind, 80, path="/")
+    result = await prober.attempt(check, "web.test")
+    assert (result.status, result.forbidden, attempts) == ("critical", True, [])
+    assert "checks.allow" in result.error
+
+
+class Loop:
+    """An event loop with a fake ``create_connection``."""
+
+    def __init__(self, loop, connect):
+        self._loop, self.create_connection = loop, connect
+
+    def __getattr__(self, name):
+        return getattr(self._loop, name)
+
+
+@pytest.fixture
+def tls(tmp_path, monkeypatch):
+    """Return a server context with a certificate for ``web.test``, whose CA the system trusts."""
+    authority = Authority(tmp_path)
+    monkeypatch.setenv("SSL_CERT_FILE", str(authority.ca))
+    files = authority.files("n1")
+    authority.install(files, ca.issue(authority.pair, ca.Subject("n1", ("web.test",), ()), 30, time.time()))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(files.cert, files.key)
+    context.set_alpn_protocols(["h2"])
+    return context
+
+
+@pytest.mark.parametrize("kind", ["https", "grpc", "tcp"])
+@pytest.mark.parametrize(
+    ("host", "options", "passes"),
+    [
+        ("web.test", {}, True),
+        ("other.test", {}, False),
+        ("127.0.0.1", {}, False),
+        ("127.0.0.1", {"tls_server_name": "web.test"}, True),
+        ("127.0.0.1", {"tls_skip_verify": True}, True),
+    ],
+)
+async def test_tls_certificate_is_verified_unless_skipped(prober, tls, kind, host, options, passes):
+    async with server(grpc({"": 1}, []) if kind == "grpc" else responding_with(OK), tls=tls) as port:
+        result = await follow(prober, port, host, kind, tls=kind != "https", **options)
+    assert result.status == ("passing" if passes else "critical")
+    assert passes or result.error.startswith("cannot verify the TLS certificate: ")
+
+
+async def test_https_probe_of_plain_server_fails(prober):
+    async def plain(reader, writer):
+        writer.write(OK)
+        await reader.read()
+
+    async with server(plain) as port:
+        assert (await follow(prober, port, kind="https")).error.startswith("TLS failed: ")
+
+
+async def test_redirect_from_https_to_http_drops_secrets(prober, tls):
+    requests = []
+    async with (
+        server(responding_with(OK, requests)) as other,
+        server(redirect_to(f"http://web.test:{other}/"), tls=tls) as port,
+    ):
+        assert (await follow(prober, port, "web.test", "https", headers=(("X-Key", "secret"),))).status == "passing"
+    assert b"secret" not in requests[0]

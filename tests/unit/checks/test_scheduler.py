@@ -10,11 +10,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery import limits
-from discovery.checks.scheduler import Health, Scheduler
+from discovery.checks.results import ConsulCheck, Outcome
+from discovery.checks.scheduler import Scheduler
+from discovery.checks.subjects import OUTPUT_INTERVAL_S, Health
 from discovery.model import Check, Checks, Instance, InstanceRecord
 
 CHECK = Check("tcp", 80, interval_ms=10_000, failures=3, successes=2)
 STEP_S = 0.25
+PASS, FAIL, WARN = Outcome("passing", "ok"), Outcome("critical", "refused"), Outcome("warning", "busy")
 
 
 def record(id="a", home="n1", *checks, status="ready", revision=1, lease=7):
@@ -44,25 +47,25 @@ class World:
         for scheduler in self.schedulers.values():
             scheduler.put(instance, self.ttl_ms, self.now)
 
-    def set_live_nodes(self, nodes):
+    def set_live_nodes(self, nodes, edges=()):
         for scheduler in self.schedulers.values():
-            if scheduler.set_live_nodes(nodes):
-                scheduler.reassign(list(scheduler.instances.values()), self.now)
+            if scheduler.set_live_agents(nodes, edges):
+                scheduler.reassign(list(scheduler.subjects.values()), self.now)
 
     def step(self, dead=()):
         """Advance time by one step. Probes of the instances in ``dead`` fail."""
         self.now += STEP_S
         for node, scheduler in self.schedulers.items():
             for probe in scheduler.due(self.now, 1000):
-                id = probe.instance.record.spec.id
+                id = probe.subject.record.spec.id
                 self.probes[id].append((self.now, node))
-                scheduler.record_result(probe, "refused" if id in dead else "", self.now)
+                scheduler.record_result(probe, FAIL if id in dead else PASS, self.now)
             for *_, id, _lease in scheduler.renewals(self.now, 1000):
                 self.renewed[id] = self.now
-            verdicts = scheduler.take_verdicts(self.now, 1000, lambda *_: 300.0)
-            for verdict in verdicts:
+            report = scheduler.take_report(self.now, 1000, lambda *_: 300.0)
+            for verdict in report.verdicts:
                 self.apply(verdict)
-            scheduler.verdicts_written(verdicts, done=True)
+            scheduler.report_submitted(report, self.now, done=True)
 
     def apply(self, verdict):
         old = self.records[verdict.id]
@@ -111,7 +114,7 @@ def test_health_changes_after_threshold_of_consecutive_results(successes, failur
     check = msgspec.structs.replace(CHECK, successes=successes, failures=failures)
     health, seen, passing = Health(True), [], True
     for passed in results:
-        health = health.after(check, passed)
+        health = health.after(check, "passing" if passed else "critical")
         seen.append(passed)
         if passing and seen[-failures:] == [False] * failures:
             passing = False
@@ -147,7 +150,7 @@ def test_takeover_renews_immediately_and_starts_from_stored_status():
     world.set_live_nodes(["n2"])
     world.step()
     assert set(world.renewed.values()) == {world.now}
-    assert world.schedulers["n2"].assigned.keys() == world.schedulers["n1"].instances.keys()
+    assert world.schedulers["n2"].assigned.keys() == world.schedulers["n1"].subjects.keys()
     assert world.schedulers["n1"].assigned == {}
 
 
@@ -179,8 +182,8 @@ def test_all_checks_of_an_instance_must_pass():
     for _ in range(400):
         world.now += STEP_S
         for probe in scheduler.due(world.now, 10):
-            scheduler.record_result(probe, "refused" if probe.check.port == 81 else "", world.now)
-    assert [verdict.to for verdict in scheduler.take_verdicts(world.now, 10, lambda *_: 300.0)] == ["not_ready"]
+            scheduler.record_result(probe, FAIL if probe.check.port == 81 else PASS, world.now)
+    assert [verdict.to for verdict in scheduler.take_report(world.now, 10, lambda *_: 300.0).verdicts] == ["not_ready"]
 
 
 def test_health_survives_instance_update_but_not_check_update():
@@ -201,37 +204,37 @@ def test_result_after_reassignment_is_ignored():
     scheduler = world.schedulers["n1"]
     (probe,) = scheduler.due(100.0, 10)
     world.set_live_nodes(["n2"])
-    scheduler.record_result(probe, "refused", 101.0)
-    assert not scheduler.has_verdicts
+    scheduler.record_result(probe, FAIL, 101.0)
+    assert not scheduler.has_results
     assert scheduler.due(1000.0, 10) == []
 
 
 def test_verdict_is_requeued_after_failed_write_or_concurrent_change():
     scheduler = Scheduler("n1")
-    scheduler.set_live_nodes(["n1"])
+    scheduler.set_live_agents(["n1"])
     scheduler.put(record("a", "n1", msgspec.structs.replace(CHECK, failures=1)), 0, 0.0)
     (probe,) = scheduler.due(100.0, 10)
-    scheduler.record_result(probe, "refused", 100.0)
-    verdicts = scheduler.take_verdicts(100.0, 10, lambda *_: 300.0)
-    assert not scheduler.has_verdicts
-    scheduler.verdicts_written(verdicts, done=False)
-    assert scheduler.take_verdicts(100.0, 10, lambda *_: 300.0) == verdicts
-    scheduler.verdicts_written(verdicts, done=True)  # held back by the brake, so not repeated immediately
-    assert not scheduler.has_verdicts
+    scheduler.record_result(probe, FAIL, 100.0)
+    report = scheduler.take_report(100.0, 10, lambda *_: 300.0)
+    assert not scheduler.has_results
+    scheduler.report_submitted(report, 101.0, done=False)
+    assert scheduler.take_report(100.0, 10, lambda *_: 300.0) == report
+    scheduler.report_submitted(report, 101.0, done=True)  # held back by the brake, so not repeated immediately
+    assert not scheduler.has_results
     scheduler.put(record("a", "n1", msgspec.structs.replace(CHECK, failures=1), revision=9), 0, 101.0)
-    scheduler.verdicts_written(verdicts, done=True)  # the instance changed meanwhile
-    assert [verdict.revision for verdict in scheduler.take_verdicts(101.0, 10, lambda *_: 0.5)] == [9]
+    scheduler.report_submitted(report, 101.0, done=True)  # the instance changed meanwhile
+    assert [verdict.revision for verdict in scheduler.take_report(101.0, 10, lambda *_: 0.5).verdicts] == [9]
 
 
 def test_removed_instances_do_not_accumulate_in_queue():
     scheduler = Scheduler("n1")
-    scheduler.set_live_nodes(["n1"])
+    scheduler.set_live_agents(["n1"])
     slow = msgspec.structs.replace(CHECK, interval_ms=limits.CHECK_INTERVAL_MS_MAX)
     for number in range(5000):
         scheduler.put(record(f"i{number}", "n1", slow), 0, 0.0)
         scheduler.drop(("default", "web", f"i{number}"))
     assert len(scheduler._queue) < 2000
-    assert Counter(scheduler.instances) == Counter()
+    assert Counter(scheduler.subjects) == Counter()
 
 
 def record_in(namespace, service, id):
@@ -245,19 +248,19 @@ def record_in(namespace, service, id):
 def test_hanging_probes_do_not_delay_other_services(namespace, services):
     """Otherwise a dead instance would never be probed, and its lease would be renewed forever."""
     scheduler, now, hanging, probes, peak = Scheduler("n1"), 0.0, deque(), Counter(), 0
-    scheduler.set_live_nodes(["n1"])
+    scheduler.set_live_agents(["n1"])
     for number in range(2_000):
         scheduler.put(record_in(namespace, f"hangs-{number % services}", f"i{number}"), 0, now)
     scheduler.put(record_in("default", "works", "a"), 0, now)
     while now < 600:
         now += STEP_S
         while hanging and hanging[0][0] <= now:
-            scheduler.record_result(hanging.popleft()[1], "timed out", now)
+            scheduler.record_result(hanging.popleft()[1], FAIL, now)
         for probe in scheduler.due(now, limits.CHECKS_OPEN_MAX - len(hanging)):
-            spec = probe.instance.record.spec
+            spec = probe.subject.record.spec
             probes[spec.service if spec.id == "a" else spec.id] += 1
             if spec.id == "a":
-                scheduler.record_result(probe, "", now)
+                scheduler.record_result(probe, PASS, now)
             else:
                 hanging.append((now + 60, probe))
         peak = max(peak, len(hanging))
@@ -269,7 +272,7 @@ def test_hanging_probes_do_not_delay_other_services(namespace, services):
 
 def test_removed_instances_do_not_accumulate_in_limiter():
     scheduler = Scheduler("n1")
-    scheduler.set_live_nodes(["n1"])
+    scheduler.set_live_agents(["n1"])
     for number in range(5_000):
         scheduler.put(record_in("default", "web", f"i{number}"), 0, 0.0)
         scheduler.due(100.0, 10)
@@ -281,7 +284,7 @@ def test_removed_instances_do_not_accumulate_in_limiter():
 def test_excess_of_fast_probes_does_not_delay_other_services(namespace, services):
     """A node starts a limited number of probes per second, and one service must not use all of them."""
     scheduler, now, probes = Scheduler("n1"), 0.0, Counter()
-    scheduler.set_live_nodes(["n1"])
+    scheduler.set_live_agents(["n1"])
     for number in range(1_200):
         scheduler.put(record_in(namespace, f"many-{number % services}", f"i{number}"), 0, now)
     for number in range(5):
@@ -289,9 +292,147 @@ def test_excess_of_fast_probes_does_not_delay_other_services(namespace, services
     while now < 200:
         now += 0.4
         for probe in scheduler.due(now, 16):  # 40 per second, while 120 are due
-            probes[probe.instance.record.spec.id] += 1
-            scheduler.record_result(probe, "", now)
+            probes[probe.subject.record.spec.id] += 1
+            scheduler.record_result(probe, PASS, now)
     assert all(18 <= probes[f"a{number}"] <= 21 for number in range(5)), "one probe every 10 s"
     others = [probes[f"i{number}"] for number in range(1_200)]
     assert sum(others) > 0.95 * 40 * 200 - 5 * 21, "no capacity is wasted"
     assert min(others) >= 3, "no instance starves; the mean is 7"
+
+
+def test_warning_keeps_instance_ready_and_is_written_once():
+    scheduler = Scheduler("n1")
+    scheduler.set_live_agents(["n1"])
+    instance = record("a", "n1", msgspec.structs.replace(CHECK, successes=1))
+    scheduler.put(instance, 0, 0.0)
+    changes = []
+    for number, outcome in enumerate([WARN, WARN, FAIL, PASS, PASS], 1):
+        (probe,) = scheduler.due(100.0 * number, 10)
+        scheduler.record_result(probe, outcome, 100.0 * number)
+        for verdict in scheduler.take_report(100.0 * number, 10, lambda *_: 300.0).verdicts:
+            changes.append((number, verdict.to))
+            spec = msgspec.structs.replace(instance.spec, warning=verdict.to == "warning")
+            scheduler.put(InstanceRecord(spec, 7, 1, number + 1, 1), 0, 100.0 * number)
+    assert changes == [(1, "warning"), (4, "ready")]
+
+
+def test_node_renews_lease_of_live_edge_without_probing_and_takes_over_when_it_dies():
+    world = World(["n1", "n2"], [], ttl_ms=3_000)
+    world.set_live_nodes(["n1", "n2"], ["e1"])
+    world.put(record("a", "e1"))
+    world.put(record("b", "e1", status="not_ready"))
+    world.run(30)
+    assert not world.probes
+    assert world.now - world.renewed["a"] < 1.5
+    assert world.renewed["b"] == 0, "only the edge knows whether its checks fail"
+    world.set_live_nodes(["n1", "n2"])
+    world.run(30)
+    assert [len({node for _, node in world.probes[id]}) for id in "ab"] == [1, 1]
+    world.set_live_nodes(["n1", "n2"], ["e1"])
+    assert not any(scheduler.assigned for scheduler in world.schedulers.values())
+
+
+class ConsulWorld:
+    """One scheduler with one Consul check, and a store that records its results."""
+
+    def __init__(self, successes=1, failures=1, **fields):
+        check = Check("tcp", 80, target="10.0.0.1", interval_ms=1_000, successes=successes, failures=failures)
+        self.stored = ConsulCheck("consul/check/web/a/c", "web", check, "n1", **fields)
+        self.now, self.writes = 0.0, []
+        self.restart()
+
+    def restart(self):
+        self.scheduler = Scheduler("n1")
+        self.scheduler.set_live_agents(["n1"])
+        self.scheduler.put_consul(self.stored, self.now)
+
+    def probe(self, outcome, *, done=True, braked=False):
+        """Run the next probe, submit its result, and return the stored status."""
+        self.now = self.scheduler.due_s()
+        (probe,) = self.scheduler.due(self.now, 10)
+        self.scheduler.record_result(probe, outcome, self.now)
+        self.report = self.scheduler.take_report(self.now, 10, lambda *_: 10.0)
+        for result in self.report.consul if done and not braked else ():
+            assert result.revision == self.stored.revision
+            if (result.status, result.output) != (self.stored.status, self.stored.output):
+                self.writes.append((self.now, result.status, result.output))
+                revision = self.stored.revision + (result.status != self.stored.status)
+                self.stored = msgspec.structs.replace(
+                    self.stored, status=result.status, output=result.output, revision=revision
+                )
+                self.scheduler.put_consul(self.stored, self.now)
+        self.scheduler.report_submitted(self.report, self.now, done=done)
+        return self.stored.status
+
+
+@settings(max_examples=200, derandomize=True)
+@given(st.integers(1, 4), st.integers(1, 4), st.integers(0, 4), st.lists(st.sampled_from([PASS, FAIL, WARN])))
+def test_consul_status_follows_consul_thresholds(successes, failures, before_warning, outcomes):
+    """The model is Consul's StatusHandler, except that a failure never improves a critical check to a warning."""
+    before_warning = min(before_warning, failures)
+    world = ConsulWorld(successes, failures, failures_before_warning=before_warning)
+    status, passes, fails = "critical", successes, failures
+    for outcome in outcomes:
+        passes, fails = (0, fails + 1) if outcome is FAIL else (passes + 1, 0)
+        if passes >= successes:
+            status = outcome.status
+        elif fails >= failures:
+            status = "critical"
+        elif 0 < before_warning <= fails and status != "critical":
+            status = "warning"
+        assert world.probe(outcome) == status
+
+
+def test_new_consul_check_is_probed_soon_and_steady_check_submits_nothing():
+    world = ConsulWorld()
+    assert world.probe(PASS) == "passing"
+    assert world.now <= 0.5
+    for _ in range(200):
+        world.probe(PASS)
+        assert not world.report.consul
+
+
+def test_consul_output_changes_are_rate_limited_but_status_changes_are_not():
+    world = ConsulWorld()
+    for number in range(150):
+        world.probe(Outcome("critical", f"error {number}"))
+    times = [when for when, _, _ in world.writes]
+    assert len(times) == 3
+    assert times[1] - times[0] >= OUTPUT_INTERVAL_S
+    assert world.probe(PASS) == "passing"
+
+
+def test_restart_does_not_skip_consul_thresholds():
+    world = ConsulWorld(failures=3)
+    world.probe(PASS)
+    world.restart()
+    assert [world.probe(FAIL) for _ in range(3)] == ["passing", "passing", "critical"]
+
+
+def test_consul_result_is_retried_after_failed_submission():
+    world = ConsulWorld()
+    assert world.probe(PASS, done=False) == "critical"
+    assert world.scheduler.take_report(world.now, 10, lambda *_: 10.0) == world.report
+
+
+def test_braked_consul_result_is_repeated_until_overdue():
+    world = ConsulWorld()
+    world.probe(PASS)
+    overdue = []
+    for _ in range(12):
+        world.probe(FAIL, braked=True)
+        overdue += [result.overdue for result in world.report.consul]
+    assert overdue == sorted(overdue)
+    assert (len(overdue), overdue[8], overdue[-1]) == (12, False, True)
+
+
+@pytest.mark.parametrize(
+    ("fails_with_agent", "alive", "runners"), [(True, [], ["n1"]), (True, ["n2"], ["n1"]), (False, ["n2"], ["n2"])]
+)
+def test_only_consul_check_that_does_not_fail_with_its_agent_is_taken_over(fails_with_agent, alive, runners):
+    check = ConsulWorld(fails_with_agent=fails_with_agent).stored
+    schedulers = {node: Scheduler(node) for node in ("n1", "n2")}
+    for scheduler in schedulers.values():
+        scheduler.set_live_agents(alive)
+        scheduler.put_consul(check, 0.0)
+    assert [node for node, scheduler in schedulers.items() if scheduler.assigned] == runners

@@ -80,3 +80,19 @@ def test_brake_applies_to_checks_until_overdue(log):
 def test_too_many_results_are_rejected(log):
     many = (Verdict("default", "web", "a", 1, "ready"),) * (limits.VERDICTS_PER_COMMAND_MAX + 1)
     assert log(ReportChecks(many)).code == "invalid_input"
+
+
+def test_warning_keeps_instance_ready_until_another_result_clears_it(log):
+    revision, states = log.register("a", checks=CHECKED, status="not_ready").revision, []
+    for to in ("warning", "warning", "ready", "warning", "not_ready"):
+        changed = log(verdict("a", revision, to)).changed
+        record = log.store.instance("default", "web", "a")
+        revision = record.mod_revision
+        states.append((changed, record.spec.status, record.spec.warning))
+    assert states == [
+        (True, "ready", True),
+        (False, "ready", True),
+        (True, "ready", False),
+        (True, "ready", True),
+        (True, "not_ready", False),
+    ]

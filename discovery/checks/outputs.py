@@ -1,0 +1,46 @@
+"""Describe the results of probes in the wording of each API. No I/O.
+
+The same observation always gives the same text, so that a steady check causes no writes.
+"""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Final
+
+from discovery.checks import urls
+from discovery.checks.results import OUTPUT_CHARS_MAX, Outcome, ProbeResult
+from discovery.config.validation import join_address
+from discovery.model import Check
+
+TARGET_CHARS_MAX: Final = 200
+_PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}
+
+
+def native(check: Check, host: str, result: ProbeResult) -> Outcome:
+    """Describe a result for the events of an instance. A pass needs no text."""
+    if result.status == "passing":
+        return Outcome("passing")
+    reason = result.error or f"status {result.http_status}"
+    if result.status == "critical" and 300 <= result.http_status < 400:
+        reason += " (redirects are not followed)"
+    target = _shorten(join_address(host, check.port) + check.path, TARGET_CHARS_MAX)
+    return Outcome(result.status, _shorten(f"{check.type} {target}: {reason}", OUTPUT_CHARS_MAX))
+
+
+def consul(check: Check, host: str, result: ProbeResult) -> Outcome:
+    """Describe a result for the ``Output`` of a Consul check."""
+    address = join_address(host, check.port)
+    if check.type == "tcp":
+        target, reason = f"TCP connect {address}", "Success"
+    elif check.type == "grpc":
+        target, reason = f"gRPC check {address}/{check.service}".removesuffix("/"), "success"
+    else:
+        target = f"HTTP {check.method or 'GET'} {urls.url_of(check, host)}"
+        reason = f"{result.http_status} {_PHRASES.get(result.http_status, '')}".rstrip()
+    text = f"{_shorten(target, TARGET_CHARS_MAX)}: {result.error or reason}"
+    return Outcome(result.status, _shorten(text, OUTPUT_CHARS_MAX))
+
+
+def _shorten(text: str, limit: int) -> str:
+    return text if len(text) <= limit else text[: limit - 1] + "…"

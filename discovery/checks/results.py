@@ -1,0 +1,82 @@
+"""The values that the check engine exchanges with the APIs, and that edges send to nodes. No I/O."""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+import msgspec
+
+from discovery.core.agents import Locality
+from discovery.model import Check, Verdict
+
+Status = Literal["passing", "warning", "critical"]
+Renewal = tuple[str, str, str, int]
+"""The namespace, service, ID and lease of an instance."""
+OUTPUT_CHARS_MAX: Final = 500
+"""Limit for the text of a result. One Raft command must hold a thousand of them."""
+
+
+class ProbeResult(msgspec.Struct, frozen=True, gc=False):
+    """What a probe observed.
+
+    Args:
+        error: why it failed, unless ``http_status`` says so.
+        http_status: the status of the last HTTP response, or 0.
+        forbidden: the allowlist refused the target.
+    """
+
+    status: Status
+    error: str = ""
+    http_status: int = 0
+    forbidden: bool = False
+
+
+class Outcome(msgspec.Struct, frozen=True, gc=False):
+    """The status that one probe found. ``output`` describes it, and contains no text from the target."""
+
+    status: Status
+    output: str = ""
+
+
+class ConsulCheck(msgspec.Struct, frozen=True):
+    """An active check that was registered through the Consul API.
+
+    Args:
+        key: the key of its record.
+        service: the service that it belongs to; empty for a node check.
+        agent, locality: the agent that runs it, and where the client that registered it is, relative to that agent.
+        fails_with_agent: the agent's liveness check already covers whatever this check covers.
+        failures_before_warning: consecutive failures after which it warns; 0 if it goes straight to critical.
+        redirects: whether an HTTP probe follows redirects.
+        status, output, revision: the stored state. The output is empty until the first result is stored.
+    """
+
+    key: str
+    service: str
+    check: Check
+    agent: str
+    locality: Locality = "remote"
+    fails_with_agent: bool = False
+    failures_before_warning: int = 0
+    redirects: bool = False
+    status: Status = "critical"
+    output: str = ""
+    revision: int = 0
+
+
+class ConsulResult(msgspec.Struct, frozen=True):
+    """The new state of a Consul check. ``revision`` and ``overdue`` are as in :class:`discovery.model.Verdict`."""
+
+    key: str
+    revision: int
+    status: Status
+    output: str
+    overdue: bool = False
+
+
+class Report(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A batch of one agent's results, and the leases to renew. It is the body of ``POST agents/NAME/checks``."""
+
+    verdicts: tuple[Verdict, ...] = ()
+    consul: tuple[ConsulResult, ...] = ()
+    renewals: tuple[Renewal, ...] = ()

@@ -1,0 +1,242 @@
+"""The things that the scheduler checks, and how probe results become changes of their stored status. No I/O.
+
+A *subject* is a native instance with all its checks, or one Consul check. An agent always starts
+from the stored status, so neither a restart nor a takeover changes it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from discovery.checks.assignment import FIRST_PROBE_S_MAX, instance_hash
+from discovery.checks.results import ConsulCheck, ConsulResult, Outcome, Status
+from discovery.core import consul_names
+from discovery.model import Check, InstanceRecord, Verdict
+
+Key = tuple[str, str, str]
+"""The namespace, service and ID of an instance, or two empty strings and the key of a Consul check."""
+PASSED: Final = "all checks passed"
+RENEWALS_PER_TTL: Final = 3
+OUTPUT_INTERVAL_S: Final = 60.0
+"""The shortest time between two writes of a Consul check whose status stays the same."""
+NEW_CHECK_PROBE_S_MAX: Final = 0.5
+"""A new Consul check keeps its service out of DNS until its first probe, so that probe comes early."""
+
+
+class Health(msgspec.Struct, frozen=True, gc=False):
+    """The state of one check. It changes only after the configured number of consecutive results.
+
+    Args:
+        passing: whether the check passes or merely warns.
+        passes, failures: consecutive results. At least one of them is 0. A warning counts as a pass.
+        warning: whether a passing check warns.
+    """
+
+    passing: bool
+    passes: int = 0
+    failures: int = 0
+    warning: bool = False
+
+    def after(self, check: Check, status: Status, failures_before_warning: int = 0) -> Health:
+        """Return the state after one more result."""
+        if status == "critical":
+            failures = self.failures + 1
+            warning = self.warning or 0 < failures_before_warning <= failures
+            return Health(self.passing and failures < check.failures, 0, failures, warning)
+        passes = self.passes + 1
+        if passes < check.successes:
+            return Health(self.passing, passes, 0, self.warning)
+        return Health(True, passes, 0, status == "warning")
+
+    def failed(self, check: Check) -> bool:
+        """Return whether the failure threshold is reached. A check that has merely not passed yet has not failed."""
+        return self.failures >= check.failures
+
+    @property
+    def status(self) -> Status:
+        """The state as a Consul status."""
+        return ("warning" if self.warning else "passing") if self.passing else "critical"
+
+
+class _Subject:
+    """The state that all subjects share.
+
+    Attributes:
+        owner: the namespace and service whose share of the probe slots it uses.
+        home: the agent that took the registration.
+        pinned: no other agent takes it over.
+        hash: its :func:`~discovery.checks.assignment.instance_hash`.
+        generation: incremented to invalidate its queued and running probes.
+        health: the state of each check; empty on agents that do not run them.
+        failing_since_s: since when a check has been failing, or ``None``.
+        unsettled: the last evaluation asked for a change.
+    """
+
+    __slots__ = (
+        "checks", "failing_since_s", "generation", "hash", "health", "home", "key", "owner", "pinned", "unsettled",
+    )  # fmt: skip
+
+    def __init__(self, key: Key, owner: tuple[str, str], home: str, checks: tuple[Check, ...]) -> None:
+        self.key = key
+        self.owner = owner
+        self.home = home
+        self.checks = checks
+        self.pinned = False
+        self.hash = instance_hash(*key)
+        self.generation = 0
+        self.health: list[Health] = []
+        self.failing_since_s: float | None = None
+        self.unsettled = False
+
+    def _note_failure(self, now: float) -> None:
+        if not any(health.failed(check) for health, check in zip(self.health, self.checks, strict=True)):
+            self.failing_since_s = None
+        elif self.failing_since_s is None:
+            self.failing_since_s = now
+
+
+class CheckedInstance(_Subject):
+    """A native instance that has checks.
+
+    Attributes:
+        record: the stored instance.
+        ttl_ms: the TTL of the lease that its checks renew, or 0 if there is none.
+        renew_at_s: when to renew the lease next.
+    """
+
+    __slots__ = ("_last_failure", "_last_warning", "record", "renew_at_s", "ttl_ms")
+
+    def __init__(self, record: InstanceRecord, ttl_ms: int) -> None:
+        spec = record.spec
+        assert spec.checks is not None
+        owner = (spec.namespace, spec.service)
+        super().__init__((*owner, spec.id), owner, spec.checks.node, spec.checks.items)
+        self.record = record
+        self.ttl_ms = ttl_ms
+        self.renew_at_s = 0.0
+        self._last_failure = self._last_warning = ""
+
+    @property
+    def revision(self) -> int:
+        """The revision of the stored instance."""
+        return self.record.mod_revision
+
+    @property
+    def renewable(self) -> bool:
+        """Whether its lease may be renewed. An agent that does not run its checks goes by the stored status."""
+        return self.failing_since_s is None if self.health else self.record.spec.status == "ready"
+
+    def host(self, position: int) -> str:
+        """Return the target of a check."""
+        check = self.checks[position]
+        return check.target or self.record.spec.addresses[check.place]
+
+    def postpone_renewal(self, now: float) -> None:
+        """Take note that the lease has its full TTL."""
+        self.renew_at_s = now + self.ttl_ms / 1000 / RENEWALS_PER_TTL
+
+    def start(self) -> float:
+        """Start from the stored status. Return the longest delay of the first probes."""
+        spec = self.record.spec
+        self.health = [Health(spec.status != "not_ready", warning=spec.warning) for _ in self.checks]
+        self.failing_since_s = None
+        return FIRST_PROBE_S_MAX
+
+    def observe(self, position: int, outcome: Outcome, now: float) -> None:
+        """Count the result of a probe."""
+        self.health[position] = self.health[position].after(self.checks[position], outcome.status)
+        self._note_failure(now)
+        if outcome.status == "critical":
+            self._last_failure = outcome.output
+        elif outcome.status == "warning":
+            self._last_warning = outcome.output
+
+    def evaluate(self, now: float) -> Verdict | None:
+        """Return a verdict if the stored status does not match the checks."""
+        spec = self.record.spec
+        pairs = list(zip(self.health, self.checks, strict=True))
+        remove = any(health.failed(check) and check.on_failure == "deregister" for health, check in pairs)
+        if remove and spec.status != "maintenance":
+            return Verdict(*self.key, self.revision, "gone", self._last_failure)
+        if not all(health.passing for health in self.health):
+            ready = spec.status == "ready"
+            return Verdict(*self.key, self.revision, "not_ready", self._last_failure) if ready else None
+        warning = any(health.warning for health in self.health)
+        if spec.status != "not_ready" and (spec.status != "ready" or spec.warning == warning):
+            return None
+        if warning:
+            return Verdict(*self.key, self.revision, "warning", self._last_warning)
+        return Verdict(*self.key, self.revision, "ready", PASSED)
+
+    def submitted(self, now: float, *, done: bool) -> None:
+        """Do nothing: the stored instance shows whether a verdict had an effect."""
+
+
+class CheckedConsul(_Subject):
+    """A Consul check. ``record`` is its stored state."""
+
+    __slots__ = ("_output", "_write_output_at_s", "record")
+
+    def __init__(self, record: ConsulCheck) -> None:
+        super().__init__(
+            consul_key(record.key), (consul_names.NAMESPACE, record.service), record.agent, (record.check,)
+        )
+        self.record = record
+        self.pinned = record.fails_with_agent
+        self._output: str | None = None  # None until the results have reached a threshold
+        self._write_output_at_s: float | None = None  # None while the next result must be submitted in any case
+
+    @property
+    def revision(self) -> int:
+        """The revision of the stored check."""
+        return self.record.revision
+
+    def host(self, position: int) -> str:
+        """Return the target of the check."""
+        return self.record.check.target
+
+    def start(self) -> float:
+        """Start from the stored status. Return the longest delay of the first probe.
+
+        As in Consul, the thresholds do not apply to the first result of a new check.
+        """
+        record, is_new = self.record, not self.record.output
+        counts = (record.check.successes - 1, record.check.failures - 1) if is_new else (0, 0)
+        self.health = [Health(record.status != "critical", *counts, record.status == "warning")]
+        self.failing_since_s = self._output = self._write_output_at_s = None
+        return NEW_CHECK_PROBE_S_MAX if is_new else FIRST_PROBE_S_MAX
+
+    def observe(self, position: int, outcome: Outcome, now: float) -> None:
+        """Count the result of a probe. A result below its threshold does not change the output either."""
+        record = self.record
+        health = self.health[0] = self.health[0].after(record.check, outcome.status, record.failures_before_warning)
+        self._note_failure(now)
+        failures = record.failures_before_warning or record.check.failures
+        if health.passes >= record.check.successes or health.failures >= failures:
+            self._output = outcome.output
+
+    def evaluate(self, now: float) -> ConsulResult | None:
+        """Return a result if the stored status differs, or if the output differs and may be written again.
+
+        The first result is submitted in any case. That repairs an instance whose previous update was interrupted.
+        """
+        record, status, write_at_s = self.record, self.health[0].status, self._write_output_at_s
+        if self._output is None:
+            return None
+        if status != record.status or write_at_s is None or (self._output != record.output and now >= write_at_s):
+            return ConsulResult(record.key, record.revision, status, self._output)
+        return None
+
+    def submitted(self, now: float, *, done: bool) -> None:
+        """Take note that a result was submitted. ``done`` is false if that failed."""
+        self._write_output_at_s = now + OUTPUT_INTERVAL_S if done else None
+
+
+Subject = CheckedInstance | CheckedConsul
+
+
+def consul_key(key: str) -> Key:
+    """Return the scheduler's key for the Consul check that is stored at ``key``."""
+    return "", "", key

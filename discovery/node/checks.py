@@ -1,0 +1,27 @@
+"""Assemble the check runner of a node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from discovery.api.agents import check_results
+from discovery.api.consul.backend.active_checks import StoredChecks
+from discovery.checks.allowlist import Allowlist
+from discovery.checks.runner import Backend, Runner
+from discovery.config.schema import Config
+from discovery.config.validation import is_loopback
+from discovery.registry.service import Registry
+
+
+def create(
+    registry: Registry, config: Config, address: Callable[[], str], fatal: Callable[[str, BaseException], object]
+) -> Runner:
+    """Return a runner that writes its results through Raft. ``address`` returns the agent's advertised address."""
+    backend = Backend(
+        address,
+        StoredChecks(),
+        lambda report: check_results.apply(registry, report, registry.node_id),
+        cluster=registry,
+    )
+    loopback_only = all(map(is_loopback, (*config.http.listen, config.raft.listen)))
+    return Runner(registry, backend, Allowlist(config.checks.allow, loopback=loopback_only), fatal)
