@@ -20,6 +20,7 @@ from harness.consul.host import Host
 RESTARTS = int(os.environ.get("AGENT_RESTARTS", "50"))
 DETECTION_S_MAX = 15
 TTL_S = 12
+OUTAGE_S = 2 * TTL_S
 
 
 @pytest.fixture
@@ -133,7 +134,7 @@ def test_quorum_outage_removes_nothing(site: Deployment) -> None:
     followers = [host for host in site.servers if host is not leader]
     for host in followers:
         host.kill()
-    time.sleep(2 * TTL_S)
+    time.sleep(OUTAGE_S)
     for host in followers:
         site.network.plug(host.number)
         host.agent.start()
