@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import re
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from socket import socket
 from ssl import SSLContext
@@ -84,6 +84,7 @@ class Settings(msgspec.Struct, frozen=True):
         agent: this node or edge as an agent; ``None`` for one that has the node's ID and a loopback address.
         certificate_names: returns the DNS names in the current HTTPS certificate.
         link: makes this an edge, and connects it to the nodes. It takes precedence over ``elsewhere``.
+        reload: reloads the configuration as SIGHUP does.
     """
 
     zone: str = "cluster.local"
@@ -97,6 +98,7 @@ class Settings(msgspec.Struct, frozen=True):
     agent: AgentInfo | None = None
     certificate_names: Callable[[], Iterable[str]] = tuple
     link: Link | None = None
+    reload: Callable[[], Awaitable[None]] | None = None
 
 
 class App:
@@ -109,6 +111,7 @@ class App:
         self.agent = settings.agent or AgentInfo(registry.node_id, "127.0.0.1")
         self.link: Final = _link(settings)
         self._is_member: Final = self.link is None
+        self.reload: Final = settings.reload
         self.allowed: Final = settings.allowed
         self.bodies: Final = Uploads()
         self.backups = 0  # downloads in progress
@@ -145,7 +148,7 @@ class App:
         routes: Iterable[Route] = (*ROUTES, *consul.ROUTES)
         if self.link is not None:
             forwarder = Forwarder(self.link, registry, settings.anonymous, self._authorizer, settings.own)
-            routes = edge_routes(routes, forwarder.forward)
+            routes = edge_routes(routes, forwarder)
         self._router: Final = Router(map(audited, routes))
         self._now: Final = now
 

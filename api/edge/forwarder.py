@@ -14,7 +14,7 @@ import msgspec
 from aiohttp import hdrs, web
 
 from discovery import limits
-from discovery.api.auth import CONSUL_PREFIX, Authorizer, EdgeRegistry
+from discovery.api.auth import CONSUL_PREFIX, Authorizer, EdgeRegistry, request_token
 from discovery.api.caller import ANONYMOUS
 from discovery.api.consul.protocol.request import TEXT, problem_text
 from discovery.api.edge import renewals
@@ -132,6 +132,19 @@ class Forwarder:
             if VISIBLE in response.headers or not visible:
                 response.headers[VISIBLE] = "true" if visible else "false"
         return response
+
+    async def require_operator(self, call: Call) -> None:
+        """Check the ``operate`` permission for a request that the edge serves itself. Raises RegistryError.
+
+        An edge that inherits its policy knows only whether anonymous clients may read, so it asks a node.
+        """
+        if not self._identity.inherits_policy or call.access is not acl.FULL or self._identity.has_local_token(call):
+            return
+        token = request_token(call)
+        headers: dict[str, str] = {hdrs.AUTHORIZATION: f"Bearer {token}"} if token and token.isprintable() else {}
+        reply = await self._link.upstream.send(Request("GET", "/api/v1/tokens?limit=1", headers, repeatable=True))
+        if reply.status != 200:
+            raise reply.error()
 
     def _check_old_nodes(self, call: Call, endpoint: Endpoint) -> None:
         """Keep the edge's certificate from widening a token's scope. Raises Unauthorized, Forbidden.

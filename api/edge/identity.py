@@ -57,6 +57,11 @@ class Identity:
         """Whether the edge restricts requests without a token on its own, rather than leaving that to the nodes."""
         return self._anonymous not in (acl.INHERIT, "operate")
 
+    @property
+    def inherits_policy(self) -> bool:
+        """Whether the nodes decide what a request without a token may do."""
+        return self._anonymous == acl.INHERIT
+
     def client_headers(self, call: Call) -> dict[str, str]:
         """Return those of the client's headers that matter to a node, with names in lower case. Raises BadRequest.
 
@@ -67,21 +72,22 @@ class Identity:
             lower = name.lower()
             if lower in _PASSED_ON or lower.startswith(_CONSUL_PREFIX):
                 headers.setdefault(lower, _checked(name, value))
-        if self._has_local_token(call):
+        if self.has_local_token(call):
             headers.pop(_CONSUL_TOKEN, None)
             headers.pop(_AUTHORIZATION, None)
             if token := self._token():
                 headers[_AUTHORIZATION] = f"Bearer {token}"
         return headers
 
-    def _has_local_token(self, call: Call) -> bool:
+    def has_local_token(self, call: Call) -> bool:
+        """Return whether the request has the token in the edge's data directory."""
         name, _, secret = request_token(call).partition(".")
         local = self._local_token
         return local is not None and name == local.name and tokens.matches(local, secret)
 
     def limits(self, call: Call) -> dict[str, str]:
         """Return the header that caps anonymous permissions: the strictest of this edge and the ones before it."""
-        own = [self._anonymous] if self.has_policy and not self._has_local_token(call) else []
+        own = [self._anonymous] if self.has_policy and not self.has_local_token(call) else []
         earlier = [call.request.headers.get(ANONYMOUS, "")] if is_relayed(call) else []
         policies = [policy for policy in own + earlier if policy in ("none", "read", "register")]
         return {ANONYMOUS: min(policies, key=lambda policy: acl.LEVEL.get(policy, 0))} if policies else {}

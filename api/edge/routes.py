@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from aiohttp import web
 from msgspec import structs
@@ -13,25 +13,35 @@ from discovery.api.request.context import Call
 from discovery.api.request.router import Endpoint, Route
 from discovery.errors import Unavailable
 
-NODE_ONLY_READS: Final = frozenset({"lease", "quotas", "agents", "consul_snapshot"})
+NODE_ONLY_READS: Final = frozenset({"lease", "quotas", "agents"})
 """Routes whose data only nodes have."""
 NODE_ONLY_PREFIX: Final = "consul_operator_"
 LOCAL_WRITES: Final = frozenset({"consul_agent_reload", "consul_agent_join", "consul_agent_leave"})
 """Routes that are about the process that receives them."""
 
-Forward = Callable[[Route, Endpoint, Call], Awaitable[web.StreamResponse]]
+
+class Gateway(Protocol):
+    """The connection to the nodes; see :class:`discovery.api.edge.forwarder.Forwarder`."""
+
+    async def forward(self, route: Route, endpoint: Endpoint, call: Call) -> web.StreamResponse:
+        """Return a node's response to the request."""
+
+    async def require_operator(self, call: Call) -> None:
+        """Raise unless the client has the ``operate`` permission."""
 
 
-def edge_routes(routes: Iterable[Route], forward: Forward) -> Iterator[Route]:
+def edge_routes(routes: Iterable[Route], gateway: Gateway) -> Iterator[Route]:
     """Yield the routes as an edge serves them. A forwarded endpoint keeps its permission, to be checked first."""
     for route in routes:
-        methods = {
-            method: _forwarded(route, endpoint, forward)
-            if is_forwarded(route, endpoint)
-            else _requiring_state(route, endpoint)
-            for method, endpoint in route.methods.items()
-        }
+        methods = {method: _at_edge(route, endpoint, gateway) for method, endpoint in route.methods.items()}
         yield structs.replace(route, methods=methods)
+
+
+def _at_edge(route: Route, endpoint: Endpoint, gateway: Gateway) -> Endpoint:
+    if is_forwarded(route, endpoint):
+        kind = "write" if endpoint.kind == "write" else "plain"  # the node blocks, not the edge
+        return structs.replace(endpoint, handler=partial(gateway.forward, route, endpoint), kind=kind)
+    return _for_operators(endpoint, gateway) if route.name in LOCAL_WRITES else _requiring_state(route, endpoint)
 
 
 def is_forwarded(route: Route, endpoint: Endpoint) -> bool:
@@ -42,9 +52,13 @@ def is_forwarded(route: Route, endpoint: Endpoint) -> bool:
     return node_only or endpoint.permission in ("register", "operate")
 
 
-def _forwarded(route: Route, endpoint: Endpoint, forward: Forward) -> Endpoint:
-    kind = "write" if endpoint.kind == "write" else "plain"  # the node blocks, not the edge
-    return structs.replace(endpoint, handler=partial(forward, route, endpoint), kind=kind)
+def _for_operators(endpoint: Endpoint, gateway: Gateway) -> Endpoint:
+    async def handle(call: Call) -> web.StreamResponse:
+        await gateway.require_operator(call)
+        response: web.StreamResponse = await endpoint.handler(call)
+        return response
+
+    return structs.replace(endpoint, handler=handle)
 
 
 def _requiring_state(route: Route, endpoint: Endpoint) -> Endpoint:

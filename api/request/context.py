@@ -10,7 +10,7 @@ import hashlib
 import os
 import re
 import struct
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Final, Protocol
 
@@ -152,6 +152,10 @@ class Application(Protocol):
     @property
     def agent(self) -> AgentInfo:
         """The description of this node or edge as an agent."""
+
+    @property
+    def reload(self) -> Callable[[], Awaitable[None]] | None:
+        """Reloads the configuration as SIGHUP does; ``None`` without a supervisor."""
 
     def caller(self, call: Call) -> Caller:
         """Identify the client of a request, and the agent that it called."""

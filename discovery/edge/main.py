@@ -204,6 +204,7 @@ class Edge:
         self._hub = FeedHub()
         self._replica = Replica(config.id, self._hub)
         self._frontend = Frontend(settings, self._replica)
+        self._frontend.request_reload = control.request_reload
         self._feed_client = FeedClient(
             self._replica, config.edge.follow, config.edge.token_file, config.zone, config.edge.accept_history
         )

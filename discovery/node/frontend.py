@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+from collections.abc import Awaitable, Callable
 from ipaddress import ip_address
 from pathlib import Path
 from ssl import SSLContext
@@ -60,6 +61,7 @@ class Frontend:
         agent: this node or edge as an agent.
         cert_reloader: holds the HTTPS certificate; ``None`` for plain HTTP.
         local_token: the token in the data directory; ``None`` if requests need no token.
+        request_reload: reloads the configuration as SIGHUP does. Set it before :meth:`start`.
     """
 
     def __init__(self, settings: NodeSettings, registry: Registry) -> None:
@@ -69,6 +71,7 @@ class Frontend:
         self._server: Server | None = None
         self._runner: web.ServerRunner | None = None
         self.agent = describe_agent(settings)
+        self.request_reload: Callable[[], Awaitable[None]] | None = None
         self.cert_reloader = _https_reloader(settings.config)
         self.local_token = _create_local_token(settings.config)
 
@@ -88,6 +91,7 @@ class Frontend:
             rate_limit=config.http.rate_limit,
             allowed=allowlist,
             link=link,
+            reload=self.request_reload,
             names=accepted_names(self._settings) | host.names(),
             agent=self.agent,
             certificate_names=self._certificate_names,

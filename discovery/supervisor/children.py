@@ -172,12 +172,14 @@ class Children:
 
     # Control channel
 
-    def notify_node(self, *, reload: Mapping[str, Any] | None = None) -> None:
+    def notify_node(self, *, reload: Mapping[str, Any] | None = None, reload_error: str = "") -> None:
         """Send the list of running workers to the node. With ``reload``, also request a reload with these settings."""
         running = [(index, worker.pid) for index, worker in enumerate(self.workers) if worker.pid is not None]
         running += [(index, old.pid) for old, index in self.retiring.items() if old.pid is not None]
         if self.control is not None:
-            self.control.send_workers(running, (self.node, *self.workers, *self.helpers), reload=reload)
+            self.control.send_workers(
+                running, (self.node, *self.workers, *self.helpers), reload=reload, reload_error=reload_error
+            )
 
     def on_node_exit(self) -> None:
         """Read the exited node's last messages, which may give the reason, and close the channel."""

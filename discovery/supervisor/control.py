@@ -7,6 +7,7 @@ To the node:
 
 * ``{"workers": [[index, pid], …], "children": [[name, starts, restart delay], …]}`` whenever these change.
 * On SIGHUP, the same with ``"reload"``: the new DNS and log settings, or an empty object if they are unchanged.
+  If the configuration is invalid, ``"reload_error"`` gives the reason.
 
 From the node:
 
@@ -50,6 +51,7 @@ class Channel:
         children: Sequence[Child] = (),
         *,
         reload: Mapping[str, Any] | None = None,
+        reload_error: str = "",
     ) -> None:
         """Send the workers as (index, pid), the status of ``children``, and any reload request.
 
@@ -59,6 +61,7 @@ class Channel:
             now = time.monotonic()
             message: dict[str, Any] = {"workers": workers, "children": [child.status(now) for child in children]}
             message |= {} if reload is None else {"reload": reload}
+            message |= {"reload_error": reload_error} if reload_error else {}
             self.sock.sendall(json.dumps(message).encode() + b"\n")
 
     def read(self) -> None:

@@ -279,7 +279,7 @@ class Supervisor:
                 detail or repr(error),
                 exc_info=not detail,
             )
-            self._children.notify_node(reload={})
+            self._children.notify_node(reload={}, reload_error=detail[:1000] or "internal error; see the log")
             return
         self._launcher.config = change.config
         log.setup(change.config.log.format, change.config.log.level, process="supervisor")

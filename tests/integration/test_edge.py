@@ -144,6 +144,7 @@ def test_backup_and_restore_through_an_edge(tmp_path: Path) -> None:
         for key in "abcdef":
             assert edge.request("PUT", f"kv/{key}", value).status == 200
         backup = edge.request("GET", "snapshot").body
+        assert len(edge.request("GET", "/v1/snapshot").body) > 6 * len(value)
         assert edge.request("DELETE", "kv/a").status == 200
         assert edge.request("PUT", "snapshot", backup[:100_000]).status == 409
         assert edge.request("PUT", "snapshot?force=true", backup[:-9]).status == 400
@@ -203,6 +204,8 @@ def test_edge_follows_over_https_with_a_token(tmp_path: Path) -> None:
             assert edge.request("GET", "instances").status == 401
             token = (edge.data / "operator-token").read_text().strip()
             assert edge.request("GET", "instances", headers={"Authorization": f"Bearer {token}"}).status == 200
+            assert edge.request("PUT", "kv/a", b"1").status == 401
+            assert edge.request("PUT", f"/v1/kv/a?token={token}", b"1").json() is True
     finally:
         node.close()
 
@@ -218,6 +221,8 @@ def test_edge_keeps_answering_during_upgrade_and_reload(tmp_path: Path) -> None:
         assert before.isdisjoint({edge.node_process(), *edge.worker_processes()})
         os.kill(edge.supervisor, signal.SIGHUP)
         eventually(lambda: "SIGHUP: no option changed" in edge.log(), 30, "the reload")
+        assert edge.request("PUT", "/v1/agent/reload").status == 200
+        assert edge.log().count("SIGHUP: no option changed") == 2
 
 
 def test_edge_switches_history_after_a_restore(tmp_path: Path) -> None:

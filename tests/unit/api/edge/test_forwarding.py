@@ -11,6 +11,7 @@ import socket
 from collections.abc import AsyncIterator, Callable
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -318,6 +319,17 @@ async def test_open_node_grants_no_more_than_the_policy_of_the_edge(registry, cl
         batch = {"instances": [["default", "web", "a"]]}
         assert (await local.request("POST", "/api/v1/heartbeats", batch, scoped)).status == 403
         assert local.server.app.link.upstream.requests == level - 6
+
+
+async def test_edge_that_inherits_its_policy_reloads_only_for_operators(registry, client, node, edge) -> None:
+    operator, reloads = bearer(await create_token(registry, "admin", "operate")), AsyncMock()
+    async with node(registry, "read") as readable, edge(url(readable), reload=reloads) as local:
+        assert (await local.request("PUT", "/v1/agent/reload")).status == 403
+        assert reloads.await_count == 0
+        assert (await local.request("PUT", "/v1/agent/reload", None, operator)).status == 200
+    async with edge(url(client), reload=reloads) as local:
+        assert (await local.request("PUT", "/v1/agent/reload")).status == 200
+    assert reloads.await_count == 2
 
 
 async def test_rate_limit_counts_each_client_of_an_edge(registry: Any, node: Any) -> None:

@@ -30,7 +30,9 @@ def private_names(source: str) -> set[str]:
 
 @cache
 def aiohttp_private_names() -> set[str]:
-    return set().union(*(private_names(path.read_text()) for path in Path(aiohttp.__file__).parent.glob("*.py")))
+    return set().union(*(private_names(path.read_text()) for path in Path(aiohttp.__file__).parent.glob("*.py"))) - {
+        "_replace"  # the documented method of named tuples, which aiohttp calls too
+    }
 
 
 def inherited_private_names(class_: ast.ClassDef) -> set[str]:
