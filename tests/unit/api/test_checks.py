@@ -153,6 +153,18 @@ async def test_consul_result_changes_check_and_instance(client, edge, registry):
     assert states == [("critical", 0), ("passing", 1), ("warning", 1), ("critical", 0)]
 
 
+async def test_failing_node_check_takes_out_the_services_of_its_agent(client, edge, registry):
+    await consul(edge)
+    await consul(client, "b")
+    assert (
+        await edge.request("PUT", "/v1/agent/check/register", {"Name": "ssh", "Status": "passing", **TCP})
+    ).status == 200
+    check = SOURCE.load(registry.store, names.key(names.CHECKS, "", "e1", "ssh"))
+    assert ready(registry) == 2
+    await post(client, consul=(ConsulResult(check.key, check.revision, "critical", "refused"),))
+    assert ready(registry) == 1
+
+
 async def test_repeated_or_outdated_result_and_repeated_registration_write_nothing(client, edge, registry):
     await consul(edge, **TCP)
     outdated = result(registry, "a", "critical")

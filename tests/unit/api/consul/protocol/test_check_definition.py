@@ -150,7 +150,9 @@ FIELDS = [
     "definition",
 ]
 TEXT = st.text(st.sampled_from("ab:/@[]%#? .1\r\n\0é℀"), max_size=12)
-JSON = st.recursive(st.none() | st.booleans() | st.integers() | TEXT, lambda v: st.lists(v) | st.dictionaries(TEXT, v))
+JSON = st.recursive(
+    st.none() | st.booleans() | st.integers() | TEXT, lambda v: st.lists(v) | st.dictionaries(TEXT, v), max_leaves=4
+)
 
 
 @settings(max_examples=300, derandomize=True, deadline=None)
