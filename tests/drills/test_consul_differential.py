@@ -1,0 +1,33 @@
+"""discovery and a real Consul answer the same requests in the same way, except as the manual says."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from harness.consul import differential
+from harness.consul.deployment import deployment
+
+MANUAL = Path(__file__).parents[2] / "docs/guides/consul.md"
+FAILURES_MAX = int(os.environ.get("DIFFERENTIAL_FAILURES_MAX", "5"))
+TIMEOUT_S = float(os.environ.get("DIFFERENTIAL_TIMEOUT_S", "30"))
+
+
+def test_responses_match_those_of_consul(tmp_path):
+    cases = differential.cases()
+    assert len(cases) >= 250
+    failures = []
+    with deployment(tmp_path / "a", "discovery") as ours, deployment(tmp_path / "b", "consul") as consul:
+        subjects = differential.Subject(ours), differential.Subject(consul)
+        for case in cases:
+            if found := differential.compare(case, *subjects, TIMEOUT_S):
+                failures.append("\n    ".join([case.line[:200], *found[:10]]))
+            if len(failures) >= FAILURES_MAX:
+                break
+    if failures:
+        pytest.fail("\n".join(failures), pytrace=False)
+
+
+def test_manual_explains_every_known_difference():
+    rows = {line.split("|")[1].strip() for line in MANUAL.read_text().splitlines() if line.startswith("| ")}
+    assert {case.topic for case in differential.cases() if case.topic} <= rows
