@@ -15,12 +15,16 @@ def pins(name):
     return set(re.findall(r"^[\w-]+==\S+", (LOCKS / name).read_text(), re.M))
 
 
-@pytest.mark.parametrize("name", sorted(path.name for path in LOCKS.glob("*.txt")))
+@pytest.mark.parametrize("name", sorted(path.name for path in LOCKS.glob("*.txt") if path.stem != "conda"))
 def test_lock_has_only_versions_and_hashes(name):
     lines = (LOCKS / name).read_text().splitlines()
     allowed = re.compile(r"[a-z0-9-]+==[^ ]+( ; [^\\]+)? \\|    --hash=sha256:[0-9a-f]{64}( \\)?")
     assert lines
     assert [line for line in lines if not allowed.fullmatch(line) or "//" in line or "@" in line] == []
+
+
+def test_conda_packages_are_pinned():
+    assert re.fullmatch(r"([a-z0-9-]+=[0-9.]+\n)+", (LOCKS / "conda.txt").read_text())
 
 
 def test_runtime_versions_are_the_tested_versions():
