@@ -30,6 +30,8 @@ NODE, EDGE = "n2", "n4"
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
     with deployment(tmp_path_factory.mktemp("site")) as site:
         yield site
+        for host in site:
+            assert "Traceback" not in host.agent.log()
 
 
 @pytest.fixture(params=[NODE, EDGE], ids=["node", "edge"])
@@ -217,6 +219,11 @@ def test_cli_lock_passes_from_an_edge_to_a_node(site: Deployment) -> None:
     assert consul(site[EDGE], "lock", "-n=2", "slots", "echo started") == "started\n"
 
 
-def test_cli_snapshot(site: Deployment, host: Host) -> None:
+def test_cli_saves_and_restores_a_snapshot(site: Deployment, host: Host) -> None:
+    consul(host, "kv", "put", "backup", "saved")
     assert "Saved and verified snapshot" in consul(host, "snapshot", "save", "backup.snap")
     assert re.search(r"^Index +[1-9]", consul(host, "snapshot", "inspect", "backup.snap"), re.M)
+    consul(host, "kv", "put", "backup", "changed")
+    consul(host, "snapshot", "restore", "backup.snap")
+    eventually(lambda: site["n5"].request("GET", "/v1/kv/backup?raw").body == b"saved", WAIT_S, "the restored key")
+    site.wait_healthy()

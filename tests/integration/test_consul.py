@@ -39,7 +39,7 @@ c.agent.service.maintenance("web-1", False)
 assert len(c.health.service("web", passing=True)[1]) == 1
 c.catalog.register("router", "192.0.2.1", service={"service": "dns", "id": "dns1", "port": 53, "tags": ["a"]})
 assert [entry["Node"] for entry in c.catalog.service("dns")[1]] == ["router"]
-assert {entry["Node"] for entry in c.catalog.nodes()[1]} >= {"router", "discovery"}
+assert {entry["Node"] for entry in c.catalog.nodes()[1]} == {"router", "n1"}
 c.catalog.deregister("router")
 assert c.catalog.service("dns")[1] == []
 assert c.health.state("any")[1]
