@@ -243,7 +243,10 @@ class App:
 
         An edge that receives them passes them on, and the node decides.
         """
-        headers = call.request.headers
+        headers, connection = call.request.headers, call.request.protocol
+        assert isinstance(connection, Connection)
+        if connection.is_abandoned():  # after a pause, it would undo later writes that another node has applied
+            raise NotApplied("the edge has stopped waiting for this request")
         matters = self._is_member or self._rate_limiter is not None
         trusted = matters and await callers.is_from_edge(call, self._authorizer)
         if self._rate_limiter is not None:

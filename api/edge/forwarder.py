@@ -42,11 +42,10 @@ BLOCKING_READS_MAX: Final = 64
 
 RENEWALS: Final = frozenset({
     ("PUT", "heartbeat"), ("POST", "heartbeats"), ("PUT", "lease"), ("POST", "renewals"), ("PUT", "agent_heartbeat"),
+    ("PUT", "consul_session_renew"),
 })  # fmt: skip
 """Requests that change no state that an edge has."""
-CONSUL_RENEWALS: Final = frozenset(
-    {"consul_session_renew", *(f"consul_agent_check_{verb}" for verb in ("pass", "warn", "fail", "update"))}
-)
+CHECK_UPDATES: Final = frozenset(f"consul_agent_check_{verb}" for verb in ("pass", "warn", "fail", "update"))
 HONOR_IDEMPOTENCY_KEY: Final = frozenset({"service", "instance", "status", "leases", "lease", "kv", "txn"})
 BACKUPS: Final = frozenset({"snapshot", "consul_snapshot"})
 TOKENS: Final = frozenset({"tokens", "token"})
@@ -129,6 +128,8 @@ class Forwarder:
         response = _relay(call, reply)
         if reply.status < 300 and call.request.method not in ("GET", "HEAD") and not _is_renewal(route, call):
             visible = await self._wait_until_visible(route, reply)
+            if call.option("visible") and response.headers.get(VISIBLE) == "false":
+                visible = False  # the client asked about all nodes, and X-Registry-Missing omits the one that responded
             if VISIBLE in response.headers or not visible:
                 response.headers[VISIBLE] = "true" if visible else "false"
         return response
@@ -166,7 +167,7 @@ class Forwarder:
         elif endpoint.kind == "plain" and method not in ("GET", "HEAD"):
             body = await read_body(call.app.bodies, call.request, limits.HTTP_BATCH_BYTES_MAX)
         is_agent = not is_relayed(call) and await self._is_agent(route, call)
-        is_renewal = _is_renewal(route, call) or route.name in CONSUL_RENEWALS
+        is_renewal = _is_renewal(route, call) or route.name in CHECK_UPDATES
         has_key = call.has_idempotency_key and route.name in HONOR_IDEMPOTENCY_KEY
         attempt_s = RENEWAL_ATTEMPT_S if is_renewal else ATTEMPT_TIMEOUT_S
         if isinstance(body, Upload) or _blocks(call):
@@ -181,6 +182,7 @@ class Forwarder:
             retry_s=0.0 if is_relayed(call) else self._retry_s(),  # only the first edge of a chain waits
             streams=is_backup and method == "GET",
             history=self._history,
+            is_renewal=is_renewal,
         )
 
     def _history(self) -> str:
@@ -274,7 +276,15 @@ class Forwarder:
         """Return the node's result, or ``None`` if it refused the batch. Raises ServerError if no node can serve it."""
         headers = {**dict(credentials), **self._identity.own_description("127.0.0.1", "remote")}
         request = Request(
-            "POST", path, headers, codec.encode(body), True, RENEWAL_ATTEMPT_S, self._retry_s(), history=self._history
+            "POST",
+            path,
+            headers,
+            codec.encode(body),
+            repeatable=True,
+            attempt_s=RENEWAL_ATTEMPT_S,
+            retry_s=self._retry_s(),
+            history=self._history,
+            is_renewal=True,
         )
         reply = await self._link.upstream.send(request)
         if reply.not_applied:

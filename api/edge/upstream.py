@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import socket
 import ssl
+import struct
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Mapping, Sequence
 from typing import Final
 
@@ -37,6 +38,9 @@ QUEUED_BYTES_MAX: Final = limits.HTTP_BODIES_BYTES_MAX
 QUEUE_TIMEOUT_S: Final = 5.0
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 _KEEPALIVE: Final = ((socket.TCP_KEEPIDLE, 3), (socket.TCP_KEEPINTVL, 1), (socket.TCP_KEEPCNT, 3))
+_RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)  # struct linger
+_NOT_ADMITTED: Final = (401, 408, 429)
+"""Responses that a node gives without looking for the result of an earlier attempt."""
 _AUTO_HEADERS: Final = (hdrs.ACCEPT, hdrs.ACCEPT_ENCODING, hdrs.CONTENT_TYPE, hdrs.USER_AGENT)
 
 
@@ -69,6 +73,7 @@ class Request(msgspec.Struct, frozen=True):
         retry_s: how long to keep trying nodes that cannot serve it.
         streams: the body of a 200 response is not buffered.
         history: returns the history ID that the node must have; empty for any.
+        is_renewal: a lease depends on it, so it does not queue behind other requests.
     """
 
     method: str
@@ -80,6 +85,7 @@ class Request(msgspec.Struct, frozen=True):
     retry_s: float = 0.0
     streams: bool = False
     history: Callable[[], str] = str
+    is_renewal: bool = False
 
 
 class Reply(msgspec.Struct, frozen=True):
@@ -118,6 +124,38 @@ class _Failure(Exception):
         self.sent = sent
 
 
+class _Lane:
+    """A limit on concurrent requests, with a bounded queue."""
+
+    def __init__(self) -> None:
+        self._slots = asyncio.Semaphore(IN_FLIGHT_MAX)
+        self._pending = self._pending_bytes = 0
+
+    @contextlib.asynccontextmanager
+    async def slot(self, size: int) -> AsyncIterator[None]:
+        """Hold a slot for a request of ``size`` bytes within the block. Raises Overloaded."""
+        if self._pending >= IN_FLIGHT_MAX + QUEUED_MAX or self._pending_bytes + size > QUEUED_BYTES_MAX:
+            raise Overloaded("too many requests are waiting for this edge to forward them; retry later")
+        self._pending += 1
+        self._pending_bytes += size
+        try:
+            await self._acquire()
+            try:
+                yield
+            finally:
+                self._slots.release()
+        finally:
+            self._pending -= 1
+            self._pending_bytes -= size
+
+    async def _acquire(self) -> None:
+        try:
+            async with asyncio.timeout(QUEUE_TIMEOUT_S):
+                await self._slots.acquire()
+        except TimeoutError:
+            raise Overloaded("timed out waiting for a free connection to a node; retry later") from None
+
+
 class Upstream:
     """A connection pool to the followed nodes.
 
@@ -134,8 +172,7 @@ class Upstream:
         self._avoid_s = avoid_s
         self._failed_at: dict[str, float] = {}
         self._session: aiohttp.ClientSession | None = None
-        self._slots = asyncio.Semaphore(IN_FLIGHT_MAX)
-        self._pending = self._pending_bytes = 0
+        self._renewals, self._others = _Lane(), _Lane()
         self._tls: tuple[float, ssl.SSLContext] | None = None
         self._closed = False
         self.requests = 0
@@ -153,36 +190,22 @@ class Upstream:
             NotApplied: no node received the request, or too many requests are waiting.
             OutcomeUnknown: a node may have applied the request, but did not respond.
         """
-        size = len(request.body) if isinstance(request.body, bytes) else 0
-        if self._pending >= IN_FLIGHT_MAX + QUEUED_MAX or self._pending_bytes + size > QUEUED_BYTES_MAX:
-            raise Overloaded("too many requests are waiting for this edge to forward them; retry later")
-        self._pending += 1
-        self._pending_bytes += size
-        try:
-            async with self._slot():
-                return await self._send_with_failover(request)
-        finally:
-            self._pending -= 1
-            self._pending_bytes -= size
-
-    @contextlib.asynccontextmanager
-    async def _slot(self) -> AsyncIterator[None]:
-        try:
-            async with asyncio.timeout(QUEUE_TIMEOUT_S):
-                await self._slots.acquire()
-        except TimeoutError:
-            raise Overloaded("timed out waiting for a free connection to a node; retry later") from None
-        try:
-            yield
-        finally:
-            self._slots.release()
+        lane = self._renewals if request.is_renewal else self._others
+        async with lane.slot(len(request.body) if isinstance(request.body, bytes) else 0):
+            return await self._send_with_failover(request)
 
     async def _send_with_failover(self, request: Request) -> Reply:
         clock = asyncio.get_running_loop().time
         started, pause_s = clock(), PAUSE_S_MIN
         attempts = _Attempts(request)
         while True:
-            for url in self._candidates(clock()):
+            try:
+                urls = self._candidates(clock())
+            except NotApplied:
+                if attempts.maybe_applied:
+                    return attempts.give_up()
+                raise
+            for url in urls:
                 outcome = await self._attempt(url, request)
                 if isinstance(outcome, Reply) and not attempts.is_failure(outcome):
                     self._failed_at.pop(url, None)
@@ -265,23 +288,25 @@ class _Attempts:
         self._request = request
         self._reasons: dict[str, str] = {}
         self._last_reply: Reply | None = None
-        self._maybe_applied = False
+        self.maybe_applied = False
 
     def is_failure(self, reply: Reply) -> bool:
         """Return whether another node might do better than this response."""
+        if self.maybe_applied and reply.status in _NOT_ADMITTED:
+            return True
         return reply.not_applied or (reply.status == 504 and self._request.repeatable)
 
     def record(self, url: str, outcome: Reply | _Failure) -> bool:
         """Record a failure, and return whether the request may be sent again."""
         if isinstance(outcome, Reply):
             self._last_reply, self._reasons[url] = outcome, f"status {outcome.status}"
-            self._maybe_applied |= not outcome.not_applied
-            if b"/problems/overloaded" in outcome.body:
+            self.maybe_applied |= not outcome.not_applied
+            if outcome.status in _NOT_ADMITTED or b"/problems/overloaded" in outcome.body:
                 return False  # a repeat would add to the load
         else:
             self._reasons[url] = str(outcome)
-            self._maybe_applied |= outcome.sent
-        return not _is_consumed(self._request) and (self._request.repeatable or not self._maybe_applied)
+            self.maybe_applied |= outcome.sent
+        return not _is_consumed(self._request) and (self._request.repeatable or not self.maybe_applied)
 
     def give_up(self) -> Reply:
         """Return a node's own refusal if it holds for all attempts. Otherwise raise NotApplied or OutcomeUnknown."""
@@ -289,7 +314,7 @@ class _Attempts:
         if isinstance(request.body, Upload) and request.body.error is not None:
             raise request.body.error
         reasons = "; ".join(f"{url}: {reason}" for url, reason in self._reasons.items())
-        if self._maybe_applied and request.method not in ("GET", "HEAD"):
+        if self.maybe_applied and request.method not in ("GET", "HEAD"):
             raise OutcomeUnknown(f"no result from a node, so the request may or may not have been applied: {reasons}")
         if self._last_reply is not None:
             return self._last_reply
@@ -334,8 +359,12 @@ def _failure_of(error: Exception) -> _Failure:
 
 
 def _new_socket(address: aiohttp.AddrInfoType) -> socket.socket:
-    """Return a socket that notices within seconds if the node's host vanishes."""
+    """Return a socket that notices within seconds if the node's host vanishes.
+
+    Closing it discards unsent data, so that an abandoned request does not arrive when a partition heals.
+    """
     sock = socket.socket(*address[:3])
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in _KEEPALIVE:
         sock.setsockopt(socket.IPPROTO_TCP, option, value)

@@ -20,6 +20,7 @@ import asyncio
 import ipaddress
 import itertools
 import logging
+import select
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from socket import socket
 from ssl import SSLContext
@@ -141,6 +142,14 @@ class Connection(web.RequestHandler):
             self.long_poll.close()
         super().connection_lost(exc)
         self._open_body = None
+
+    def is_abandoned(self) -> bool:
+        """Return whether the client has closed the connection, even if the event loop has not read that yet."""
+        if self.transport is None or self.transport.is_closing():
+            return True
+        poller = select.poll()
+        poller.register(self.transport.get_extra_info("socket").fileno(), select.POLLRDHUP)
+        return bool(poller.poll(0))
 
     # Requests
 

@@ -97,6 +97,22 @@ def test_edge_stays_an_agent_and_forwards_while_nodes_fail(cluster: Cluster, edg
     assert entry["Node"]["ID"] == (edge.data / "agent-id").read_text().strip()
 
 
+def test_paused_node_does_not_apply_a_check_update_that_the_edge_repeated(cluster: Cluster, edge: Edge) -> None:
+    assert edge.request("PUT", "/v1/agent/service/register", {"Name": "web", "Check": {"TTL": "9m"}}).status == 200
+    paused = eventually(lambda: edge.followed_node(cluster), what="the followed node")
+    if paused is cluster.leader():
+        assert paused.request("POST", "cluster/leader", {"to": cluster.followers()[0].id}).status == 200
+    paused.signal_processes(signal.SIGSTOP)
+    try:
+        for verb in ("pass", "fail"):
+            assert edge.request("PUT", f"/v1/agent/check/{verb}/service:web", timeout_s=60).status == 200
+    finally:
+        paused.signal_processes(signal.SIGCONT)
+    for _ in range(3):  # these follow any write that was waiting at the node
+        eventually(lambda: paused.request("PUT", "kv/a", b"1").status == 200, what="the node to resume")
+    assert paused.request("GET", "/v1/health/checks/web?consistent").json()[0]["Status"] == "critical"
+
+
 def test_chain_of_edges_keeps_the_identity_of_the_first(tmp_path: Path) -> None:
     with (
         running_cluster(tmp_path / "nodes", 1) as cluster,

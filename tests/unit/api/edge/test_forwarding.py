@@ -11,7 +11,7 @@ import socket
 from collections.abc import AsyncIterator, Callable
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -23,6 +23,7 @@ from discovery.api.edge.upstream import Upstream
 from discovery.api.routes import ROUTES
 from discovery.command import PutToken
 from discovery.core.agents import AgentInfo
+from discovery.errors import NotApplied, OutcomeUnknown
 from discovery.security import tokens
 
 INSTANCES = "/api/v1/namespaces/default/services/web/instances"
@@ -225,6 +226,60 @@ async def test_waiting_requests_are_bounded(edge: Any, monkeypatch: pytest.Monke
         assert len(node.heads) <= 1
         for write in writes:
             write.cancel()
+
+
+@pytest.mark.parametrize("path", [f"{INSTANCES}/a/heartbeat", "/v1/session/renew/a", "/v1/agent/check/pass/a"])
+async def test_renewal_does_not_wait_for_writes_that_a_silent_node_holds(edge, monkeypatch, path) -> None:
+    monkeypatch.setattr(upstream, "IN_FLIGHT_MAX", 1)
+    monkeypatch.setattr(upstream, "QUEUED_MAX", 0)
+    async with scripted_node(None) as node, edge(url(node)) as client:
+        write = asyncio.ensure_future(client.request("PUT", "/api/v1/kv/a", b"1"))
+        while not node.heads:
+            await asyncio.sleep(0.01)
+        node.response = OK
+        response = await client.request("PUT", path)
+        write.cancel()
+    assert response.status == 200
+
+
+async def test_session_renewal_does_not_wait_for_the_copy(registry: Any, edge: Any) -> None:
+    registry.visibility = (False, [])
+    async with scripted_node(OK) as node, edge(url(node)) as client:
+        assert "X-Registry-Visible" not in (await client.request("PUT", "/v1/session/renew/a")).headers
+
+
+@pytest.mark.parametrize("status", [401, 408, 429])
+async def test_refusal_of_a_repeat_leaves_the_outcome_unknown(edge: Any, status: int) -> None:
+    refusal = OK.replace(b"200", b"%d" % status)
+    async with scripted_node(b"") as broken, scripted_node(refusal) as refusing:
+        for nodes, expected in (((broken, refusing), 504), ((refusing, broken), status)):
+            async with edge(*map(url, nodes)) as client:
+                assert (await client.request("PUT", "/api/v1/kv/a", b"1", {"Idempotency-Key": "k"})).status == expected
+
+
+async def test_outcome_stays_unknown_if_no_node_is_left_to_try() -> None:
+    async with scripted_node(b"") as node:
+        pool = Upstream(Mock(side_effect=[[url(node)], NotApplied("unrelated cluster")]))
+        with pytest.raises(OutcomeUnknown):
+            await pool.send(upstream.Request("PUT", "/", {}, repeatable=True, retry_s=30))
+        await pool.close()
+
+
+async def test_node_drops_a_request_that_the_edge_has_abandoned(registry: Any, client: Any) -> None:
+    head = "PUT /api/v1/kv/{} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n{}\r\n"
+    for key, header in (("forwarded", "X-Registry-Client: 10.0.0.9 remote\r\n"), ("direct", "")):
+        with socket.create_connection(("127.0.0.1", client.port)) as sock:  # blocks the node, as if it were paused
+            sock.sendall(head.format(key, header).encode())
+    while registry.store.key("direct") is None:
+        await asyncio.sleep(0.01)
+    assert (await client.request("GET", "/api/v1/kv/forwarded")).status == 404
+
+
+async def test_write_is_not_visible_in_the_cluster_unless_the_node_says_so(edge: Any) -> None:
+    lagging = OK.replace(b"Content-Length", b"X-Registry-Visible: false\r\nContent-Length")
+    async with scripted_node(lagging) as node, edge(url(node)) as client:
+        for query, expected in (("", "true"), ("?visible=cluster", "false")):
+            assert (await client.request("PUT", f"/api/v1/kv/a{query}")).headers["X-Registry-Visible"] == expected
 
 
 async def test_node_of_another_history_refuses_the_write(client: Any) -> None:
