@@ -76,7 +76,8 @@ def _admitted(request: ConsulRequest, check: CheckRecord) -> CheckRecord:
     """Assign an active check to the caller's agent. Raises ConsulError if the client may not use its target."""
     call = request.call
     level = call.registry.status().level
-    return check_definition.admit(check, call.caller, call.app.allowed, own_agent=call.app.agent.name, level=level)
+    caller = AgentScope.of(request).caller
+    return check_definition.admit(check, caller, call.app.allowed, own_agent=call.app.agent.name, level=level)
 
 
 # Lookups by ID
@@ -98,9 +99,12 @@ def _reject_unknown(request: ConsulRequest, kind: Kind, id: str) -> NoReturn:
     reader = CatalogReader.for_request(request)
     find = reader.find if kind == "service" else reader.check
     others = AgentScope.of(request).other_nodes(Plan(request.call.store), kind, id)
+    others.sort(key=lambda node: node != request.call.caller.agent)
     node = next((node for node in others if find(node, id)), None)
     if node == names.CLUSTER_NODE:
         text += f" Another host registered this ID on node {node}; register it at this agent too."
+    elif node == request.call.caller.agent:
+        text += f" This client's entry was removed, and the one on agent {node} belongs to another host."
     elif node is not None:
         text += f" Agent {node} has this ID; send the request there, or register it at this agent too."
     reject(text, 404)
@@ -158,9 +162,13 @@ async def register_service(request: ConsulRequest) -> web.Response:
 async def deregister_service(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/agent/service/deregister/{id}``."""
     id = request.call.parameters["id"]
-    await catalog_writer(request).request(
-        lambda catalog: catalog.remove_service(_service(request, catalog, id, "disrupt"))
-    )
+
+    def operation(catalog: CatalogPlan) -> None:
+        scope = AgentScope.of(request)
+        if scope.may_remove(record := _service(request, catalog, id, "disrupt")):
+            scope.deregister(catalog, record)
+
+    await catalog_writer(request).request(operation)
     return request.respond_empty()
 
 
@@ -250,8 +258,7 @@ async def register_check(request: ConsulRequest) -> web.Response:
         node = scope.find_service(catalog.plan, id, "disrupt") if id else scope.node  # a new check starts critical
         record = (catalog.service(node, id) or reject(f'ServiceID "{id}" does not exist', 404)) if id else None
         check = _admitted(request, parsing.check(node, fields, record, datacenter=request.datacenter))
-        scope.ensure_node(catalog, node)
-        catalog.put_check(scope.owned(check, node))
+        scope.register_check(catalog, check)
 
     await catalog_writer(request).request(operation)
     return request.respond_empty()
@@ -260,7 +267,12 @@ async def register_check(request: ConsulRequest) -> web.Response:
 async def deregister_check(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/agent/check/deregister/{id}``."""
     id = request.call.parameters["id"]
-    await catalog_writer(request).request(lambda catalog: catalog.remove_check(_check(request, catalog, id, "disrupt")))
+
+    def operation(catalog: CatalogPlan) -> None:
+        if AgentScope.of(request).may_remove(check := _check(request, catalog, id, "disrupt")):
+            catalog.remove_check(check)
+
+    await catalog_writer(request).request(operation)
     return request.respond_empty()
 
 
@@ -325,12 +337,24 @@ def _health_json(reader: CatalogReader, entry: ServiceEntry) -> dict[str, Any]:
     }
 
 
+def _predates_switch(request: ConsulRequest, entry: ServiceEntry) -> bool:
+    """Return whether an entry has a cluster-wide ID that the agent's host may use.
+
+    A load balancer must not drop a service because its client has not registered it since the switch to agent scope.
+    """
+    if entry.record is None or entry.node.name != names.CLUSTER_NODE:
+        return False
+    return AgentScope.of(request).of_host().find_service(Plan(request.call.store), entry.id) == names.CLUSTER_NODE
+
+
 async def health_by_id(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/agent/health/service/id/{id}``. With ``?format=text`` the body is only the status."""
     await request.admit()
     reader, id = CatalogReader.for_request(request), request.call.parameters["id"]
     records = (reader.find(node, id) for node in reversed(AgentScope.of(request).nodes))
     entry = next((reader.entry(record) for record in records if record is not None), None)
+    if entry is None and (record := reader.find(names.CLUSTER_NODE, id)) and (earlier := reader.entry(record)):
+        entry = earlier if _predates_switch(request, earlier) else None
     if entry is None:
         if _wants_text(request):
             reject(f"ServiceId {id} not found", 404)
@@ -354,6 +378,9 @@ async def health_by_name(request: ConsulRequest) -> web.Response:
         async for entry in in_slices(entries)
         if entry is not None and entry.node.name in nodes and entry.instance.spec.service == label
     ]
+    if not items and names.CLUSTER_NODE not in nodes:
+        earlier = in_slices(reader.entries(name))
+        items = [_health_json(reader, entry) async for entry in earlier if _predates_switch(request, entry)]
     if not items:
         text = f"ServiceName {name} Not Found"
         return reject(text, 404) if _wants_text(request) else request.respond(items, status=404, index=index)

@@ -35,6 +35,8 @@ from discovery.model import Instance
 from discovery.store import Store
 
 CLUSTER: Final = names.CLUSTER_NODE
+NOWHERE: Final = ""
+"""The result of a lookup if the agent has the ID, but the client must not use that entry. No node has this name."""
 
 
 class AgentScope:
@@ -52,6 +54,7 @@ class AgentScope:
         self.caller: Final = caller
         self.node: Final = caller.agent if per_agent else CLUSTER
         self._own: Final = own
+        self._level: Final = level
         self._has_agents: Final = level >= feature_levels.AGENTS
         self._client: Final = Client(caller.agent, caller.origin, caller.is_local)
 
@@ -59,12 +62,20 @@ class AgentScope:
     def of(cls, request: ConsulRequest) -> AgentScope:
         """Return the scope of a request."""
         call = request.call
-        return cls(call.caller, call.app.agent, per_agent=call.agent_scoped, level=call.registry.status().level)
+        caller = call.caller
+        if request.param("source") == "file" and call.forwarded is not None and caller.locality == "host":
+            caller = replace(caller, from_file=True)  # an edge registers its service files
+        return cls(caller, call.app.agent, per_agent=call.agent_scoped, level=call.registry.status().level)
 
     @property
     def nodes(self) -> tuple[str, ...]:
         """The nodes whose entries the agent lists. After a switch to cluster scope, it still has some of its own."""
         return (self.node,) if self.node == self.caller.agent else (self.node, self.caller.agent)
+
+    def of_host(self) -> AgentScope:
+        """Return the scope of a client on the agent's own host."""
+        caller = replace(self.caller, address=self.caller.agent_address, locality="host")
+        return AgentScope(caller, self._own, per_agent=self.node != CLUSTER, level=self._level)
 
     # Lookups
 
@@ -91,7 +102,17 @@ class AgentScope:
         is_borrowed = owner.node != self.caller.agent and owner.origin != self._client.origin
         if is_borrowed and kind == "check" and _has_shared_service(plan, owner.node, id):
             return self.node
+        if owner == here and self._had_replica(plan, kind, id, owner):
+            return NOWHERE
         return owner.node
+
+    def _had_replica(self, plan: Plan, kind: Kind, id: str, owner: Owner) -> bool:
+        """Return whether the client is remote and means its own replica, which was recently removed."""
+        if self._client.local or self.node == CLUSTER:
+            return False
+        entry = _entry(plan, kind, id, owner.node)
+        service_id = entry.service_id if isinstance(entry, CheckRecord) else id
+        return plan.key(OwnerIndex(plan, "service", service_id).former_key(self._client.origin)) is not None
 
     def _owners(self, plan: Plan, kind: Kind, id: str) -> dict[str, Owner]:
         """Return the owners that :mod:`ownership` needs, by node."""
@@ -138,17 +159,50 @@ class AgentScope:
         origin = self._client.origin if self._has_agents else ""
         placed = replace(
             registration,
-            record=replace(registration.record, node=node, origin=origin, local=local),
+            record=replace(
+                registration.record, node=node, origin=origin, local=local, file_agent=self.caller.file_agent
+            ),
             address="" if inherits else address,
             checks=tuple(self.owned(check, node) for check in registration.checks),
         )
         catalog.put_service(placed, replace_checks=replace_checks, predecessor=predecessor)
+
+    def deregister(self, catalog: CatalogPlan, record: ServiceRecord) -> None:
+        """Remove a service."""
+        if not self._client.local and record.origin == self._client.origin:
+            catalog.remember_owner(record)
+        catalog.remove_service(record)
+
+    def register_check(self, catalog: CatalogPlan, check: CheckRecord) -> None:
+        """Register a check. A node check replaces the one that the client registered remotely at another agent.
+
+        That one would otherwise expire, and take the services of its agent out of DNS.
+        """
+        if not check.label and check.node != CLUSTER and (previous := self._remote_node_check(catalog, check.id)):
+            here = _owner_at(catalog.plan, "check", check.id, check.node)
+            node = ownership.destination([here] if here else [], self._client, Owner(previous.node))
+            check = replace(check, node=node, instance=node)
+            if node != previous.node:
+                catalog.remove_check(previous)
+                if previous.kind == check.kind:
+                    check = replace(check, status=previous.status, output=previous.output)
+        self.ensure_node(catalog, check.node)
+        catalog.put_check(self.owned(check, check.node))
+
+    def _remote_node_check(self, catalog: CatalogPlan, id: str) -> CheckRecord | None:
+        owners = OwnerIndex(catalog.plan, "check", id).of_origin(self._client.origin)
+        checks = (catalog.check(owner.node, id) for owner in owners if not owner.local and owner.node != self.node)
+        return next((check for check in checks if check is not None and not check.label), None)
 
     def owned(self, check: CheckRecord, node: str) -> CheckRecord:
         """Return a check as this client's, on ``node``."""
         if node == CLUSTER:
             return replace(check, node=node)
         return replace(check, node=node, origin=self._client.origin, locality=self.caller.locality)
+
+    def may_remove(self, entry: ServiceRecord | CheckRecord) -> bool:
+        """Return false if an agent's files try to remove an entry that another client has registered since."""
+        return not self.caller.from_file or entry.file_agent == self.caller.agent
 
     def _default_address(self) -> str:
         """Return the address of the client's host. A loopback address is the last resort."""

@@ -150,6 +150,14 @@ def require_writable_node(request: ConsulRequest, name: str) -> None:
         reject(f"Node name {name} is reserved for the cluster: choose another name")
 
 
+def require_removable_node(request: ConsulRequest, name: str) -> None:
+    """Reject the deregistration of a cluster member."""
+    is_member = any(member.id == name for member in request.call.registry.status().members)
+    node = node_named(name, request.call.store.key(names.key(names.NODES, name)))
+    if is_member and (node is None or node.role):
+        reject(f"Node {name} is a member of the cluster: remove it with `discovery members remove`")
+
+
 async def register(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/catalog/register``: register a node, and optionally a service and checks on it."""
     fields, datacenter = await request.body(known=known_fields.CATALOG_REGISTRATION), request.datacenter
@@ -226,21 +234,16 @@ async def deregister(request: ConsulRequest) -> web.Response:
                 catalog.remove_service(record)
             else:
                 catalog.reject_if_possibly_hidden(f'service ID "{service}"')
-                if node == names.CLUSTER_NODE:
-                    catalog.reject_if_native_instance(service)
+                catalog.reject_if_native_instance(node, "service", service)
         elif check:
             if check_record := catalog.check(node, check):
                 catalog.remove_check(check_record)
             else:
                 catalog.reject_if_possibly_hidden(f'check ID "{check}"')
-                if node == names.CLUSTER_NODE and check.startswith("service:"):
-                    catalog.reject_if_native_instance(check.removeprefix("service:"))
+                catalog.reject_if_native_instance(node, "check", check)
         else:
-            is_member = any(member.id == node for member in request.call.registry.status().members)
-            stored = catalog.node(node)
-            if is_member and (stored is None or stored.role):
-                catalog.authorize_nodes()
-                reject(f"Node {node} is a member of the cluster: remove it with `discovery members remove`")
+            catalog.authorize_nodes()
+            require_removable_node(request, node)
             catalog.remove_node(node)
 
     await catalog_writer(request).request(operation)

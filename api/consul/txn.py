@@ -16,7 +16,7 @@ from discovery.api.consul.backend.txn_batch import execute_batch, needs_batch
 from discovery.api.consul.backend.txn_catalog import CatalogOp
 from discovery.api.consul.backend.txn_executor import execute_txn
 from discovery.api.consul.backend.txn_plan import READ_VERBS, VERBS, Op, OpError, OpResult, TxnPlan, Verb
-from discovery.api.consul.catalog import require_writable_node
+from discovery.api.consul.catalog import require_removable_node, require_writable_node
 from discovery.api.consul.kv import check_key, check_level, check_value, key_json, sort_by_name
 from discovery.api.consul.protocol import known_fields, kv_entry, names, parsing
 from discovery.api.consul.protocol.kv_entry import KVEntry
@@ -54,6 +54,8 @@ async def _run_batch(request: ConsulRequest, ops: Sequence[Op | CatalogOp]) -> w
     def check_op(op: CatalogOp) -> None:
         if op.value is not None or (op.kind == "Node" and op.verb != "get"):
             require_writable_node(request, op.node)
+        if op.kind == "Node" and op.verb.startswith("delete"):
+            require_removable_node(request, op.node)
 
     outcome = await execute_batch(request, ops, check_op)
     is_read = all(op.verb in READ_VERBS for op in ops)

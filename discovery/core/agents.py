@@ -66,17 +66,24 @@ class Caller(msgspec.Struct, frozen=True):
         agent: the agent's name. For a request that an edge forwarded, this is the edge.
         agent_address: the agent's advertised address.
         address: the client's IP address as the agent saw it.
+        from_file: the client is the agent itself, with a definition from its ``services_dir``.
     """
 
     agent: str
     agent_address: str
     address: str
     locality: Locality
+    from_file: bool = False
 
     @property
     def is_local(self) -> bool:
         """Whether the client runs on the agent's host, and so dies with it."""
         return self.locality != "remote"
+
+    @property
+    def file_agent(self) -> str:
+        """The agent whose files define what this client registers; empty for any other client."""
+        return self.agent if self.from_file else ""
 
     @property
     def origin(self) -> str:

@@ -81,7 +81,8 @@ def refusal(node: NodeRecord, holder: NodeRecord | None, *, alive: bool, members
             f"catalog/register has registered a node {node.name} with the address {holder.address}, but this agent has "
             f"{node.address}: remove that node with /v1/catalog/deregister, or set --agent-address"
         )
-    if node.role == "edge" and alive and not _is_same_host(node, holder):
+    is_neighbor = holder.id != "" and holder.url != node.url  # a recreated container has the URL of its predecessor
+    if node.role == "edge" and alive and (is_neighbor or not _is_same_host(node, holder)):
         return f"another agent named {node.name} is alive at {holder.address}: {rename}"
     return ""
 

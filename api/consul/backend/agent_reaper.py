@@ -47,10 +47,14 @@ class FailedAgents:
         else:
             self._failed.setdefault(name, (agent.role, now))
 
-    def due(self, members: Collection[str], now: float) -> list[str]:
-        """Return the agents to remove: edges that failed long ago, and failed nodes that are not members."""
+    def due(self, store: Store, members: Collection[str], now: float) -> list[str]:
+        """Return the agents to remove: those that failed long ago, and former members without local services.
+
+        The host of a former member may still run, and join again with a new data directory or as an edge.
+        """
         return [
             name
             for name, (role, since) in self._failed.items()
-            if name not in members and (role == "node" or now - since >= REAP_AFTER_S)
+            if name not in members
+            and (now - since >= REAP_AFTER_S or (role == "node" and not store.local_instances(name)))
         ]

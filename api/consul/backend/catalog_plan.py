@@ -9,8 +9,7 @@ adds a *guard*, which makes the commit fail if that data has changed.
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from itertools import count
 from typing import Final
 
@@ -18,6 +17,8 @@ from msgspec.structs import replace
 
 from discovery import model
 from discovery.api.consul.backend import catalog_instance
+from discovery.api.consul.backend.catalog_view import CatalogView, lease_key, needs_lease
+from discovery.api.consul.backend.instance_plan import InstancePlan
 from discovery.api.consul.backend.owner_index import Kind, OwnerIndex
 from discovery.api.consul.backend.ownership import Owner, endpoint, is_default_id
 from discovery.api.consul.backend.plan import Plan
@@ -26,35 +27,27 @@ from discovery.api.consul.protocol.parsing import ServiceRegistration
 from discovery.api.consul.protocol.records import (
     ACTIVE_KINDS,
     LIVENESS,
-    LIVENESS_OUTPUT,
     MAINTENANCE,
     CheckRecord,
     NodeRecord,
     ServiceRecord,
     Status,
-    applicable,
     check_at,
-    check_by_id,
     encode,
     instance_of,
-    instance_status,
     key_of,
     liveness_check,
-    node_named,
-    service_at,
-    service_by_id,
     service_pointer,
 )
 from discovery.api.consul.protocol.request import reject
 from discovery.api.request.context import new_lease_id, permission_error
-from discovery.command import Deregister, DeregisterReason, Register, SetStatus
+from discovery.command import Deregister, DeregisterReason
 from discovery.core import acl, agents, feature_levels
 from discovery.core.acl import Access, AccessTarget
 from discovery.model import Instance, Port
 from discovery.store import Store
 
-EXPIRED: Final = "TTL expired"
-NODE_SERVICES_PER_PLAN: Final = 256  # planning does not pause; removing this many takes about 0.1 s
+FORMER_OWNER_TTL_MS: Final = 600_000  # covers repeated deregistrations and the heartbeats that are still to come
 
 
 class CatalogPlan:
@@ -67,10 +60,9 @@ class CatalogPlan:
 
     Attributes:
         renewals: leases to renew once the plan is committed.
-        affected: (label, instance) whose status :meth:`finish` derives from checks; ("", node) for a node's services.
+        instances: the affected instances. Call its ``finish`` after the last change.
         remainder: the rest of a deregistration that is too large for one command.
         changes_definitions: whether a node, service or check is added or redefined, rather than only its health.
-        resume_after: by node, the service ID key at which the previous plan stopped. It only affects the order.
     """
 
     def __init__(
@@ -79,13 +71,12 @@ class CatalogPlan:
         self.plan = Plan(store)
         self.level = level
         self.renewals: set[int] = set()
-        self.affected: set[tuple[str, str]] = set()
         self.remainder: Callable[[CatalogPlan], None] | None = None
         self.changes_definitions = False
-        self.resume_after: dict[str, str] = {}
         self._access = access
         self._store_outputs = store_outputs
-        self._specs: dict[tuple[str, str], Instance] = {}
+        self._view = CatalogView(self.plan)
+        self.instances = InstancePlan(self._view, level, has_space=store_outputs)
 
     # Permissions
 
@@ -116,10 +107,17 @@ class CatalogPlan:
         if not self._access.allows("read", AccessTarget(names.NAMESPACE)):
             raise permission_error(self._access, "register", f"{subject}, or that ID does not exist")
 
-    def reject_if_native_instance(self, service_id: str) -> None:
-        """Reject the ID ``SERVICE:INSTANCE`` of a readable instance that was registered through ``/api/v1``."""
+    def reject_if_native_instance(self, node: str, kind: Kind, id: str) -> None:
+        """Reject the service or check ID of a readable instance that was registered through ``/api/v1``."""
+        if node != names.CLUSTER_NODE or (kind == "check" and not id.startswith("service:")):
+            return
+        service_id = id.removeprefix("service:") if kind == "check" else id
         label, _, instance = service_id.partition(":")
-        if self._visible(label) and self.plan.instance(label, instance) and self._service_at(label, instance) is None:
+        if (
+            self._visible(label)
+            and self.plan.instance(label, instance)
+            and self._view.service_at(label, instance) is None
+        ):
             reject(f'Service ID "{service_id}" was not registered through this API: deregister it through /api/v1')
 
     def _visible(self, label: str) -> bool:
@@ -131,57 +129,17 @@ class CatalogPlan:
 
     def node(self, name: str) -> NodeRecord | None:
         """Find a stored node."""
-        return node_named(name, self.plan.key(names.key(names.NODES, name)))
+        return self._view.node(name)
 
     def service(self, node: str, id: str) -> ServiceRecord | None:
         """Find a service that the client may read."""
-        record = self._service(node, id)
+        record = self._view.service(node, id)
         return record if record is not None and self._visible(record.label) else None
-
-    def _service(self, node: str, id: str) -> ServiceRecord | None:
-        record = service_by_id(self.plan.key, names.service_id_key(node, id))
-        return record if record is not None and (record.node, record.id) == (node, id) else None
-
-    def _service_at(self, label: str, instance: str) -> ServiceRecord | None:
-        return service_at(label, instance, self.plan.key(names.key(names.SERVICES, label, instance)))
-
-    def _services_of(self, node: str) -> Iterator[ServiceRecord]:
-        """Yield the stored services of a node, without adding guards."""
-        keys = [key for key, _ in self.plan.store.keys(names.service_ids_prefix(node))]
-        start = bisect_right(keys, self.resume_after.get(node, ""))
-        for key in keys[start:] + keys[:start]:
-            record = service_by_id(self.plan.store.key, key)
-            if record is not None and record.node == node:
-                yield record
-
-    def _has_capacity(self) -> bool:
-        """Return whether the plan can take another service of a node."""
-        return not self.plan.full and self.plan.instance_changes < NODE_SERVICES_PER_PLAN
 
     def check(self, node: str, id: str) -> CheckRecord | None:
         """Find a check that the client may read."""
-        check = self._check(node, id)
+        check = self._view.check(node, id)
         return check if check is not None and self._visible(check.label) else None
-
-    def _check(self, node: str, id: str) -> CheckRecord | None:
-        return check_by_id(self.plan.key, node, id)
-
-    def _check_at(self, key: str) -> CheckRecord | None:
-        return check_at(key, self.plan.key(key))
-
-    def _checks_of(self, label: str, instance: str) -> list[CheckRecord]:
-        records = self.plan.keys(names.key(names.CHECKS, label, instance) + "/")
-        return [check for key, record in records if (check := check_at(key, record)) is not None]
-
-    def _current(self, check: CheckRecord) -> CheckRecord:
-        """Return the check, made critical if its lease has expired and the leader has not marked it yet."""
-        if not _needs_lease(check):
-            return check
-        alive = self.plan.key(_liveness_key(check))
-        if alive is not None and alive.lease == check.lease:
-            return check
-        output = LIVENESS_OUTPUT["critical"] if check.kind == LIVENESS else EXPIRED
-        return replace(check, status="critical", output=output, lease=0)
 
     # Nodes
 
@@ -195,7 +153,7 @@ class CatalogPlan:
         if changed or not self._visible(""):
             self.authorize_nodes()
         unusable = changed and not catalog_instance.node_address(node)
-        if unusable and any(record.inherits_address for record in self._services_of(node.name)):
+        if unusable and any(record.inherits_address for record in self._view.services_of(node.name)):
             reject(
                 f"Invalid Address: services inherit the address of node {node.name}; give an IP address or host name"
             )
@@ -204,14 +162,14 @@ class CatalogPlan:
         """Return whether the record changes. Services that inherit the node's address follow it."""
         changed = self.plan.ensure(names.key(names.NODES, node.name), encode(replace(node, create=1, modify=1)))
         if changed and stored is not None and self.level >= feature_levels.AGENTS:
-            self.affected.add(("", node.name))
+            self.instances.affected.add(("", node.name))
         return changed
 
     def remove_node(self, name: str) -> None:
         """Remove a node with its services and checks. Raises ConsulError for a live agent."""
         self.authorize_nodes()
-        liveness = self._check(name, agents.LIVENESS_CHECK)
-        if liveness is not None and liveness.kind == LIVENESS and self._current(liveness).lease:
+        liveness = self._view.check(name, agents.LIVENESS_CHECK)
+        if liveness is not None and liveness.kind == LIVENESS and self._view.current(liveness).lease:
             reject(
                 f"Cannot deregister node {name}, because its agent is running: "
                 "stop the agent and wait until serfHealth is critical, or deregister its services"
@@ -224,8 +182,8 @@ class CatalogPlan:
     def _remove_services(self, node: str, *, only_local: bool = False) -> bool:
         """Return whether all removals fit into the plan."""
         self.plan.keys(names.service_ids_prefix(node))  # guards against a concurrent registration on this node
-        records = (record for record in self._services_of(node) if record.local or not only_local)
-        return all(self._has_capacity() and self._remove_service(record) for record in records)
+        records = (record for record in self._view.services_of(node) if record.local or not only_local)
+        return all(self.instances.has_capacity() and self._remove_service(record) for record in records)
 
     # Agents. The caller of these methods checks permissions.
 
@@ -235,10 +193,10 @@ class CatalogPlan:
             reject(f"Agent name {node.name} is reserved for the cluster: choose another name")
         self._write_node(node, self.node(node.name))
         check = replace(liveness_check(node.name, alive=True), ttl_ms=ttl_ms)
-        displaced = self._check(node.name, check.id)
+        displaced = self._view.check(node.name, check.id)
         if displaced is not None and displaced.label:
             self._drop_check(displaced)
-        self._write_check(self._leased(check, self._check_at(key_of(check))))
+        self._write_check(self._leased(check, self._view.check_at(key_of(check))))
 
     def remove_agent(self, name: str) -> None:
         """Remove an agent with its checks and local services. Its node stays while it has other services."""
@@ -259,7 +217,7 @@ class CatalogPlan:
         if node is None or not node.left:
             return
         remaining = dict(self.plan.keys(names.service_ids_prefix(name)))
-        if not any(names.service_id_key(name, record.id) in remaining for record in self._services_of(name)):
+        if not any(names.service_id_key(name, record.id) in remaining for record in self._view.services_of(name)):
             self.plan.delete(names.key(names.NODES, name))
 
     # Services
@@ -282,15 +240,16 @@ class CatalogPlan:
         record = registration.record
         self._authorize(record.label)
         previous = self._previous(record, predecessor)
-        spec = self._spec(registration)
+        record = record if previous is None else _with_tag_override(record, previous)
+        spec = self._spec(replace(registration, record=record))
         instance = self._free_instance_id(record, spec) if previous is None else instance_of(previous)
         record = replace(
             record,
             instance="" if instance == names.instance_id(record.node, record.id) else instance,
             inherits_address=spec.inherits_address,
         )
-        self._specs[record.label, instance] = replace(spec, id=instance)
-        self.affected.add((record.label, instance))
+        self.instances.specs[record.label, instance] = replace(spec, id=instance)
+        self.instances.affected.add((record.label, instance))
         self._write_service(record, previous)
         for check in registration.checks:
             is_own = check.label and check.service_id == record.id
@@ -298,18 +257,18 @@ class CatalogPlan:
                 replace(check, node=record.node, instance=instance) if is_own else check, keep_status=keep_status
             )
         named = {check.id for check in registration.checks}
-        for check in self._checks_of(record.label, instance) if replace_checks else ():
+        for check in self._view.checks_of(record.label, instance) if replace_checks else ():
             if check.id not in named and check.kind != MAINTENANCE:
                 self._delete_check(check)
 
     def _previous(self, record: ServiceRecord, predecessor: ServiceRecord | None) -> ServiceRecord | None:
         """Return the entry that a registration updates, and remove any other entry that it replaces."""
-        replaced = [entry for entry in (predecessor, self._service(record.node, record.id)) if entry is not None]
+        replaced = [entry for entry in (predecessor, self._view.service(record.node, record.id)) if entry is not None]
         previous = next((entry for entry in replaced if entry.label == record.label), None)
         for entry in replaced:
             self.authorize_service(entry)
             if entry is not previous:
-                for check in self._checks_of(entry.label, instance_of(entry)):  # a registration is never split
+                for check in self._view.checks_of(entry.label, instance_of(entry)):  # a registration is never split
                     self._delete_check(check)
                 self._remove_service(entry)
         return previous
@@ -341,12 +300,12 @@ class CatalogPlan:
         """Choose the instance ID of a new service. The first agent with a service ID gets it without a qualifier."""
         if record.origin or record.node == names.CLUSTER_NODE:
             plain = names.instance_id(names.CLUSTER_NODE, record.id)
-            if self._service_at(record.label, plain) is None:
+            if self._view.service_at(record.label, plain) is None:
                 native = None if record.node == names.CLUSTER_NODE else self.plan.instance(record.label, plain)
                 if native is None or native.spec.addresses == spec.addresses:
                     return plain
         qualified = (names.qualified_id(record.node, record.id, attempt) for attempt in count())
-        return next(instance for instance in qualified if self._service_at(record.label, instance) is None)
+        return next(instance for instance in qualified if self._view.service_at(record.label, instance) is None)
 
     def _write_service(self, record: ServiceRecord, previous: ServiceRecord | None) -> None:
         """Write a service record and its indexes. A catalog registration, which has no origin, keeps the owner."""
@@ -355,38 +314,54 @@ class CatalogPlan:
         if previous is not None and moves:
             self.plan.delete(names.service_id_key(previous.node, previous.id))
         if previous is not None and not record.origin:
-            record = replace(record, origin=previous.origin, local=previous.local)
+            record = replace(record, origin=previous.origin, local=previous.local, file_agent=previous.file_agent)
         else:
             if previous is not None and (previous.node, previous.origin) != (record.node, record.origin):
                 self._release("service", previous)
-            spec = self._specs[record.label, instance]
+            spec = self.instances.specs[record.label, instance]
             owner = Owner(record.node, record.origin, record.local, endpoint=endpoint(spec.addresses[0], _port(spec)))
             self._claim("service", record.id, replace(owner, private=self._has_default_id(record)))
         self.plan.ensure(names.service_id_key(record.node, record.id), service_pointer(record))
         self.changes_definitions |= self.plan.ensure(names.key(names.SERVICES, record.label, instance), encode(record))
         if previous is not None and moves:
-            for check in self._checks_of(record.label, instance):
+            for check in self._view.checks_of(record.label, instance):
                 self._move_check(check, record)
             self._remove_if_left(previous.node)
 
     def _has_default_id(self, record: ServiceRecord) -> bool:
         location = (record.label, instance_of(record))
         stored = self.plan.store.instance(names.NAMESPACE, *location)
-        spec = self._specs.get(location, stored.spec if stored else None)
+        spec = self.instances.specs.get(location, stored.spec if stored else None)
         return is_default_id(record.id, record.name, _port(spec) if spec else 0)
 
     def detach(self, check: CheckRecord) -> None:
         """Make the service of a check independent of its agent's life, because its client reports elsewhere."""
-        record = self._service_at(check.label, check.instance) if check.label else None
+        record = self._view.service_at(check.label, check.instance) if check.label else None
         if record is not None and record.local:
             self.plan.put(names.key(names.SERVICES, check.label, check.instance), encode(replace(record, local=False)))
-            self.affected.add((check.label, check.instance))
+            self.instances.affected.add((check.label, check.instance))
+
+    def remember_owner(self, record: ServiceRecord) -> None:
+        """Note, ahead of its removal, that a client had a replica. It must not mistake another one for its own."""
+        index = OwnerIndex(self.plan, "service", record.id)
+        owner = index.get(record.origin, record.node) if record.origin and self._store_outputs else None
+        if owner is None or not owner.shared:
+            return
+        marker = self.plan.key(key := index.former_key(record.origin))
+        if marker is None:
+            lease = new_lease_id()
+            self.plan.grant(lease, FORMER_OWNER_TTL_MS)
+            self.plan.put(key, b"", lease)
+        elif marker.lease and marker.mod_revision:
+            self.renewals.add(marker.lease)
 
     def remove_service(
         self, record: ServiceRecord, reason: DeregisterReason = "deregistered", detail: str = ""
     ) -> None:
         """Remove a service with its checks."""
         self.authorize_service(record)
+        if not record.local:
+            self.remember_owner(record)
         if not self._remove_service(record, reason, detail):
             self.remainder = lambda catalog: catalog.remove_service(record, reason, detail)
         else:
@@ -397,7 +372,7 @@ class CatalogPlan:
     ) -> bool:
         """Return whether the whole removal fits into the plan."""
         instance = instance_of(record)
-        stored = self._service_at(record.label, instance)
+        stored = self._view.service_at(record.label, instance)
         if stored is None or stored.node != record.node:
             return True
         self.plan.change(Deregister(names.NAMESPACE, record.label, instance, reason=reason, detail=detail))
@@ -419,7 +394,7 @@ class CatalogPlan:
             if index.sample():
                 index.put(Owner(names.CLUSTER_NODE))
         elif owner.origin:
-            find = self._service if kind == "service" else self._check
+            find = self._view.service if kind == "service" else self._view.check
             is_new = index.get(owner.origin, owner.node) is None
             if is_new and find(names.CLUSTER_NODE, id) is not None:
                 index.put(Owner(names.CLUSTER_NODE))
@@ -443,7 +418,7 @@ class CatalogPlan:
         """
         self._authorize_check(check)
         self._displace(check)
-        old = self._check_at(key_of(check))
+        old = self._view.check_at(key_of(check))
         if old is not None and old.origin != check.origin:
             self._release("check", old)
         self._claim_check(check)
@@ -452,8 +427,8 @@ class CatalogPlan:
             self.changes_definitions |= redefined
         elif not self._store_outputs:
             check = replace(check, notes="")
-        if old is not None and keep_status and check.kind != "script":
-            current = self._current(replace(old, output=self._output(old)) if redefined else old)
+        if old is not None and keep_status and (check.kind != "script" or check.agent):
+            current = self._view.current(replace(old, output=self._output(old)) if redefined else old)
             check = replace(check, status=current.status, output=current.output)
         elif old is not None and not self._store_outputs:
             check = replace(check, output="")
@@ -462,7 +437,7 @@ class CatalogPlan:
 
     def _displace(self, check: CheckRecord) -> None:
         """Remove the check of another service or of the node that has this check's ID."""
-        displaced = self._check(check.node, check.id)
+        displaced = self._view.check(check.node, check.id)
         if displaced is not None:
             _reject_liveness(displaced)
             if key_of(displaced) != key_of(check):
@@ -470,7 +445,7 @@ class CatalogPlan:
 
     def _claim_check(self, check: CheckRecord) -> None:
         if check.kind != MAINTENANCE:
-            record = self._service_at(check.label, check.instance) if check.label else None
+            record = self._view.service_at(check.label, check.instance) if check.label else None
             private = record is None or self._has_default_id(record)
             self._claim("check", check.id, Owner(check.node, check.origin, check.locality != "remote", private=private))
 
@@ -484,7 +459,7 @@ class CatalogPlan:
             moved = replace(moved, locality="host" if record.local else "remote")
         self._displace(moved)
         self._claim_check(moved)
-        self._write_check(self._current(moved))
+        self._write_check(self._view.current(moved))
 
     def remove_check(self, check: CheckRecord) -> None:
         """Remove a check if it exists."""
@@ -495,7 +470,7 @@ class CatalogPlan:
     def _drop_check(self, check: CheckRecord) -> None:
         if self.plan.key(key_of(check)) is not None:
             self._delete_check(check)
-        self.affected.add((check.label, check.instance))
+        self.instances.affected.add((check.label, check.instance))
 
     def report(self, check: CheckRecord, status: Status, output: str) -> None:
         """Set the status of a TTL check and restart its TTL. A new output alone wakes no blocking query."""
@@ -511,12 +486,12 @@ class CatalogPlan:
         Returns:
             False if the check was removed, or its definition or agent has changed. Nothing is recorded then.
         """
-        stored = self._check_at(key_of(check))
-        if stored is None or stored.kind not in ACTIVE_KINDS or _definition(stored) != _definition(check):
+        stored = self._view.check_at(key_of(check))
+        if stored is None or stored.kind not in (*ACTIVE_KINDS, "script") or _definition(stored) != _definition(check):
             return False
         self._write_result(stored, replace(stored, status=status), output)
         if stored.label:
-            self.affected.add((stored.label, stored.instance))
+            self.instances.affected.add((stored.label, stored.instance))
         return True
 
     def _write_result(self, check: CheckRecord, updated: CheckRecord, output: str) -> None:
@@ -534,8 +509,8 @@ class CatalogPlan:
 
     def expire(self, key: str) -> None:
         """Mark the check at ``key`` critical if its lease has expired."""
-        check = self._check_at(key)
-        if check is not None and (current := self._current(check)) != check:
+        check = self._view.check_at(key)
+        if check is not None and (current := self._view.current(check)) != check:
             self._write_check(current)
 
     def unchanged(self, check: CheckRecord) -> bool:
@@ -555,13 +530,13 @@ class CatalogPlan:
         """Apply a critical check even if it is unchanged: an interrupted request may have left its instances ready."""
         instance = self.plan.store.instance(names.NAMESPACE, check.label, check.instance)
         if check.status == "critical" and (not check.label or (instance and instance.spec.status == "ready")):
-            self.affected.add((check.label, check.instance))
+            self.instances.affected.add((check.label, check.instance))
 
     def _leased(self, check: CheckRecord, old: CheckRecord | None) -> CheckRecord:
         """Return the check with the lease it needs, and plan that lease's renewal or grant."""
-        if not _needs_lease(check):
+        if not needs_lease(check):
             return replace(check, lease=0)
-        if old is not None and old.ttl_ms == check.ttl_ms and _needs_lease(old) and self._current(old).lease:
+        if old is not None and old.ttl_ms == check.ttl_ms and needs_lease(old) and self._view.current(old).lease:
             self.renewals.add(old.lease)
             return replace(check, lease=old.lease)
         lease = new_lease_id()
@@ -571,84 +546,36 @@ class CatalogPlan:
     def _write_check(self, check: CheckRecord) -> None:
         key = key_of(check)
         if check.lease:
-            self.plan.ensure(_liveness_key(check), b"", check.lease)
+            self.plan.ensure(lease_key(check), b"", check.lease)
         if self.plan.ensure(key, _encoded(check)):
-            self.affected.add((check.label, check.instance))
+            self.instances.affected.add((check.label, check.instance))
             self.plan.delete(names.output_key(key))
             if not check.lease:
-                self.plan.delete(_liveness_key(check))
+                self.plan.delete(lease_key(check))
         self.plan.ensure(_id_key(check), key.encode())
 
     def _delete_check(self, check: CheckRecord) -> None:
-        for key in (key_of(check), _id_key(check), _liveness_key(check), names.output_key(key_of(check))):
+        for key in (key_of(check), _id_key(check), lease_key(check), names.output_key(key_of(check))):
             self.plan.delete(key)
         self._release("check", check)
 
     def _delete_checks(self, label: str, instance: str) -> bool:
         """Return whether all deletions fit into the plan."""
-        for check in self._checks_of(label, instance):
+        for check in self._view.checks_of(label, instance):
             if self.plan.full:
                 return False
             self._delete_check(check)
         return True
 
-    # Instances
 
-    def finish(self) -> None:
-        """Plan the status and weight of the affected instances. Those of a node are added while the plan has space."""
-        for label, instance in sorted(self.affected):
-            if label:
-                self._reconcile(label, instance)
-        for label, node in sorted(self.affected):
-            if not label and node != names.CLUSTER_NODE:
-                self._reconcile_node(node)
-
-    def _reconcile_node(self, node: str) -> None:
-        node_checks, stored = self._node_checks(node), self.node(node)
-        # instances that stay as they are must not fill the plan with guards
-        scratch = CatalogPlan(self.plan.store, level=self.level, store_outputs=self._store_outputs)
-        for record in self._services_of(node):
-            if not self._has_capacity() and not self.plan.empty:
-                return
-            if scratch._instance_change(record, node_checks, stored) is not None:
-                self._reconcile(record.label, instance_of(record))
-                self.resume_after[node] = names.service_id_key(node, record.id)
-
-    def _reconcile(self, label: str, instance: str) -> None:
-        record = self._service_at(label, instance)
-        if record is None:
-            return
-        node = None if record.node == names.CLUSTER_NODE else self.node(record.node)
-        if change := self._instance_change(record, self._node_checks(record.node), node):
-            self.plan.change(change)
-
-    def _node_checks(self, node: str) -> list[CheckRecord]:
-        """Return the checks that apply to all services of a node. The cluster node has none: it covers many hosts."""
-        return [] if node == names.CLUSTER_NODE else list(map(self._current, self._checks_of("", node)))
-
-    def _instance_change(
-        self, record: ServiceRecord, node_checks: Sequence[CheckRecord], node: NodeRecord | None
-    ) -> Register | SetStatus | None:
-        """Return the command that makes an instance match its registration and checks. ``draining`` is preserved."""
-        location = (record.label, instance_of(record))
-        stored = self.plan.instance(*location)
-        spec = self._specs.get(location, stored.spec if stored else None)
-        if spec is None:
-            return None
-        checks = [*map(self._current, self._checks_of(*location)), *applicable(node_checks, record)]
-        status = "draining" if stored and stored.spec.status == "draining" else instance_status(checks)
-        warning = any(check.status == "warning" for check in checks)
-        spec = replace(spec, status=status, weight=record.warning if warning else record.passing)
-        if spec.inherits_address:
-            spec = replace(spec, addresses=catalog_instance.inherited_addresses(record, node) or spec.addresses)
-        if self.level >= feature_levels.AGENTS:
-            spec = replace(spec, warning=warning)
-            # An instance from an earlier level gets its node only if DNS can select it by metadata, and there is space.
-            if spec.node or location in self._specs or (node and node.meta and self._store_outputs):
-                spec = replace(spec, node="" if record.node == names.CLUSTER_NODE else record.node, local=record.local)
-        if stored is None or replace(stored.spec, status=status) != spec or (stored.lease and location in self._specs):
-            return Register(spec, status_given=True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0)
-        return None if stored.spec.status == status else SetStatus(names.NAMESPACE, *location, status)
+def _with_tag_override(record: ServiceRecord, previous: ServiceRecord) -> ServiceRecord:
+    """Apply ``EnableTagOverride``: tags from a catalog write last until the agent's client registers different ones."""
+    if not (previous.origin and record.enable_tag_override):
+        return record
+    own = previous.tags if previous.agent_tags is None else previous.agent_tags
+    if not record.origin:
+        return record if record.tags == own else replace(record, agent_tags=own)
+    return replace(record, tags=previous.tags, agent_tags=previous.agent_tags) if record.tags == own else record
 
 
 def _port(spec: Instance) -> int:
@@ -658,14 +585,6 @@ def _port(spec: Instance) -> int:
 def _reject_liveness(check: CheckRecord) -> None:
     if check.kind == LIVENESS:
         reject(f'Check "{check.id}" shows whether agent {check.node} is alive and cannot be changed: use another ID')
-
-
-def _needs_lease(check: CheckRecord) -> bool:
-    return check.kind in ("ttl", LIVENESS) and check.status != "critical"
-
-
-def _liveness_key(check: CheckRecord) -> str:
-    return names.key(names.ALIVE, check.label, check.instance, check.id)
 
 
 def _id_key(check: CheckRecord) -> str:

@@ -307,7 +307,7 @@ class CatalogReader:
         stored = self.stored_checks(spec.service, spec.id)
         if entry.record is not None and spec.status != "draining":
             return stored
-        status = _NATIVE_STATUS[spec.status]
+        status: Status = "warning" if spec.warning and spec.status == "ready" else _NATIVE_STATUS[spec.status]
         check = f"service:{entry.id}" if entry.record is None else f"_service_drained:{entry.id}"
         native = CheckRecord(
             entry.node.name, check, spec.service, spec.id, f"Service '{entry.name}' check", status,

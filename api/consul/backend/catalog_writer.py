@@ -21,6 +21,7 @@ from discovery.core import acl, feature_levels
 from discovery.core.failure_text import to_exception
 from discovery.errors import (
     ClientError,
+    NotApplied,
     NotFound,
     OutcomeUnknown,
     Overloaded,
@@ -74,7 +75,7 @@ class CatalogWriter:
         self._actor = actor
         self._access = access
         self._renewed: set[int] = set()
-        self._recheck: set[tuple[str, str]] = set()  # entries of CatalogPlan.affected to reconcile after the write
+        self._recheck: set[tuple[str, str]] = set()  # entries of InstancePlan.affected to reconcile after the write
         self._resume_after: dict[str, str] = {}
         self._has_effect = False
         self._dns_revision = 0
@@ -110,6 +111,10 @@ class CatalogWriter:
             if self._has_effect:
                 raise OutcomeUnknown("a concurrent change interrupted the request: send it again") from error
             raise
+        except NotApplied as error:
+            if self._has_effect:
+                raise OutcomeUnknown(f"the request was applied only in part: {error.detail}") from error
+            raise
         return result
 
     async def _commit(self, operation: Callable[[CatalogPlan], T]) -> tuple[T, CatalogPlan]:
@@ -126,7 +131,7 @@ class CatalogWriter:
                 if not error.errors:  # only a quota names a field; the next plan takes it into account
                     raise
             else:
-                self._resume_after = catalog.resume_after
+                self._resume_after = catalog.instances.resume_after
                 return result, catalog
             if clock() > deadline:
                 raise OutcomeUnknown("timed out waiting for concurrent writes to the same service: try again")
@@ -144,10 +149,10 @@ class CatalogWriter:
         """
         level = self._registry.status().level
         catalog = CatalogPlan(self._registry.store, self._access, level=level, store_outputs=store_outputs)
-        catalog.affected |= self._recheck
-        catalog.resume_after |= self._resume_after
+        catalog.instances.affected |= self._recheck
+        catalog.instances.resume_after |= self._resume_after
         result = operation(catalog)
-        catalog.finish()
+        catalog.instances.finish()
         catalog.plan.use_reserve = not store_outputs and not catalog.changes_definitions
         batch = catalog.plan.batch()
         try:
@@ -172,9 +177,9 @@ class CatalogWriter:
             self._recheck = set()
         elif self._registry.status().level >= feature_levels.ATOMIC:
             await self._write(batch)
-            self._recheck = {(label, node) for label, node in catalog.affected if not label}
+            self._recheck = {(label, node) for label, node in catalog.instances.affected if not label}
         else:
-            self._recheck = catalog.affected
+            self._recheck = catalog.instances.affected
             for command in separate_commands(batch):
                 await self._write(command)
 

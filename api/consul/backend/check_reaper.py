@@ -174,7 +174,7 @@ class CheckReaper:
             await self._in_batches(self._remove, self._critical_too_long())
             done = await self._sessions.process_due()
             members = {member.id for member in self._registry.status().members}
-            await self._in_batches(self._remove_agent, self._agents.due(members, self._clock()))
+            await self._in_batches(self._remove_agent, self._agents.due(self._registry.store, members, self._clock()))
             return done
         except RegistryError as error:
             log.info("cannot update Consul checks, will retry: %s", error.detail)
@@ -216,7 +216,7 @@ class CheckReaper:
         """Make instance statuses match their checks, in case the node that changed a check crashed before doing so."""
         prefix = names.CHECKS if key.startswith(names.CHECKS) else names.SERVICES
         label, instance, *_ = [*names.parts(key, prefix), ""]
-        await self._writer().run(lambda catalog: catalog.affected.add((label, instance)))
+        await self._writer().run(lambda catalog: catalog.instances.affected.add((label, instance)))
 
     async def _evaluate_check(self, key: str) -> None:
         await self._writer().run(lambda catalog: catalog.expire(key))

@@ -29,10 +29,15 @@ class OwnerIndex:
 
     def __init__(self, plan: Plan, kind: Kind, id: str) -> None:
         self._plan = plan
-        self._prefix = names.key(names.OWNERS, kind, hashlib.sha256(id.encode()).hexdigest()[:32]) + "/"
+        self._id = (kind, hashlib.sha256(id.encode()).hexdigest()[:32])
+        self._prefix = names.key(names.OWNERS, *self._id) + "/"
 
     def _key(self, origin: str, node: str) -> str:
         return names.key(self._prefix, origin or "-", node)
+
+    def former_key(self, origin: str) -> str:
+        """Return the key that exists for a while after the entry of a remote client was removed."""
+        return names.key(names.FORMER_OWNERS, *self._id, origin)
 
     def _owners(self, keys: Iterable[tuple[str, KeyRecord | None]]) -> list[Owner]:
         decoded = ((key, _read(record)) for key, record in keys)

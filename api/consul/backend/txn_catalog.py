@@ -146,6 +146,7 @@ class CatalogTxn:
             catalog.remove_check(check)
         else:
             catalog.reject_if_possibly_hidden(op.subject)
+            catalog.reject_if_native_instance(op.node, "service" if op.kind == "Service" else "check", op.id)
         if catalog.remainder is not None:
             reject(f"{op.subject} has too many services or checks for one transaction: use /v1/catalog/deregister")
 

@@ -26,6 +26,7 @@ SERVICE_IDS: Final = "consul/service-id/"  # index: node and service ID -> servi
 CHECKS: Final = "consul/check/"
 CHECK_IDS: Final = "consul/check-id/"  # index: node and check ID -> key of the check
 OWNERS: Final = "consul/owner/"  # index: service or check ID -> the nodes that have it
+FORMER_OWNERS: Final = "consul/former-owner/"  # on a lease: a remote client's replica of a shared ID was removed
 ALIVE: Final = consul_names.ALIVE  # keys that exist until the TTL of a check expires
 OUTPUTS: Final = "consul/says/"  # not longer than CHECKS, so that any valid check key has a valid output key
 SESSIONS: Final = "consul/session/"

@@ -22,6 +22,7 @@ MAINTENANCE: Final = "maintenance"
 LIVENESS: Final = "serf"
 """The kind of an agent's ``serfHealth`` check. Like a TTL check it has a lease, but only its agent renews it."""
 LIVENESS_OUTPUT: Final = {"passing": "Agent alive and reachable", "critical": "Agent not live or unreachable"}
+EXPIRED: Final = "TTL expired"
 ACTIVE_KINDS: Final = frozenset({"http", "tcp", "grpc", "alias"})
 LOCK_DELAY_MS_MAX: Final = 60_000
 """The same limit as in Consul."""
@@ -65,7 +66,9 @@ class ServiceRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         local: a local client of the agent registered it, so it fails with the agent's liveness check.
         origin: the host of the client that registered it (:attr:`discovery.core.agents.Caller.origin`).
         instance: the instance ID, if it differs from the one that follows from the node and the ID.
+        file_agent: the agent whose files define the service; empty if a client registered it.
         extra: fields that are only returned to clients, in Consul's JSON form.
+        agent_tags: the tags of the last agent registration, if a catalog write has overridden them.
     """
 
     node: str
@@ -83,6 +86,8 @@ class ServiceRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     origin: str = ""
     instance: str = ""
     extra: dict[str, Any] = {}
+    file_agent: str = ""
+    agent_tags: tuple[str, ...] | None = None
 
 
 class CheckRecord(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -101,6 +106,7 @@ class CheckRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         agent: the agent that runs an active check; empty if no agent does.
         locality: where the client that registered the check runs, relative to the agent that it called.
         origin: the host of that client; empty if the check was not registered in agent scope.
+        file_agent: the agent whose files define the check; empty if a client registered it.
     """
 
     node: str
@@ -121,6 +127,7 @@ class CheckRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     agent: str = ""
     locality: Locality = "remote"
     origin: str = ""
+    file_agent: str = ""
     create: int = 1
     modify: int = 1
 
@@ -263,11 +270,18 @@ def applicable(node_checks: Sequence[CheckRecord], record: ServiceRecord | None)
     """Return the checks of a node that count for one of its services.
 
     An agent's failure affects only local services. The others then also ignore the checks that its host maintained.
+    They always ignore the expiry of such a check, because a short TTL runs out before the agent of a dead host fails.
     """
-    failed = any(check.kind == LIVENESS and check.status == "critical" for check in node_checks)
-    if not failed or (record is not None and record.local):
+    if record is not None and record.local:
         return node_checks
-    return [check for check in node_checks if check.kind != LIVENESS and check.locality == "remote"]
+    failed = any(check.kind == LIVENESS and check.status == "critical" for check in node_checks)
+    if failed:
+        return [check for check in node_checks if check.kind != LIVENESS and check.locality == "remote"]
+    return [check for check in node_checks if check.locality == "remote" or not _has_expired(check)]
+
+
+def _has_expired(check: CheckRecord) -> bool:
+    return (check.kind, check.status, check.output) == ("ttl", "critical", EXPIRED)
 
 
 def service_at(label: str, instance: str, stored: KeyRecord | None) -> ServiceRecord | None:

@@ -178,6 +178,13 @@ async def test_live_name_passes_only_to_the_same_host(client: Any, old: str, new
     assert (await register(client, address=new, id=SECOND)).status == status
 
 
+async def test_second_edge_on_one_host_does_not_take_a_live_name(client: Any, leader: Leader) -> None:
+    await register(client, url="http://10.0.0.4:8500")
+    assert (await register(client, id=SECOND, url="http://10.0.0.4:8501")).status == 409
+    await leader.fail("h4")
+    assert (await register(client, id=SECOND, url="http://10.0.0.4:8501")).status == 200
+
+
 @pytest.mark.parametrize(("address", "status"), [("10.0.0.4", 200), ("10.0.0.5", 409)])
 async def test_catalog_node_is_adopted_if_address_matches(client: Any, address: str, status: int) -> None:
     await client.request("PUT", "/v1/catalog/register", {"Node": "h4", "Address": address})
@@ -263,6 +270,24 @@ async def test_failed_node_is_reaped_only_if_it_is_no_member(client: Any, regist
     leader.now = 2 * REAP_AFTER_S
     await leader.settle()
     assert await statuses(client) == {"n1": "failed"}
+
+
+async def test_former_member_keeps_its_local_services_until_it_joins_again(
+    client: Any, registry: Any, leader: Leader
+) -> None:
+    agent = AgentInfo("n2", "10.0.0.2")
+    await register(client, "n2", address=agent.address)
+    await add_service(client.via("n2"), "local")
+    await agent_membership.register(registry, agent, "n2")
+    await leader.fail("n2")
+    await leader.settle()
+    assert services(registry) == {"local": "not_ready"}
+    await agent_membership.register(registry, agent, "n2")
+    assert services(registry) == {"local": "ready"}
+    await leader.fail("n2")
+    leader.now = REAP_AFTER_S
+    await leader.settle()
+    assert services(registry) == {}
 
 
 # Sessions

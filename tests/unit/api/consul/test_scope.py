@@ -16,9 +16,10 @@ from discovery.api.consul.backend.catalog_reader import CatalogReader
 from discovery.api.consul.backend.catalog_writer import CatalogWriter
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.records import NodeRecord
-from discovery.command import Batch, Revoke
+from discovery.command import Batch, Register, Revoke
 from discovery.core import feature_levels
 from discovery.core.agents import AgentInfo, ClusterSettings, liveness_key
+from discovery.model import Instance
 from discovery.security import tokens
 
 TTL = {"TTL": "300s", "Status": "passing"}
@@ -372,7 +373,7 @@ async def test_external_service_of_an_earlier_level_reads_as_before(hosts: Any, 
     await put(hosts.n1, "catalog/register", {**node, "Service": {"Service": "db"}})
     before = await get(hosts.n1, "health/service/db")
     registry.enable_agents()
-    await plan(registry, lambda catalog: catalog.affected.add(("", "ext")))
+    await plan(registry, lambda catalog: catalog.instances.affected.add(("", "ext")))
     assert await get(hosts.n1, "health/service/db") == before
     await put(hosts.n1, "catalog/register", {**node, "NodeMeta": {"rack": "7"}})
     assert [record.spec.node for record in registry.store.instances("default", "db").values()] == ["ext"]
@@ -483,3 +484,90 @@ async def test_datacenter_is_in_every_response_and_mesh_lists_are_empty(registry
             assert (b'"Datacenter":"eu"' in body, b"dc1" in body) == (True, False)
         for path in ("health/connect", "health/ingress", "catalog/connect"):
             assert await get(client, f"{path}/web") == []
+
+
+# Remote clients that change agents
+
+
+@pytest.mark.parametrize("other", ["local", "remote"])
+async def test_remote_client_without_its_entry_leaves_the_agents_replica(hosts: Any, registry: Any, other: str) -> None:
+    await register(remote(hosts, "h2"))
+    await register(hosts.h3 if other == "local" else remote(hosts, "h3", "10.0.0.3"))
+    client = remote(hosts, "h3")
+    assert await put(client, "agent/service/deregister/web") == 200
+    for path in ("service/deregister/web", "check/fail/service:web", "check/pass/service:web"):
+        assert await put(client, f"agent/{path}") == 404, path
+    assert ready(registry) == ["10.0.0.3"]
+    assert await put(remote(hosts, "h3", "10.0.0.77"), "agent/service/deregister/web") == 200  # an operator
+
+
+async def test_remote_client_moves_its_node_check(hosts: Any, registry: Any) -> None:
+    check = {"Name": "disk", **TTL}
+    for client in (hosts.n1, remote(hosts, "h2"), remote(hosts, "h3")):
+        assert await put(client, "agent/check/register", check) == 200
+    assert [list(await get(agent, "agent/checks")) for agent in (hosts.n1, hosts.h2, hosts.h3)] == [
+        ["disk"],
+        [],
+        ["disk"],
+    ]
+
+
+async def test_node_check_that_expires_before_its_agent_spares_remote_services(hosts: Any, registry: Any) -> None:
+    await register(hosts.h2)
+    await register(remote(hosts, "h2"), ID="far")
+    await put(hosts.h2, "agent/check/register", {"Name": "disk", **TTL})
+    key, check = CatalogReader(registry.store, ()).check("h2", "disk")
+    await registry.write(Revoke(check.lease))
+    await plan(registry, lambda catalog: catalog.expire(key))
+    assert (ready(registry), await nodes_of(hosts.n1, "?passing")) == (["10.0.0.9"], ["h2"])
+
+
+# Fields that two writers share
+
+
+async def test_repeated_registration_keeps_overridden_tags(hosts: Any) -> None:
+    async def tags_after_registration(**fields: Any) -> list[str]:
+        await register(hosts.h2, **fields)
+        return (await get(hosts.h2, "agent/services"))["web"]["Tags"]
+
+    async def override() -> None:
+        service = {"Service": "web", "Port": 80, "Tags": ["primary"], "EnableTagOverride": True}
+        assert await put(hosts.n1, "catalog/register", {"Node": "h2", "Address": "10.0.0.2", "Service": service}) == 200
+
+    await register(hosts.h2, Tags=["replica"], EnableTagOverride=True)
+    for _ in range(2):
+        await override()
+        assert await tags_after_registration(Tags=["replica"], EnableTagOverride=True) == ["primary"]
+    assert await tags_after_registration(Tags=["new"], EnableTagOverride=True) == ["new"]
+    await override()
+    assert await tags_after_registration(Tags=["new"]) == ["new"]
+
+
+async def test_native_instance_with_a_warning_is_not_passing(hosts: Any, registry: Any) -> None:
+    spec = Instance("default", "web", "one", ("10.0.0.7",), warning=True)
+    await registry.write(Register(spec, status_given=True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0))
+    assert [check["Status"] for check in await get(hosts.n1, "health/checks/web")] == ["warning"]
+    assert await nodes_of(hosts.n1, "?passing") == []
+
+
+async def test_transaction_refuses_the_deletions_that_the_catalog_refuses(hosts: Any, registry: Any) -> None:
+    await register(hosts.n1)
+    await kill(registry, "n1")
+    spec = Instance("default", "db", "one", ("10.0.0.7",))
+    await registry.write(Register(spec, status_given=True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0))
+    for op in (
+        {"Node": {"Verb": "delete", "Node": {"Node": "n1"}}},
+        {"Service": {"Verb": "delete", "Node": "discovery", "Service": {"ID": "db:one"}}},
+        {"Check": {"Verb": "delete", "Check": {"Node": "discovery", "CheckID": "service:db:one"}}},
+    ):
+        assert await put(hosts.h2, "txn", [op]) == 409, op
+
+
+async def test_agent_health_follows_a_cluster_wide_entry_after_the_switch(hosts: Any, registry: Any) -> None:
+    registry.enable_agents(CLUSTER_SCOPE)
+    await register(hosts.h2)
+    registry.enable_agents()
+    for agent, status in (("h2", 200), ("h3", 404)):
+        for path in ("id/web", "name/web"):
+            response = await remote(hosts, agent).request("GET", f"/v1/agent/health/service/{path}")
+            assert response.status == status, (agent, path)

@@ -7,7 +7,8 @@ import asyncio
 import pytest
 
 from discovery import errors, limits
-from discovery.api.consul.backend.catalog_plan import CatalogPlan
+from discovery.api.consul.backend.catalog_writer import CatalogWriter
+from discovery.api.consul.backend.instance_plan import InstancePlan
 from discovery.command import Batch, PutToken, Revoke
 from discovery.core import feature_levels
 from discovery.security import tokens
@@ -261,8 +262,8 @@ async def test_large_node_is_changed_in_short_steps(registry, put):
 async def test_each_step_of_a_node_check_continues_after_the_previous_one(registry, put, monkeypatch):
     for number in range(100):
         await put("catalog/register", {**HOST, "Service": {"Service": "big", "ID": f"b{number}"}})
-    examined, original = [], CatalogPlan._instance_change
-    monkeypatch.setattr(CatalogPlan, "_instance_change", lambda *args: examined.append(args) or original(*args))
+    examined, original = [], InstancePlan._instance_change
+    monkeypatch.setattr(InstancePlan, "_instance_change", lambda *args: examined.append(args) or original(*args))
     monkeypatch.setattr(limits, "COMMAND_BYTES_MAX", 4_000)
     await put("catalog/register", {**HOST, "Check": {"Name": "disk"}})
     assert registry.store.counts("default", "big") == (100, 0)
@@ -347,3 +348,15 @@ async def test_registration_over_a_limit_has_no_effect(registry, put, monkeypatc
     before = state(registry)
     await put(REGISTER, {"Name": "new", "Check": PASSING}, 500)
     assert state(registry) == before
+
+
+async def test_failure_after_the_write_does_not_claim_that_nothing_changed(registry, put):
+    async def renew_lease(id):
+        raise errors.NotApplied("no leader")
+
+    def operation(catalog):
+        catalog.report(catalog.check("discovery", "c"), "warning", "")
+
+    registry.renew_lease = renew_lease
+    with pytest.raises(errors.OutcomeUnknown):
+        await CatalogWriter(registry, "test").run(operation)

@@ -1,0 +1,108 @@
+"""Derive the instances of Consul services from their registrations, nodes and checks. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.api.consul.backend import catalog_instance
+from discovery.api.consul.backend.catalog_view import CatalogView
+from discovery.api.consul.backend.plan import Plan
+from discovery.api.consul.protocol import names
+from discovery.api.consul.protocol.records import (
+    CheckRecord,
+    NodeRecord,
+    ServiceRecord,
+    applicable,
+    instance_of,
+    instance_status,
+)
+from discovery.command import Register, SetStatus
+from discovery.core import feature_levels
+from discovery.model import Instance
+
+NODE_SERVICES_PER_PLAN: Final = 256  # planning does not pause; removing this many takes about 0.1 s
+
+
+class InstancePlan:
+    """The instances that a plan affects.
+
+    Args:
+        has_space: False if the store is full, so that instances must not grow.
+
+    Attributes:
+        affected: (label, instance) whose status :meth:`finish` derives from checks; ("", node) for a node's services.
+        specs: the instances that the plan registers, by label and instance, without their health.
+        resume_after: by node, the service ID key at which the previous plan stopped. It only affects the order.
+    """
+
+    def __init__(self, view: CatalogView, level: int, *, has_space: bool) -> None:
+        self.affected: set[tuple[str, str]] = set()
+        self.specs: dict[tuple[str, str], Instance] = {}
+        self.resume_after: dict[str, str] = {}
+        self._view = view
+        self._plan = view.plan
+        self._level = level
+        self._has_space = has_space
+
+    def has_capacity(self) -> bool:
+        """Return whether the plan can take another service of a node."""
+        return not self._plan.full and self._plan.instance_changes < NODE_SERVICES_PER_PLAN
+
+    def finish(self) -> None:
+        """Plan the status and weight of the affected instances. Those of a node are added while the plan has space."""
+        for label, instance in sorted(self.affected):
+            if label:
+                self._reconcile(label, instance)
+        for label, node in sorted(self.affected):
+            if not label and node != names.CLUSTER_NODE:
+                self._reconcile_node(node)
+
+    def _reconcile_node(self, node: str) -> None:
+        node_checks, stored = self._node_checks(node), self._view.node(node)
+        # instances that stay as they are must not fill the plan with guards
+        scratch = InstancePlan(CatalogView(Plan(self._plan.store)), self._level, has_space=self._has_space)
+        for record in self._view.services_of(node, self.resume_after.get(node, "")):
+            if not self.has_capacity() and not self._plan.empty:
+                return
+            if scratch._instance_change(record, node_checks, stored) is not None:
+                self._reconcile(record.label, instance_of(record))
+                self.resume_after[node] = names.service_id_key(node, record.id)
+
+    def _reconcile(self, label: str, instance: str) -> None:
+        record = self._view.service_at(label, instance)
+        if record is None:
+            return
+        node = None if record.node == names.CLUSTER_NODE else self._view.node(record.node)
+        if change := self._instance_change(record, self._node_checks(record.node), node):
+            self._plan.change(change)
+
+    def _node_checks(self, node: str) -> list[CheckRecord]:
+        """Return the checks that apply to all services of a node. The cluster node has none: it covers many hosts."""
+        return [] if node == names.CLUSTER_NODE else list(map(self._view.current, self._view.checks_of("", node)))
+
+    def _instance_change(
+        self, record: ServiceRecord, node_checks: Sequence[CheckRecord], node: NodeRecord | None
+    ) -> Register | SetStatus | None:
+        """Return the command that makes an instance match its registration and checks. ``draining`` is preserved."""
+        location = (record.label, instance_of(record))
+        stored = self._plan.instance(*location)
+        spec = self.specs.get(location, stored.spec if stored else None)
+        if spec is None:
+            return None
+        checks = [*map(self._view.current, self._view.checks_of(*location)), *applicable(node_checks, record)]
+        status = "draining" if stored and stored.spec.status == "draining" else instance_status(checks)
+        warning = any(check.status == "warning" for check in checks)
+        spec = replace(spec, status=status, weight=record.warning if warning else record.passing)
+        if spec.inherits_address:
+            spec = replace(spec, addresses=catalog_instance.inherited_addresses(record, node) or spec.addresses)
+        if self._level >= feature_levels.AGENTS:
+            spec = replace(spec, warning=warning)
+            # An instance from an earlier level gets its node only if DNS can select it by metadata, and there is space.
+            if spec.node or location in self.specs or (node and node.meta and self._has_space):
+                spec = replace(spec, node="" if record.node == names.CLUSTER_NODE else record.node, local=record.local)
+        if stored is None or replace(stored.spec, status=status) != spec or (stored.lease and location in self.specs):
+            return Register(spec, status_given=True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0)
+        return None if stored.spec.status == status else SetStatus(names.NAMESPACE, *location, status)
