@@ -246,7 +246,7 @@ class Edge:
         self._cluster_tasks.spawn("agent", self._agent_loop.run())  # first, because the lease runs during a restart
         if not self._has_address:
             urls, fallback = self._settings.config.edge.follow, self._frontend.agent.address
-            self._cluster_tasks.spawn("address", agent.track_address(urls, fallback, self._set_address))
+            self._cluster_tasks.spawn("address", agent.track_address(urls, fallback, self._set_address, self._replica))
         await self._hub.start(self._settings.feed)
         self._hub.on_serving(self._control.serving)
         self._control.listen(self._set_workers, self._reload)
