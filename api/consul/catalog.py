@@ -51,9 +51,10 @@ def server_entries(reader: CatalogReader) -> list[ServiceEntry]:
     return entries
 
 
-def service_entries(reader: CatalogReader, name: str) -> Iterator[ServiceEntry]:
+def service_entries(reader: CatalogReader, name: str, *, shuffled: bool = False) -> Iterator[ServiceEntry]:
     """Return the instances of a service. The ``consul`` service also includes the cluster members."""
-    return itertools.chain(server_entries(reader) if name == SERVER_SERVICE else (), reader.entries(name))
+    servers = server_entries(reader) if name == SERVER_SERVICE else ()
+    return itertools.chain(servers, reader.entries(name, shuffled=shuffled))
 
 
 def entry_matches(request: ConsulRequest, entry: ServiceEntry) -> bool:

@@ -298,9 +298,9 @@ def _consistency(request: ConsulRequest) -> str:
 
 
 def _results(query: QueryRecord, reader: CatalogReader, limit: int | None) -> Iterator[dict[str, Any] | None]:
-    """Yield the first ``limit`` matching instances (0 or ``None``: all), and ``None`` for each one skipped."""
+    """Yield ``limit`` random matching instances (0 or ``None``: all), and ``None`` for each one skipped."""
     count = 0
-    for entry in service_entries(reader, query.service):
+    for entry in service_entries(reader, query.service, shuffled=bool(limit)):
         if not _matches(query, reader, entry):
             yield None
             continue

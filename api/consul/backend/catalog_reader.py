@@ -8,6 +8,7 @@ A *label* is a service's name in the registry. A *topic* is a part of the state 
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
@@ -229,13 +230,15 @@ class CatalogReader:
         instance = self._store.instance(names.NAMESPACE, record.label, instance_of(record))
         return None if instance is None else self._entry(instance)
 
-    def entries(self, name: str) -> Iterator[ServiceEntry]:
+    def entries(self, name: str, *, shuffled: bool = False) -> Iterator[ServiceEntry]:
         """Return the current instances of a service, by name or label.
 
         Each record is decoded only when it is needed.
         """
-        label = names.label(name)
-        return self._entries(self._instances(label))
+        instances = self._instances(names.label(name))
+        if shuffled:
+            random.shuffle(instances)
+        return self._entries(instances)
 
     def _instances(self, label: str) -> list[InstanceRecord]:
         if self._hidden(label):
@@ -349,13 +352,14 @@ def service_topics(request: ConsulRequest, name: str) -> tuple[Topic, ...]:
     return topics.service(names.NAMESPACE, label), *map(topics.prefix, (*prefixes, nodes, names.NODES))
 
 
+NODE_TOPICS: Final[tuple[Topic, ...]] = (topics.prefix(names.NODES), topics.key(consul_names.SETTINGS))
+"""The topics that affect the list of nodes. The scope of IDs decides whether it has the cluster node."""
 SERVICE_TOPICS: Final[tuple[Topic, ...]] = (
     topics.namespace(names.NAMESPACE),
     topics.prefix(names.SERVICES),
-    topics.prefix(names.NODES),
+    *NODE_TOPICS,
 )
 """The topics that affect the list of services."""
-NODE_TOPICS: Final[tuple[Topic, ...]] = (topics.prefix(names.NODES),)
 CHECK_TOPICS: Final[tuple[Topic, ...]] = (topics.prefix(names.CHECKS), *SERVICE_TOPICS)
 
 

@@ -571,3 +571,61 @@ async def test_agent_health_follows_a_cluster_wide_entry_after_the_switch(hosts:
         for path in ("id/web", "name/web"):
             response = await remote(hosts, agent).request("GET", f"/v1/agent/health/service/{path}")
             assert response.status == status, (agent, path)
+
+
+@pytest.mark.parametrize("path", ["catalog/nodes", "agent/services", "agent/checks", "health/state/any"])
+async def test_change_of_scope_advances_the_index_of_lists_that_it_changes(
+    hosts: Any, registry: Any, path: str
+) -> None:
+    async def read() -> tuple[int, Any]:
+        response = await hosts.h2.request("GET", f"/v1/{path}")
+        return int(response.headers["X-Consul-Index"]), response.json
+
+    assert await put(hosts.n1, "kv/x") == 200
+    assert (await hosts.n1.request("PUT", "/api/v1/settings", {"consul_ids": "cluster"})).status == 200
+    await register(hosts.h2)
+    index, before = await read()
+    assert (await hosts.n1.request("PUT", "/api/v1/settings", {"consul_ids": "agent"})).status == 200
+    new_index, after = await read()
+    assert (after != before, new_index > index) == (True, True)
+
+
+async def test_prepared_query_with_a_limit_selects_among_all_instances(hosts: Any) -> None:
+    for client in (hosts.h2, hosts.h3):
+        await register(client)
+    await hosts.n1.request("POST", "/v1/query", {"Name": "q", "Service": {"Service": "web"}})
+    results = [await get(hosts.n1, "query/q/execute?limit=1") for _ in range(40)]
+    assert {node["Node"]["Node"] for result in results for node in result["Nodes"]} == {"h2", "h3"}
+
+
+async def test_narrow_token_neither_sees_nor_changes_other_services(hosts: Any, registry: Any, node: Any) -> None:
+    await register(hosts.h2, ID="hidden-id", Tags=["hidden-tag"])
+    await hosts.n1.request(
+        "POST",
+        "/v1/query",
+        {"Name": "q-", "Template": {"Type": "name_prefix_match"}, "Service": {"Service": "${name.suffix}"}},
+    )
+    secret, token = tokens.generate("other", ("register:default/db",))
+    headers = {"Authorization": f"Bearer {secret}"}
+    service = {"Node": "h2", "Service": {"ID": "hidden-id", "Service": "db"}}
+    check = {"Check": {"Node": "h2", "CheckID": "service:hidden-id", "Name": "x"}}
+    operations = [
+        {kind: {"Verb": verb, **fields}}
+        for kind, fields in (("Service", service), ("Check", check), ("Node", {"Node": {"Node": "h2"}}))
+        for verb in ("get", "set", "cas", "delete", "delete-cas")
+    ]
+    requests = [
+        *(("PUT", "/v1/txn", [operation]) for operation in operations),
+        *(("GET", f"/v1/{path}", None) for path in ("health/node/h2", "catalog/node/h2", "query/q-web/execute")),
+        ("GET", "/v1/snapshot", None),
+        ("PUT", "/v1/agent/maintenance?enable=true", None),
+        ("PUT", "/v1/agent/check/register", {"Name": "disk", **TTL}),
+        ("PUT", "/api/v1/agents/h2", {"address": "10.0.0.2"}),
+        ("PUT", "/api/v1/settings", {"consul_ids": "cluster"}),
+    ]
+    async with node(registry, "none", token) as client:
+        revision = registry.store.revision
+        for method, path, body in requests:
+            response = await client.request(method, path, body, headers)
+            assert b"hidden-tag" not in response.body, (path, body)
+            assert registry.store.revision == revision, (path, body)
