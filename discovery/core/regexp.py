@@ -2,16 +2,17 @@
 
 An upgrade in place replaces this package without installing new dependencies. The daemon therefore starts without
 ``google-re2``, and only a request that needs a regular expression fails.
+
+The library is loaded on first use, because few DNS workers ever need it. Unlike a late import from this package, that
+is safe during an upgrade: all its files are loaded together, and it imports nothing of ours.
 """
 
 from __future__ import annotations
 
+import importlib
+from functools import cache
+from types import ModuleType
 from typing import Final
-
-try:
-    import re2
-except ImportError:
-    re2 = None
 
 PATTERN_CHARS_MAX: Final = 1_024
 _MEMORY_BYTES_MAX: Final = 256 * 1024  # per pattern; the library caches the last 128
@@ -31,6 +32,7 @@ class Regexp:
     __slots__ = ("_compiled",)
 
     def __init__(self, pattern: str) -> None:
+        re2 = _library()
         if re2 is None:
             raise RegexpError("regular expressions need the package google-re2: install it and restart this agent")
         if len(pattern) > PATTERN_CHARS_MAX:
@@ -51,6 +53,14 @@ class Regexp:
         """Return the first match followed by its groups, or nothing. A group that took no part is empty."""
         match = self._compiled.search(_encode(text))
         return () if match is None else tuple(part.decode(errors="replace") for part in (match[0], *match.groups(b"")))
+
+
+@cache
+def _library() -> ModuleType | None:
+    try:
+        return importlib.import_module("re2")
+    except ImportError:
+        return None
 
 
 def _encode(text: str) -> bytes:

@@ -32,6 +32,11 @@ def test_unusable_pattern_is_rejected_without_logging(
     assert capfd.readouterr().err == ""
 
 
+def test_dns_worker_starts_without_loading_library() -> None:
+    code = "import sys, discovery.dns.worker; sys.exit('re2' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
 def test_daemon_imports_without_library() -> None:
     code = (
         "import sys; sys.modules['re2'] = None; import discovery.api.app, discovery.dns.lookup.resolver;"
