@@ -63,7 +63,9 @@ def find(catalog: Catalog, relative: Labels, rtype: int) -> LookupResult:
 
 def is_nxdomain(catalog: Catalog, relative: Labels) -> bool:
     """Return whether a name does not exist. The lookup uses no real type, so the round-robin order is unchanged."""
-    return relative != name.CONSUL_NS_LABELS and find(catalog, relative, _NO_TYPE) is NXDOMAIN
+    if relative == name.CONSUL_NS_LABELS or relative[-1] in catalog.origin.forwarded_datacenters:
+        return False
+    return find(catalog, relative, _NO_TYPE) is NXDOMAIN
 
 
 def _without_datacenter(relative: Labels, datacenter: bytes) -> Labels:
@@ -206,14 +208,16 @@ def _node(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
 
     1. The cluster's virtual node resolves to the addresses of all cluster nodes.
     2. A cluster node without an agent resolves to its own instance. That is not cached, because an agent can appear.
-    3. Agents and the nodes from Consul's catalog API have their addresses, and their metadata as TXT records.
+    3. Agents and the nodes from Consul's catalog API have their addresses, and their metadata as TXT records. Only
+       agents are cached, because a new cluster node can take the name of any other node.
     """
     settings = catalog.origin.settings
     label = b".".join(labels)
     servers, nodes = catalog.find(*_SERVERS), catalog.find(*_NODES)
     node = _named(nodes, label)
+    is_cluster = label == consul_names.CLUSTER_NODE.encode()
     if servers is not None:
-        if label == consul_names.CLUSTER_NODE.encode():  # 1
+        if is_cluster:  # 1
             return address_records(settings, servers.addresses, rtype, servers.ttl_cap(settings.ttl), servers)
         if label in servers.hosts and (node is None or not _is_agent(node)):  # 2
             result = host_records(settings, servers.hosts[label], rtype, servers.ttl_cap(settings.ttl), servers)
@@ -223,8 +227,12 @@ def _node(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
         return NXDOMAIN
     if rtype == codes.TXT and node.spec.meta:  # 3
         data = dict.fromkeys(_txt_rdata(key, value) for key, value in node.spec.meta)
-        return LookupResult(rrset=RRSet(codes.TXT, settings.ttl, list(data)), view=nodes)
-    return host_records(settings, nodes.hosts[label], rtype, settings.ttl, nodes)
+        result = LookupResult(rrset=RRSet(codes.TXT, settings.ttl, list(data)), view=nodes)
+    else:
+        result = host_records(settings, nodes.hosts[label], rtype, settings.ttl, nodes)
+    if not _is_agent(node) or is_cluster:
+        result.view = None
+    return result
 
 
 def _named(view: ServiceView | None, hostname: bytes) -> PublishedInstance | None:

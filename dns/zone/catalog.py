@@ -37,6 +37,8 @@ ADDRESS_SIZES: Final = {codes.A: 2 + 4, codes.AAAA: 2 + 16}  # RDATA with its le
 HINFO_RFC8482: Final = rdata(b"\x07RFC8482\x00")
 CONSUL_SWITCH: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[consul_names.SETTINGS])
 """The pseudo-service that exists while the cluster settings enable the Consul zone."""
+CONSUL_LABELS: Final = (b"service", b"node", b"addr", b"query", b"dc", *name.CONSUL_NS_LABELS)
+"""The labels directly below the apex of the Consul zone, besides the datacenter and those of ``_SERVICE._TAG``."""
 
 
 class Origin:
@@ -50,6 +52,8 @@ class Origin:
     Attributes:
         consul: the origin of the Consul zone, if there is one. See :meth:`for_cluster`.
         datacenter: the datacenter's label in the Consul zone.
+        forwarded_datacenters: the labels below the automatic Consul zone that have a forward zone. Their names are
+            not local.
         ancestors: all proper ancestors of the local zones, except the root.
     """
 
@@ -67,15 +71,29 @@ class Origin:
         self._reverse_lengths = sorted({len(labels) for labels in self.reverse_zones}, reverse=True)
         self.consul: Origin | None = None
         self.datacenter = settings.datacenter.lower().encode()
+        self.forwarded_datacenters: frozenset[bytes] = frozenset()
         self._without_consul = self
         plain = replace(settings, consul_zone="", consul_auto=False)
         if settings.consul_zone:
             self.consul = Origin(settings.consul_zone, plain, name.CONSUL_NS_LABELS)
-        elif settings.consul_auto and _is_consul_zone_free(zone, settings.forward):
+        elif settings.consul_auto and (forwarded := self._other_datacenters(settings.forward)) is not None:
+            self.forwarded_datacenters = forwarded
             self.consul = Origin(consul_names.ZONE, plain, name.CONSUL_NS_LABELS)
             self._without_consul = Origin(zone, plain)
         apexes = (self.labels, *self.reverse_zones, *((self.consul.labels,) if self.consul else ()))
         self.ancestors = frozenset(apex[start:] for apex in apexes for start in range(1, len(apex)))
+
+    def _other_datacenters(self, forward: Iterable[str]) -> frozenset[bytes] | None:
+        """Return the labels below ``consul`` that forward zones (``ZONE=ADDRESS``) name.
+
+        Return ``None`` if the main zone lies in ``consul``, or if a forward zone has names that the Consul zone serves.
+        """
+        apex = consul_names.ZONE.encode()
+        zones = [entry.rpartition("=")[0].lower().removesuffix(".") for entry in forward if not entry.startswith("/")]
+        names = [f".{zone}".encode().split(b".") for zone in zones]
+        labels = frozenset(parts[-2] for parts in names if parts[-1] == apex)
+        is_ours = any(label in (b"", self.datacenter, *CONSUL_LABELS) or label.startswith(b"_") for label in labels)
+        return None if is_ours or self.labels[-1] == apex else labels
 
     def for_cluster(self, *, consul_zone: bool) -> Origin:
         """Return the origin to use under the cluster setting ``consul_zone``. A configured zone ignores the setting.
@@ -93,7 +111,9 @@ class Origin:
         """Return this zone or the Consul zone if it contains the name, else ``None``."""
         if labels[-self.label_count :] == self.labels:
             return self
-        return None if self.consul is None else self.consul.enclosing_zone(labels)
+        if self.consul is None or (len(labels) > 1 and labels[-2] in self.forwarded_datacenters):
+            return None
+        return self.consul.enclosing_zone(labels)
 
     def new_view(self, namespace: str, service: str, network: str | None = None) -> ServiceView:
         """Return an empty view of a service, for clients on ``network``."""
@@ -105,12 +125,6 @@ class Origin:
             if labels[-length:] in self.reverse_zones:
                 return labels[-length:]
         return None
-
-
-def _is_consul_zone_free(zone: str, forward: Iterable[str]) -> bool:
-    """Return whether neither the main zone nor a forward zone (``ZONE=ADDRESS``) is ``consul`` or a part of it."""
-    zones = [zone, *(entry.rpartition("=")[0] for entry in forward if not entry.startswith("/"))]
-    return all(text.lower().removesuffix(".").rpartition(".")[2] != consul_names.ZONE for text in zones)
 
 
 class Catalog(Protocol):

@@ -312,6 +312,16 @@ def test_instance_host_names_rotate_and_are_followed(workers: Workers) -> None:
     assert {(f"{OUTSIDE}.", "192.0.2.7"), (f"{WEB}.", "10.0.0.7")} <= answers
 
 
+def test_host_names_are_not_followed_for_a_client_that_may_not_use_forwarding(workers: Workers) -> None:
+    with upstream(answering(RECORD)) as server:
+        worker, node = workers(server.address, forward_clients=["192.0.2.0/24"], consul_zone="consul")
+        specs = [instance("db", "a", OUTSIDE), instance("loop", "a", "loop.service.consul")]
+        node.change(2, *(frames.PutInstance(instance_record(spec)) for spec in specs))
+        for name in ("db.default.svc.cluster.local", "db.service.consul"):
+            assert data(query(worker, name)) == [f"{OUTSIDE}."]
+        assert set(data(query(worker, "loop.service.consul"))) == {"loop.service.consul."}
+
+
 def test_automatic_consul_zone_is_forwarded_only_while_disabled(workers: Workers) -> None:
     name = "web.service.consul"
     switch = consul_keys.dns_instance("consul/settings", b'{"consul_zone":true}')
@@ -326,6 +336,20 @@ def test_automatic_consul_zone_is_forwarded_only_while_disabled(workers: Workers
         node.change(3, frames.DropInstance(switch.namespace, switch.service, switch.id), serial=1)
         assert data(query(worker, name)) == ["192.0.2.1"]
         assert rcode(query(worker, f"no.{name}")) == "NOERROR"
+
+
+@pytest.mark.parametrize(("zone", "own_address"), [("consul", "192.0.2.1"), ("dc2.consul", "10.0.0.7")])
+def test_forward_zone_takes_over_consul_or_one_datacenter(workers: Workers, zone: str, own_address: str) -> None:
+    switch = consul_keys.dns_instance("consul/settings", b'{"consul_zone":true}')
+    assert switch is not None
+    with upstream(answering("x. 9 IN A 192.0.2.1")) as consul:
+        worker, node = workers(f"{zone}={consul.address}", consul_auto=True)
+        alias = instance("far", "a", "web.service.dc2.consul")
+        node.change(2, *(frames.PutInstance(instance_record(spec)) for spec in (switch, alias)))
+        for _ in range(3):  # later rounds take the fast path
+            assert data(query(worker, "web.service.consul")) == [own_address]
+            assert data(query(worker, "web.service.dc2.consul")) == ["192.0.2.1"]
+            assert data(query(worker, "far.default.svc.cluster.local")) == ["web.service.dc2.consul.", "192.0.2.1"]
 
 
 def test_forward_zones_and_special_use_names(workers: Workers) -> None:

@@ -207,7 +207,9 @@ def test_only_services_queried_in_consul_zone_are_indexed() -> None:
         (Settings(consul_zone="consul"), "cluster.local", False, True),
         (Settings(consul_auto=True), "main.consul", True, False),
         (Settings(consul_auto=True, forward=("Consul.=127.0.0.2",)), "cluster.local", True, False),
-        (Settings(consul_auto=True, forward=("dc2.consul=127.0.0.2",)), "cluster.local", True, False),
+        (Settings(consul_auto=True, forward=("dc2.consul=127.0.0.2",)), "cluster.local", True, True),
+        (Settings(consul_auto=True, forward=("DC1.consul=127.0.0.2",)), "cluster.local", True, False),
+        (Settings(consul_auto=True, forward=("db.service.consul=127.0.0.2",)), "cluster.local", True, False),
         (Settings(consul_auto=True, forward=("127.0.0.2", "myconsul=127.0.0.2")), "cluster.local", True, True),
     ],
 )
