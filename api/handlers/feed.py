@@ -31,6 +31,7 @@ async def get(call: Call) -> web.StreamResponse:
         raise Unavailable("the cluster has not formed yet")
     if since is None:
         return await _send_state(call)
+    call.app.watches.feed_encoder.check_resumable(call.store, since)
     format = Format(sse=False, chunked=call.request.version >= HttpVersion11, feed=True, legacy=_is_legacy(call))
     return await watch.stream_changes(
         call, topics.ANYTHING, format, since, {hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE}

@@ -14,14 +14,19 @@ from typing import Final, Protocol
 from discovery import limits
 from discovery.api.watch import encoding
 from discovery.api.watch.encoding import Chunk, Format
-from discovery.errors import Overloaded
-from discovery.feed import edge_frames, frames
+from discovery.checks.redaction import public_value
+from discovery.errors import Compacted, Overloaded
+from discovery.feed import edge_compat, edge_frames, frames
 from discovery.model import Group, Token
 from discovery.raft.protocol.types import RaftStatus
 from discovery.store import Store
+from discovery.store.snapshot.writer import Converter
 
 STEP: Final = 100  # changes encoded before yielding to the event loop: about a millisecond
 REUSE_S: Final = 5.0  # how long a state file is reused for other edges
+_OVERSIZED: Final = "revision {} is too large to be sent as changes; read the state again"
+# An edge below feature level 8 runs no checks, and would show their secrets to its readers.
+_LEGACY: Final = Converter(edge_compat.downgrade, public_value)
 
 
 class ClusterView(Protocol):
@@ -34,17 +39,42 @@ class ClusterView(Protocol):
         """Return the cluster status as this node sees it."""
 
 
-def encode_groups(store: Store, groups: Sequence[Group], format: Format) -> Iterator[Chunk]:
-    """Encode groups, each the changes of one revision, as frames. A group is never split across frames."""
-    part: list[Group] = []
-    size = 0
-    for group in groups:
-        part.append(group)
-        size += len(group.changes)
-        if size >= STEP or group is groups[-1]:
-            frame = edge_frames.groups_frame(store, part, format.legacy)
-            yield Chunk(encoding.transfer_encode(frame, format), group.revision, group.revision)
-            part, size = [], 0
+class GroupEncoder:
+    """Encoder of groups, each the changes of one revision, as frames. A group is never split across frames."""
+
+    def __init__(self) -> None:
+        self._oversized = ("", 0)  # the history and the revision of the latest group that fit in no frame
+
+    def encode(self, store: Store, groups: Sequence[Group], format: Format) -> Iterator[Chunk]:
+        """Yield the frames of the groups. A group that is too large ends the feed, see :meth:`check_resumable`."""
+        part: list[Group] = []
+        size = 0
+        for group in groups:
+            part.append(group)
+            size += len(group.changes)
+            if size >= STEP or group is groups[-1]:
+                yield from self._encode_part(store, part, format)
+                part, size = [], 0
+
+    def _encode_part(self, store: Store, part: list[Group], format: Format) -> Iterator[Chunk]:
+        revision = part[-1].revision
+        try:
+            frame = edge_frames.groups_frame(store, part, _LEGACY if format.legacy else None)
+        except frames.FeedError:
+            if len(part) > 1:
+                for group in part:
+                    yield from self._encode_part(store, [group], format)
+                return
+            self._oversized = (store.history, revision)
+            yield Chunk(end_chunk("compacted", _OVERSIZED.format(revision), format), revision, revision)
+        else:
+            yield Chunk(encoding.transfer_encode(frame, format), revision, revision)
+
+    def check_resumable(self, store: Store, since: int) -> None:
+        """Raise Compacted if a later revision is known to be too large, so that the edge reads the state instead."""
+        history, revision = self._oversized
+        if history == store.history and since < revision:
+            raise Compacted(_OVERSIZED.format(revision))
 
 
 def state_chunk(node: ClusterView, tokens: Mapping[str, Token] | None, format: Format) -> Chunk:
@@ -78,7 +108,7 @@ class StateFile:
         self.revision: Final = store.revision
         self.created_at: Final = now
         self.readers = 0
-        self._source: Iterator[bytes] | None = edge_frames.pack(store.snapshot(), legacy)
+        self._source: Iterator[bytes] | None = edge_frames.pack(store.snapshot(), _LEGACY if legacy else None)
         self._chunks: Final[list[bytes]] = []
         self._lock: Final = asyncio.Lock()
 

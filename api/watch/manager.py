@@ -64,6 +64,7 @@ class WatchManager:
         self.blocked: Final[dict[Watcher, None]] = {}
         self.ended: Final[dict[str, int]] = {}
         self.files: Final = edge_feed.StateFiles(now)
+        self.feed_encoder: Final = edge_feed.GroupEncoder()
         self.count = 0
         self._backlog_bytes = 0
         self._node: Final = node
@@ -200,7 +201,7 @@ class WatchManager:
     def encode(self, topic: Topic, groups: list[Group], format: Format) -> Iterator[Chunk | None]:
         """Encode the changes of the topic. ``None`` stands for a step without output."""
         if format.feed:
-            return edge_feed.encode_groups(self.store, groups, format)
+            return self.feed_encoder.encode(self.store, groups, format)
         return encoding.encode_chunks(encoding.changes_of_groups(topic, groups), format, self.encoder)
 
     def synced(self, revision: int, format: Format) -> Chunk:

@@ -21,12 +21,12 @@ from typing import Final
 import msgspec
 
 from discovery.errors import CorruptData
-from discovery.feed import edge_compat, frames
+from discovery.feed import frames
 from discovery.model import Group, Token
 from discovery.raft.protocol.status import MemberStatus
 from discovery.store import Snapshot, Store
 from discovery.store.replica import SideData
-from discovery.store.snapshot.writer import NODE_ONLY, ChangeRow, change_rows
+from discovery.store.snapshot.writer import NODE_ONLY, ChangeRow, Converter, change_rows
 
 CONTENT_TYPE: Final = "application/vnd.discovery.feed"
 STATE_TYPE: Final = "application/gzip"
@@ -70,10 +70,9 @@ Frame = Groups | State | End
 _decoder: Final[msgspec.msgpack.Decoder[Frame]] = msgspec.msgpack.Decoder(Frame)
 
 
-def groups_frame(store: Store, groups: Sequence[Group], legacy: bool = False) -> bytes:
-    """Encode a :class:`Groups` frame."""
-    rows = change_rows(groups, edge_compat.downgrade if legacy else None)
-    return frames.encode(Groups(tuple(rows), store.beside(groups)))
+def groups_frame(store: Store, groups: Sequence[Group], convert: Converter | None = None) -> bytes:
+    """Encode a :class:`Groups` frame. Raises FeedError if it is too large."""
+    return frames.encode(Groups(tuple(change_rows(groups, convert)), store.beside(groups)))
 
 
 def decode(body: bytes) -> Frame:
@@ -84,11 +83,11 @@ def decode(body: bytes) -> Frame:
         raise frames.FeedError(f"cannot decode frame from node: {error}") from error
 
 
-def pack(snapshot: Snapshot, legacy: bool = False) -> Iterator[bytes]:
+def pack(snapshot: Snapshot, convert: Converter | None = None) -> Iterator[bytes]:
     """Yield a compressed full state in chunks. Safe to run in any thread."""
     packer = zlib.compressobj(_COMPRESSION_LEVEL, wbits=_GZIP)
     pending = b""
-    for chunk in snapshot.chunks(NODE_ONLY, edge_compat.downgrade if legacy else None):
+    for chunk in snapshot.chunks(NODE_ONLY, convert):
         pending += packer.compress(chunk)
         if len(pending) >= _CHUNK_BYTES:
             yield pending

@@ -10,11 +10,12 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from discovery import __version__
-from discovery.core.feature_levels import BASE, LEVEL, MEMBERS, NETWORKS
+from discovery.core.feature_levels import BASE, EXACT, HANDOVER, LEVEL, MEMBERS, NETWORKS
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Cluster, HttpResponse, Node, eventually, running_cluster
 from harness.dev.tree import ROOT
@@ -274,3 +275,112 @@ def test_edge_of_an_earlier_release_serves_what_it_can_until_it_is_upgraded(tmp_
             edge.prefix = ()
             edge.start().wait_ready()
             eventually(lambda: len(edge.request("GET", "/v1/health/service/db?passing").json()) == 4, what="db")
+
+
+def previous_release(tmp_path: Path, commit: str = RELEASE, **settings: Any) -> Node:
+    """Return a node that runs a real earlier release from ``tmp_path / "site"``."""
+    install(check_out(commit, tmp_path / "release"), tmp_path / "site")
+    return Node("n1", tmp_path / "old", prefix=("env", f"PYTHONPATH={tmp_path / 'site'}"), **settings)
+
+
+def write_consul_data(node: Node) -> None:
+    """Register a service, an external node whose check is named like an agent's, and a prepared query."""
+    external = {"Node": "ext", "Address": "10.0.0.7", "Check": {"CheckID": "serfHealth", "Status": "passing"}}
+    responses = [
+        node.request("PUT", "/v1/agent/service/register", {"Name": "web", "Address": "10.0.0.1", "Tags": ["v1"]}),
+        node.request("PUT", "/v1/catalog/register", external),
+        node.request("POST", "/v1/query", {"Name": "best", "Service": {"Service": "web", "Tags": ["v1"]}}),
+    ]
+    assert [response.body for response in responses if response.status != 200] == []
+
+
+CONSUL_NAMES = {"v1.web.service": ["10.0.0.1"], "ext.node": ["10.0.0.7"], "best.query": ["10.0.0.1"]}
+
+
+def consul_answers(node: Node) -> dict[str, list[str]]:
+    return {name: node.query(f"{name}.consul.", timeout_s=10).addresses for name in CONSUL_NAMES}
+
+
+@pytest.mark.long
+def test_live_upgrade_keeps_a_configured_consul_zone(tmp_path: Path) -> None:
+    def query_consul(node: Node, _: int) -> None:
+        if (answers := consul_answers(node)) != CONSUL_NAMES:
+            raise ValueError(str(answers))
+
+    node = previous_release(tmp_path, workers=2, options=("--dns-consul-zone", "consul"))
+    client = Client(Cluster.of([node]), query_consul)
+    try:
+        write_consul_data(node.start().wait_ready())
+        client.start()
+        install(ROOT, tmp_path / "site")
+        command = [sys.executable, "-P", "-m", "discovery", "upgrade", "--data-dir", str(node.data)]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+        assert result.returncode == 0, result.stdout + result.stderr
+        eventually(lambda: node.request("GET", "agents").json()["agents"], what="the node as an agent")
+        assert node.register("db", "a", "db.example", ttl=None).status == 201
+        assert node.query("db.service.consul.").addresses == ["db.example."]
+        client.stopped.set()
+        client.join(60)
+        assert (client.errors, client.done > 0) == ([], True)
+        assert "Traceback" not in node.log()
+    finally:
+        client.stopped.set()
+        node.close()
+
+
+@pytest.mark.long
+def test_backup_of_previous_release_keeps_its_settings_on_nodes_and_edges(tmp_path: Path) -> None:
+    old = previous_release(tmp_path)
+    try:
+        write_consul_data(old.start().wait_ready())
+        backup = old.request("GET", "snapshot?consistency=strong").body
+    finally:
+        old.close()
+    with running_cluster(tmp_path / "new", 1) as cluster, running_edge(tmp_path / "edges", cluster.urls) as edge:
+        node = cluster.leader()
+        for agent in (node, edge):
+            eventually(lambda agent=agent: agent.query("e1.node.consul.").addresses, what="the Consul zone")
+        assert node.request("PUT", "snapshot", backup).status == 200
+        for agent in (node, edge):
+            eventually(lambda agent=agent: agent.query("web.default").addresses, what="the restored service")
+            assert agent.query("e1.node.consul.").rcode == "REFUSED"
+            assert agent.request("GET", "settings").json().items() >= {("consul_ids", "cluster")}
+            assert list(agent.request("GET", "/v1/agent/services").json()) == ["web"]
+        service = {"Name": "web", "Address": "10.0.0.1", "Tags": ["v1"], "Port": 81}
+        assert edge.request("PUT", "/v1/agent/service/register", service).status == 200
+        [entry] = node.request("GET", "/v1/catalog/service/web").json()
+        assert (entry["Node"], entry["ServicePort"]) == ("discovery", 81)
+        assert node.request("PUT", "settings", {"consul_ids": "cluster", "consul_zone": True}).status == 200
+        for agent in (node, edge):
+            eventually(lambda agent=agent: consul_answers(agent) == CONSUL_NAMES, what="the Consul zone")
+            assert "Traceback" not in agent.log()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("version", "common_level"), [("0.1.0", EXACT), ("0.2.0", HANDOVER)])
+def test_cluster_with_an_older_member_stays_readable_for_it(tmp_path: Path, version: str, common_level: int) -> None:
+    old = previous_release(tmp_path, RELEASES[version])
+    new, empty = Node("n2", tmp_path / "new"), Node("n3", tmp_path / "empty", prefix=old.prefix)
+    cluster = Cluster.of([old, new])
+    path, once = "namespaces/default/services/db/instances/a", {"Idempotency-Key": "once"}
+    body = {"address": "10.0.0.2", "ttl": None}
+    try:
+        cluster.start().leader()
+        eventually(lambda: level(new) == level(old) == common_level, what="the highest common level")
+        write_consul_data(new)
+        assert [node.request("PUT", path, body, headers=once).status for node in (new, old)] == [201, 201]
+        assert new.register("db", "b", "db.example", ttl=None).status == 409
+        for query in ("/v1/health/service/web", "/v1/health/node/ext", "/v1/query/best/execute"):
+            assert old.request("GET", f"{query}?consistent").status == 200
+        assert "web" in old.request("GET", "/v1/agent/services").json()
+        listings = [node.request("GET", "kv/?prefix=true&consistency=strong").json()["items"] for node in cluster]
+        assert listings[0] == listings[1]
+        backup = new.request("GET", "snapshot?consistency=strong").body
+        assert "Traceback" not in old.log() + new.log()
+        cluster.close()
+        restored = empty.start().wait_ready().request("PUT", "snapshot", backup)
+        assert restored.status == 200, restored.body
+        eventually(lambda: empty.query("web.default").addresses == ["10.0.0.1"], what="the restored service")
+    finally:
+        cluster.close()
+        empty.close()

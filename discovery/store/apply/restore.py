@@ -386,7 +386,7 @@ def occupied(tables: Tables, level: int = feature_levels.LEVEL) -> Failure | Non
 
 def _count_own_records(tables: Tables) -> int:
     keys = (key for prefix in agent_records.PREFIXES for key in tables.keys.with_prefix(prefix))
-    return sum(agent_records.is_own_record(key, tables.keys.records[key].value) for key in keys)
+    return sum(agent_records.is_own_key(key, tables.keys.records) for key in keys)
 
 
 def _lease(record: InstanceRecord) -> int:

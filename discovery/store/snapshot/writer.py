@@ -11,14 +11,14 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
 from discovery import limits
 from discovery.core import consul_names, feature_levels, validation
 from discovery.model import Event, Group, InstanceRecord, KeyRecord, ServiceRecord, Token, canonical_record
-from discovery.store.tables.agent_records import is_own_record
+from discovery.store.tables.agent_records import is_own_key
 from discovery.store.tables.drains import Drain
 from discovery.store.tables.idempotency import StoredResult
 from discovery.store.tables.leases import LeaseRecord
@@ -68,7 +68,19 @@ IdempotencyRow = tuple[str, StoredResult]
 # Eviction brake state: namespace, service, recent losses as (ms, count), kept leases as (ID, since ms)
 BrakeRow = tuple[str, str, list[tuple[int, int]], list[tuple[int, int]]]
 StagedRow = tuple[int, int, bytes]  # id of the restore, log time in ms, a part of a backup
-Converter = Callable[[InstanceRecord], Any]
+
+
+class Converter(NamedTuple):
+    """The functions that are applied to each instance, and to each key and its value, before they are written."""
+
+    instance: Callable[[InstanceRecord], Any]
+    value: Callable[[str, bytes], bytes] = lambda key, value: value
+
+    def key(self, key: str, record: KeyRecord) -> KeyRecord:
+        """Return a key's record with the converted value."""
+        value = self.value(key, record.value)
+        return record if value is record.value else msgspec.structs.replace(record, value=value)
+
 
 SECTIONS: Final[dict[str, Any]] = {
     "namespaces": NamespaceRow,
@@ -148,7 +160,7 @@ class Snapshot:
 
         Args:
             without: sections to omit, such as :data:`NODE_ONLY`.
-            convert: applied to every instance before it is written.
+            convert: applied to every instance and key before it is written.
         """
         pending = bytearray()
         for frame in self._frames(ordered=False, without=without, convert=convert):
@@ -162,7 +174,7 @@ class Snapshot:
     def digest(self) -> str:
         """Return the SHA-256 of the content in canonical order, so that equal states have equal digests."""
         checksum = hashlib.sha256()
-        for frame in self._frames(ordered=True, convert=canonical_record):
+        for frame in self._frames(ordered=True, convert=Converter(canonical_record)):
             checksum.update(frame)
         return checksum.hexdigest()
 
@@ -214,9 +226,9 @@ class Snapshot:
     def _has_extended_data(self) -> bool:
         """Return whether anything needs feature level 8."""
         specs = (record.spec for service in self._services for record in service[4].values())
-        keys = ((key, record.value) for key, record in self._keys.items() if key.startswith(consul_names.ALL))
+        keys = (key for key in self._keys if key.startswith(consul_names.ALL))
         return (
-            any(is_own_record(*item) or validation.is_extended_key(*item) for item in keys)
+            any(is_own_key(key, self._keys) or validation.is_extended_key(key, self._keys[key].value) for key in keys)
             or any(spec.is_extended or validation.has_extended_value(spec) for spec in specs)
             or any(lease.ttl_ms > limits.SESSION_LEASE_MS_MAX for lease in self._leases.values())
         )
@@ -236,8 +248,8 @@ class Snapshot:
             "leases": (
                 (number, lease.ttl_ms, lease.version, lease.remaining_ms, lease.implicit) for number, lease in leases
             ),
-            "instances": instances if convert is None else map(convert, instances),
-            "keys": keys,
+            "instances": instances if convert is None else map(convert.instance, instances),
+            "keys": keys if convert is None else ((key, convert.key(key, record)) for key, record in keys),
             "changes": change_rows(self._groups, convert),
             "events": self._events,
             "dedup": self._idempotency.items(),
@@ -266,14 +278,16 @@ def _instances(services: Iterable[tuple[Any, ...]], ordered: bool) -> Iterator[I
 
 
 def change_rows(groups: Iterable[Group], convert: Converter | None = None) -> Iterator[ChangeRow]:
-    """Yield one row for each change in the groups (one group per revision). ``convert`` is applied to instances."""
+    """Yield one row for each change in the groups (one group per revision)."""
     columns = {"instance": 0, "service": 1, "key": 2}
     for group in groups:
         for change in group.changes:
             records: list[Any] = [None, None, None]
             records[columns[change.resource]] = change.record
             if convert is not None and records[0] is not None:
-                records[0] = convert(records[0])
+                records[0] = convert.instance(records[0])
+            elif convert is not None and records[2] is not None:
+                records[2] = convert.key(change.name, records[2])
             yield (
                 group.revision,
                 group.serial,

@@ -7,12 +7,14 @@ it "not empty" for a restore, and operations on all keys skip them. The Consul A
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
 
 from discovery.core import consul_names
 from discovery.core.agents import LIVENESS_CHECK, SETTINGS_KEY
+from discovery.model import KeyRecord
 from discovery.store.tables.leases import LeaseRecord
 
 _CHECKS: Final = "consul/check//"  # node checks have an empty service label
@@ -59,6 +61,16 @@ def is_own_record(key: str, value: bytes) -> bool:
     if key.endswith(f"/{LIVENESS_CHECK}") and key.startswith(_CHECK_PREFIXES):
         return not key.startswith(_CHECKS) or _read(value).kind == "serf"
     return key == SETTINGS_KEY
+
+
+def is_own_key(key: str, records: Mapping[str, KeyRecord]) -> bool:
+    """Like :func:`is_own_record`, but exact: a client can also register a check named ``serfHealth`` on its node."""
+    if not is_own_record(key, records[key].value):
+        return False
+    if not key.startswith(_CHECK_PREFIXES):
+        return True
+    node_key = consul_names.NODES + key.split("/")[-2]
+    return node_key in records and is_own_record(node_key, records[node_key].value)
 
 
 def hides_own_records(prefix: str) -> bool:

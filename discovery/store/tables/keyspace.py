@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from discovery.core import consul_names
 from discovery.model import Change, KeyRecord
-from discovery.store.tables.agent_records import is_own_record
+from discovery.store.tables.agent_records import is_own_key
 from discovery.store.tables.ledger import CONSUL_RECORDS, KEYS, Scope
 from discovery.store.tables.sorted_index import SortedIndex
 
@@ -81,7 +81,7 @@ class Keyspace:
 
     def client_keys(self, prefix: str, after: str | None = None) -> Iterator[str]:
         """Yield the keys of :meth:`with_prefix`, except for the records of agents and the cluster settings."""
-        return (key for key in self.with_prefix(prefix, after) if not is_own_record(key, self.records[key].value))
+        return (key for key in self.with_prefix(prefix, after) if not is_own_key(key, self.records))
 
     def index(self, key: str, floor: int) -> int:
         """Return the revision of a key's last change or deletion, or the floor."""

@@ -164,6 +164,14 @@ def test_backup_with_agents_requires_their_level(hosts, new_log):
     assert cluster(new_log, "h2").store.snapshot().level() == hosts.store.snapshot().level() == feature_levels.AGENTS
 
 
+def test_external_node_with_a_check_named_like_an_agents_is_client_data(log):
+    node, check, _, index, _ = keys_of("ext")
+    log(Batch(Guards(), (), (Put(node, b'{"name":"ext"}'), Put(check, b"{}"), Put(index, check.encode()))))
+    assert log.store.snapshot().level() == 0
+    assert log.store.client_keys("", None, 10) == log.store.keys("")
+    assert log(Delete("", prefix=True)).deleted == 3
+
+
 def test_recovery_keeps_agents_settings_and_local_instances(hosts):
     store = with_new_history(hosts.store, "h2", hosts.time_ms)
     assert store.keys("") == hosts.store.keys("")

@@ -9,13 +9,15 @@ import random
 from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 
 from discovery import command as c
 from discovery import limits
 from discovery.errors import CorruptData
 from discovery.feed import edge_frames
-from discovery.model import Instance, Port, Service
+from discovery.model import Check, Checks, Instance, Port, Service, Verdict
 from discovery.store import Store, replica
+from discovery.store.tables.agent_records import keys_of
 
 NAMES = [
     (namespace, service, name) for namespace in ("default", "prod") for service in ("web", "db") for name in "abcd"
@@ -132,6 +134,66 @@ class Walker:
         other = [c.Delete(self.random.choice(KEYS)), c.Get("k", prefix=True)]
         self.random.shuffle(other)
         return c.Txn((compare,), tuple(puts[:1] + other), tuple(other + puts))
+
+
+class AgentWalker(Walker):
+    """A generator that also uses agents, local instances, host names, warnings, the brake and restores."""
+
+    AGENTS = ("e1", "e2")
+
+    def __init__(self, seed):
+        super().__init__(seed)
+        self.choices += [(self.agent, 4), (self.brake, 1), (self.report, 4), (self.unbrake, 1), (self.restore, 1)]
+        self.switch = None
+
+    def command(self, store):
+        command, self.switch = self.switch, None
+        return command or super().command(store)
+
+    def spec(self):
+        draw, spec = self.random.choice, super().spec()
+        node = draw(["", *self.AGENTS])
+        checks = draw([None, Checks("e1", (Check("https", 443, path="/", body="b"),), loopback=draw([True, False]))])
+        addresses = draw([spec.addresses, ("db.example",)])
+        return replace(spec, addresses=addresses, checks=checks, node=node, local=bool(node) and draw([True, False]))
+
+    def agent(self, store):
+        node, check, alive, *_ = keys_of(self.random.choice(self.AGENTS))
+        lease = self.random.getrandbits(62) + 1
+        puts = (c.Put(node, b'{"role":"edge"}'), c.Put(check, b'{"kind":"serf"}'), c.Put(alive, b"", lease))
+        return c.Batch(c.Guards(), (c.Grant(lease, 12_000),), puts)
+
+    def brake(self, store):
+        return c.SetService(Service(*self.random.choice(NAMES)[:2], min_healthy_ppm=600_000))
+
+    def report(self, store):
+        names = self.random.choice(NAMES)
+        record, to = store.instance(*names), self.random.choice(["ready", "warning", "not_ready", "gone"])
+        return c.ReportChecks((Verdict(*names, record.mod_revision if record else 1, to),))
+
+    def unbrake(self, store):
+        return c.Unbrake(1, (self.lease(store),))
+
+    def restore(self, store):
+        """Stage a backup of the current state. The next command switches to it."""
+        snapshot = store.snapshot()
+        self.switch = c.Switch(5, 1, f"h{store.revision}", store.revision, store.serial, force=True)
+        return c.Stage(5, 0, b"".join(snapshot.content()), snapshot.level(), force=True)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_reloaded_node_with_agents_matches_replayed_one(new_log, seed):
+    walker, original, reloaded = AgentWalker(seed), new_log(), new_log()
+    for _ in range(300):
+        command = walker.command(original.store)
+        if walker.random.random() < 0.2:
+            reloaded.store = Store.load(reloaded.store.snapshot().chunks())
+        outcome = original.outcome(command)
+        assert outcome == reloaded.outcome(command), (seed, command)
+        assert not (isinstance(command, c.Stage | c.Switch) and isinstance(outcome.result, c.Failure)), seed
+        for agent in walker.AGENTS:
+            assert original.store.local_instances(agent) == reloaded.store.local_instances(agent), (seed, command)
+    assert original.store.digest() == reloaded.store.digest()
 
 
 def apply_changes(state, outcome):

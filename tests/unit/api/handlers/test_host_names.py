@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.command import Register
+from discovery.command import Put, Register
 from discovery.feed import edge_frames
 from discovery.feed.frames import Splitter
 from discovery.model import Check, Checks, Instance, Port
@@ -90,3 +90,15 @@ async def test_feed_is_downgraded_for_an_older_edge(client, registry, headers):
     else:
         assert (named.status, named.ports, bool(named.hostname)) == ("draining", (), True)
         assert (checked.status, checked.checks.items) == ("ready", (TCP,))
+
+
+@pytest.mark.parametrize(("headers", "is_sent"), [({}, False), ({edge_frames.LEVEL_HEADER: "8"}, True)])
+async def test_feed_has_check_secrets_only_for_an_edge_that_hides_them(client, registry, headers, is_sent):
+    await registry.write(Put("consul/check/web/a/http", b'{"definition":{"header":{"X-Key":["secret"]}}}'))
+    state = edge_frames.unpack([(await client.request("GET", "/api/v1/feed", headers=headers)).body])
+    changes = b""
+    async with client.session.get(f"http://127.0.0.1:{client.port}/api/v1/feed?since=0", headers=headers) as response:
+        while b"}}" not in changes:
+            changes += await response.content.readany()
+    values = [state.key("consul/check/web/a/http").value, state.changes_since(0)[0].changes[0].record.value, changes]
+    assert [b"secret" in value for value in values] == [is_sent] * 3

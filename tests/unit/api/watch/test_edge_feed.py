@@ -84,6 +84,36 @@ async def test_edge_reads_the_state_once_and_then_every_change(registry, client)
         assert edge.replica.store.brief_lease(record.lease).ttl_ms == 30_000
 
 
+@pytest.mark.parametrize("connected", [True, False])
+async def test_edge_reads_the_state_again_after_a_revision_too_large_for_a_frame(
+    registry, client, monkeypatch, caplog, connected: bool
+) -> None:
+    """One revision changes all local instances of the agents that fail together."""
+    monkeypatch.setattr(limits, "FEED_FRAME_BYTES_MAX", 50_000)
+    before = copy(registry)
+    if not connected:
+        await registry.write(Put("large", bytes(60_000)))
+    async with following(client, store=before) as edge:
+        if connected:
+            await until(lambda: edge.follower.following)
+            await registry.write(Put("large", bytes(60_000)))
+        await until(lambda: edge.knows("large"))
+        await registry.write(Put("later", b""))
+        await until(lambda: edge.knows("later"))
+        assert edge.follower.snapshots == 1
+    assert [record.message for record in caplog.records if record.levelname == "ERROR"] == []
+
+
+async def test_edge_resumes_over_revisions_that_exceed_a_frame_only_together(registry, client, monkeypatch) -> None:
+    monkeypatch.setattr(limits, "FEED_FRAME_BYTES_MAX", 50_000)
+    before = copy(registry)
+    for key in "abc":
+        await registry.write(Put(key, bytes(30_000)))
+    async with following(client, store=before) as edge:
+        await until(lambda: edge.knows("c"))
+        assert edge.follower.snapshots == 0
+
+
 async def test_edge_receives_tokens_although_they_have_no_revision(registry, client) -> None:
     await registry.write(PutToken(Token("first", bytes(32), ("read",))))
     async with following(client) as edge:
