@@ -10,7 +10,7 @@ import logging
 import math
 import random
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
@@ -19,9 +19,13 @@ from urllib.parse import urlsplit
 import msgspec
 from aiohttp import hdrs
 
+from discovery.api.consul.protocol import names, records
 from discovery.api.edge.upstream import Request, Upstream
+from discovery.core import feature_levels
 from discovery.core.agents import AgentInfo, Registration
+from discovery.edge.replica import Replica
 from discovery.errors import NotApplied
+from discovery.model import is_host_name
 from discovery.security import client_tls
 from discovery.system import host
 
@@ -31,6 +35,8 @@ ID_FILE: Final = "agent-id"
 ATTEMPT_S: Final = 2.5  # three nodes can fail in turn within the TTL
 ADDRESS_INTERVAL_S: Final = 30.0
 ADDRESS_RETRY_S: Final = 0.5
+NODE_WAIT_S: Final = 1.5
+NODE_POLL_S: Final = 0.05
 TOKEN_TTL_S: Final = 1.0
 
 
@@ -126,16 +132,40 @@ class ClusterClient:
         return reply.body
 
 
-async def track_address(urls: Sequence[str], fallback: str, on_change: Callable[[str], None]) -> None:
+async def track_address(urls: Sequence[str], fallback: str, on_change: Callable[[str], None], replica: Replica) -> None:
     """Report the source address of the route to the nodes, and each change of it, until canceled.
 
     Args:
-        fallback: the address to report if the nodes are on loopback.
+        fallback: the address to report if the URLs are on loopback. If it is a loopback address too, the route to the
+            addresses that the nodes advertise decides.
     """
     known = ""
     while True:
         source = await asyncio.to_thread(route_address, urls)
-        address = fallback if source and ip_address(source).is_loopback else source
+        address = fallback if source and _is_loopback(source) else source
+        if address and _is_loopback(address):
+            address = await asyncio.to_thread(_external_source, await _node_addresses(replica)) or address
         if address and address != known:
             on_change(known := address)
         await asyncio.sleep(ADDRESS_INTERVAL_S if known else ADDRESS_RETRY_S)
+
+
+def _is_loopback(address: str) -> bool:
+    return not is_host_name(address) and ip_address(address).is_loopback
+
+
+def _external_source(addresses: Iterable[str]) -> str | None:
+    return next(filter(None, (host.source_address(address, 9) for address in addresses)), None)
+
+
+async def _node_addresses(replica: Replica) -> list[str]:
+    """Return the addresses of the members as agents. Wait for a node, and briefly for a new cluster to register one."""
+    polls = round(NODE_WAIT_S / NODE_POLL_S)
+    while True:
+        status = replica.status()
+        stored = (replica.store.key(names.key(names.NODES, member.id)) for member in status.members)
+        nodes = [node for key in stored if key is not None and (node := records.read(key, records.NodeRecord))]
+        polls -= bool(status.members)
+        if nodes or polls <= 0 or (status.members and status.level < feature_levels.AGENTS):
+            return [node.address for node in nodes]
+        await asyncio.sleep(NODE_POLL_S)

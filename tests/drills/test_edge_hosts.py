@@ -1,7 +1,8 @@
-"""An edge on its own host, whose nodes vanish without closing their connections."""
+"""An edge on its own host, with nodes on loopback or that vanish without closing their connections."""
 
 from __future__ import annotations
 
+import re
 import time
 from pathlib import Path
 
@@ -9,7 +10,7 @@ import pytest
 
 from harness.cluster.edges import running_edge
 from harness.cluster.hosts import cluster_on, hosts
-from harness.cluster.nodes import eventually
+from harness.cluster.nodes import Node, eventually
 from harness.cluster.requirements import require_root
 
 pytestmark = pytest.mark.long
@@ -41,3 +42,16 @@ def test_edge_stays_alive_and_forwards_while_each_node_vanishes(tmp_path: Path) 
                 assert edge.request("GET", alive).json() == [before], "its liveness check never changed"
         finally:
             cluster.close()
+
+
+def test_edge_that_follows_loopback_advertises_the_address_of_its_host(tmp_path: Path) -> None:
+    require_root()
+    with hosts(1) as network:
+        place = {"prefix": network.prefix(0)}
+        node = Node("n1", tmp_path / "nodes", options=["--agent-address", network.address(0)], **place)
+        try:
+            with running_edge(tmp_path / "edges", [node.start().url], **place) as edge:
+                registered = eventually(lambda: re.findall(r"agent e1 with the address (\S+)", edge.log()))
+                assert registered == [network.address(0)]
+        finally:
+            node.close()

@@ -141,11 +141,12 @@ def test_edge_runs_the_checks_of_its_clients(tmp_path: Path) -> None:
         eventually(lambda: status() == "critical", what="the check to fail")
 
 
-def test_second_edge_with_the_same_name_is_not_an_agent(tmp_path: Path) -> None:
+@pytest.mark.parametrize("address", ["10.0.0.5", "10.0.0.4"], ids=["other host", "same host"])
+def test_second_edge_with_the_same_name_is_not_an_agent(tmp_path: Path, address: str) -> None:
     with (
         running_cluster(tmp_path / "nodes", 1) as cluster,
         running_edge(tmp_path / "first", cluster.urls, options=["--agent-address", "10.0.0.4"]) as first,
-        running_edge(tmp_path / "second", cluster.urls, options=["--agent-address", "10.0.0.5"]) as second,
+        running_edge(tmp_path / "second", cluster.urls, options=["--agent-address", address]) as second,
     ):
         assert first.request("PUT", "/v1/agent/service/register", {"Name": "web"}).status == 200
         assert second.request("PUT", "/v1/agent/service/deregister/web").status == 403

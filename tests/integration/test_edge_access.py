@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import signal
+import time
+from collections.abc import Iterator
 from pathlib import Path
 
-from harness.cluster.edges import running_edge
-from harness.cluster.nodes import HttpResponse, eventually, running_cluster
+import pytest
+
+from discovery.security import ca
+from harness.cluster.certificates import Authority
+from harness.cluster.edges import Edge, running_edge
+from harness.cluster.nodes import HttpResponse, Node, eventually, running_cluster
 
 SECRET = "kv/secrets/db"
 
@@ -68,3 +75,52 @@ def test_edge_is_an_agent_only_with_the_permission_and_never_lends_it(tmp_path: 
             local = bearer((edge.data / "operator-token").read_text())
             assert edge.request("PUT", "kv/other", b"1", headers=local).status == 200, "as the container agent does"
             assert edge.request("GET", "tokens", headers=local).status == 403
+
+
+@pytest.fixture
+def certified(tmp_path: Path) -> Iterator[tuple[Node, Edge]]:
+    """A node that trusts every client with a certificate, and an edge that has one."""
+    authority = Authority(tmp_path / "certificates")
+    files = authority.files("n1")
+    authority.install(files, ca.issue(authority.pair, ca.Subject("n1", addresses=("127.0.0.1",)), 30, time.time()))
+    options = ["--http-cert", files.cert, "--http-key", files.key, "--http-client-ca", files.ca]
+    node = Node("n1", tmp_path / "nodes", options=options)
+    prefix = ("env", f"DISCOVERY_CERT_FILE={files.cert}", f"DISCOVERY_KEY_FILE={files.key}")
+    urls = [f"https://127.0.0.1:{node.http_port}"]
+    try:
+        node.start()
+        with running_edge(tmp_path / "edges", urls, prefix=prefix, options=["--ca-file", files.ca]) as edge:
+            yield node, edge
+    finally:
+        node.close()
+
+
+def test_certificate_of_an_edge_does_not_widen_a_token(certified: tuple[Node, Edge]) -> None:
+    _, edge = certified
+    local = bearer((edge.data / "operator-token").read_text())
+    created = edge.request("POST", "tokens", {"name": "app", "allow": ["register:default/web"]}, headers=local)
+    app = bearer(created.json()["token"])
+    assert edge.request("PUT", "kv/a", b"1").status == 401
+    for headers in (app, {**app, "X-Registry-Hops": "1", "X-Registry-Client": "127.0.0.1 host"}):
+        for name, status in (("web", 200), ("db", 403)):
+            assert edge.request("PUT", "/v1/agent/service/register", {"Name": name}, headers=headers).status == status
+        assert edge.request("PUT", "agents/e2", {"address": "10.0.0.5"}, headers=headers).status == 403
+        assert edge.request("GET", "snapshot", headers=headers).status == 403
+
+
+@pytest.mark.long
+def test_paused_node_drops_an_abandoned_request_over_tls(certified: tuple[Node, Edge]) -> None:
+    node, edge = certified
+    local = bearer((edge.data / "operator-token").read_text())
+    service = {"Name": "web", "Check": {"TTL": "9m"}}
+    assert edge.request("PUT", "/v1/agent/service/register", service, headers=local).status == 200
+    node.signal_processes(signal.SIGSTOP)
+    try:
+        response = edge.request("PUT", "/v1/agent/check/pass/service:web", headers=local, timeout_s=60)
+        assert b"may or may not have been applied" in response.body
+    finally:
+        node.signal_processes(signal.SIGCONT)
+    for _ in range(3):  # these follow any write that was waiting at the node
+        eventually(lambda: edge.request("PUT", "kv/a", b"1", headers=local).status == 200, what="the node to resume")
+    checks = edge.request("GET", "/v1/health/checks/web?consistent", headers=local).json()
+    assert checks[0]["Status"] == "critical"

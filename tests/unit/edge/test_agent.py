@@ -12,7 +12,9 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from discovery.edge import agent
+from discovery.edge.replica import Replica
 from discovery.errors import NotFound
+from discovery.feed.server import FeedHub
 
 
 def test_id_is_kept_in_the_data_directory(tmp_path: Path) -> None:
@@ -25,7 +27,8 @@ def test_id_is_kept_in_the_data_directory(tmp_path: Path) -> None:
 
 async def test_edge_that_follows_loopback_keeps_its_fallback_address() -> None:
     found: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-    task = asyncio.create_task(agent.track_address(["http://127.0.0.1:1"], "10.0.0.4", found.set_result))
+    replica = Replica("e1", FeedHub())
+    task = asyncio.create_task(agent.track_address(["http://127.0.0.1:1"], "10.0.0.4", found.set_result, replica))
     assert await found == "10.0.0.4"
     task.cancel()
 
