@@ -15,7 +15,7 @@ from discovery.api.request.context import JSON, VISIBLE, Call
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import Body, Field, Kind, list_of
 from discovery.checks import live_nodes
-from discovery.checks.results import OUTPUT_CHARS_MAX, ConsulResult, Renewal, Report
+from discovery.checks.results import OUTPUT_CHARS_MAX, SCRIPT_OUTPUT_BYTES_MAX, ConsulResult, Renewal, Report
 from discovery.command import ReportChecks
 from discovery.core.agents import PERMISSION_TARGET
 from discovery.errors import NotFound
@@ -106,8 +106,9 @@ def _item(kind: Any, schema_type: str) -> Kind:
         except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:
             codec.reject(field, "is malformed", str(error))
         text = item.detail if isinstance(item, Verdict) else getattr(item, "output", "")
-        if len(text) > OUTPUT_CHARS_MAX:
-            codec.reject(field, f"must have a text of at most {OUTPUT_CHARS_MAX} characters")
+        chars_max = OUTPUT_CHARS_MAX if isinstance(item, Verdict) else SCRIPT_OUTPUT_BYTES_MAX
+        if len(text) > chars_max:
+            codec.reject(field, f"must have a text of at most {chars_max} characters")
         return item
 
     return Kind(read, {"type": schema_type})

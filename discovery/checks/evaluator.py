@@ -10,6 +10,7 @@ from discovery.checks.allowlist import Allowlist, Privileges
 from discovery.checks.probes import Prober
 from discovery.checks.results import Outcome
 from discovery.checks.scheduler import Probe
+from discovery.checks.scripts import Scripts
 from discovery.checks.subjects import CheckedConsul
 from discovery.model import Checks, is_host_name
 from discovery.store import Store
@@ -19,7 +20,8 @@ class Evaluator:
     """The executor of one agent's probes.
 
     Args:
-        agent, address: the agent's name, and a function that returns its advertised address.
+        agent, address: the agent's name, and a function that returns its advertised address, or an empty
+            string while that is unknown.
         consul_alias: evaluates the Consul alias check that is stored at a key.
     """
 
@@ -30,12 +32,14 @@ class Evaluator:
         allowlist: Allowlist,
         consul_alias: Callable[[Store, str], Outcome],
         prober: Prober | None = None,
+        scripts: Scripts | None = None,
     ) -> None:
         self._agent: Final = agent
         self._address: Final = address
         self._allowlist: Final = allowlist
         self._consul_alias: Final = consul_alias
         self._prober: Final = prober or Prober(agent, allowlist)
+        self._scripts: Final = scripts or Scripts()
 
     async def run(self, probe: Probe, store: Store) -> Outcome | None:
         """Return the outcome of a probe, or ``None`` if only its own agent can tell, and that may yet return."""
@@ -48,7 +52,7 @@ class Evaluator:
         assert checks is not None
         result = await self._prober.attempt(probe.check, probe.host, self._privileges(checks, probe.host, store))
         only_for_home = result.forbidden or (checks.local and result.status == "critical")
-        if only_for_home and self._is_restarting(checks.node, store):
+        if (only_for_home and self._is_restarting(checks.node, store)) or (result.forbidden and not self._address()):
             return None
         return outputs.native(probe.check, probe.host, result)
 
@@ -58,11 +62,13 @@ class Evaluator:
             if self._is_restarting(record.agent, store):
                 return None
             return Outcome("critical", f"Agent {record.agent}, which runs this check, is not alive")
+        if record.script_id:
+            return await self._scripts.run(record)
         if probe.check.type == "alias":
             return self._consul_alias(store, record.key)
         privileges = Privileges(record.locality == "host", "" if record.locality == "remote" else self._address())
         result = await self._prober.attempt(probe.check, probe.host, privileges, redirects=record.redirects)
-        if result.forbidden and self._is_restarting(record.agent, store):
+        if result.forbidden and (self._is_restarting(record.agent, store) or not self._address()):
             return None
         return outputs.consul(probe.check, probe.host, result)
 

@@ -12,6 +12,7 @@ import os
 import ssl
 from collections.abc import Awaitable, Callable
 from functools import partial
+from ipaddress import ip_address
 from typing import Any, Final, TypeVar
 
 from discovery import __version__
@@ -88,10 +89,16 @@ class Prober:
         return REFUSED if self_connected else ""
 
     async def _http(self, check: Check, host: str, privileges: Privileges, redirects: bool) -> ProbeResult:
-        loop = asyncio.get_running_loop()
+        peer = ""
+
+        def connect(protocol: Callable[[], HttpProbe], address: str, port: int, **options: Any) -> Awaitable[Any]:
+            nonlocal peer
+            peer = address
+            return asyncio.get_running_loop().create_connection(protocol, address, port, **options)
+
         for _ in range(REDIRECTS_MAX):
             protocol = partial(HttpProbe, encode_request(check, host, self._user_agent))
-            transport, probe = await self._connect(partial(loop.create_connection, protocol), check, host, privileges)
+            transport, probe = await self._connect(partial(connect, protocol), check, host, privileges)
             try:
                 status, location = await probe.response()
             finally:
@@ -100,6 +107,10 @@ class Prober:
                 if status in check.warning_statuses:
                     return ProbeResult("warning", http_status=status)
                 return ProbeResult("passing" if 200 <= status < 300 else "critical", http_status=status)
+            if not (ip_address(peer).is_loopback or privileges.own_address in (host, peer)):
+                privileges = Privileges(
+                    own_address=privileges.own_address
+                )  # another host must not choose a loopback URL
             check = _next_hop(check, host, status, location)
             host = check.target
         raise _ProbeError(f"stopped after {REDIRECTS_MAX} redirects")

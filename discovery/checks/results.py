@@ -14,6 +14,7 @@ Renewal = tuple[str, str, str, int]
 """The namespace, service, ID and lease of an instance."""
 OUTPUT_CHARS_MAX: Final = 500
 """Limit for the text of a result. One Raft command must hold a thousand of them."""
+SCRIPT_OUTPUT_BYTES_MAX: Final = 4_096  # as in Consul
 
 
 class ProbeResult(msgspec.Struct, frozen=True, gc=False):
@@ -32,10 +33,18 @@ class ProbeResult(msgspec.Struct, frozen=True, gc=False):
 
 
 class Outcome(msgspec.Struct, frozen=True, gc=False):
-    """The status that one probe found. ``output`` describes it, and contains no text from the target."""
+    """The status that one probe found. ``output`` describes it; only that of a script has text from the target."""
 
     status: Status
     output: str = ""
+
+
+class Script(msgspec.Struct, frozen=True):
+    """A script check as a file defines it. Only the times and thresholds of ``check`` have a meaning."""
+
+    args: tuple[str, ...]
+    check: Check
+    failures_before_warning: int = 0
 
 
 class ConsulCheck(msgspec.Struct, frozen=True):
@@ -49,6 +58,8 @@ class ConsulCheck(msgspec.Struct, frozen=True):
         failures_before_warning: consecutive failures after which it warns; 0 if it goes straight to critical.
         redirects: whether an HTTP probe follows redirects.
         status, output, revision: the stored state. The output is empty until the first result is stored.
+        script_id: the ID of a script check; empty for other kinds.
+        args: its command, which never comes from the store.
     """
 
     key: str
@@ -62,6 +73,8 @@ class ConsulCheck(msgspec.Struct, frozen=True):
     status: Status = "critical"
     output: str = ""
     revision: int = 0
+    script_id: str = ""
+    args: tuple[str, ...] = ()
 
 
 class ConsulResult(msgspec.Struct, frozen=True):

@@ -22,7 +22,8 @@ from discovery.checks.evaluator import Evaluator
 from discovery.checks.live_nodes import LiveEdges, LiveNodes
 from discovery.checks.results import ConsulCheck, Outcome, Report
 from discovery.checks.scheduler import Probe, Scheduler
-from discovery.checks.subjects import consul_key
+from discovery.checks.scripts import Scripts
+from discovery.checks.subjects import CheckedConsul, consul_key
 from discovery.errors import RegistryError
 from discovery.feed.frames import Sample
 from discovery.lease.leadership import BackgroundTasks
@@ -85,6 +86,7 @@ class Backend(msgspec.Struct, frozen=True):
         submit: applies a report. Raises RegistryError.
         results_max: the largest number of results in a report.
         cluster: the node's registry, or ``None`` on an edge, which runs only its own checks.
+        runs_scripts: the operator has enabled script checks.
     """
 
     address: Callable[[], str]
@@ -93,6 +95,7 @@ class Backend(msgspec.Struct, frozen=True):
     results_max: int = limits.VERDICTS_PER_COMMAND_MAX
     renewals_max: int = limits.HEARTBEATS_PER_REQUEST_MAX
     cluster: live_nodes.Registry | None = None
+    runs_scripts: bool = False
 
 
 class Runner:
@@ -120,13 +123,17 @@ class Runner:
         self._scheduler = Scheduler(state.node_id)
         self._wake = asyncio.Event()
         self._results_ready = asyncio.Event()
-        self._evaluator = Evaluator(state.node_id, backend.address, allowlist, backend.consul.alias)
+        self.scripts = Scripts(enabled=backend.runs_scripts)
+        self.scripts.on_change = self._reload_scripts
+        self._evaluator = Evaluator(
+            state.node_id, backend.address, allowlist, backend.consul.alias, scripts=self.scripts
+        )
         self._live_nodes: LiveNodes | None = None
         if backend.cluster is not None:
             self._live_nodes = LiveNodes(backend.cluster, lambda: bool(self._scheduler.subjects), self._wake.set, clock)
         self._live_edges = LiveEdges()
         self._probes: dict[asyncio.Task[None], None] = {}
-        self._results = {(kind, result): 0 for kind in CHECK_TYPES for result in (PASSED, FAILED)}
+        self._results = {(kind, result): 0 for kind in (*CHECK_TYPES, "script") for result in (PASSED, FAILED)}
         self._needs_reload = True
         state.waiting.listeners.append(self)
 
@@ -199,10 +206,16 @@ class Runner:
         if check is not None and (
             check.agent == self._state.node_id or (self._live_nodes is not None and not check.fails_with_agent)
         ):
-            self._scheduler.put_consul(check, self._clock())
+            is_own = check.agent == self._state.node_id
+            self._scheduler.put_consul(self.scripts.bind(check) if is_own else check, self._clock())
             self._wake.set()
         else:
             self._scheduler.drop(consul_key(key))
+
+    def _reload_scripts(self) -> None:
+        for subject in list(self._scheduler.subjects.values()):
+            if isinstance(subject, CheckedConsul) and subject.record.script_id:
+                self._load_consul(subject.record.key)
 
     def _ttl_ms(self, record: InstanceRecord) -> int:
         """Return the TTL of the instance's own lease, or 0 for a separately granted lease, which its holder renews."""
@@ -278,7 +291,7 @@ class Runner:
             self._wake.set()
 
     async def _run_probe(self, probe: Probe) -> None:
-        kind = probe.check.type
+        kind = probe.kind
         try:
             outcome = await self._evaluator.run(probe, self._state.store)
         except Exception:

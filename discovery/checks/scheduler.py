@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from discovery import limits
 from discovery.checks.assignment import assigned_node, first_probe_s, next_probe_s
 from discovery.checks.concurrency import ProbeLimiter
-from discovery.checks.results import ConsulCheck, ConsulResult, Outcome, Renewal, Report
+from discovery.checks.results import OUTPUT_CHARS_MAX, ConsulCheck, ConsulResult, Outcome, Renewal, Report
 from discovery.checks.subjects import CheckedConsul, CheckedInstance, Key, Subject, consul_key
 from discovery.model import Check, InstanceRecord, Verdict
 
@@ -35,6 +35,12 @@ class Probe(msgspec.Struct, frozen=True, eq=False):
     position: int
     check: Check
     host: str
+
+    @property
+    def kind(self) -> str:
+        """The type of the check, or ``script``."""
+        is_script = isinstance(self.subject, CheckedConsul) and self.subject.record.script_id
+        return "script" if is_script else self.check.type
 
 
 QueueEntry = tuple[float, int, Subject, int, int]
@@ -81,6 +87,7 @@ class Scheduler:
         if new_lease:
             old.postpone_renewal(now)
         if old.unsettled:
+            old.unsettled = False
             self._evaluate(old, now)  # a verdict must refer to the current revision
 
     def put_consul(self, record: ConsulCheck, now: float) -> None:
@@ -91,6 +98,7 @@ class Scheduler:
             return
         old.record = record
         if old.unsettled:
+            old.unsettled = False
             self._evaluate(old, now)
 
     def _add(self, subject: Subject, now: float) -> None:
@@ -232,7 +240,7 @@ class Scheduler:
     def _evaluate(self, subject: Subject, now: float) -> None:
         self._pending.pop(subject.key, None)
         result = subject.evaluate(now)
-        subject.unsettled = result is not None
+        subject.unsettled |= result is not None
         if result is not None:
             self._pending[subject.key] = result
 
@@ -240,12 +248,17 @@ class Scheduler:
         """Remove and return up to ``limit`` results. One that has no effect is queued again by the next probe.
 
         Args:
+            limit: the long output of a script counts as several results.
             brake_timeout_s: returns how long the eviction brake (``min_healthy``) may keep a failing instance of a
                 service ready. After that time its result is marked ``overdue``, which overrides the brake.
         """
-        results = []
+        results: list[Verdict | ConsulResult] = []
         for key in list(islice(self._pending, limit)):
-            result, subject = self._pending.pop(key), self.assigned[key]
+            result, subject = self._pending[key], self.assigned[key]
+            limit -= 1 + (len(result.output) // (OUTPUT_CHARS_MAX + 1) if isinstance(result, ConsulResult) else 0)
+            if limit < 0 and results:
+                break
+            del self._pending[key]
             since = subject.failing_since_s
             overdue = since is not None and now - since >= brake_timeout_s(*subject.owner)
             results.append(replace(result, overdue=True) if overdue else result)

@@ -71,7 +71,7 @@ class _Subject:
         generation: incremented to invalidate its queued and running probes.
         health: the state of each check; empty on agents that do not run them.
         failing_since_s: since when a check has been failing, or ``None``.
-        unsettled: the last evaluation asked for a change.
+        unsettled: an evaluation of the stored record has asked for a change, which may still arrive.
     """
 
     __slots__ = (

@@ -95,6 +95,8 @@ OPTIONS: Final[tuple[Option, ...]] = (
            "Address of this host. Local services that register without an address inherit it",
            default_note="the advertised address of a node; for an edge, the address that reaches the cluster"),
     Option("agent.meta", "table", NODE, "KEY=VALUE", "Metadata of this host, shown as Consul node metadata"),
+    Option("services_dir", "text", NODE, "DIR",
+           "Directory of Consul service and check definitions (*.json, *.hcl) to register. Read again on reload"),
     Option("peers", "table", CLUSTER, "ID=HOST:PORT", "Id and Raft address of a member of the initial cluster",
            short="peer"),
     Option("restore", "text", BACKUPS, "FILE",
@@ -162,6 +164,8 @@ OPTIONS: Final[tuple[Option, ...]] = (
            "Address of the container agent's /metrics, /healthz and /events"),
     Option("checks.allow", "list", INTEGRATIONS, "CIDR",
            "Network that health checks may connect to. Loopback applies only to checks registered from this host"),
+    Option("checks.scripts", "boolean", INTEGRATIONS, "",
+           "Run the script checks in --services-dir. Scripts that are registered over HTTP never run"),
     Option("xds.listen", "list", INTEGRATIONS, "IP:PORT",
            "Address of the xDS server, which pushes clusters and endpoints to Envoy", short="xds"),
     Option("edge.follow", "list", EDGE, "URL", "API URL of a node to follow. At least one is required", short="follow"),
@@ -257,6 +261,7 @@ class Checks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Section ``[checks]``: the health checks that this node or edge runs."""
 
     allow: tuple[str, ...] = CHECKS_ALLOW
+    scripts: bool = False
 
 
 class Backup(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -329,6 +334,7 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     log: Log = Log()
     datacenter: str = "dc1"
     agent: Agent = Agent()
+    services_dir: str = ""
 
 
 def value_of(config: Config, key: str) -> Any:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ipaddress
 import json
+import os
 import re
 import socket
 from collections.abc import Callable, Mapping
@@ -389,6 +390,11 @@ def _check_ranges(config: Config, raw: RawConfig) -> None:
             raw.reject(key, f"must be {minimum}..{maximum}", value)
 
 
+def _check_services_dir(config: Config, raw: RawConfig) -> None:
+    if config.services_dir and not os.path.isdir(config.services_dir):
+        raw.reject("services_dir", "must be an existing directory", config.services_dir)
+
+
 def _check_backup(config: Config, raw: RawConfig) -> None:
     for key, path in (("restore", config.restore), ("backup.dir", config.backup.dir)):
         if path and config.edge.follow:
@@ -612,6 +618,7 @@ _RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (
     _check_https_certificate,
     _check_ranges,
     _check_backup,
+    _check_services_dir,
     _check_cidrs,
     _check_allowlist_size,
     _check_client_networks,
@@ -651,4 +658,5 @@ def _normalize(config: Config, raw: RawConfig) -> Config:
         raft=msgspec.structs.replace(config.raft, advertise=config.raft.advertise or own),
         http=msgspec.structs.replace(config.http, advertise=config.http.advertise.rstrip("/"), hosts=hosts),
         data_dir=str(Path(config.data_dir).absolute()),
+        services_dir=config.services_dir and str(Path(config.services_dir).absolute()),
     )

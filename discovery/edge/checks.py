@@ -33,5 +33,6 @@ def create(
         lambda report: post(path, msgspec.json.encode(report)),
         results_max=check_results.RESULTS_MAX,
         renewals_max=check_results.RENEWALS_MAX,
+        runs_scripts=config.checks.scripts,
     )
     return Runner(replica, backend, Allowlist(config.checks.allow), fatal)

@@ -32,8 +32,10 @@ from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
 from discovery.config.schema import Config
 from discovery.core.agents import AgentInfo
+from discovery.definitions.service import ServiceFiles
 from discovery.edge import agent, checks
 from discovery.edge.feed_client import FeedClient
+from discovery.edge.local_files import EdgeTransport
 from discovery.edge.replica import Replica
 from discovery.errors import ConfigError, CorruptData, NotApplied
 from discovery.feed import edge_frames
@@ -204,7 +206,6 @@ class Edge:
         self._hub = FeedHub()
         self._replica = Replica(config.id, self._hub)
         self._frontend = Frontend(settings, self._replica)
-        self._frontend.request_reload = control.request_reload
         self._feed_client = FeedClient(
             self._replica, config.edge.follow, config.edge.token_file, config.zone, config.edge.accept_history
         )
@@ -216,13 +217,20 @@ class Edge:
         self._frontend.set_agent(msgspec.structs.replace(self._frontend.agent, id=agent.load_id(Path(config.data_dir))))
         self._has_address = bool(config.agent.address)
         self._agent_loop = AgentLoop(self._describe, self._cluster)
-        self._checks = checks.create(
-            self._replica, config, lambda: self._frontend.agent.address, self._post_results, self._on_fatal
-        )
+        self._checks = checks.create(self._replica, config, self._address, self._post_results, self._on_fatal)
         self._replica.samples += [self._samples, self._checks.samples]
+        transport = EdgeTransport(
+            self._replica, self._upstream, self._agent_loop, lambda: self._frontend.agent, self._token,
+            lambda: self._feed_client.following and self._feed_client.synced.is_set(),
+        )  # fmt: skip
+        self._files = ServiceFiles(config, transport, self._checks.scripts, control.request_reload)
+        self._frontend.request_reload = self._files.request_reload
 
     def _describe(self) -> AgentInfo | None:
         return self._frontend.agent if self._has_address else None
+
+    def _address(self) -> str:
+        return self._frontend.agent.address if self._has_address else ""
 
     def _set_address(self, address: str) -> None:
         self._frontend.set_agent(msgspec.structs.replace(self._frontend.agent, address=address))
@@ -261,6 +269,7 @@ class Edge:
         self._tasks.spawn("freshness", self._publish_freshness_loop())
         self._tasks.spawn("cluster changes", self._register_on_change_loop())
         self._tasks.spawn("api", self._start_api())
+        self._tasks.spawn("service files", self._files.run())
         self._tasks.spawn("saving", self._save_loop())
         gc.collect()
         gc.freeze()
@@ -276,6 +285,7 @@ class Edge:
         if self._frontend.cert_reloader is not None:
             self._frontend.cert_reloader.request_reload()
         self._frontend.reload(settings, "edge")
+        self._files.reload()
 
     def _samples(self) -> Iterator[Sample]:
         client = self._feed_client

@@ -22,6 +22,7 @@ def create(
         StoredChecks(),
         lambda report: check_results.apply(registry, report, registry.node_id),
         cluster=registry,
+        runs_scripts=config.checks.scripts,
     )
     loopback_only = all(map(is_loopback, (*config.http.listen, config.raft.listen)))
     return Runner(registry, backend, Allowlist(config.checks.allow, loopback=loopback_only), fatal)

@@ -29,6 +29,7 @@ from discovery.api.consul.backend.check_reaper import CheckReaper
 from discovery.config.schema import Config
 from discovery.config.validation import read_secret
 from discovery.core.feature_levels import UnsupportedFeatureLevel, supported
+from discovery.definitions.service import ServiceFiles
 from discovery.dns.zone.settings import Settings as DnsSettings
 from discovery.errors import ConfigError, CorruptData, DiskFull
 from discovery.feed.connection import reject_update
@@ -41,6 +42,7 @@ from discovery.node.bootstrap import Bootstrap
 from discovery.node.control import Control, WorkerList
 from discovery.node.dns_updates import UpdateHandler
 from discovery.node.frontend import Frontend, report_liveness
+from discovery.node.service_files import NodeTransport
 from discovery.raft.core.syncobj_patch import verify_source
 from discovery.raft.driver import abort_process
 from discovery.raft.node import Raft, RaftConfig
@@ -88,13 +90,20 @@ class Node:
         self._bootstrap = Bootstrap(self._registry, self._raft, Path(settings.config.data_dir), settings.config.restore)
         self._self_registration = _create_self_registration(settings, self._registry)
         self._frontend = Frontend(settings, self._registry)
-        self._frontend.request_reload = control.request_reload
         self._agent = NodeAgent(self._registry, self._frontend.agent, abort_process)
         self._checks = checks.create(
             self._registry, settings.config, lambda: self._frontend.agent.address, abort_process
         )
         self._registry.samples.append(self._checks.samples)
+        self._files = self._service_files()
+        self._frontend.request_reload = self._files.request_reload
         self._xds = self._xds_server() if settings.xds_fds else None
+
+    def _service_files(self) -> ServiceFiles:
+        config = self._settings.config
+        authorizer = auth.make_authorizer(self._registry, config.http.anonymous, self._frontend.local_token)
+        transport = NodeTransport(self._registry, self._frontend.agent, self._checks.allowlist, authorizer)
+        return ServiceFiles(config, transport, self._checks.scripts, self._control.request_reload)
 
     def _open_raft(self, config: RaftConfig) -> Raft:
         """Open the Raft node, waiting briefly for a killed predecessor to release the data directory."""
@@ -140,6 +149,7 @@ class Node:
             self._spawn("backups", backups.run())
         if self._self_registration is not None:
             self._spawn("self-registration", self._self_registration.run())
+        self._spawn("service files", self._files.run())
         self._spawn("consul", CheckReaper(self._registry).run())
         await self._stop.wait()
         await self._drain()
@@ -180,10 +190,11 @@ class Node:
         self._hub.set_workers(workers)
 
     def _reload(self, settings: dict[str, Any]) -> None:
-        """Reload the certificates and apply new DNS and log settings after SIGHUP."""
+        """Reload the certificates and service files, and apply new DNS and log settings, after SIGHUP."""
         for reloader in self._cert_reloaders():
             reloader.request_reload()
         self._frontend.reload(settings, "node")
+        self._files.reload()
 
     def _xds_server(self) -> XdsServer:
         # imported at start-up, and only if xDS is enabled, because HTTP/2 costs memory

@@ -35,7 +35,7 @@ CommandLine = tuple[Sequence[str], Sequence[int]]
 FEED_SOCKET: Final = "feed"
 NODE_SLOT: Final = 0  # in the liveness table; the workers use the following slots
 _COOKIE_SECRET_BYTES: Final = 32
-_OPTIONAL_KEYS: Final = ("datacenter", "agent", "http.hosts", "dns.consul_zone")
+_OPTIONAL_KEYS: Final = ("datacenter", "agent", "http.hosts", "dns.consul_zone", "services_dir", "checks.scripts")
 """Keys that are left out while they have their default, because children of release 0.2 reject or misread them."""
 
 

@@ -13,7 +13,7 @@ from discovery.api.consul.backend.catalog_writer import CatalogWriter, Registry
 from discovery.api.consul.protocol import check_definition, names
 from discovery.api.consul.protocol.records import CheckRecord, check_at, key_of, worst
 from discovery.api.consul.protocol.request import ConsulError
-from discovery.checks.results import ConsulCheck, ConsulResult, Outcome
+from discovery.checks.results import OUTPUT_CHARS_MAX, ConsulCheck, ConsulResult, Outcome
 from discovery.command import ReportChecks
 from discovery.errors import ClientError
 from discovery.model import InstanceRecord, Verdict
@@ -97,8 +97,8 @@ async def _pass_brake(registry: Registry, results: Sequence[ConsulResult], actor
             spec = instance.spec
             location = (spec.namespace, spec.service, spec.id)
             if result.overdue or location not in verdicts:
-                verdict = Verdict(*location, instance.mod_revision, "not_ready", result.output, result.overdue)
-                verdicts[location] = verdict
+                detail = result.output[:OUTPUT_CHARS_MAX]
+                verdicts[location] = Verdict(*location, instance.mod_revision, "not_ready", detail, result.overdue)
     if not verdicts:
         return list(results)
     await registry.write(ReportChecks(tuple(verdicts.values())), actor=actor)

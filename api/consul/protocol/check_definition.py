@@ -2,7 +2,8 @@
 
 A *stored* definition (``CheckRecord.definition``) has the folded field names of the registration, and times as Go
 durations. It is parsed again whenever it is loaded, so a record that was written by other means gets the same
-validation. Script checks are stored for display only: nothing in the store is ever executed.
+validation. Nothing in the store is ever executed: the command of a script check stays with the agent that read it
+from a file (:mod:`discovery.checks.scripts`).
 """
 
 from __future__ import annotations
@@ -21,15 +22,20 @@ from discovery.api.consul.protocol.request import ConsulError, duration_ms, fold
 from discovery.checks import urls
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.redaction import HIDDEN
-from discovery.checks.results import ConsulCheck
+from discovery.checks.results import ConsulCheck, Script
 from discovery.core import feature_levels, validation
 from discovery.core.agents import Caller
 from discovery.model import Check
 
 SCRIPT_OUTPUT: Final = (
-    "This check is never run: scripts cannot be registered over HTTP. Use an HTTP, TCP, gRPC or TTL check instead."
+    "This check is never run: scripts cannot be registered over HTTP. "
+    "Define it in a file in --services-dir, or use an HTTP, TCP, gRPC or TTL check."
 )
+COMMAND_IN_FILE: Final = [HIDDEN]
+"""The ``Args`` with which an agent registers a script check from its files."""
 TIMEOUT_MS_DEFAULT: Final = 10_000
+SCRIPT_TIMEOUT_MS_DEFAULT: Final = 30_000
+SCRIPT_TIMEOUT_MS_MAX: Final = 600_000
 DEREGISTER_AFTER_MS_MIN: Final = 60_000
 """As in Consul. An active check starts critical, and its service needs time to start."""
 _TOO_MANY_REQUESTS: Final = 429
@@ -102,6 +108,8 @@ def parse(fields: Mapping[str, Any], *, catalog: bool = False) -> Definition:
     if ttl_ms:
         ttl_ms = min(max(ttl_ms, limits.LEASE_TTL_MS_MIN), limits.CONSUL_CHECK_TTL_MS_MAX)
         return Definition("ttl", ttl_ms, after_ms, stored)
+    if is_script and not catalog and fields.get("args") == COMMAND_IN_FILE:  # admit() verifies the claim
+        return Definition("script", 0, after_ms and max(after_ms, DEREGISTER_AFTER_MS_MIN), stored)
     if is_script:
         return Definition("script", 0, after_ms, stored, "critical", SCRIPT_OUTPUT)
     if not catalog:
@@ -109,6 +117,22 @@ def parse(fields: Mapping[str, Any], *, catalog: bool = False) -> Definition:
     monitor = _monitor_definition(fields.get("definition"))
     kind = _active_kind({fold(name): value for name, value in monitor.items()})
     return Definition(kind, 0, after_ms, {**stored, _MONITOR: monitor} if monitor else stored)
+
+
+def script(fields: Mapping[str, Any]) -> Script | None:
+    """Parse the command in the folded body of a check from a file, if it has one. Raises :class:`ConsulError`."""
+    if fields.get("script"):
+        reject('Invalid check: script is not supported: use args, such as ["/bin/sh", "-c", "COMMAND"]')
+    args = fields.get("args") or fields.get("scriptargs")
+    if not args:
+        return None
+    if not (isinstance(args, list) and all(isinstance(arg, str) and "\0" not in arg for arg in args) and args[0]):
+        reject("Invalid args: must be a list of strings that starts with a program")
+    if _active_kind(fields) or _duration(fields, "TTL"):
+        reject("Invalid check: args cannot be combined with ttl, http, tcp, grpc or an alias")
+    if not _duration(fields, "Interval"):
+        reject("Invalid check: Interval must be > 0 for Script, HTTP, or TCP checks")
+    return Script(tuple(args), _to_check("script", fields), _threshold(fields, "FailuresBeforeWarning"))
 
 
 def _active_kind(fields: Mapping[str, Any]) -> str:
@@ -162,7 +186,7 @@ def _monitor_definition(fields: object) -> dict[str, Any]:
 
 
 def admit(check: CheckRecord, caller: Caller, allowlist: Allowlist, *, own_agent: str, level: int) -> CheckRecord:
-    """Assign an active check to the agent that its client called. Other checks are returned unchanged.
+    """Assign an active check to the agent that its client called, and mark a check that comes from a file.
 
     Args:
         allowlist, own_agent: the allowlist and the name of this node.
@@ -176,6 +200,11 @@ def admit(check: CheckRecord, caller: Caller, allowlist: Allowlist, *, own_agent
             f"Invalid TTL: more than 24h needs feature level {feature_levels.AGENTS}: "
             "upgrade all members, or use a shorter TTL"
         )
+    check = replace(check, file_agent=caller.file_agent)
+    if check.kind == "script":
+        if caller.from_file and check.definition.get("args") == COMMAND_IN_FILE:
+            return replace(check, agent=caller.agent, locality=caller.locality)
+        return replace(check, status="critical", output=SCRIPT_OUTPUT)
     if check.kind not in ACTIVE_KINDS or _MONITOR in check.definition:
         return check
     if level < feature_levels.AGENTS:
@@ -194,7 +223,8 @@ def admit(check: CheckRecord, caller: Caller, allowlist: Allowlist, *, own_agent
 
 def runnable(record: CheckRecord) -> ConsulCheck | None:
     """Convert a stored check for the check engine; ``None`` if no agent runs it or its definition is invalid."""
-    if record.kind not in ACTIVE_KINDS or not record.agent:
+    is_script = record.kind == "script" and record.file_agent == record.agent and record.locality == "host"
+    if not (record.agent and (is_script or record.kind in ACTIVE_KINDS)):
         return None
     fields = record.definition
     try:
@@ -210,6 +240,7 @@ def runnable(record: CheckRecord) -> ConsulCheck | None:
             status=record.status,
             output=record.output,
             revision=record.modify,
+            script_id=record.id if is_script else "",
         )
     except ConsulError:
         return None
@@ -227,6 +258,8 @@ def _to_check(kind: str, fields: Mapping[str, Any]) -> Check:
             if len(string_field(fields, name)) > limits.CONSUL_NAME_CHARS_MAX:
                 reject(f"Invalid {name}: must be at most {limits.CONSUL_NAME_CHARS_MAX} characters")
         return Check("alias", 0, interval_ms=limits.CHECK_INTERVAL_MS_MIN, failures=1)
+    if kind == "script":  # the native API has no such type; one without a target connects to nothing
+        return _with_schedule(Check("alias", 0), fields, SCRIPT_TIMEOUT_MS_DEFAULT, SCRIPT_TIMEOUT_MS_MAX)
     name = _OPTIONS[kind][0]
     try:
         check = _http(fields) if kind == "http" else _connection(name, fields)
@@ -238,14 +271,19 @@ def _to_check(kind: str, fields: Mapping[str, Any]) -> Check:
     # The native API has TLS options only for these two types, and narrower limits for times and thresholds.
     if errors := validation.check(name, replace(check, type="https" if kind == "http" else "grpc")):
         reject(f"Invalid check: {errors[0].field.rpartition('.')[2]} {errors[0].rule}")
+    return _with_schedule(check, fields, TIMEOUT_MS_DEFAULT, limits.CHECK_TIMEOUT_MS_MAX)
+
+
+def _with_schedule(check: Check, fields: Mapping[str, Any], timeout_ms_default: int, timeout_ms_max: int) -> Check:
+    """Return ``check`` with the times and thresholds of a definition."""
     failures = _threshold(fields, "FailuresBeforeCritical")
     if _threshold(fields, "FailuresBeforeWarning") > failures:
         reject("Invalid check: FailuresBeforeWarning can't be higher than FailuresBeforeCritical")
-    timeout_ms = _duration(fields, "Timeout") or TIMEOUT_MS_DEFAULT
+    timeout_ms = _duration(fields, "Timeout") or timeout_ms_default
     return replace(
         check,
         interval_ms=max(_duration(fields, "Interval"), limits.CHECK_INTERVAL_MS_MIN),
-        timeout_ms=min(max(timeout_ms, limits.CHECK_TIMEOUT_MS_MIN), limits.CHECK_TIMEOUT_MS_MAX),
+        timeout_ms=min(max(timeout_ms, limits.CHECK_TIMEOUT_MS_MIN), timeout_ms_max),
         successes=max(1, _threshold(fields, "SuccessBeforePassing")),
         failures=max(1, failures),
     )

@@ -27,7 +27,7 @@ Check the configuration before a restart:
   discovery check-config --config /etc/discovery/discovery.toml && systemctl restart discovery
 
 Takes the same options and environment variables as `discovery serve` and applies the same checks, including those of
-secret and certificate files. It opens no ports, so it can run next to a running node.
+secret, certificate and service files. It opens no ports, so it can run next to a running node.
 
 Exit codes: 0 the configuration is valid; 2 it has errors, each listed with its source, key and rule."""
 VARIABLES: Final = {name for option in OPTIONS for name in option.variables}
@@ -39,6 +39,10 @@ def _check_config(as_json: bool, config: Path | None, **flags: Any) -> None:
     effective, raw = load_with_errors(config, os.environ, flags)
     errors = [error.detail for error in raw.errors] + [*_data_dir_errors(effective), *_backup_errors(effective)]
     notes = [*_misspelled_variables(os.environ), *_certificate_warnings(effective)]
+    if effective.services_dir:
+        file_errors, file_notes = _check_service_files(effective)
+        errors += file_errors
+        notes += file_notes
     if as_json:
         values = {key: {"value": value, "from": origin} for key, value, origin in _values(effective, raw)}
         output.print_json({"values": values, "faults": errors, "notes": notes})
@@ -100,6 +104,18 @@ def _backup_errors(config: Config) -> Iterator[str]:
             verify(Path(config.restore))
         except ConfigError as error:
             yield error.detail
+
+
+def _check_service_files(config: Config) -> tuple[tuple[str, ...], list[str]]:
+    """Return the errors and the notes for ``services_dir``."""
+    from discovery.definitions.loader import load  # slow to import
+
+    directory, notes = load(Path(config.services_dir), config.datacenter), []
+    if directory.ignored:
+        notes.append(f"{config.services_dir}: these keys are ignored: {', '.join(directory.ignored)}")
+    if directory.scripts and not config.checks.scripts:
+        notes.append(f"without --checks-scripts, these checks stay critical: {', '.join(directory.scripts)}")
+    return directory.errors, notes
 
 
 def _misspelled_variables(env: Mapping[str, str]) -> Iterator[str]:

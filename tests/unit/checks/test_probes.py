@@ -491,3 +491,19 @@ async def test_redirect_from_https_to_http_drops_secrets(prober, tls):
     ):
         assert (await follow(prober, port, "web.test", "https", headers=(("X-Key", "secret"),))).status == "passing"
     assert b"secret" not in requests[0]
+
+
+@pytest.mark.parametrize(("own_address", "allowed"), [("", False), ("10.0.0.9", True)])
+async def test_server_on_another_host_cannot_redirect_to_loopback(monkeypatch, own_address, allowed):
+    loop, requests = asyncio.get_running_loop(), []
+    create_connection = loop.create_connection
+    monkeypatch.setattr(
+        loop, "create_connection", lambda factory, _, port: create_connection(factory, "127.0.0.1", port)
+    )
+    async with (
+        server(responding_with(OK, requests)) as private,
+        server(redirect_to(f"http://127.0.0.1:{private}/", 307)) as port,
+    ):
+        check, privileges = Check("http", port, path="/", method="PUT"), Privileges(True, own_address)
+        result = await Prober("n1", Allowlist()).attempt(check, "10.0.0.9", privileges, redirects=True)
+    assert (result.forbidden, bool(requests)) == (not allowed, allowed)

@@ -436,3 +436,35 @@ def test_only_consul_check_that_does_not_fail_with_its_agent_is_taken_over(fails
         scheduler.set_live_agents(alive)
         scheduler.put_consul(check, 0.0)
     assert [node for node, scheduler in schedulers.items() if scheduler.assigned] == runners
+
+
+def scheduler_of(*checks):
+    scheduler = Scheduler("n1")
+    scheduler.set_live_agents(["n1"])
+    for check in checks:
+        scheduler.put_consul(check, 0)
+    return scheduler
+
+
+def test_recovery_is_reported_when_a_lagging_copy_shows_the_failure():
+    check = ConsulCheck("k", "web", Check("tcp", 80, failures=1), "n1", status="passing", output="ok", revision=1)
+    scheduler = scheduler_of(check)
+    scheduler.record_result(scheduler.due(100, 10)[0], FAIL, 100)
+    report = scheduler.take_report(100, 10, lambda *_: 0)
+    scheduler.report_submitted(report, 100, done=True)
+    scheduler.record_result(scheduler.due(120, 10)[0], PASS, 120)
+    scheduler.put_consul(msgspec.structs.replace(check, status="critical", output="refused", revision=2), 121)
+    assert [(item.status, item.revision) for item in scheduler.take_report(121, 10, lambda *_: 0).consul] == [
+        ("passing", 2)
+    ]
+
+
+def test_long_outputs_are_split_into_reports_that_fit_into_a_request():
+    scheduler = scheduler_of(*(ConsulCheck(f"k{n}", f"s{n}", CHECK, "n1", script_id="c") for n in range(100)))
+    for probe in scheduler.due(100, 1000):
+        scheduler.record_result(probe, Outcome("passing", "\n" * 4096), 100)
+    reports = []
+    while scheduler.has_results:
+        reports.append(scheduler.take_report(100, 100, lambda *_: 0))
+    assert sum(len(report.consul) for report in reports) == 100
+    assert max(len(msgspec.json.encode(report)) for report in reports) <= limits.HTTP_BODY_BYTES_MAX

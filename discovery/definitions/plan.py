@@ -1,0 +1,95 @@
+"""Compare an agent's definitions with the store. No I/O.
+
+An entry that came from a file names its agent in ``file_agent``. The store alone therefore shows what to remove, also
+after a restart or a restore. Any other registration of the same ID clears that field.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import msgspec
+
+from discovery.api.consul.protocol import names, records
+from discovery.api.consul.protocol.records import CheckRecord, ServiceRecord
+from discovery.core import agents
+from discovery.definitions.model import Definition, Name
+from discovery.model import KeyRecord
+from discovery.store import Store
+
+KEYS_PER_PAGE: Final = 2_000
+_SWITCH: Final = "or set consul_ids to agent"
+
+
+class View(msgspec.Struct, frozen=True):
+    """What decides where an agent's definitions are stored. After a change, it registers them all again.
+
+    Args:
+        per_agent: the cluster is in agent scope.
+    """
+
+    agent: str
+    address: str
+    history: str
+    per_agent: bool
+
+    @classmethod
+    def of(cls, store: Store, agent: agents.AgentInfo) -> View:
+        """Return the current view of an agent."""
+        stored = store.key(agents.SETTINGS_KEY)
+        settings = agents.read_settings(None if stored is None else stored.value)
+        return cls(agent.name, agent.address, store.history, settings.consul_ids == "agent")
+
+
+def _entry(store: Store, node: str, name: Name) -> ServiceRecord | CheckRecord | None:
+    if name.kind == "check":
+        return records.check_by_id(store.key, node, name.id)
+    return records.service_by_id(store.key, names.service_id_key(node, name.id))
+
+
+def is_registered(store: Store, view: View, name: Name) -> bool:
+    """Return whether the store has an entry from this agent's files."""
+    entries = (_entry(store, node, name) for node in (view.agent, names.CLUSTER_NODE))
+    return any(entry is not None and entry.file_agent == view.agent for entry in entries)
+
+
+def conflict(store: Store, view: View, definition: Definition) -> str:
+    """Return why a definition would affect other hosts while IDs are cluster-wide, or an empty string."""
+    if view.per_agent:
+        return ""
+    if not definition.service_id:
+        return f"Consul IDs are cluster-wide, so a node check would affect every host: give it a service_id, {_SWITCH}"
+    for name in sorted({*definition.names, Name("service", definition.service_id)}, reverse=True):
+        entry = _entry(store, names.CLUSTER_NODE, name)
+        if entry is not None and not _is_own(entry, view, definition) and not is_registered(store, view, name):
+            owner = f"agent {entry.file_agent}" if entry.file_agent else "another client"
+            return f"Consul IDs are cluster-wide, and {owner} has registered {name}: use a unique id, {_SWITCH}"
+    return ""
+
+
+def _is_own(entry: ServiceRecord | CheckRecord, view: View, definition: Definition) -> bool:
+    if entry.file_agent:
+        return entry.file_agent == view.agent
+    if isinstance(entry, ServiceRecord):
+        return entry.origin == view.address
+    return entry.service_id == definition.service_id
+
+
+def registered_names(store: Store, agent: str) -> Iterator[list[Name]]:
+    """Yield the entries from an agent's files, in pages. The store may change between two pages."""
+    marker = b'"file_agent":' + records.encode(agent)  # faster than decoding every record
+    for prefix in (names.SERVICES, names.CHECKS):
+        last = None
+        while page := store.keys(prefix, last, KEYS_PER_PAGE):
+            last = page[-1][0]
+            yield list(_names(prefix, (stored for _, stored in page if marker in stored.value), agent))
+
+
+def _names(prefix: str, values: Iterable[KeyRecord], agent: str) -> Iterator[Name]:
+    for stored in values:
+        if prefix == names.SERVICES:
+            if (service := records.decode(stored.value, ServiceRecord)) and service.file_agent == agent:
+                yield Name("service", service.id)
+        elif (check := records.decode(stored.value, CheckRecord)) and check.file_agent == agent:
+            yield Name("check", check.id)

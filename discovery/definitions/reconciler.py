@@ -1,0 +1,210 @@
+"""Keep the services and checks of an agent's files registered, and remove those that the files do not define."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Final, Protocol
+
+from discovery.api.consul.protocol.request import ConsulError
+from discovery.checks.scripts import Scripts
+from discovery.core.agents import AgentInfo
+from discovery.definitions import plan
+from discovery.definitions.model import Definition, Directory, Name
+from discovery.errors import ClientError, ConfigError, OutcomeUnknown, Overloaded, RegistryError
+from discovery.store import Store
+
+log: Final = logging.getLogger(__name__)
+
+POLL_S: Final = 1.0
+STARTUP_POLL_S: Final = 0.1
+REFUSAL_RETRY_S: Final = 10.0
+SCAN_INTERVAL_S: Final = 300.0
+"""A scan of the store also finds a registration that timed out, and was applied after its file had been removed."""
+OUTAGE_WARNING_S: Final = 30.0
+RELOAD_WAIT_S: Final = 10.0
+_IGNORED_KEYS_SHOWN: Final = 30
+
+
+class Transport(Protocol):
+    """The connection to the catalog. ConsulError and ClientError mean a refusal, and other RegistryErrors an outage."""
+
+    @property
+    def store(self) -> Store:
+        """The local state."""
+
+    def agent(self) -> AgentInfo:
+        """Return this agent. Raises NotApplied until it can register services."""
+
+    async def catch_up(self) -> None:
+        """Wait until the local state is current."""
+
+    async def register(self, definition: Definition) -> None:
+        """Register a definition, and wait until the local state shows it."""
+
+    async def deregister(self, name: Name, token: str) -> None:
+        """Remove an entry if it exists and is still from this agent's files."""
+
+
+class Reconciler:
+    """The definitions of one agent. Run :meth:`run` as a task.
+
+    Args:
+        load: reads the directory; called in a thread.
+        scripts: receives the commands of script checks.
+    """
+
+    def __init__(self, load: Callable[[], Directory], transport: Transport, scripts: Scripts) -> None:
+        self._load = load
+        self._transport = transport
+        self._scripts = scripts
+        self._directory: Directory | None = None
+        self._errors: tuple[str, ...] = ()
+        self._view: plan.View | None = None
+        self._unsent: set[Name] = set()
+        self._obsolete: set[Name] = set()
+        self._scan_at_s = 0.0
+        self._tokens: dict[Name, str] = {}  # outlive their definitions until these are deregistered
+        self._refusals: dict[Name, tuple[str, float]] = {}  # the logged reason, and when to try again
+        self._reload_requested = asyncio.Event()
+        self._reloaded = asyncio.Event()
+        scripts.complete = False
+        self.reload()
+
+    def reload(self) -> None:
+        """Read the directory again soon."""
+        self._reloaded.clear()
+        self._reload_requested.set()
+
+    async def wait_reloaded(self) -> None:
+        """Wait until the directory has been read and, unless there is an outage, applied.
+
+        Raises:
+            ConfigError: a file is invalid, or a definition was refused.
+            OutcomeUnknown: the reload is still in progress.
+        """
+        try:
+            async with asyncio.timeout(RELOAD_WAIT_S):
+                await self._reloaded.wait()
+        except TimeoutError:
+            raise OutcomeUnknown("timed out waiting for the service files to be applied; see the log") from None
+        if self._errors:
+            raise ConfigError(f"reload failed, keeping the current service definitions: {self._errors[0]}")
+        if self._refusals:
+            raise ConfigError(f"reloaded, but {next(iter(self._refusals.values()))[0]}")
+
+    async def run(self) -> None:
+        """Reconcile until canceled."""
+        clock = asyncio.get_running_loop().time
+        warn_at_s = clock() + OUTAGE_WARNING_S
+        while True:
+            if self._reload_requested.is_set():
+                self._reload_requested.clear()
+                self._accept(await asyncio.to_thread(self._load))
+            try:
+                await self.reconcile(clock())
+                warn_at_s = clock() + OUTAGE_WARNING_S
+            except RegistryError as error:
+                if clock() >= warn_at_s:
+                    log.warning("cannot apply the service files, will retry: %s", error.detail)
+                    warn_at_s = float("inf")
+            if not self._reload_requested.is_set():
+                self._reloaded.set()
+            is_starting = self._view is None and clock() < warn_at_s < float("inf")
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(STARTUP_POLL_S if is_starting else POLL_S):
+                    await self._reload_requested.wait()
+
+    def _accept(self, directory: Directory) -> None:
+        """Adopt what was read. With an invalid file, that happens only at start-up, and then nothing is removed."""
+        self._errors = directory.errors
+        for error in directory.errors:
+            log.error("invalid service file, fix it and reload: %s", error)
+        if directory.errors and self._directory is not None:
+            return
+        if directory.ignored:
+            keys = ", ".join(repr(key[:60]) for key in directory.ignored[:_IGNORED_KEYS_SHOWN])
+            log.info("ignoring keys in the service files that define no service or check: %s", keys)
+        log.info("read %d definitions from the service files", len(directory.definitions))
+        self._directory, self._view = directory, None
+        self._tokens |= {name: item.token for item in directory.definitions for name in item.names}
+        self._scripts.complete = False
+        self._scripts.replace(directory.scripts)
+
+    async def reconcile(self, now: float) -> None:
+        """Register and remove whatever is due. Raises RegistryError during an outage."""
+        assert self._directory is not None
+        transport, definitions = self._transport, self._directory.definitions
+        view = plan.View.of(transport.store, transport.agent())
+        if view != self._view or now >= self._scan_at_s:
+            await self._scan(self._directory, view)
+            self._scan_at_s = now + SCAN_INTERVAL_S
+        for definition in definitions:
+            name = definition.name
+            if name in self._unsent or not all(plan.is_registered(transport.store, view, n) for n in definition.names):
+                action = f"register {name} from {definition.file}"
+                if await self._attempt(name, action, self._register, definition, now):
+                    self._unsent.discard(name)
+        for name in sorted(self._obsolete, reverse=True):  # services first, so that none is left without its checks
+            if await self._attempt(name, f"deregister {name}, which no file defines", self._deregister, name, now):
+                self._obsolete.discard(name)
+                self._tokens.pop(name, None)
+        self._scripts.complete = True
+
+    async def _scan(self, directory: Directory, view: plan.View) -> None:
+        """Find the entries to remove. If the files or the view have changed, every definition is sent again."""
+        await self._transport.catch_up()
+        stored: set[Name] = set()
+        for page in plan.registered_names(self._transport.store, view.agent):
+            stored.update(page)
+            await asyncio.sleep(0)
+        defined = {name for definition in directory.definitions for name in definition.names}
+        self._obsolete = set() if directory.errors else stored - defined
+        self._tokens = {name: token for name, token in self._tokens.items() if name in stored or name in defined}
+        if view != self._view:
+            self._view, self._unsent = view, {definition.name for definition in directory.definitions}
+            self._refusals.clear()
+        self._refusals = {name: item for name, item in self._refusals.items() if name in stored or name in defined}
+
+    async def _attempt(
+        self, name: Name, action: str, send: Callable[..., Awaitable[None]], argument: object, now: float
+    ) -> bool:
+        """Return whether a request succeeded. A refusal is logged once, and delays only the requests for ``name``."""
+        logged, retry_at_s = self._refusals.get(name, ("", now))
+        if now < retry_at_s:
+            return False
+        try:
+            await send(argument)
+        except (ConsulError, ClientError, Overloaded) as error:
+            if isinstance(error, Overloaded) and not error.errors:  # only a quota names a field
+                raise
+            reason = f"cannot {action}: {error.text if isinstance(error, ConsulError) else error.detail}"
+            if reason != logged:
+                log.warning("service definition refused, will retry: %s", reason)
+            self._refusals[name] = (reason, now + REFUSAL_RETRY_S)
+            return False
+        self._refusals.pop(name, None)
+        return True
+
+    async def _register(self, definition: Definition) -> None:
+        assert self._view is not None
+        if reason := plan.conflict(self._transport.store, self._view, definition):
+            raise ConsulError(409, reason)
+        await self._transport.register(definition)
+        if definition.name not in self._unsent:
+            log.info("restored %s from %s, because it was removed or replaced", definition.name, definition.file)
+
+    async def _deregister(self, name: Name) -> None:
+        assert self._view is not None
+        if not plan.is_registered(self._transport.store, self._view, name):
+            return
+        token = self._tokens.get(name, "")
+        try:
+            await self._transport.deregister(name, token)
+        except (ConsulError, ClientError):
+            if not token:
+                raise
+            await self._transport.deregister(name, "")  # the token may have been revoked along with the service
+        log.info("deregistered %s, which no file defines", name)

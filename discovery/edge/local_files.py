@@ -1,0 +1,102 @@
+"""Register the service files of an edge: it sends the requests that it would forward for a client on its host."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from typing import Final
+from urllib.parse import quote
+
+import msgspec
+from aiohttp import hdrs
+
+from discovery import limits
+from discovery.api.caller import AGENT, AGENT_TOKEN, CLIENT, HOPS
+from discovery.api.consul.protocol.request import ConsulError
+from discovery.api.edge.upstream import HISTORY, Reply, Request, Upstream
+from discovery.api.request.context import REVISION
+from discovery.core.agents import AgentInfo
+from discovery.definitions.model import Definition, Name
+from discovery.edge.replica import Replica
+from discovery.errors import NotApplied
+from discovery.node.agent_loop import AgentLoop
+from discovery.store import Store
+
+_REASON_BYTES_MAX: Final = 500
+FILE_CLIENT: Final = "0.0.0.0"  # noqa: S104
+
+
+class EdgeTransport:
+    """The :class:`discovery.definitions.reconciler.Transport` of an edge.
+
+    Args:
+        describe: returns the edge as an agent.
+        token: returns the edge's own token, which registers the definitions that have none.
+        is_following: returns whether the edge receives changes from a node.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        upstream: Upstream,
+        registration: AgentLoop,
+        describe: Callable[[], AgentInfo],
+        token: Callable[[], str],
+        is_following: Callable[[], bool],
+    ) -> None:
+        self._replica = replica
+        self._upstream = upstream
+        self._registration = registration
+        self._describe = describe
+        self._token = token
+        self._is_following = is_following
+        self._hop = secrets.token_hex(4)
+
+    @property
+    def store(self) -> Store:
+        """The edge's copy of the state."""
+        return self._replica.store
+
+    def agent(self) -> AgentInfo:
+        """Return this agent. Raises NotApplied unless it is registered."""
+        if not self._registration.registered:
+            raise NotApplied(f"this edge is not an agent: {self._registration.refusal or 'it has not registered yet'}")
+        return self._describe()
+
+    async def catch_up(self) -> None:
+        """Raise NotApplied unless the copy is current."""
+        if not (self._is_following() and self._replica.staleness_ms() < limits.STALE_AFTER_S * 1000):
+            raise NotApplied("this edge is not in sync with a node")
+
+    async def register(self, definition: Definition) -> None:
+        """Register a service or a check."""
+        path = f"{definition.name.kind}/register"
+        await self._confirm(await self._send(path, msgspec.json.encode(definition.body), definition.token))
+
+    async def deregister(self, name: Name, token: str) -> None:
+        """Remove an entry if it exists and is still from this edge's files."""
+        reply = await self._send(f"{name.kind}/deregister/{quote(name.id, safe='')}", b"", token)
+        if reply.status != 404:
+            await self._confirm(reply)
+
+    async def _send(self, path: str, body: bytes, token: str) -> Reply:
+        own = self._token()
+        headers: dict[str, str] = {CLIENT: f"{FILE_CLIENT} host", AGENT: self.agent().name, HOPS: self._hop}
+        if own:
+            headers[AGENT_TOKEN] = own
+        if token or own:
+            headers[hdrs.AUTHORIZATION] = f"Bearer {token or own}"
+        target = f"/v1/agent/{path}"
+        return await self._upstream.send(
+            Request("PUT", target, headers, body, repeatable=True, history=lambda: self.store.history)
+        )
+
+    async def _confirm(self, reply: Reply) -> None:
+        """Raise the error in a response, or wait until the copy shows its result."""
+        reason = reply.body[:_REASON_BYTES_MAX].decode(errors="replace").strip()
+        if reply.status >= 500:
+            raise NotApplied(reason)
+        if reply.status >= 300:
+            raise ConsulError(reply.status, reason)
+        if (revision := reply.headers.get(REVISION, "")).isdecimal():
+            await self._replica.caught_up(reply.headers[HISTORY], int(revision))

@@ -1,0 +1,106 @@
+"""Register the service files of a node through its own registry."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from discovery.api import auth
+from discovery.api.consul.agent_scope import AgentScope
+from discovery.api.consul.backend.catalog_plan import CatalogPlan
+from discovery.api.consul.backend.catalog_writer import CatalogWriter
+from discovery.api.consul.protocol import check_definition, parsing
+from discovery.api.consul.protocol.records import CheckRecord
+from discovery.api.consul.protocol.request import reject
+from discovery.checks.allowlist import Allowlist
+from discovery.core import acl, feature_levels
+from discovery.core.agents import AgentInfo, Caller
+from discovery.definitions.model import Definition, Name
+from discovery.definitions.plan import View
+from discovery.errors import NotApplied
+from discovery.node.frontend import LOOPBACK
+from discovery.registry.service import Registry
+from discovery.store import Store
+
+
+class NodeTransport:
+    """The :class:`discovery.definitions.reconciler.Transport` of a node. Without a token, it may register anything.
+
+    Args:
+        authorizer: verifies the tokens of definitions; ``None`` if this node ignores tokens.
+    """
+
+    def __init__(
+        self, registry: Registry, agent: AgentInfo, allowlist: Allowlist, authorizer: auth.Authorizer | None
+    ) -> None:
+        self._registry = registry
+        self._agent = agent
+        self._caller = Caller(agent.name, agent.address, LOOPBACK, "host", from_file=True)
+        self._allowlist = allowlist
+        self._authorizer = authorizer
+
+    @property
+    def store(self) -> Store:
+        """The node's state."""
+        return self._registry.store
+
+    def agent(self) -> AgentInfo:
+        """Return this agent. Raises NotApplied until the cluster has agents."""
+        if not self.store.history:
+            raise NotApplied("the cluster has no state yet")
+        if self._registry.status().level < feature_levels.AGENTS:
+            raise NotApplied(f"service files need feature level {feature_levels.AGENTS}: upgrade all members")
+        return self._agent
+
+    async def catch_up(self) -> None:
+        """Wait until the state includes every acknowledged write."""
+        await self._registry.barrier()
+
+    async def register(self, definition: Definition) -> None:
+        """Register a service or a check."""
+        datacenter, service_id = self._agent.datacenter, definition.service_id
+
+        def service(catalog: CatalogPlan, scope: AgentScope) -> None:
+            parsed = parsing.service(scope.node, definition.body, datacenter=datacenter)
+            registration = replace(parsed, checks=tuple(map(self._admit, parsed.checks)))
+            scope.register(catalog, registration, replace_checks=False)
+
+        def check(catalog: CatalogPlan, scope: AgentScope) -> None:
+            node = scope.find_service(catalog.plan, service_id, "disrupt") if service_id else scope.node
+            record = catalog.service(node, service_id) if service_id else None
+            if service_id and record is None:
+                reject(f'ServiceID "{service_id}" does not exist', 404)
+            admitted = self._admit(parsing.check(node, definition.body, record, datacenter=datacenter))
+            scope.ensure_node(catalog, node)
+            catalog.put_check(scope.owned(admitted, node))
+
+        await self._write(service if definition.name.kind == "service" else check, definition.token)
+
+    async def deregister(self, name: Name, token: str) -> None:
+        """Remove an entry if it is still from this node's files. The node needs no token for that."""
+
+        def operation(catalog: CatalogPlan, scope: AgentScope) -> None:
+            for node in scope.nodes:
+                if name.kind == "check":
+                    if (check := catalog.check(node, name.id)) and scope.may_remove(check):
+                        catalog.remove_check(check)
+                elif (record := catalog.service(node, name.id)) and scope.may_remove(record):
+                    catalog.remove_service(record)
+
+        await self._write(operation, "", per_agent=False)  # that scope covers both nodes
+
+    def _admit(self, check: CheckRecord) -> CheckRecord:
+        level = self._registry.status().level
+        return check_definition.admit(check, self._caller, self._allowlist, own_agent=self._agent.name, level=level)
+
+    async def _write(
+        self, operation: Callable[[CatalogPlan, AgentScope], None], token: str, *, per_agent: bool = True
+    ) -> None:
+        access = await self._authorizer.authenticate(token) if token and self._authorizer else acl.FULL
+
+        def in_scope(catalog: CatalogPlan) -> None:
+            is_scoped = per_agent and View.of(self.store, self._agent).per_agent
+            operation(catalog, AgentScope(self._caller, self._agent, per_agent=is_scoped, level=catalog.level))
+
+        await CatalogWriter(self._registry, f"{self._agent.address} {access.name}".rstrip(), access).request(in_scope)

@@ -1,0 +1,190 @@
+"""Service files and script checks on real nodes and edges."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from harness.cluster.edges import running_edge
+from harness.cluster.nodes import Node, eventually, running_cluster
+
+DISCOVERY = str(Path(sys.executable).with_name("discovery"))
+
+
+@pytest.fixture
+def files(tmp_path: Path) -> Path:
+    (tmp_path / "files").mkdir()
+    return tmp_path / "files"
+
+
+@pytest.fixture(params=["node", "edge"])
+def agent(request: pytest.FixtureRequest, tmp_path: Path, files: Path) -> Iterator[Node]:
+    options = ["--services-dir", str(files), "--checks-scripts"]
+    with running_cluster(tmp_path, 1, options=options if request.param == "node" else []) as cluster:
+        if request.param == "node":
+            yield cluster.leader()
+        else:
+            with running_edge(tmp_path, cluster.urls, options=options) as edge:
+                yield edge
+
+
+def write(path: Path, **content: Any) -> None:
+    path.write_text(json.dumps(content))
+
+
+def put(agent: Node, path: str, body: object = None, **options: Any) -> None:
+    response = agent.request("PUT", path, body, **options)
+    assert response.status == 200, response.body
+
+
+def listed(agent: Node, kind: str, **options: Any) -> dict[str, Any]:
+    return dict(agent.request("GET", f"/v1/agent/{kind}", **options).json())
+
+
+def test_files_are_applied_and_entries_of_clients_are_left_alone(agent: Node, files: Path) -> None:
+    (files / "web.hcl").write_text('service { name = "web", port = 80\n check { id = "a/1", ttl = "1h" } }\nui = true')
+    write(files / "db.json", services=[{"name": "db"}, {"name": "old"}], check={"name": "disk", "ttl": "1h"})
+    agent.process.send_signal(signal.SIGHUP)  # type: ignore[union-attr]
+    eventually(lambda: set(listed(agent, "checks")) == {"a/1", "disk"})
+    assert agent.log().count("ignoring keys in the service files") == 1
+    put(agent, "/v1/agent/service/register", {"Name": "http"})
+    put(agent, "/v1/agent/check/register", {"Name": "added", "ServiceID": "web", "TTL": "1h"})
+    backup = agent.request("GET", "/v1/snapshot").body
+
+    put(agent, "/v1/agent/service/deregister/db")
+    eventually(lambda: "db" in listed(agent, "services"), what="the restored service")
+
+    (files / "web.hcl").unlink()
+    (files / "web.json").write_text('{\n"service": }')
+    response = agent.request("PUT", "/v1/agent/reload")
+    assert response.status >= 400
+    assert b"web.json: line 2" in response.body
+    assert set(listed(agent, "services")) == {"web", "db", "old", "http"}
+
+    write(files / "web.json", service={"name": "web", "port": 81})
+    put(agent, "/v1/agent/reload")
+    assert set(listed(agent, "checks")) == {"added", "disk"}
+    assert listed(agent, "services")["web"]["Port"] == 81
+
+    agent.terminate()
+    write(files / "db.json", service={"name": "new"})
+    agent.start().wait_ready()
+
+    def is_applied() -> bool:
+        services, checks = listed(agent, "services"), listed(agent, "checks")
+        return (set(services), set(checks)) == ({"web", "new", "http"}, {"added"}) and services["web"]["Port"] == 81
+
+    eventually(is_applied, what="the files after a restart")
+    history = agent.request("GET", "/v1/agent/services").headers["x-registry-history"]
+    put(agent, "/v1/snapshot", backup)
+    eventually(lambda: agent.request("GET", "/v1/agent/services").headers["x-registry-history"] != history)
+    eventually(is_applied, what="the files after a restore")
+
+
+def test_only_the_command_in_the_file_runs(agent: Node, files: Path, tmp_path: Path) -> None:
+    code, runs, forbidden = tmp_path / "code", tmp_path / "runs", tmp_path / "forbidden"
+    code.write_text("0")
+    command = f"echo >>{runs}; yes secret | tr a-z A-Z | head -c 9000; exit $(cat {code})"
+    check = {"id": "c", "args": ["sh", "-c", command], "interval": "1s"}
+    write(files / "web.json", service={"name": "web", "check": check})
+    put(agent, "/v1/agent/reload")
+    eventually(lambda: listed(agent, "checks")["c"]["Status"] == "passing")
+    assert len(listed(agent, "checks")["c"]["Output"]) == 4096
+    assert b"secret" not in agent.request("GET", "/v1/health/service/web").body
+
+    for args in (["touch", str(forbidden)], ["<hidden>"]):
+        replacement = {"Name": "c", "ServiceID": "web", "Args": args, "Interval": "1s", "Status": "passing"}
+        for name in ("c", "other"):
+            body = {**replacement, "Name": name}
+            put(agent, "/v1/agent/check/register", body, headers={"X-Registry-Client": "0.0.0.0 host"})
+        assert listed(agent, "checks")["other"]["Status"] == "critical"
+    code.write_text("1")
+    eventually(lambda: listed(agent, "checks")["c"]["Status"] == "warning")
+
+    def modify_index() -> int:
+        checks = agent.request("GET", "/v1/health/checks/web").json()
+        return next(int(check["ModifyIndex"]) for check in checks if check["CheckID"] == "c")
+
+    index, count = modify_index(), len(runs.read_text())
+    agent.terminate()
+    agent.start().wait_ready()
+    eventually(lambda: len(runs.read_text()) > count + 2)
+    assert modify_index() == index, "the restart changed the check"
+    assert "never run" in listed(agent, "checks")["other"]["Output"]
+    assert not forbidden.exists()
+
+
+def test_cluster_scope_and_disabled_scripts(tmp_path: Path, files: Path) -> None:
+    options = ["--services-dir", str(files)]
+    with (
+        running_cluster(tmp_path, 1, options=options) as cluster,
+        running_edge(tmp_path, cluster.urls, options=options) as edge,
+    ):
+        node = cluster.leader()
+        put(node, "/api/v1/settings", {"consul_ids": "cluster"})
+        check = {"id": "c", "args": ["touch", str(tmp_path / "ran")], "interval": "1s", "status": "passing"}
+        write(files / "web.json", service={"name": "web", "check": check})
+        put(node, "/v1/agent/reload")
+        eventually(lambda: "--checks-scripts" in listed(edge, "checks").get("c", {}).get("Output", ""))
+        assert listed(edge, "checks")["c"]["Status"] == "critical"
+        assert f"agent {node.id} has registered service 'web'".encode() in edge.request("PUT", "/v1/agent/reload").body
+        write(files / "web.json", check={"name": "disk", "ttl": "1h"})
+        assert b"would affect every host" in edge.request("PUT", "/v1/agent/reload").body
+        assert list(listed(node, "services")) == ["web"]
+        assert not (tmp_path / "ran").exists()
+
+
+def test_definition_uses_its_token_or_else_the_agents(tmp_path: Path, files: Path) -> None:
+    options = ["--services-dir", str(files)]
+    with running_cluster(tmp_path, 1, options=[*options, "--http-anonymous", "read"]) as cluster:
+        node = cluster.leader()
+        operator = {"Authorization": f"Bearer {(node.data / 'operator-token').read_text().strip()}"}
+
+        def create(name: str, *rules: str) -> str:
+            response = node.request("POST", "/api/v1/tokens", {"name": name, "allow": rules}, headers=operator)
+            assert response.status < 300, response.body
+            return str(response.json()["token"])
+
+        (tmp_path / "token").write_text(create("edge", "read", "register:system/agents", "register:default/own"))
+        token = create("web", "register:default/web")
+        services = [{"name": "db", "token": token}, {"name": "web", "token": token}, {"name": "own"}, {"name": "any"}]
+        write(files / "a.json", services=services)
+        assert b"service 'db'" in node.request("PUT", "/v1/agent/reload", headers=operator).body
+        assert set(listed(node, "services")) == {"web", "own", "any"}
+        with running_edge(tmp_path, cluster.urls, options=[*options, "--token-file", str(tmp_path / "token")]) as edge:
+            eventually(lambda: "cannot register service 'any'" in edge.log())
+            assert set(listed(edge, "services")) == {"web", "own"}
+            (files / "a.json").unlink()
+            edge.process.send_signal(signal.SIGHUP)  # type: ignore[union-attr]
+            eventually(lambda: not listed(edge, "services"))
+            assert token not in edge.log() + node.log()
+
+
+def test_registration_waits_for_a_quorum(tmp_path: Path, files: Path) -> None:
+    with running_cluster(tmp_path, 2, options=["--services-dir", str(files)]) as cluster:
+        first, second = cluster
+        second.kill()
+        eventually(lambda: first.request("GET", "/v1/status/leader").body.strip() == b'""')
+        write(files / "web.json", service={"name": "web"})
+        first.process.send_signal(signal.SIGHUP)  # type: ignore[union-attr]
+        eventually(lambda: "read 1 definitions" in first.log())
+        second.start().wait_ready()
+        eventually(lambda: len(first.request("GET", "/v1/catalog/service/web?stale").json()) == 2)
+
+
+def test_check_config_validates_the_directory(files: Path) -> None:
+    write(files / "a.json", server=True, check={"name": "c", "args": ["true"], "interval": "1s"})
+    write(files / "b.json", service={"name": "web", "prot": 80})
+    command = [DISCOVERY, "check-config", "--json", "--services-dir", str(files)]
+    result = subprocess.run(command, capture_output=True, check=False, cwd=files)
+    report = json.loads(result.stdout)
+    assert result.returncode == 2
+    assert report["faults"] == [f'{files}/b.json: service \'web\': unknown field "prot": did you mean "Port"?']
+    assert ["server" in report["notes"][0], "--checks-scripts" in report["notes"][1]] == [True, True]
