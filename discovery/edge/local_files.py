@@ -23,7 +23,6 @@ from discovery.node.agent_loop import AgentLoop
 from discovery.store import Store
 
 _REASON_BYTES_MAX: Final = 500
-FILE_CLIENT: Final = "0.0.0.0"  # noqa: S104
 
 
 class EdgeTransport:
@@ -81,12 +80,12 @@ class EdgeTransport:
 
     async def _send(self, path: str, body: bytes, token: str) -> Reply:
         own = self._token()
-        headers: dict[str, str] = {CLIENT: f"{FILE_CLIENT} host", AGENT: self.agent().name, HOPS: self._hop}
+        headers: dict[str, str] = {CLIENT: f"127.0.0.1 host", AGENT: self.agent().name, HOPS: self._hop}
         if own:
             headers[AGENT_TOKEN] = own
         if token or own:
             headers[hdrs.AUTHORIZATION] = f"Bearer {token or own}"
-        target = f"/v1/agent/{path}"
+        target = f"/v1/agent/{path}?source=file"
         return await self._upstream.send(
             Request("PUT", target, headers, body, repeatable=True, history=lambda: self.store.history)
         )
