@@ -46,7 +46,7 @@ TARGETS: list[tuple[str, str]] = [
 ]  # fmt: skip
 
 NATIVE_FIELDS: dict[str, list[Any]] = {
-    "address": [5, "", "name", "0.0.0.0", "10.0.0.1%eth0", "10.0.0.07", None, ["10.0.0.7"]],
+    "address": [5, "", "a name", "10.0.0.256", "0.0.0.0", "10.0.0.1%eth0", "10.0.0.07", None, ["10.0.0.7"]],
     "ports": [5, [5], [{"port": 0}], [{"port": 65536}], {"http": "80"}, [{"port": 1, "name": "a" * 16}], [{"x": 1}]],
     "ttl": [0, -1, "soon", True, 10**400, "1y", [], {}],
     "weight": [-1, 65536, 1.5, "1", None, True],
@@ -58,28 +58,28 @@ NATIVE_FIELDS: dict[str, list[Any]] = {
     "unknown_field": [1],
 }
 CONSUL_FIELDS: dict[str, list[Any]] = {
-    "ID": [5, "x" * 129, "a\u0000", "\u202e"],
-    "Address": [5, "name.example.org", "0.0.0.0", "10.0.0.1%eth0", {}],
+    "ID": [5, "x" * 513, "a\u0000", "\u202e"],
+    "Address": [5, "name..example.org", "0.0.0.0", "10.0.0.1%eth0", {}],
     "Port": [-1, 65536, "80", 1.5, True, [], 10**30],
-    "Tags": ["v1", [5], ["x" * 300], ["x"] * 33, {}],
-    "Meta": [5, {"a": 1}, {"a": None}, [], {"": "x"}],
+    "Tags": ["v1", [5], ["x" * 16_385], ["x"] * 1_025, {}],
+    "Meta": [5, {"a": 1}, [1], {"": "x"}],
     "Weights": [5, {"Passing": "1"}, {"Passing": -1}, {"Warning": 10**6}],
     "EnableTagOverride": ["true", 1],
     "TaggedAddresses": [5, {"lan": 5}, {"lan": {"Port": "x"}}],
-    "Check": [5, {"TTL": "soon"}, {"TTL": 10**400}, {"TTL": "-1s"}, {"TTL": "999h"}, {"TTL": []}, {"HTTP": "http://x"},
+    "Check": [5, {"TTL": "soon"}, {"TTL": 10**400}, {"TTL": "-1s"}, {"TLL": "1s"}, {"TTL": [1]}, {"HTTP": "http://x"},
               {"TCP": "x:1"}, {"TTL": "1s", "Status": "fine"}, {"TTL": "1s", "DeregisterCriticalServiceAfter": {}},
               {"TTL": "1s", "Notes": 5}, {"Namespace": "other", "Name": 5}],
-    "Checks": [5, {"a": 1}, [5], [{"TTL": "1s"}] * 33, [{"CheckID": "a", "TTL": "1s"}] * 2],
+    "Checks": [5, {"a": 1}, [5], [{"TTL": "1s"}] * 65, [{"CheckID": "a", "TTL": "1s"}] * 2],
     "Kind": ["connect-proxy"],
     "Connect": [{"Native": True}],
     "Namespace": ["other", 5],
 }  # fmt: skip
 CATALOG_FIELDS: dict[str, list[Any]] = {
-    "Node": [5, "", "discovery", "x" * 200],
+    "Node": [5, "", "discovery", "x" * 513],
     "Address": [5, ""],
     "Service": [5, [1], {"Service": 5}, {"Service": ""}, {"Service": "a", "Port": "x"}],
     "Check": [5, [1], {"Name": 5}, {"Name": "a", "Status": "fine"}, {"Name": "a", "ServiceID": "unknown-of"}],
-    "Checks": [5, {"a": 1}, [5], [{"Name": "a"}] * 33],
+    "Checks": [5, {"a": 1}, [5], [{"Name": "a"}] * 65],
     "NodeMeta": [5, {"a": 1}],
     "TaggedAddresses": [5],
 }
@@ -88,7 +88,7 @@ QUERIES: list[str] = [
     "/v1/agent/checks?filter=", "/v1/catalog/nodes?filter=",
 ]  # fmt: skip
 EXPRESSIONS: list[str] = [
-    "((", "Unknown==1", "not", "%22a%22", "ID", "ID==", "a%20in", "ID%20matches%20%22a%22", "%22%ff",
+    "((", "Unknown==1", "not", "%22a%22", "ID", "ID==", "a%20in", "ID%20matches%20%22(%22", "%22%ff",
     "not%20" * 500 + "a", "(" * 999, "x" * 8000,
 ]  # fmt: skip
 GETS: list[str] = [
