@@ -108,6 +108,7 @@ bench: $(STAMP)
 	$(BIN)/python tests/bench/bench_http.py
 	$(BIN)/python tests/bench/bench_dns.py
 	$(BIN)/python tests/bench/bench_scale.py
+	$(BIN)/python tests/bench/bench_agents.py
 
 # Generated files
 
