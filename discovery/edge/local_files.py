@@ -80,7 +80,7 @@ class EdgeTransport:
 
     async def _send(self, path: str, body: bytes, token: str) -> Reply:
         own = self._token()
-        headers: dict[str, str] = {CLIENT: f"127.0.0.1 host", AGENT: self.agent().name, HOPS: self._hop}
+        headers: dict[str, str] = {CLIENT: "127.0.0.1 host", AGENT: self.agent().name, HOPS: self._hop}
         if own:
             headers[AGENT_TOKEN] = own
         if token or own:
