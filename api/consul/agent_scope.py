@@ -30,7 +30,7 @@ from discovery.api.consul.protocol.records import (
 )
 from discovery.api.consul.protocol.request import ConsulRequest, reject
 from discovery.core import feature_levels
-from discovery.core.agents import AgentInfo, Caller
+from discovery.core.agents import FILE_CLIENT, AgentInfo, Caller
 from discovery.model import Instance
 from discovery.store import Store
 
@@ -63,8 +63,8 @@ class AgentScope:
         """Return the scope of a request."""
         call = request.call
         caller = call.caller
-        if request.param("source") == "file" and call.forwarded is not None and caller.locality == "host":
-            caller = replace(caller, from_file=True)  # an edge registers its service files
+        if caller.address == FILE_CLIENT and caller.locality == "host":
+            caller = replace(caller, address="127.0.0.1", from_file=True)
         return cls(caller, call.app.agent, per_agent=call.agent_scoped, level=call.registry.status().level)
 
     @property
@@ -216,7 +216,7 @@ class AgentScope:
         id, client = registration.record.id, self._client
         here = _owner_at(plan, "service", id, client.agent)
         own = here if here is not None and here.origin == client.origin else None
-        if own is None:
+        if own is None and not self.caller.from_file:  # files belong to one agent
             address = registration.address or self._default_address()
             candidates = OwnerIndex(plan, "service", id).of_origin(client.origin)
             own = ownership.predecessor(candidates, client, ownership.endpoint(address, registration.port))

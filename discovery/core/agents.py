@@ -21,6 +21,8 @@ SETTINGS_KEY: Final = consul_names.SETTINGS
 TTL_MS: Final = 12_000
 """The TTL of a liveness lease. A new leader restarts it, so with an election a dead host is detected within 15 s."""
 HEARTBEAT_S: Final = 3.0
+FILE_CLIENT: Final = "0.0.0.0"  # noqa: S104
+"""The client address with which an edge forwards the definitions in its own files. No connection has it."""
 
 Role = Literal["node", "edge"]
 Locality = Literal["host", "container", "remote"]

@@ -15,7 +15,7 @@ from discovery.api.caller import AGENT, AGENT_TOKEN, CLIENT, HOPS
 from discovery.api.consul.protocol.request import ConsulError
 from discovery.api.edge.upstream import HISTORY, Reply, Request, Upstream
 from discovery.api.request.context import REVISION
-from discovery.core.agents import AgentInfo
+from discovery.core.agents import FILE_CLIENT, AgentInfo
 from discovery.definitions.model import Definition, Name
 from discovery.edge.replica import Replica
 from discovery.errors import NotApplied
@@ -80,12 +80,12 @@ class EdgeTransport:
 
     async def _send(self, path: str, body: bytes, token: str) -> Reply:
         own = self._token()
-        headers: dict[str, str] = {CLIENT: "127.0.0.1 host", AGENT: self.agent().name, HOPS: self._hop}
+        headers: dict[str, str] = {CLIENT: f"{FILE_CLIENT} host", AGENT: self.agent().name, HOPS: self._hop}
         if own:
             headers[AGENT_TOKEN] = own
         if token or own:
             headers[hdrs.AUTHORIZATION] = f"Bearer {token or own}"
-        target = f"/v1/agent/{path}?source=file"
+        target = f"/v1/agent/{path}"
         return await self._upstream.send(
             Request("PUT", target, headers, body, repeatable=True, history=lambda: self.store.history)
         )
