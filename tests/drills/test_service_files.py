@@ -183,7 +183,7 @@ def test_check_config_validates_the_directory(files: Path) -> None:
     write(files / "a.json", server=True, check={"name": "c", "args": ["true"], "interval": "1s"})
     write(files / "b.json", service={"name": "web", "prot": 80})
     command = [DISCOVERY, "check-config", "--json", "--services-dir", str(files)]
-    result = subprocess.run(command, capture_output=True, check=False, cwd=files)
+    result = subprocess.run(command, capture_output=True, check=False, cwd=files, env={})  # variables add notes
     report = json.loads(result.stdout)
     assert result.returncode == 2
     assert report["faults"] == [f'{files}/b.json: service \'web\': unknown field "prot": did you mean "Port"?']
