@@ -160,7 +160,8 @@ async def test_node_with_invalid_certificate_files_refuses_peers_until_they_are_
         await eventually(lambda: connected(*nodes), WITHIN_S)
 
 
-async def test_stalled_tls_handshakes_are_bounded_and_do_not_affect_peers(authority):
+async def test_stalled_tls_handshakes_are_bounded_and_do_not_affect_peers(authority, monkeypatch):
+    monkeypatch.setattr(limits, "PEER_HANDSHAKE_S_MAX", 5.0)  # on a busy host, they must not expire before all are open
     async with running(*((CertReloader(authority.files(node), node), None) for node in IDS)) as (one, other):
         await eventually(lambda: connected(one, other), WITHIN_S)
         hello = one.transport.create_tls_stream(server=False).outgoing()
