@@ -19,6 +19,8 @@ CI = os.environ.get("DISCOVERY_CI") == "1"  # set by .ci/run
 hypothesis.settings.register_profile("project", deadline=None, print_blob=True)  # a slow machine is not a failure
 hypothesis.settings.load_profile("project")
 
+os.environ["DISCOVERY_PROFILE"] = ""  # no test may use the machine's client profile
+
 
 def pytest_configure(config: pytest.Config) -> None:
     requirements.allowed = "not system" not in config.option.markexpr
