@@ -18,6 +18,7 @@ import aiohttp
 import msgspec
 from yarl import URL
 
+from discovery.client.servers import server_url
 from discovery.security import client_tls
 
 CONNECT_TIMEOUT_S: Final = 1.0
@@ -84,7 +85,7 @@ class AsyncClient:
     """
 
     def __init__(self, servers: Sequence[str], token: str = "", token_file: str = "") -> None:
-        self._servers = [url.rstrip("/") for url in servers]
+        self._servers = [server_url(url) for url in servers]
         self._token, self._token_file = token, token_file
         self._session: aiohttp.ClientSession | None = None
         self.reachable = False

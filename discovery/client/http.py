@@ -15,11 +15,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Self
-from urllib.parse import SplitResult, quote, urlencode, urlsplit
+from urllib.parse import quote, urlencode, urlsplit
 
+from discovery.client.servers import DEFAULT_SERVER as DEFAULT_SERVER
+from discovery.client.servers import InvalidServer as InvalidServer
+from discovery.client.servers import server_url
 from discovery.security import client_tls
 
-DEFAULT_SERVER: Final = "http://127.0.0.1:8500"
 CONNECT_TIMEOUT_S: Final = 2.0
 TIMEOUT_S: Final = 15.0  # longer than the server's 10 s write timeout
 FAILOVER_STATUSES: Final = frozenset({502, 503, 504})
@@ -34,10 +36,6 @@ ContextFactory = Callable[[], ssl.SSLContext]
 
 class Unreachable(Exception):
     """No server responded. The message has one line per server with the reason."""
-
-
-class InvalidServer(ValueError):
-    """A server URL is invalid."""
 
 
 @dataclass(frozen=True)
@@ -74,9 +72,9 @@ class Connection:
     """A keep-alive connection to one server. It opens on demand, and reconnects once if the server has closed it."""
 
     def __init__(self, url: str, tls_context: ContextFactory = client_tls.context) -> None:
-        self.url = url
+        self.url = server_url(url)
         self._tls_context = tls_context
-        self._parts = _parse(url)
+        self._parts = urlsplit(self.url)
         self._http: http.client.HTTPConnection | None = None
 
     def close(self) -> None:
@@ -165,17 +163,6 @@ class Connection:
             self._http.connect()
         self._http.sock.settimeout(timeout_s)
         return self._http
-
-
-def _parse(url: str) -> SplitResult:
-    try:
-        parts = urlsplit(url if "//" in url else f"http://{url}")
-        valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
-    except ValueError:
-        valid = False
-    if not valid:
-        raise InvalidServer(f"{url!r} is not a server URL: use http://HOST:PORT")
-    return parts
 
 
 @dataclass
