@@ -19,7 +19,7 @@ STDIN: Final = "-"
 BYTES_MAX: Final = 16 * 1024 * 1024
 _TOML_POSITION: Final = re.compile(r" \(at line (\d+), column \d+\)\Z")
 
-type UserPath = str | os.PathLike[str]
+UserPath = str | os.PathLike[str]
 
 
 class InvalidFile(ValueError):
