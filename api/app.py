@@ -37,6 +37,7 @@ from discovery.api.http.problem import BadRequest, ReadRejected
 from discovery.api.http.raw_response import RawEncoder, is_keep_alive
 from discovery.api.http.request_guard import RateLimiter, RequestGuard
 from discovery.api.http.server import Connection, Runner, Server, client_of
+from discovery.api.join.authority import Authority
 from discovery.api.request import blocking
 from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.context import JSON, REVISION, Call, Registry, Resolver
@@ -85,6 +86,7 @@ class Settings(msgspec.Struct, frozen=True):
         certificate_names: returns the DNS names in the current HTTPS certificate.
         link: makes this an edge, and connects it to the nodes. It takes precedence over ``elsewhere``.
         reload: reloads the configuration as SIGHUP does.
+        authority: the cluster's CA, with which hosts join; ``None`` without its key.
     """
 
     zone: str = "cluster.local"
@@ -99,6 +101,7 @@ class Settings(msgspec.Struct, frozen=True):
     certificate_names: Callable[[], Iterable[str]] = tuple
     link: Link | None = None
     reload: Callable[[], Awaitable[None]] | None = None
+    authority: Authority | None = None
 
 
 class App:
@@ -112,6 +115,8 @@ class App:
         self.link: Final = _link(settings)
         self._is_member: Final = self.link is None
         self.reload: Final = settings.reload
+        self.authority: Final = settings.authority
+        self.anonymous: Final = settings.anonymous
         self.allowed: Final = settings.allowed
         self.bodies: Final = Uploads()
         self.backups = 0  # downloads in progress
@@ -137,7 +142,7 @@ class App:
         self._guard: Final = RequestGuard(
             frozenset(host.lower() for host in settings.hosts), settings.names, settings.certificate_names
         )
-        self._authorizer: Final = make_authorizer(registry, settings.anonymous, settings.own)
+        self.authorizer: Final = make_authorizer(registry, settings.anonymous, settings.own)
         self._stricter_authorizers: Final = {
             anonymous: make_authorizer(registry, anonymous, settings.own)
             for anonymous in ("none", "read", "register")
@@ -147,7 +152,7 @@ class App:
         self._rate_limiter: Final = RateLimiter(settings.rate_limit) if settings.rate_limit else None
         routes: Iterable[Route] = (*ROUTES, *consul.ROUTES)
         if self.link is not None:
-            forwarder = Forwarder(self.link, registry, settings.anonymous, self._authorizer, settings.own)
+            forwarder = Forwarder(self.link, registry, settings.anonymous, self.authorizer, settings.own)
             routes = edge_routes(routes, forwarder)
         self._router: Final = Router(map(audited, routes))
         self._now: Final = now
@@ -216,7 +221,7 @@ class App:
         if query and endpoint.kind != "plain":
             call.query = parse_query(query, endpoint.query | _QUERY_BY_KIND[endpoint.kind], {})
         response: web.StreamResponse
-        authorizer = self._authorizer
+        authorizer = self.authorizer
         try:
             if CLIENT in request.headers:
                 authorizer = await self._admit_forwarded(call)
@@ -248,16 +253,16 @@ class App:
         if connection.is_abandoned():  # after a pause, it would undo later writes that another node has applied
             raise NotApplied("the edge has stopped waiting for this request")
         matters = self._is_member or self._rate_limiter is not None
-        trusted = matters and await callers.is_from_edge(call, self._authorizer)
+        trusted = matters and await callers.is_from_edge(call, self.authorizer)
         if self._rate_limiter is not None:
             client = f" {client_of(callers.described_client(call)[0])}" if trusted else ""
             self._rate_limiter.check(_peer(call.request) + client, self._now())
         if not self._is_member:
-            return self._authorizer
+            return self.authorizer
         if headers.get(_HISTORY, call.store.history) != call.store.history:
             raise NotApplied("the edge has the state of another cluster, or one from before a restore; see its log")
         call.forwarded = await callers.forwarded_caller(call, trusted)
-        return self._stricter_authorizers.get(headers.get(callers.ANONYMOUS, ""), self._authorizer)
+        return self._stricter_authorizers.get(headers.get(callers.ANONYMOUS, ""), self.authorizer)
 
     def _no_route(self, method: str, path: str, query: str) -> web.Response:
         if method == "OPTIONS" and path == "*":  # the server as a whole (RFC 9110 section 9.3.7)
@@ -295,12 +300,12 @@ class App:
 
     def recheck_token(self, call: Call) -> None:
         """Check the token again after a wait. Raises Unauthorized if it has expired or was revoked."""
-        if self._authorizer is not None:
-            self._authorizer.recheck(call.access)
+        if self.authorizer is not None:
+            self.authorizer.recheck(call.access)
 
     def on_token_invalid(self, call: Call, end: Callable[[], object]) -> AbstractContextManager[None]:
         """Call ``end`` if the request's token expires or is revoked within the block."""
-        return nullcontext() if self._authorizer is None else self._authorizer.on_token_invalid(call.access, end)
+        return nullcontext() if self.authorizer is None else self.authorizer.on_token_invalid(call.access, end)
 
     def respond(
         self, status: int, body: bytes | None, content_type: str, headers: Mapping[str, str] | None = None

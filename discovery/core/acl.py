@@ -99,10 +99,10 @@ def parse_rule(text: str) -> Rule | None:
 
 
 def _is_pattern(text: str) -> bool:
-    """Return whether ``text`` is empty or a pattern that could match DNS labels (RFC 1123)."""
+    """Return whether ``text`` is empty or a pattern that could match the names of namespaces and services."""
     label = text.removesuffix("*")
     return len(label) <= 63 and all(
-        char.isascii() and (char.isdigit() or char.islower() or char == "-") for char in label
+        char.isascii() and (char.isdigit() or char.islower() or char in "-_") for char in label
     )
 
 

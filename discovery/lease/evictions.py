@@ -172,6 +172,8 @@ class Evictor:
                 continue
             due, end = lessor.next_due(), self._brakes.next_deadline()
             wait_s = min(end - now, WAIT_S_MAX, WAIT_S_MAX if due is None else due - now)
+            if self._leadership.paused:  # the next deadline does not come closer
+                wait_s = max(wait_s, RETRY_S)
             self._wakeup.clear()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(0.0, wait_s)):

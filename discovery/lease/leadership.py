@@ -93,6 +93,7 @@ class Leadership:
     Attributes:
         ready: this node is the leader and has applied the no-op of its term. Only then does the lessor have clocks.
         lessor: the lease clocks.
+        paused: lease time stands still (:mod:`discovery.lease.pause`).
     """
 
     def __init__(self, node: str, clock: Callable[[], float]) -> None:
@@ -101,6 +102,7 @@ class Leadership:
         self.term = 0
         self.ready = False
         self.lessor = Lessor()
+        self.paused = False
         self._clock = clock
         self._lease_clock = LeaseClock(clock())
         self._term_started = float("-inf")
@@ -119,7 +121,7 @@ class Leadership:
 
     def now(self) -> float:
         """Return lease time: monotonic seconds without the periods in which the process was stalled."""
-        return self._lease_clock.now(self._clock())
+        return self._lease_clock.now(self._clock(), self.paused)
 
     @property
     def stalls(self) -> int:

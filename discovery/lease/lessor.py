@@ -12,7 +12,8 @@ The replicated state holds leases and their TTLs. Deadlines exist only here, in 
 3. ``demote`` drops all clocks. Nothing expires on a node that is not the leader.
 4. A lease with an eviction in flight is *held*: heartbeats renew it, but are not acknowledged until the outcome is
    known. Every lease taken with :meth:`Lessor.due` must be passed to ``forget`` or ``release``, unless ``demote`` runs.
-5. Time during which the process did not run (a pause, swapping) does not count: see :class:`LeaseClock`.
+5. Time during which the process did not run (a pause, swapping) does not count: see :class:`LeaseClock`. Nor does time
+   during which clients reject its certificate (:mod:`discovery.lease.pause`).
 
 The data structure is a lazy timing wheel. A heartbeat only stores a float, and the lease is moved when its old slot
 comes up.
@@ -56,13 +57,16 @@ class LeaseClock:
         self._stall_s = stall_s
         self.stalls = 0
 
-    def now(self, monotonic: float) -> float:
-        """Return the lease time for a monotonic time, both in seconds. Lease time never goes backward."""
+    def now(self, monotonic: float, paused: bool = False) -> float:
+        """Return the lease time for a monotonic time, both in seconds. Lease time never goes backward.
+
+        With ``paused``, the time since the last call does not count.
+        """
         gap = monotonic - self._last
         if gap > self._stall_s:
             self._lost += gap
             self.stalls += 1
-        elif gap < 0:
+        elif gap < 0 or paused:
             self._lost += gap
         self._last = monotonic
         return monotonic - self._lost

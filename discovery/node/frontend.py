@@ -22,6 +22,7 @@ from discovery.api.edge.forwarder import Link
 from discovery.api.http import tls
 from discovery.api.http.request_guard import zone_patterns
 from discovery.api.http.server import Server
+from discovery.api.join.authority import Authority
 from discovery.api.request.context import Registry
 from discovery.checks.allowlist import Allowlist
 from discovery.config.schema import AUTO, Config
@@ -36,6 +37,7 @@ from discovery.raft.status_report import certificate_status
 from discovery.registry.metrics import XdsStats
 from discovery.security import tokens
 from discovery.security.cert_reloader import CertReloader
+from discovery.security.renewer import Renewer
 from discovery.security.server_tls import TlsFiles, load_https
 from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings
@@ -56,6 +58,7 @@ class Frontend:
     Args:
         settings: the settings from the supervisor.
         registry: the registry to serve.
+        renewer: renews the HTTPS certificate of a node that has the CA key.
 
     Attributes:
         agent: this node or edge as an agent.
@@ -64,7 +67,7 @@ class Frontend:
         request_reload: reloads the configuration as SIGHUP does. Set it before :meth:`start`.
     """
 
-    def __init__(self, settings: NodeSettings, registry: Registry) -> None:
+    def __init__(self, settings: NodeSettings, registry: Registry, renewer: Renewer | None = None) -> None:
         self._settings = settings
         self._registry = registry
         self._resolver = _create_resolver(settings, registry)
@@ -72,7 +75,7 @@ class Frontend:
         self._runner: web.ServerRunner | None = None
         self.agent = describe_agent(settings)
         self.request_reload: Callable[[], Awaitable[None]] | None = None
-        self.cert_reloader = _https_reloader(settings.config)
+        self.cert_reloader = _https_reloader(settings.config, renewer)
         self.local_token = _create_local_token(settings.config)
 
     async def start(
@@ -80,6 +83,7 @@ class Frontend:
         allowlist: Allowlist = EMPTY_ALLOWLIST,
         streams: XdsStats | None = None,
         link: Link | None = None,
+        authority: Authority | None = None,
     ) -> None:
         """Serve on the sockets inherited from the supervisor. The arguments are passed to :mod:`discovery.api.app`."""
         config = self._settings.config
@@ -91,6 +95,7 @@ class Frontend:
             rate_limit=config.http.rate_limit,
             allowed=allowlist,
             link=link,
+            authority=authority,
             reload=self.request_reload,
             names=accepted_names(self._settings) | host.names(),
             agent=self.agent,
@@ -225,11 +230,12 @@ def _create_local_token(config: Config) -> Token | None:
         return None
 
 
-def _https_reloader(config: Config) -> CertReloader | None:
+def _https_reloader(config: Config, renewer: Renewer | None) -> CertReloader | None:
     http = config.http
     if not http.cert:
         return None
-    return CertReloader(TlsFiles(http.cert, http.key, http.client_ca), advertised_host(config), load=load_https)
+    files = TlsFiles(http.cert, http.key, http.client_ca)
+    return CertReloader(files, advertised_host(config), load=load_https, renewer=renewer)
 
 
 def _create_resolver(settings: NodeSettings, registry: Registry) -> Resolver:

@@ -39,6 +39,7 @@ from discovery.node import checks, self_registration
 from discovery.node.agent import REGISTERING, NodeAgent
 from discovery.node.backups import BackupScheduler
 from discovery.node.bootstrap import Bootstrap
+from discovery.node.certificates import Certificates
 from discovery.node.control import Control, WorkerList
 from discovery.node.dns_updates import UpdateHandler
 from discovery.node.frontend import Frontend, report_liveness
@@ -49,7 +50,6 @@ from discovery.raft.node import Raft, RaftConfig
 from discovery.raft.storage import data_dir
 from discovery.registry.service import Registry
 from discovery.security.cert_reloader import CertReloader
-from discovery.security.server_tls import TlsFiles
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import liveness, log
 
@@ -84,12 +84,13 @@ class Node:
         self._registry = Registry(
             settings.config.id, self._hub, history=lambda: secrets.token_hex(8), fatal=abort_process
         )
-        self._peer_cert_reloader = _peer_reloader(settings.config)
-        self._raft = self._open_raft(_raft_config(settings, self._peer_cert_reloader))
+        self._certificates = Certificates(settings.config, self._registry.lead)
+        self._registry.samples.append(self._certificates.samples)
+        self._raft = self._open_raft(_raft_config(settings, self._certificates.peer))
         self._registry.attach(self._raft)
         self._bootstrap = Bootstrap(self._registry, self._raft, Path(settings.config.data_dir), settings.config.restore)
         self._self_registration = _create_self_registration(settings, self._registry)
-        self._frontend = Frontend(settings, self._registry)
+        self._frontend = Frontend(settings, self._registry, self._certificates.renewer)
         self._agent = NodeAgent(self._registry, self._frontend.agent, abort_process)
         self._checks = checks.create(
             self._registry, settings.config, lambda: self._frontend.agent.address, abort_process
@@ -167,6 +168,10 @@ class Node:
         )
         for reloader in self._cert_reloaders():
             self._spawn("certificate", reloader.run())
+        if self._certificates.renewer is not None:
+            self._spawn("certificate renewal", self._certificates.renewer.run(self._reload_certificates))
+        if self._frontend.cert_reloader is not None:
+            self._spawn("expiry pause", self._certificates.pause_expiry(self._frontend.cert_reloader))
         self._control.listen(self._set_workers, self._reload)
         await self._raft.start([socket.socket(fileno=settings.raft_fd)])
         await self._registry.start()
@@ -175,15 +180,19 @@ class Node:
         self._spawn("liveness", report_liveness(self._liveness))
         if self._raft.cluster:  # a new node starts its API at once, so that the API can report what it is waiting for
             await self._registry.current.wait()
-        await self._frontend.start(self._checks.allowlist, self._xds)
+        await self._frontend.start(self._checks.allowlist, self._xds, authority=self._certificates.authority)
         if self._xds is not None:
             await self._xds.start([socket.socket(fileno=fd) for fd in settings.xds_fds], self._frontend.tls_context())
             self._spawn("xds", self._xds.watch())
 
     def _cert_reloaders(self) -> list[CertReloader]:
         return [
-            reloader for reloader in (self._peer_cert_reloader, self._frontend.cert_reloader) if reloader is not None
+            reloader for reloader in (self._certificates.peer, self._frontend.cert_reloader) if reloader is not None
         ]
+
+    def _reload_certificates(self) -> None:
+        for reloader in self._cert_reloaders():
+            reloader.request_reload()
 
     def _set_workers(self, workers: WorkerList) -> None:
         self._hub.children = self._control.children
@@ -191,8 +200,9 @@ class Node:
 
     def _reload(self, settings: dict[str, Any]) -> None:
         """Reload the certificates and service files, and apply new DNS and log settings, after SIGHUP."""
-        for reloader in self._cert_reloaders():
-            reloader.request_reload()
+        if self._certificates.renewer is not None:
+            self._certificates.renewer.request_check()
+        self._reload_certificates()
         self._frontend.reload(settings, "node")
         self._files.reload()
 
@@ -243,15 +253,6 @@ def check_compatibility(config: Config) -> None:
     """
     verify_source()
     data_dir.check_directory(Path(config.data_dir), config.id, config.zone, supported())
-
-
-def _peer_reloader(config: Config) -> CertReloader | None:
-    """Return the reloader of the peer certificate.
-
-    Invalid files do not prevent the start: the node can still serve DNS.
-    """
-    tls = config.tls
-    return CertReloader(TlsFiles(tls.cert, tls.key, tls.ca), config.id) if tls.cert else None
 
 
 def _raft_config(settings: NodeSettings, reloader: CertReloader | None) -> RaftConfig:

@@ -69,7 +69,7 @@ def certificate_status(reloader: CertReloader | None) -> CertificateStatus | Non
     """Return the status of the peer certificate, or ``None`` if TLS is not configured."""
     if reloader is None:
         return None
-    return CertificateStatus(reloader.current.expires if reloader.current else 0.0, reloader.load_error)
+    return CertificateStatus(reloader.expires, reloader.load_error)
 
 
 def disk_status(full: str, log_dir: Path, wal: Wal, snapshots: SnapshotStore, driver: Driver | None) -> DiskStatus:

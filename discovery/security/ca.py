@@ -1,7 +1,7 @@
 """A small certificate authority (CA) for one cluster. It works on PEM bytes and does no I/O.
 
-This is the only module that uses ``cryptography``, and only ``discovery certs`` imports it. Its certificates meet the
-requirements of :mod:`discovery.security.server_tls`: they contain the node id as a DNS name, and are valid for both
+This is the only module that uses ``cryptography``, and no long-running process imports it. Its certificates meet
+the requirements of :mod:`discovery.security.server_tls`: they contain the node id as a DNS name, and are valid for both
 servers and clients.
 """
 
@@ -13,15 +13,17 @@ from typing import Final
 
 import msgspec
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from discovery import model
 from discovery.errors import InvalidInput
 
 DAYS_MAX: Final = 36_500
+DAY_S: Final = 86_400
 _SKEW: Final = datetime.timedelta(hours=1)
 """Certificates are backdated by this much to allow for clock skew."""
 _CURVE: Final = ec.SECP256R1  # signing takes 0.03 ms; RSA would block a node's event loop for milliseconds
@@ -87,13 +89,13 @@ def new_authority(name: str, days: int, now: float) -> Pair:
     return _sign(builder, key, key)
 
 
-def issue(authority: Pair, subject: Subject, days: int, now: float) -> Pair:
+def issue(authority: Pair, subject: Subject, days: float, now: float) -> Pair:
     """Create a key and a certificate for a node. The certificate expires no later than the CA.
 
     Args:
         authority: the CA that signs it.
         subject: the node, with its names and addresses.
-        days: its validity period.
+        days: its validity period, which may be a fraction.
         now: the current Unix time.
 
     Raises:
@@ -117,6 +119,49 @@ def issue(authority: Pair, subject: Subject, days: int, now: float) -> Pair:
         )
     )
     return _sign(builder, key, issuer_key)
+
+
+def find_authority(bundle: bytes, key: bytes) -> Pair:
+    """Return the CA in a bundle that a private key belongs to. Of several, the one that expires last counts.
+
+    Raises:
+        InvalidInput: the key or the bundle is malformed, or no certificate matches the key.
+    """
+    try:
+        public = serialization.load_pem_private_key(key, password=None).public_key()
+        matches = [cert for cert in x509.load_pem_x509_certificates(bundle) if cert.public_key() == public]
+    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
+        raise InvalidInput("the CA certificate and its key must be in PEM format, without a passphrase") from error
+    if not matches:
+        raise InvalidInput("the CA key does not match the CA certificate")
+    cert = max(matches, key=lambda match: match.not_valid_after_utc)
+    return Pair(cert.public_bytes(serialization.Encoding.PEM), key)
+
+
+def is_issued_by(pem: bytes, authority: Pair) -> bool:
+    """Return whether the CA signed the first certificate in a PEM file, whatever its dates."""
+    try:
+        x509.load_pem_x509_certificate(pem).verify_directly_issued_by(x509.load_pem_x509_certificate(authority.cert))
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    return True
+
+
+def extend(authority: Pair, pem: bytes, days: float, now: float) -> bytes:
+    """Return a certificate of this CA with new dates. Its key and names stay, so only one file has to be replaced.
+
+    Raises:
+        InvalidInput: the CA is unusable, has expired or did not sign the certificate.
+    """
+    issuer, issuer_key = _load_authority(authority, now)
+    if not is_issued_by(pem, authority):
+        raise InvalidInput("the certificate was not issued by this CA")
+    old = x509.load_pem_x509_certificate(pem)
+    builder = _builder(old.subject, issuer.subject, old.public_key(), days, now, issuer.not_valid_after_utc)
+    for extension in old.extensions:
+        if not isinstance(extension.value, x509.SubjectKeyIdentifier):
+            builder = builder.add_extension(extension.value, extension.critical)
+    return builder.sign(issuer_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
 def describe(pem: bytes) -> list[Description]:
@@ -188,15 +233,15 @@ def _name(text: str) -> x509.Name:
 def _builder(
     subject: x509.Name,
     issuer: x509.Name,
-    public: ec.EllipticCurvePublicKey,
-    days: int,
+    public: CertificatePublicKeyTypes,
+    days: float,
     now: float,
     latest: datetime.datetime | None = None,
 ) -> x509.CertificateBuilder:
-    if not 1 <= days <= DAYS_MAX:
+    if not 0 < days <= DAYS_MAX:
         raise InvalidInput(f"days must be 1..{DAYS_MAX} (got {days})")
     start = datetime.datetime.fromtimestamp(int(now), datetime.UTC)
-    end = start + datetime.timedelta(days=days)
+    end = start + datetime.timedelta(seconds=round(days * DAY_S))
     return (
         x509.CertificateBuilder()
         .subject_name(subject)

@@ -10,6 +10,9 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
+
+from discovery.security.renewer import Renewer
 from discovery.security.server_tls import Credentials, InvalidCertificate, TlsFiles, format_time, load
 
 _log: Final = logging.getLogger(__name__)
@@ -25,6 +28,7 @@ class CertReloader:
         name: the node id, or the host name that HTTP clients connect to.
         clock: returns the Unix time.
         load: reads and validates the files.
+        renewer: renews the files, if this node has the CA key.
     """
 
     def __init__(
@@ -34,7 +38,9 @@ class CertReloader:
         *,
         clock: Callable[[], float] = time.time,
         load: Callable[[TlsFiles, str], Credentials] = load,
+        renewer: Renewer | None = None,
     ) -> None:
+        self._renewer = renewer
         self._files, self._name, self._clock, self._load = files, name, clock, load
         self.current: Credentials | None = None
         """``None`` until valid files have been loaded; no TLS connection is possible before that."""
@@ -44,6 +50,20 @@ class CertReloader:
         self._warned_at = 0.0
         self._reload_requested: asyncio.Event | None = None
         self.reload()
+
+    @property
+    def expires(self) -> float:
+        """The Unix time by which an operator must act; 0 if no certificate is loaded.
+
+        While renewal works, this is the expiry of the CA rather than that of the certificate.
+        """
+        current = self.current
+        if current is None:
+            return 0.0
+        if self._renewer is None or self.load_error or current.expires <= self._clock():
+            return current.expires
+        renewed_until = min(self._renewer.renews_until(self._files.cert), current.authority_expires)
+        return max(current.expires, renewed_until)
 
     def reload(self) -> None:
         """Read the files. This blocks, and does not affect open connections."""
@@ -91,8 +111,9 @@ class CertReloader:
     def _warn_about_validity(self) -> None:
         now = self._clock()
         self._warned_at = now
-        warning = self.current.validity_warning(now) if self.current is not None else ""
-        if self.current is not None and warning:
+        if self.current is None:
+            return
+        if warning := msgspec.structs.replace(self.current, expires=self.expires).validity_warning(now):
             level = logging.WARNING if self.current.not_before <= now < self.current.expires else logging.ERROR
             _log.log(level, "certificate needs attention: %s %s", self._files.cert, warning)
 

@@ -13,6 +13,9 @@ import ssl
 from pathlib import Path
 from typing import Final
 
+from discovery.security.pem_files import normalized
+from discovery.system import user_files
+
 CA_VARIABLE: Final = "DISCOVERY_CA_FILE"
 CERT_VARIABLE: Final = "DISCOVERY_CERT_FILE"
 KEY_VARIABLE: Final = "DISCOVERY_KEY_FILE"
@@ -22,10 +25,8 @@ _UNTRUSTED: Final = frozenset({2, 7, 18, 19, 20, 21})  # X509_V_ERR_*: the issue
 
 def read_token(file: str | Path, previous: str) -> str:
     """Return the token in a file, or ``previous`` if the file has no valid token, as happens while it is rewritten."""
-    with contextlib.suppress(OSError, UnicodeDecodeError):
-        text = Path(file).read_text("ascii").strip()
-        if text and text.isprintable():
-            return text
+    with contextlib.suppress(user_files.InvalidFile):
+        return user_files.read_token(file) or previous
     return previous
 
 
@@ -65,21 +66,24 @@ def describe_error(error: Exception) -> str:
     return text or str(error) or type(error).__name__
 
 
-def context() -> ssl.SSLContext:
-    """Return the TLS context for a connection to a server.
+def context(ca_file: user_files.UserPath | None = None) -> ssl.SSLContext:
+    """Return the TLS context for a connection to a server. ``ca_file`` takes precedence over the variable.
 
     Raises:
         OSError: a file cannot be read or is not PEM. The message names the file.
     """
-    ca_file, cert = os.environ.get(CA_VARIABLE), os.environ.get(CERT_VARIABLE)
+    origin = "" if ca_file else f"{CA_VARIABLE}="
+    ca_file, cert = ca_file or os.environ.get(CA_VARIABLE), os.environ.get(CERT_VARIABLE)
     try:
-        ssl_context = ssl.create_default_context(cafile=ca_file or None)
+        with normalized(ca_file) if ca_file else contextlib.nullcontext() as path:
+            ssl_context = ssl.create_default_context(cafile=path)
     except OSError as error:
-        raise OSError(f"{CA_VARIABLE}={ca_file}: {error.strerror or error}") from error
+        raise OSError(f"{origin}{ca_file}: {error.strerror or error}") from error
     ssl_context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if cert:
         try:
-            ssl_context.load_cert_chain(cert, os.environ.get(KEY_VARIABLE) or None)
+            with normalized(cert) as cert_path, normalized(os.environ.get(KEY_VARIABLE) or cert) as key_path:
+                ssl_context.load_cert_chain(cert_path, key_path)
         except OSError as error:
             raise OSError(f"{CERT_VARIABLE}={cert}: {error.strerror or error}") from error
     return ssl_context

@@ -10,11 +10,14 @@ separately: a node with an expired certificate still serves its data, and loads 
 from __future__ import annotations
 
 import contextlib
+import math
 import ssl
 import time
 from typing import Any, Final, Literal, NoReturn
 
 import msgspec
+
+from discovery.security.pem_files import normalized
 
 Part = Literal["cert", "key", "ca"]
 
@@ -44,7 +47,8 @@ class Credentials(msgspec.Struct, frozen=True):
     """TLS contexts for both roles, and their validity period in Unix time.
 
     ``verifiers`` names the side that verifies the certificate, "peers" or "clients", for use in warnings. ``names``
-    are the DNS names of an HTTPS certificate, in lower case.
+    are the DNS names of an HTTPS certificate, in lower case. ``authority_expires`` is when the last CA for client
+    certificates expires.
     """
 
     server: ssl.SSLContext
@@ -53,6 +57,7 @@ class Credentials(msgspec.Struct, frozen=True):
     expires: float
     verifiers: str = "peers"
     names: tuple[str, ...] = ()
+    authority_expires: float = math.inf
 
     def validity_warning(self, now: float) -> str:
         """Return a warning if the certificate is not yet valid, expired or expiring, otherwise an empty string."""
@@ -108,7 +113,7 @@ def load_https(files: TlsFiles, host: str) -> Credentials:
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     _load_pair(server, files)
     server.set_alpn_protocols(["http/1.1", "h2"])  # h2 is for xDS clients, which accept nothing else
-    client.load_verify_locations(cafile=files.cert)  # trust it as is, because the clients' CAs are unknown here
+    _trust(client, files.cert)  # trust it as is, because the clients' CAs are unknown here
     client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | _NO_CHECK_TIME
     client.check_hostname = bool(host)
     try:
@@ -124,10 +129,10 @@ def load_https(files: TlsFiles, host: str) -> Credentials:
         server.verify_mode = ssl.CERT_REQUIRED
     client_authorities = server.get_ca_certs()
     not_before, expires = _validity(certificate, client.get_ca_certs(), client_authorities)
-    expires = min(expires, max(map(_not_after, client_authorities), default=expires))
+    authority_expires = max(map(_not_after, client_authorities), default=math.inf)
     alternatives: Any = certificate.get("subjectAltName", ())
     names = tuple(name.lower() for kind, name in alternatives if kind == "DNS")
-    return Credentials(server, client, not_before, expires, "clients", names)
+    return Credentials(server, client, not_before, min(expires, authority_expires), "clients", names, authority_expires)
 
 
 def _context(protocol: ssl._SSLMethod, files: TlsFiles) -> ssl.SSLContext:
@@ -145,7 +150,8 @@ def _load_pair(context: ssl.SSLContext, files: TlsFiles) -> None:
     _require_readable("cert", files.cert)
     _require_readable("key", files.key)
     try:
-        context.load_cert_chain(files.cert, files.key, password=_no_password)
+        with normalized(files.cert) as cert, normalized(files.key) as key:
+            context.load_cert_chain(cert, key, password=_no_password)
     except _Encrypted:
         raise InvalidCertificate("key", f"{files.key} is encrypted; remove its passphrase") from None
     except (ssl.SSLError, OSError) as error:
@@ -155,11 +161,16 @@ def _load_pair(context: ssl.SSLContext, files: TlsFiles) -> None:
 def _load_authorities(context: ssl.SSLContext, files: TlsFiles) -> None:
     _require_readable("ca", files.ca)
     try:
-        context.load_verify_locations(cafile=files.ca)
+        _trust(context, files.ca)
     except (ssl.SSLError, OSError) as error:
         raise InvalidCertificate("ca", f"{files.ca} contains no CA certificate in PEM format") from error
     if not context.get_ca_certs():
         raise InvalidCertificate("ca", f"{files.ca} contains certificates, but no CA certificate")
+
+
+def _trust(context: ssl.SSLContext, path: str) -> None:
+    with normalized(path) as file:
+        context.load_verify_locations(cafile=file)
 
 
 class _Encrypted(Exception):
@@ -233,7 +244,7 @@ def _intermediates(files: TlsFiles) -> list[dict[str, Any]]:
     """Return the CA certificates in the certificate file."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     try:
-        context.load_verify_locations(cafile=files.cert)
+        _trust(context, files.cert)
     except OSError as error:
         _raise_pair_error(files, error)
     return context.get_ca_certs()

@@ -9,12 +9,12 @@ import base64
 import binascii
 import re
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from discovery import limits
+from discovery.system import user_files
 
 ALGORITHMS: Final[Mapping[str, str]] = {"hmac-sha256": "sha256", "hmac-sha384": "sha384", "hmac-sha512": "sha512"}
 """The hashlib name of each TSIG algorithm."""
@@ -44,12 +44,9 @@ class Key(msgspec.Struct, frozen=True):
 def load(name: str, path: str) -> Key:
     """Read the key ``name`` from a file. Raises :class:`InvalidKeyFile`."""
     try:
-        with Path(path).open("rb") as file:
-            text = file.read(limits.TSIG_FILE_BYTES_MAX).decode("ascii")
-    except OSError as error:
-        raise InvalidKeyFile(f"cannot be read: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise InvalidKeyFile("must be ASCII text in tsig-keygen format") from None
+        text = user_files.read_text(path, max_bytes=limits.TSIG_FILE_BYTES_MAX)
+    except user_files.InvalidFile as error:
+        raise InvalidKeyFile(error.reason) from None
     return parse(name, text)
 
 

@@ -111,7 +111,8 @@ class CertificateStatus(msgspec.Struct, frozen=True):
     """The certificate that this node presents to peers.
 
     Args:
-        expires: the Unix time at which it or its CA expires; 0 if no valid certificate is loaded.
+        expires: the Unix time at which it or its CA expires; 0 if no valid certificate is loaded. While the node
+            renews it, only the CA counts.
         error: why the current certificate files are invalid; empty if they are valid.
     """
 

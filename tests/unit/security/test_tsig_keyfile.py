@@ -44,7 +44,7 @@ def test_missing_or_binary_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(InvalidKeyFile, match="cannot be read: No such file"):
         load("transfer", str(tmp_path / "none"))
     (tmp_path / "odd").write_bytes(b"\xff" * 40)
-    with pytest.raises(InvalidKeyFile, match="must be ASCII text"):
+    with pytest.raises(InvalidKeyFile, match="must be UTF-8"):
         load("transfer", str(tmp_path / "odd"))
 
 

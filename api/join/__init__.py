@@ -1,0 +1,1 @@
+"""The routes through which a host joins the cluster as a node or an edge. See ``docs/decisions/038-joining.md``."""

@@ -1,0 +1,97 @@
+"""The rules for admitting a host: which IDs and addresses it may have, and which token it gets. No I/O."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from discovery import limits
+from discovery.config.validation import is_loopback
+from discovery.core.join_token import Role
+from discovery.errors import Conflict
+from discovery.model import Token
+from discovery.raft.protocol.addresses import same_address
+from discovery.raft.protocol.status import MemberStatus
+
+HOST_RULES: Final[dict[Role, tuple[str, ...]]] = {"node": ("read",), "edge": ("read", "register:system/agents")}
+"""The rules of the token that a host receives."""
+UNREACHABLE_LEARNERS_MAX: Final = 2
+ABANDONED_AFTER_MS: Final = 3_600_000
+RESERVED_TOKENS: Final = 100  # joins leave room for operators to create tokens
+_LABEL_CHARS_MAX: Final = 63
+
+
+def token_name(role: Role, id: str) -> str:
+    """Return the name of a host's token. It depends only on the ID, so a repeated join replaces the token."""
+    name = f"joined-{role}-{id}"
+    if len(name) <= _LABEL_CHARS_MAX:
+        return name
+    return f"{name[: _LABEL_CHARS_MAX - 16]}{hashlib.sha256(id.encode()).hexdigest()[:16]}"
+
+
+def abandoned_tokens(tokens: Iterable[Token], members: Sequence[MemberStatus], now_ms: float) -> list[str]:
+    """Return the tokens of hosts that asked to join as nodes over an hour ago and are not members."""
+    in_use = {token_name("node", member.id) for member in members}
+    return [
+        token.name
+        for token in tokens
+        if token.name.startswith(token_name("node", ""))
+        and token.rules == HOST_RULES["node"]
+        and token.name not in in_use
+        and now_ms - token.created_ms > ABANDONED_AFTER_MS
+    ]
+
+
+def check_token(role: Role, name: str, tokens: Sequence[Token], now_ms: float) -> None:
+    """Check that a host's token may be created or replaced. Raises Conflict."""
+    valid = {token.name: token for token in tokens if not token.expires_ms or token.expires_ms > now_ms}
+    if name in valid and valid[name].rules != HOST_RULES[role]:
+        raise Conflict(f"the token {name} exists and was not created by a join: revoke it, or choose another --id")
+    if name not in valid and len(valid) >= limits.TOKENS_MAX - RESERVED_TOKENS:
+        raise Conflict(f"the cluster has {len(valid)} tokens: revoke those of hosts that are gone, then join again")
+
+
+def check_node(id: str, raft: str, members: Sequence[MemberStatus], *, may_be_member: bool) -> MemberStatus | None:
+    """Check a node's ID and Raft address. Return the member with that ID, which is a learner or the node itself.
+
+    Args:
+        may_be_member: the node is running, so it may be the voter that has this ID and address.
+
+    Raises:
+        Conflict: the node cannot be admitted.
+    """
+    own = next((member for member in members if member.id == id), None)
+    others = [member for member in members if member is not own]
+    if own is not None:
+        is_same = same_address(own.raft, raft)
+        if not ((is_same or not own.alive) if own.role == "learner" else (is_same and may_be_member)):
+            raise Conflict(
+                f"{id} is already a member, at {own.raft}: choose another --id, or, if this host replaces it, "
+                f"run `discovery members remove {id}` on a node and join again"
+            )
+    for other in others:
+        if same_address(other.raft_mismatch or other.raft, raft):
+            raise Conflict(
+                f"{raft} is the Raft address of {other.id}: choose another, or, if this host replaces it, "
+                f"run `discovery members remove {other.id}` on a node and join again"
+            )
+        if is_loopback(raft) != is_loopback(other.raft_mismatch or other.raft):
+            raise Conflict(
+                f"{id} at {raft} and {other.id} at {other.raft} could not reach each other: either all members have "
+                "loopback addresses, or none has"
+            )
+    if own is None:
+        _check_capacity(others)
+    return own
+
+
+def _check_capacity(members: Sequence[MemberStatus]) -> None:
+    if len(members) >= limits.PEERS_MAX:
+        raise Conflict(f"the cluster has {len(members)} members, which is the maximum; join with --edge instead")
+    unreachable = [member.id for member in members if member.role == "learner" and not member.alive]
+    if len(unreachable) >= UNREACHABLE_LEARNERS_MAX:
+        raise Conflict(
+            f"{', '.join(unreachable)} started to join but cannot be reached: start them, or remove them with "
+            "`discovery members remove ID`, then join again"
+        )

@@ -1,0 +1,191 @@
+"""Handlers for ``/api/v1/join``. Only ``member`` changes the membership, and every request can be repeated."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Sequence
+from typing import Final, Literal
+
+import msgspec
+from aiohttp import hdrs, web
+
+from discovery import limits
+from discovery.api import auth
+from discovery.api.consul.backend import agent_membership
+from discovery.api.handlers import members
+from discovery.api.join import access, admission
+from discovery.api.join.authority import Certificates
+from discovery.api.request.context import JSON, VISIBLE, Call
+from discovery.api.request.router import Endpoint, Route
+from discovery.api.schema import codec, requests
+from discovery.api.schema.types import Body, Field
+from discovery.command import DropToken, PutToken
+from discovery.core.join_token import Role
+from discovery.errors import Conflict, NotFound, Unavailable
+from discovery.raft.protocol.addresses import same_address
+from discovery.raft.protocol.status import MemberStatus
+from discovery.security import tokens
+
+EDGE: Final = Body({"id": Field(requests.LABEL, "The ID of the edge", required=True)})
+_PRUNED_TOKENS_MAX: Final = 16  # per join
+_HEADERS: Final[dict[str, str]] = {hdrs.CACHE_CONTROL: "no-store", VISIBLE: "true"}
+
+
+class MemberAddresses(msgspec.Struct):
+    """A member, with its Raft address and the URL of its API."""
+
+    id: str
+    raft: str
+    http: str
+
+
+class EdgeGrant(msgspec.Struct):
+    """The settings and the token of a host that joins. ``ca`` is PEM."""
+
+    ca: str
+    zone: str
+    datacenter: str
+    members: list[MemberAddresses]
+    token: str
+    token_name: str
+
+
+class NodeGrant(EdgeGrant):
+    """The settings, the token and the CA key of a node that joins. ``cert_lifetime`` is in seconds."""
+
+    ca_key: str
+    cert_lifetime: float
+    anonymous: str
+
+
+class JoinedMember(msgspec.Struct):
+    """The role of a node that was added."""
+
+    id: str
+    role: Literal["learner", "voter"]
+
+
+async def certificates(call: Call) -> web.StreamResponse:
+    """Return the CA certificate, which a joining host compares with the fingerprint in its join token."""
+    return call.app.respond(200, codec.encode(access.require_authority(call).certificates()), JSON)
+
+
+async def join_node(call: Call) -> web.StreamResponse:
+    """Give a new node the CA key, the cluster's settings and a token. Needs a join token for nodes."""
+    authority = await access.authorize(call, "node")
+    id, raft, _ = _node_fields(call)
+    admission.check_node(id, raft, call.registry.status().members, may_be_member=False)
+    _refuse_live_edge(call, id)
+    ca, key = authority.certificates().ca, await asyncio.to_thread(authority.read_key)
+    abandoned = admission.abandoned_tokens(call.store.tokens(), call.registry.status().members, time.time() * 1000)
+    for name in abandoned[:_PRUNED_TOKENS_MAX]:
+        await call.registry.write(DropToken(name), actor=call.actor)
+    grant = msgspec.structs.asdict(await _grant(call, "node", id, ca))
+    auth.log.info("join: %s received the CA key for node %s at %s", call.actor, id, raft)
+    anonymous = access.app_of(call).anonymous
+    return _respond(call, NodeGrant(**grant, ca_key=key, cert_lifetime=authority.lifetime_s, anonymous=anonymous))
+
+
+async def add_member(call: Call) -> web.StreamResponse:
+    """Add a running node as a learner, and return its role. Needs a join token for nodes."""
+    await access.authorize(call, "node")
+    id, raft, http = _node_fields(call)
+    own = admission.check_node(id, raft, call.registry.status().members, may_be_member=True)
+    if own is None:
+        _refuse_live_edge(call, id)
+    if own is not None and own.role != "learner" and own.alive:
+        return _respond(call, JoinedMember(id, "voter"))
+    admin = call.registry.consensus().admin
+    try:
+        await admin.add(id, raft, http)
+    except Conflict:
+        await call.registry.barrier()
+        if not _is_stale_learner(id, raft, call.registry.status().members):
+            raise
+        with contextlib.suppress(NotFound):
+            await admin.remove(id)
+        await admin.add(id, raft, http)
+        auth.log.info("join: %s replaced the learner %s with the node at %s", call.actor, id, raft)
+    if own is None:
+        auth.log.info("join: %s added node %s at %s as a learner", call.actor, id, raft)
+    elif own.role != "learner":
+        raise Unavailable(f"{id} is a voter, but this node cannot reach it; check that it is running")
+    return _respond(call, JoinedMember(id, "learner"))
+
+
+async def join_edge(call: Call) -> web.StreamResponse:
+    """Give a new edge the CA certificate, the cluster's settings and a token. Needs a join token for edges."""
+    authority = await access.authorize(call, "edge")
+    id = EDGE.read(call.body)["id"]
+    if any(member.id == id for member in call.registry.status().members):
+        raise Conflict(f"{id} is the ID of a node: choose another --id")
+    _refuse_live_edge(call, id)
+    grant = await _grant(call, "edge", id, authority.certificates().ca)
+    auth.log.info("join: %s received the token %s for edge %s", call.actor, grant.token_name, id)
+    return _respond(call, grant)
+
+
+def _node_fields(call: Call) -> tuple[str, str, str]:
+    fields = members.ADD.read(call.body)
+    http = fields.get("http", "")
+    if not http.startswith("https://"):
+        codec.reject("http", "must be the https:// URL of the node", http)
+    return fields["id"], fields["raft"], http
+
+
+def _is_stale_learner(id: str, raft: str, current: Sequence[MemberStatus]) -> bool:
+    """Return whether the ID belongs to a learner of an earlier attempt, with other addresses or another directory."""
+    return any(
+        member.id == id and member.role == "learner" and (not member.alive or same_address(member.raft, raft))
+        for member in current
+    )
+
+
+def _refuse_live_edge(call: Call, id: str) -> None:
+    if not agent_membership.is_alive(call.store, id):
+        return
+    if any(agent.name == id and agent.role == "edge" for agent in agent_membership.all_agents(call.store)):
+        raise Conflict(
+            f"an edge with the ID {id} is running: choose another --id, or stop that edge and join again in 15 seconds"
+        )
+
+
+async def _grant(call: Call, role: Role, id: str, ca: str) -> EdgeGrant:
+    """Create the host's token in place of one from an earlier join, and return it with the cluster's settings."""
+    name = admission.token_name(role, id)
+    admission.check_token(role, name, list(call.store.tokens()), time.time() * 1000)
+    text, token = tokens.generate(name, admission.HOST_RULES[role])
+    if call.store.token(name) is not None:
+        await call.registry.write(DropToken(name), actor=call.actor)
+    await call.registry.write(PutToken(token), actor=call.actor)
+    others = [
+        MemberAddresses(member.id, member.raft_mismatch or member.raft, member.http)
+        for member in call.registry.status().members
+        if member.id != id
+    ]
+    return EdgeGrant(ca, call.app.zone, call.app.agent.datacenter, others, text, name)
+
+
+def _respond(call: Call, body: msgspec.Struct) -> web.StreamResponse:
+    return call.app.respond(200, codec.encode(body), JSON, _HEADERS)
+
+
+def _post(name: str, handler: object, body: Body, response: type) -> Route:
+    endpoint = Endpoint(
+        handler, "write", body_max=limits.HTTP_BODY_BYTES_MAX, body=body, responses={200: response}, permission="open"
+    )
+    return Route(f"join_{name}", f"/api/v1/join/{name}", {"POST": endpoint})
+
+
+ROUTES: Final = (
+    Route(
+        "join_ca",
+        "/api/v1/join/ca",
+        {"GET": Endpoint(certificates, "plain", responses={200: Certificates}, permission="open")},
+    ),
+    _post("node", join_node, members.ADD, NodeGrant),
+    _post("member", add_member, members.ADD, JoinedMember),
+    _post("edge", join_edge, EDGE, EdgeGrant),
+)

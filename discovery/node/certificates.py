@@ -1,0 +1,70 @@
+"""A node's certificates: their renewal, and the pause of lease expiry while clients reject the HTTPS certificate."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Iterator
+from typing import Final
+
+from discovery.api.join.authority import Authority
+from discovery.config.schema import Config
+from discovery.feed.frames import Sample
+from discovery.lease.leadership import Leadership
+from discovery.lease.pause import PAUSE_S_MAX, CertificatePause
+from discovery.security.cert_reloader import CertReloader
+from discovery.security.renewal import Request
+from discovery.security.renewer import Renewer
+from discovery.security.server_tls import TlsFiles
+
+logger: Final = logging.getLogger(__name__)
+
+PAUSE_POLL_S: Final = 0.2
+
+
+class Certificates:
+    """The peer certificate and the renewal of a node. The constructor renews expired certificates, and blocks.
+
+    Invalid files do not prevent the start: the node can still serve DNS.
+
+    Attributes:
+        renewer: ``None`` without ``tls.ca_key``.
+        peer: holds the peer certificate; ``None`` without mutual TLS.
+        authority: what hosts need to join; ``None`` without ``tls.ca_key``.
+    """
+
+    def __init__(self, config: Config, leadership: Leadership) -> None:
+        tls = config.tls
+        paths = tuple(dict.fromkeys(filter(None, (tls.cert, config.http.cert))))
+        self.renewer = Renewer(Request(tls.ca, tls.ca_key, paths, tls.cert_lifetime)) if tls.ca_key else None
+        files = TlsFiles(tls.cert, tls.key, tls.ca)
+        self.peer = CertReloader(files, config.id, renewer=self.renewer) if tls.cert else None
+        self.authority = None if self.renewer is None else Authority(self.renewer, config.http.cert)
+        self._leadership = leadership
+        self._is_pausing = False  # whether this node leads and its lease clock is stopped
+
+    async def pause_expiry(self, https: CertReloader) -> None:
+        """Keep the lease clock stopped whenever clients reject the HTTPS certificate. Runs forever."""
+        pause, leadership = CertificatePause(), self._leadership
+        while True:
+            current = https.current
+            validity = None if current is None else (current.not_before, current.expires)
+            leadership.paused = pause.update(validity, time.time(), time.monotonic())
+            is_pausing = leadership.paused and leadership.ready
+            if is_pausing and not self._is_pausing:
+                logger.warning(
+                    "lease expiry is paused for at most %d hours, because clients reject this node's HTTPS "
+                    "certificate and cannot send heartbeats; replace the certificate",
+                    PAUSE_S_MAX // 3600,
+                )
+            elif self._is_pausing and not leadership.paused:
+                logger.info("lease expiry has resumed")
+            self._is_pausing = is_pausing
+            await asyncio.sleep(PAUSE_POLL_S)
+
+    def samples(self) -> Iterator[Sample]:
+        """Yield the metrics of the renewal and the pause."""
+        yield Sample("lease_expiry_paused", (), int(self._is_pausing))
+        if self.renewer is not None:
+            yield Sample("tls_certificate_renewal_failing", (), int(bool(self.renewer.report.error)))

@@ -1,0 +1,30 @@
+"""Let OpenSSL, which loads keys only from paths, read PEM files that have byte order marks or indentation."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator
+
+from discovery.system import user_files
+
+
+@contextlib.contextmanager
+def normalized(path: user_files.UserPath) -> Iterator[str]:
+    """Yield the path of a file with the same PEM blocks in standard form. A copy exists only in memory.
+
+    An unreadable file yields its own path, so that OpenSSL reports the error. So does any file outside Linux.
+    """
+    try:
+        path = user_files.expand(path)
+        content = user_files.read_pem(path).encode()
+        needs_copy = content != user_files.read_bytes(path)
+    except user_files.InvalidFile:
+        needs_copy = False
+    if not needs_copy or not hasattr(os, "memfd_create") or not os.path.isdir("/proc/self/fd"):
+        yield os.fspath(path)
+        return
+    with open(os.memfd_create("pem"), "wb") as copy:
+        copy.write(content)
+        copy.flush()
+        yield f"/proc/self/fd/{copy.fileno()}"

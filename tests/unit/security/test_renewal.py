@@ -1,0 +1,135 @@
+"""Certificate renewal with a simulated clock, and PEM files as editors leave them."""
+
+from __future__ import annotations
+
+import random
+import time
+from pathlib import Path
+
+import pytest
+
+from discovery.security import ca, client_tls, server_tls
+from discovery.security.cert_reloader import CertReloader
+from discovery.security.renew import renew
+from discovery.security.renewal import Request
+from discovery.security.renewer import Renewer
+from discovery.security.server_tls import TlsFiles
+
+LIFETIME_S = 7200
+
+
+class Host:
+    """The files and the clock of one node."""
+
+    def __init__(self, folder: Path, ca_days: int = 365) -> None:
+        self.now = float(int(time.time()))
+        self.root = ca.new_authority("test", ca_days, self.now)
+        pair = ca.issue(self.root, ca.Subject("n1", ("n1.test",), ("127.0.0.1",)), LIFETIME_S / ca.DAY_S, self.now)
+        self.cert, self.key, self.ca, self.ca_key = (folder / name for name in ("cert", "key", "ca", "ca-key"))
+        for path, content in zip(
+            (self.cert, self.key, self.ca, self.ca_key),
+            (pair.cert, pair.key, self.root.cert, self.root.key),
+            strict=True,
+        ):
+            path.write_bytes(content)
+        self.files = TlsFiles(str(self.cert), str(self.key), str(self.ca))
+
+    def renewer(self) -> Renewer:
+        request = Request(str(self.ca), str(self.ca_key), (str(self.cert),), LIFETIME_S)
+        return Renewer(request, clock=lambda: self.now, renew=lambda request: renew(request, self.now))
+
+    def described(self) -> ca.Description:
+        return ca.describe(self.cert.read_bytes())[0]
+
+
+def test_renewal_at_half_life_keeps_the_key_names_and_mode(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    host.cert.write_bytes(host.cert.read_bytes() + host.key.read_bytes())
+    host.cert.chmod(0o640)
+    renewer, old = host.renewer(), host.described()
+    host.now += LIFETIME_S / 2 - 1
+    assert not renewer.check()
+    host.now += 1
+    assert renewer.is_due()
+    assert renewer.check()
+    new = host.described()
+    assert (new.names, new.addresses, new.expires) == (old.names, old.addresses, host.now + LIFETIME_S)
+    assert server_tls.load(TlsFiles(str(host.cert), str(host.cert), str(host.ca)), "n1").expires == new.expires
+    assert host.cert.stat().st_mode & 0o777 == 0o640
+    assert "PRIVATE" not in repr(renewer.report)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_certificate_is_valid_after_any_clock_step(tmp_path: Path, seed: int) -> None:
+    host, rng = Host(tmp_path), random.Random(seed)
+    renewer, start = host.renewer(), host.now
+    for _ in range(40):
+        host.now = max(start, host.now + rng.choice((1, -1, 1)) * rng.choice((10, 3000, 5000, 500_000)))
+        if renewer.is_due():
+            renewer.check()
+        assert host.described().begins <= host.now <= host.described().expires - LIFETIME_S / 2
+
+
+def test_clock_before_the_ca_changes_nothing(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    old, host.now = host.described(), 0
+    assert "check this host's clock" in host.renewer().report.error
+    assert host.described() == old
+
+
+def test_failed_write_keeps_the_old_certificate_and_is_retried(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    old = host.described()
+    (tmp_path / ".cert.new").mkdir()
+    host.now += LIFETIME_S
+    renewer = host.renewer()
+    assert "cannot replace" in renewer.report.error
+    assert host.described() == old
+    (tmp_path / ".cert.new").rmdir()
+    host.now += 60
+    assert renewer.is_due()
+    assert renewer.check()
+    assert not renewer.report.error
+
+
+def test_certificate_of_another_ca_is_left_alone(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    foreign = ca.issue(ca.new_authority("test", 5, host.now), ca.Subject("n1"), 1, host.now).cert
+    host.cert.write_bytes(foreign)
+    host.now += 2 * ca.DAY_S
+    assert "did not issue" in host.renewer().report.error
+    assert host.cert.read_bytes() == foreign
+
+
+def test_renewal_stops_at_the_expiry_of_the_ca(tmp_path: Path) -> None:
+    host = Host(tmp_path, ca_days=1)
+    host.now += ca.DAY_S - 100
+    renewer = host.renewer()
+    assert host.described().expires == host.now + 100
+    host.now += 99
+    assert not renewer.check()
+    host.now += 1
+    assert not renewer.check()
+    assert "the CA expired" in renewer.report.error
+
+
+@pytest.mark.parametrize(("ca_days", "has_key", "warns"), [(365, True, False), (20, True, True), (365, False, True)])
+def test_expiry_warning_only_if_renewal_cannot_prevent_it(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, ca_days: int, has_key: bool, warns: bool
+) -> None:
+    host = Host(tmp_path, ca_days)
+    if not has_key:
+        host.ca_key.unlink()
+    reloader = CertReloader(host.files, "n1", clock=lambda: host.now, renewer=host.renewer())
+    assert reloader.expires == host.now + (ca_days * ca.DAY_S if has_key else LIFETIME_S)
+    assert ("certificate needs attention" in caplog.text) == warns
+
+
+def test_pem_files_may_have_a_byte_order_mark_crlf_and_indentation(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    for path in (host.cert, host.key, host.ca, host.ca_key):
+        path.write_bytes(b"\xef\xbb\xbf" + b"".join(b"  %s \r\n" % line for line in path.read_bytes().splitlines()))
+    assert server_tls.load(host.files, "n1").expires == server_tls.load_https(host.files, "n1.test").expires
+    assert len(client_tls.context(host.ca).get_ca_certs()) == 1
+    host.now += LIFETIME_S
+    assert host.renewer().report.managed[str(host.cert)].renewed
