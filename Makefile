@@ -60,7 +60,7 @@ help:
 	@echo 'make clean        Remove all generated files.'
 
 run: $(STAMP)
-	@PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m harness.dev.playground $(PROCFILE)
+	@PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/discovery dev --procfile $(PROCFILE)
 
 # Tests
 

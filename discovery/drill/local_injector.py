@@ -1,10 +1,10 @@
-"""The fault injector for a local Procfile cluster (``make run``). It finds the nodes in ``/proc`` and signals them.
+"""The fault injector for the cluster of ``discovery dev``. It finds the nodes in ``/proc`` and signals them.
 
 It signals only processes that it has verified. A node's supervisor must listen on the node's HTTP address, belong to
-the current user, have the command line ``discovery serve --id NODE``, and be a child of the Procfile runner. The node
-consists of the supervisor and its children. Signals are sent through pidfds (pidfd_open(2)), and the process's identity
-is checked again after the pidfd is opened, so a reused pid is never signaled. SIGUSR1 makes the runner restart exited
-nodes. It is sent only to a runner that handles it, because it would kill any other program.
+the current user, have the command line ``discovery serve --id NODE``, and be a child of ``discovery dev`` (the runner).
+The node consists of the supervisor and its children. Signals are sent through pidfds (pidfd_open(2)), and the process's
+identity is checked again after the pidfd is opened, so a reused pid is never signaled. SIGUSR1 makes the runner restart
+exited nodes. It is sent only to a runner that handles it, because it would kill any other program.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ from urllib.parse import urlsplit
 
 from discovery.drill.fault_injector import InjectionError
 
-RUNNERS: Final = ("harness.dev.playground", "harness.dev.procfile")
 ACTIONS: Final = frozenset({"kill", "start", "stop", "pause", "resume"})
 TCP_LISTEN: Final = "0A"  # include/net/tcp_states.h
 KILL_TIMEOUT_S: Final = 5.0
@@ -125,9 +124,11 @@ class ProcessTable:
         """Return the verified runner that is a supervisor's parent. Raises :class:`InjectionError`."""
         parent = self.find(supervisor.parent)
         if parent is None or not is_runner(parent.arguments):
-            raise InjectionError(f"process {supervisor.pid} was not started by `make run`")
+            raise InjectionError(f"process {supervisor.pid} was not started by `discovery dev`")
         if not self.catches(parent, signal.SIGUSR1):
-            raise InjectionError(f"`make run` (process {parent.pid}) cannot restart nodes: it does not handle SIGUSR1")
+            raise InjectionError(
+                f"`discovery dev` (process {parent.pid}) cannot restart nodes: it does not handle SIGUSR1"
+            )
         return parent
 
 
@@ -139,8 +140,8 @@ def is_node(arguments: Sequence[str], node: str) -> bool:
 
 
 def is_runner(arguments: Sequence[str]) -> bool:
-    """Return whether a command line is that of this project's Procfile runner."""
-    return any(pair in {("-m", name) for name in RUNNERS} for pair in pairwise(arguments))
+    """Return whether a command line is ``discovery dev``, run directly or by an interpreter."""
+    return any((Path(program).name, command) == ("discovery", "dev") for program, command in pairwise(arguments))
 
 
 class LocalInjector:
@@ -153,14 +154,14 @@ class LocalInjector:
         InjectionError: a node's processes cannot be verified.
     """
 
-    description = "signals to the local `make run` processes"
+    description = "signals to the local `discovery dev` processes"
 
     def __init__(self, urls: Mapping[str, str], processes: ProcessTable | None = None) -> None:
         self._urls = urls
         self._processes = processes or ProcessTable()
         runners = {node: self._processes.runner(self._processes.supervisor(node, url)) for node, url in urls.items()}
         if len(set(runners.values())) != 1:
-            raise InjectionError("the nodes were not all started by the same `make run`")
+            raise InjectionError("the nodes were not all started by the same `discovery dev`")
         self._runner = next(iter(runners.values()))
         self.processes = {node: self._processes.supervisor(node, url).pid for node, url in urls.items()}
 
@@ -204,7 +205,7 @@ class LocalInjector:
                 if await asyncio.to_thread(self._is_running, node):
                     return
                 await asyncio.sleep(SCAN_INTERVAL_S)
-        raise InjectionError(f"`make run` (process {self._runner.pid}) did not restart {node}")
+        raise InjectionError(f"`discovery dev` (process {self._runner.pid}) did not restart {node}")
 
     async def _node_processes(self, node: str) -> list[Process]:
         """Return the verified supervisor and its children. Scans in a thread, so that the workload does not stall."""

@@ -131,7 +131,7 @@ def _select_injector(options: DrillOptions, target: TargetCluster) -> tuple[Faul
     try:
         return LocalInjector({address.node: address.url for address in target.nodes.values()}), ""
     except (InjectionError, OSError) as error:
-        return None, f"this is not a `make run` cluster ({error}): pass --config with commands to kill its nodes"
+        return None, f"this is not a `discovery dev` cluster ({error}): pass --config with commands to kill its nodes"
 
 
 def _skip_reason(scenario: Scenario, target: TargetCluster, injector: FaultInjector | None, injector_error: str) -> str:

@@ -1,4 +1,4 @@
-"""``discovery drill all`` on a ``make run`` cluster: scenarios, reports and cleanup."""
+"""``discovery drill all`` on a ``discovery dev`` cluster: scenarios, reports and cleanup."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``discovery drill`` on a ``make run`` cluster: interruption and refusals."""
+"""``discovery drill`` on a ``discovery dev`` cluster: interruption and refusals."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ def test_sdist_has_everything_the_image_needs(wheel: Path) -> None:
         names = {name.partition("/")[2] for name in archive.getnames()}
     copied = re.findall(r"^COPY (?!--from)(.+) \S+$", (ROOT / "Dockerfile").read_text(), re.M)
     sources = {source for line in copied for source in line.split()} - {"."}
-    required = {"Dockerfile", ".dockerignore", "compose.yaml", "pyproject.toml", "README.md", "LICENSE"}
+    required = {"Dockerfile", ".dockerignore", "compose.yaml", "pyproject.toml", "README.md", "LICENSE", "SECURITY.md"}
     assert {"requirements/run.txt", "requirements/image.txt"} <= sources
     assert (required | sources) - names == set()
     assert {str(path.relative_to(ROOT)) for path in (ROOT / "deploy").rglob("*") if path.is_file()} <= names

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import os
 import signal
 import sys
 from collections.abc import Sequence
@@ -16,6 +17,7 @@ import click
 from discovery.cli.common import options, output
 from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.client.http import DEFAULT_SERVER
+from discovery.system import user_files
 
 if TYPE_CHECKING:
     from discovery.drill.plan import Plan
@@ -26,6 +28,7 @@ SCENARIO_NAMES: Final = (
     "leader-kill", "leader-pause", "partition", "node-kill", "heartbeat-stop", "mass-expiry", "read-storm",
     "rolling-restart", "all",
 )  # fmt: skip
+STDOUT: Final = Path("-")
 MASS_MAX: Final = 20_000  # instances that expire at once in mass-expiry
 READERS_MAX: Final = 800  # a node accepts 1,024 connections per address, and the other drill clients need some
 ABORT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
@@ -34,7 +37,7 @@ ABORT_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIG
 @click.command(
     cls=Command,
     epilog="""\b
-The three nodes of `make run` are found and controlled automatically:
+The three nodes of `discovery dev` are found and controlled automatically:
   discovery drill all --html drill.html
 
 \b
@@ -66,7 +69,10 @@ Exit codes: 0 all scenarios passed; 1 a scenario failed, the cluster was not hea
     help="Plan file with the commands that kill and start nodes",
 )
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation")
-@click.option("--json", "json_file", type=click.Path(path_type=Path), metavar="FILE", help="Write the report as JSON")
+@click.option(
+    "--json", "json_file", type=click.Path(path_type=Path), is_flag=False, flag_value="-", metavar="[FILE]",
+    help="Write the report as JSON; without FILE or with -, to stdout",
+)  # fmt: skip
 @click.option("--html", "html_file", type=click.Path(path_type=Path), metavar="FILE", help="Write the report as HTML")
 @click.option("--short", is_flag=True, help="Use short waits and light load; `all` takes about a minute")
 @click.option(
@@ -121,7 +127,11 @@ def drill(scenarios: Sequence[str], **flags: Any) -> None:
     from discovery.drill.plan import InvalidPlan  # imported late to keep the client commands quick to start
     from discovery.drill.report.text import summary
 
+    for name in ("json_file", "html_file"):
+        flags[name] = flags[name] and Path(os.path.expanduser(flags[name]))
     files = [file for file in (flags["json_file"], flags["html_file"]) if file]
+    if files.count(STDOUT) > 1:
+        raise click.UsageError("--json and --html cannot both write to stdout: give one of them a file")
     for file in files:
         if not file.absolute().parent.is_dir():
             raise click.UsageError(f"{file}: the directory does not exist")
@@ -132,7 +142,7 @@ def drill(scenarios: Sequence[str], **flags: Any) -> None:
     except ClusterError as error:
         output.fail(f"cannot run the drill: {error}")
     _write_reports(report, flags["json_file"], flags["html_file"])
-    click.echo(summary(report))
+    click.echo(summary(report), err=STDOUT in files)
     sys.exit(0 if report.ok else 1)
 
 
@@ -157,8 +167,10 @@ def _load_plan(file: Path) -> Plan:
     from discovery.drill.plan import InvalidPlan, parse
 
     try:
-        return parse(file.read_text("utf-8"))
-    except (OSError, InvalidPlan, UnicodeDecodeError) as error:
+        return parse(user_files.read_text(file))
+    except user_files.InvalidFile as error:
+        raise click.UsageError(str(error)) from error
+    except InvalidPlan as error:
         raise click.UsageError(f"{file}: {error}") from error
 
 
@@ -220,7 +232,9 @@ def _write_reports(report: Report, json_file: Path | None, html_file: Path | Non
     from discovery.drill.report.model import to_json
 
     for file, render in ((json_file, to_json), (html_file, to_html)):
-        if file is not None:
+        if file == STDOUT:
+            click.echo(render(report))
+        elif file is not None:
             try:
                 file.write_text(render(report), "utf-8")
             except OSError as error:

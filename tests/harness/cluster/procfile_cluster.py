@@ -1,4 +1,4 @@
-"""A cluster as ``make run`` starts it, which ``discovery drill`` can control without a plan file."""
+"""A cluster as ``discovery dev`` starts it, which ``discovery drill`` can control without a plan file."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class ProcfileCluster:
         procfile, output = folder / "Procfile", folder / "output"
         procfile.write_text("".join(f"{node.id}: {shlex.join(node.command())}\n" for node in self.cluster))
         with output.open("wb") as out:
-            command = [sys.executable, "-P", "-m", "harness.dev.procfile", str(procfile)]
+            command = [sys.executable, "-P", "-m", "discovery", "dev", "--procfile", str(procfile)]
             self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=out, stderr=out)  # noqa: S603
 
     def drill(self, *arguments: str, light: bool = False) -> subprocess.Popen[str]:

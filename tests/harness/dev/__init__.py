@@ -1,1 +1,1 @@
-"""Development tools: the Procfile runner behind ``make run``, and screenshots."""
+"""Development tools: screenshots, and access to the source tree."""

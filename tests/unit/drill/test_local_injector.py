@@ -10,7 +10,7 @@ import pytest
 from discovery.drill.fault_injector import InjectionError
 from discovery.drill.local_injector import LocalInjector, ProcessTable, is_node, is_runner
 
-RUNNER = ("python3", "-m", "harness.dev.playground", "Procfile")
+RUNNER = ("/venv/bin/python", "/venv/bin/discovery", "dev")
 NODE = ("/venv/bin/python", "/venv/bin/discovery", "serve", "--id", "n1", "--http", "127.0.0.1:8500")
 URL = "http://127.0.0.1:8500"
 LISTEN, ESTABLISHED = "0A", "01"
@@ -73,7 +73,7 @@ def test_verified_node_is_found_with_its_children(proc: Proc) -> None:
         (NODE, 99, 10, URL, "no `discovery serve --id n1` process of this user is listening"),
         (("vim", "serve", "--id", "n1"), 77, 10, URL, "no `discovery serve"),
         ((*NODE[:4], "n2"), 77, 10, URL, "no `discovery serve"),
-        (NODE, 77, 1, URL, "was not started by `make run`"),
+        (NODE, 77, 1, URL, "was not started by `discovery dev`"),
         (NODE, 77, 10, "http://127.0.0.1:8501", "listening at http://127.0.0.1:8501"),
         (NODE, 77, 10, "http://10.0.0.1:8500", "not a loopback address"),
         (NODE, 77, 10, "http://localhost:8500", "not a loopback address"),
@@ -114,7 +114,7 @@ def test_nodes_of_different_runners_are_rejected(proc: Proc) -> None:
     proc.process(11, 10, NODE, 77)
     proc.socket("0100007F:2135", 78)
     proc.process(12, 20, (*NODE[:4], "n2"), 78)
-    with pytest.raises(InjectionError, match="not all started by the same `make run`"):
+    with pytest.raises(InjectionError, match="not all started by the same `discovery dev`"):
         LocalInjector({"n1": URL, "n2": "http://127.0.0.1:8501"}, ProcessTable(proc.root))
 
 
@@ -135,7 +135,7 @@ def test_is_node_matches_command_line(arguments: tuple[str, ...], expected: bool
 
 def test_is_runner_matches_command_line() -> None:
     assert is_runner(RUNNER)
-    assert not is_runner(("vim", "harness.dev.playground"))
+    assert not is_runner(("vim", "discovery/dev"))
 
 
 def test_process_table_finds_this_process() -> None:

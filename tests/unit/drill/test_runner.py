@@ -65,7 +65,7 @@ def test_node_faults_need_three_nodes() -> None:
 
 
 def test_node_faults_without_plan_need_make_run_cluster() -> None:
-    with pytest.raises(InvalidPlan, match=r"not a `make run` cluster.*--config"):
+    with pytest.raises(InvalidPlan, match=r"not a `discovery dev` cluster.*--config"):
         select("all", plan=None)
     assert select("heartbeat-stop", plan=None) == (["heartbeat-stop"], {})
 

@@ -1,6 +1,6 @@
-"""``make run``: run the Procfile in the foreground, and print commands to try once the sample service resolves.
+"""Print commands to try once the sample service resolves.
 
-The node addresses and the sample's name are read from the Procfile, so the printed commands match what is running.
+The node addresses and the sample's name are read from the command lines, so the printed commands match what is running.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Final
 
 import dnslib
 
-from harness.dev import procfile
+from discovery.dev import procfile
 
 QUERY_TIMEOUT_S: Final = 1.0
 POLL_S: Final = 0.1
@@ -32,7 +32,7 @@ def servers(commands: Mapping[str, Sequence[str]], flag: str) -> list[str]:
 
 
 def sample_name(commands: Mapping[str, Sequence[str]]) -> str | None:
-    """Return the DNS name of the first service that the Procfile starts with ``discovery run``."""
+    """Return the DNS name of the first service that is started with ``discovery run``."""
     for command in commands.values():
         if "run" in command[:-1]:
             return f"{command[command.index('run') + 1]}.default.svc.cluster.local"
@@ -49,51 +49,39 @@ def resolves(server: str, name: str) -> bool:
             sock.connect((host, int(port)))
             sock.send(query.pack())
             return bool(dnslib.DNSRecord.parse(sock.recv(4096)).rr)
-        except (OSError, dnslib.DNSError):
+        except (OSError, ValueError, dnslib.DNSError):
             return False
 
 
-def greeting(commands: Mapping[str, Sequence[str]], name: str) -> str:
-    """Return the message that tells the user what to try next."""
+def _program() -> str:
+    """Return the shortest command that starts this installation's ``discovery`` in another terminal."""
+    script = Path(sys.executable).with_name("discovery")
+    if not script.exists():
+        return shlex.join([sys.executable, "-m", "discovery"])
+    return shlex.quote(str(script.relative_to(Path.cwd()) if script.is_relative_to(Path.cwd()) else script))
+
+
+def greeting(commands: Mapping[str, Sequence[str]], name: str) -> list[str]:
+    """Return the lines that tell the user what to try next."""
     host, _, port = servers(commands, "--dns")[0].rpartition(":")
-    program = Path(sys.executable).with_name("discovery")
-    try:
-        program_path = str(program.relative_to(Path.cwd()))
-    except ValueError:
-        program_path = str(program)
-    lines = [
+    url = f"http://{servers(commands, '--http')[0]}"
+    return [
         f"{len(servers(commands, '--dns'))} nodes are running and resolve {name}. Try in another terminal:",
         f"  dig @{host} -p {port} {name} +short",
-        f"  {shlex.quote(program_path)} resolve {name} --server http://{servers(commands, '--http')[0]}",
-        f"Web UI: http://{servers(commands, '--http')[0]}",
-        "Press Ctrl-C to stop. Data is kept in .run/ until you run `make clean`.",
+        f"  {_program()} resolve {name} --server {url}",
+        f"  {_program()} drill all --short --server {url}",
+        f"Web UI: {url}",
     ]
-    return "\n".join(lines)
 
 
-def greet(runner: procfile.Runner, commands: Mapping[str, Sequence[str]]) -> None:
+def greet(runner: procfile.Runner, commands: Mapping[str, Sequence[str]], last_line: str) -> None:
     """Wait until every node resolves the sample service, then print the greeting."""
     name, nodes = sample_name(commands), servers(commands, "--dns")
-    if name is None or not nodes:
+    if name is None or not nodes or not servers(commands, "--http"):
         return
     while not all(resolves(server, name) for server in nodes):
         if not runner.running():
             return
         time.sleep(POLL_S)
-    for line in greeting(commands, name).splitlines():
+    for line in (*greeting(commands, name), last_line):
         runner.print_line("", line)
-
-
-def main(arguments: list[str]) -> int:
-    """Run the Procfile and return the exit code, which is 2 if the file is missing or invalid."""
-    path = Path(arguments[0] if arguments else "Procfile")
-    try:
-        commands = procfile.parse(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError) as error:
-        print(f"{path}: {error}", file=sys.stderr)
-        return 2
-    return procfile.run(commands, sys.stdout, lambda runner: greet(runner, commands))
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

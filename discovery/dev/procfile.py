@@ -1,8 +1,8 @@
-"""Run the processes of a Procfile in the foreground: ``python -m harness.dev.procfile Procfile``.
+"""Run the processes of a Procfile in the foreground.
 
 Unlike honcho or foreman, it keeps the other processes running when one exits, so that a failover can be observed. It
-reports the exit and restarts the process only on SIGUSR1, which ``discovery drill`` sends. Ctrl-C or SIGTERM stops all
-processes, with SIGTERM first and SIGKILL after a timeout.
+reports the exit and restarts the process only on SIGUSR1, which ``discovery drill`` sends. Ctrl-C, SIGTERM or SIGHUP
+stops all processes, with SIGTERM first and SIGKILL after a timeout.
 
 Lines have the form ``name: command``, and ``#`` starts a comment. Commands run without a shell, but ``$VARIABLES`` are
 expanded.
@@ -10,16 +10,15 @@ expanded.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shlex
 import signal
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
-from pathlib import Path
 from typing import IO, Final, TextIO
 
 from discovery.system.process import die_with_parent
@@ -45,14 +44,20 @@ def parse(text: str) -> dict[str, list[str]]:
             raise ValueError(f"line {number} must be `name: command`")
         if match[1] in commands:
             raise ValueError(f"line {number}: duplicate process name {match[1]}")
-        commands[match[1]] = shlex.split(os.path.expandvars(match[2]))
+        try:
+            commands[match[1]] = shlex.split(os.path.expandvars(match[2]))
+        except ValueError as error:
+            raise ValueError(f"line {number}: {error}") from None
+    if not commands:
+        raise ValueError("it has no processes: add a line `name: command`")
     return commands
 
 
 class Runner:
     """The processes of one Procfile. Their output is copied to ``out``, each line prefixed with the process name."""
 
-    def __init__(self, commands: Mapping[str, list[str]], out: TextIO) -> None:
+    def __init__(self, commands: Mapping[str, list[str]], out: TextIO, env: Mapping[str, str] = os.environ) -> None:
+        self._env = {**env, "PYTHONUNBUFFERED": "1"}
         self._commands = commands
         self._out = out
         self._lock = threading.Lock()
@@ -62,8 +67,8 @@ class Runner:
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def print_line(self, name: str, text: str) -> None:
-        """Print one line for a process. Lines from different threads never mix."""
-        with self._lock:
+        """Print one line for a process. Lines from different threads never mix, and a closed terminal is ignored."""
+        with self._lock, contextlib.suppress(OSError):
             print(f"{name.ljust(self._width)} | {text}", file=self._out, flush=True)
 
     def start(self) -> None:
@@ -86,7 +91,7 @@ class Runner:
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
-            env={**os.environ, "PYTHONUNBUFFERED": "1"},
+            env=self._env,
             start_new_session=True,
             preexec_fn=lambda: die_with_parent(parent),
         )
@@ -131,8 +136,10 @@ class Runner:
             self.processes[name].send_signal(number)
 
 
-def run(commands: Mapping[str, list[str]], out: TextIO, on_start: Callable[[Runner], None] | None = None) -> int:
-    """Run ``commands`` until SIGINT or SIGTERM, or until all have exited. SIGUSR1 restarts those that exited.
+def run(
+    commands: Mapping[str, list[str]], out: TextIO, on_start: Callable[[Runner], None], env: Mapping[str, str]
+) -> int:
+    """Run ``commands`` until a signal stops it, or until all have exited. SIGUSR1 restarts those that exited.
 
     Args:
         on_start: called once in a separate thread after all processes were started.
@@ -141,31 +148,16 @@ def run(commands: Mapping[str, list[str]], out: TextIO, on_start: Callable[[Runn
         0 after a signal, or 1 if all processes exited on their own.
     """
     stop, restart = threading.Event(), threading.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda *_: stop.set())
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # keep running under nohup
+            signal.signal(number, lambda *_: stop.set())
     signal.signal(signal.SIGUSR1, lambda *_: restart.set())
-    runner = Runner(commands, out)
+    runner = Runner(commands, out, env)
     runner.start()
-    if on_start is not None:
-        threading.Thread(target=on_start, args=(runner,), daemon=True).start()
+    threading.Thread(target=on_start, args=(runner,), daemon=True).start()
     while (runner.running() or restart.is_set()) and not stop.wait(POLL_S):
         if restart.is_set():
             restart.clear()
             runner.start()
     runner.stop()
     return 0 if stop.is_set() else 1
-
-
-def main(arguments: list[str]) -> int:
-    """Run the Procfile and return the exit code, which is 2 if the file is missing or invalid."""
-    path = Path(arguments[0] if arguments else "Procfile")
-    try:
-        commands = parse(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError) as error:
-        print(f"{path}: {error}", file=sys.stderr)
-        return 2
-    return run(commands, sys.stdout)
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

@@ -1,19 +1,23 @@
-"""The Procfile runner and the greeting of ``make run``."""
+"""The Procfile runner and the greeting of ``discovery dev``."""
 
 from __future__ import annotations
 
 import io
+import re
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from discovery.cli.admin.dev import dev
+from discovery.dev import cluster, greeting, procfile
 from harness.cluster.nodes import eventually
-from harness.dev import playground, procfile
 
-ROOT = Path(__file__).parents[4]
+ROOT = Path(__file__).parents[3]
 
 
 def test_parse_returns_commands_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -23,7 +27,13 @@ def test_parse_returns_commands_by_name(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @pytest.mark.parametrize(
-    ("text", "message"), [("just words", "line 1"), ("a: x\na: y", "line 2: duplicate process name a")]
+    ("text", "message"),
+    [
+        ("just words", "line 1"),
+        ("a: x\na: y", "line 2: duplicate process name a"),
+        ("\na: 'x", "line 2: No closing"),
+        ("", "no processes"),
+    ],
 )
 def test_parse_error_names_the_line(text: str, message: str) -> None:
     with pytest.raises(ValueError, match=message):
@@ -58,10 +68,10 @@ def test_missing_program_is_reported() -> None:
     assert runner.running() == []
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_sigint_and_sigterm_stop_all_processes(tmp_path: Path, number: signal.Signals) -> None:
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_termination_signals_stop_all_processes(tmp_path: Path, number: signal.Signals) -> None:
     (tmp_path / "Procfile").write_text("a: sh -c 'echo up; exec sleep 60'\nb: sleep 60\n")
-    argv = [sys.executable, "-m", "harness.dev.procfile", "Procfile"]
+    argv = [sys.executable, "-m", "discovery", "dev", "--procfile", "Procfile"]
     process = subprocess.Popen(argv, cwd=tmp_path, stdout=subprocess.PIPE)
     assert process.stdout is not None
     with process.stdout:
@@ -76,7 +86,7 @@ def test_sigint_and_sigterm_stop_all_processes(tmp_path: Path, number: signal.Si
 
 def test_sigusr1_restarts_only_exited_processes(tmp_path: Path) -> None:
     (tmp_path / "Procfile").write_text("a: sh -c 'echo once; exec sleep 60'\nb: sh -c 'echo up'\n")
-    argv = [sys.executable, "-m", "harness.dev.procfile", "Procfile"]
+    argv = [sys.executable, "-m", "discovery", "dev", "--procfile", "Procfile"]
     process = subprocess.Popen(argv, cwd=tmp_path, stdout=subprocess.PIPE)
     assert process.stdout is not None
     with process.stdout:
@@ -92,16 +102,39 @@ def test_sigusr1_restarts_only_exited_processes(tmp_path: Path) -> None:
 
 def test_exit_code_is_1_when_all_processes_have_exited(tmp_path: Path) -> None:
     (tmp_path / "Procfile").write_text("a: true\n")
-    argv = [sys.executable, "-m", "harness.dev.procfile"]
+    argv = [sys.executable, "-m", "discovery", "dev", "--procfile", "Procfile"]
     assert subprocess.run(argv, cwd=tmp_path, stdout=subprocess.PIPE, check=False).returncode == 1
 
 
 def test_greeting_matches_the_repository_procfile() -> None:
     commands = procfile.parse((ROOT / "Procfile").read_text())
-    assert playground.servers(commands, "--dns") == ["127.0.0.1:8600", "127.0.0.1:8601", "127.0.0.1:8602"]
-    name = playground.sample_name(commands)
+    assert greeting.servers(commands, "--dns") == ["127.0.0.1:8600", "127.0.0.1:8601", "127.0.0.1:8602"]
+    name = greeting.sample_name(commands)
     assert name == "hello.default.svc.cluster.local"
-    text = playground.greeting(commands, name)
+    text = "\n".join([*greeting.greeting(commands, name), ""])
     assert "Web UI: http://127.0.0.1:8500\n" in text
     assert "dig @127.0.0.1 -p 8600 hello.default.svc.cluster.local +short" in text
     assert "resolve hello.default.svc.cluster.local --server http://127.0.0.1:8500" in text
+
+
+def test_default_cluster_is_the_one_in_the_repository_procfile() -> None:
+    def own_arguments(commands):
+        lines = (" ".join(command) for command in commands.values())
+        return [line.partition("discovery ")[2].partition(" -- ")[0] for line in lines]
+
+    expected = procfile.parse((ROOT / "Procfile").read_text())
+    assert own_arguments(cluster.commands(Path(".run"), 0)) == own_arguments(expected)
+
+
+def test_procfile_may_have_crlf_a_byte_order_mark_and_stray_whitespace(tmp_path: Path) -> None:
+    (tmp_path / "Procfile").write_bytes(b"\xef\xbb\xbf \ta:  echo up \r\n\r\n")
+    argv = [sys.executable, "-m", "discovery", "dev", "--procfile", "Procfile"]
+    assert b"a | up\n" in subprocess.run(argv, cwd=tmp_path, stdout=subprocess.PIPE, check=False).stdout
+
+
+def test_port_in_use_is_named_before_anything_starts() -> None:
+    with socket.create_server((cluster.HOST, 0)) as listener:
+        port = listener.getsockname()[1]
+        result = CliRunner().invoke(dev, ["--port-offset", str(port - cluster.DNS_PORT)])
+    assert result.exit_code == 1
+    assert re.search(rf"ports are in use: .*{port}.*--port-offset", result.stderr)

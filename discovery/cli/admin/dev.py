@@ -1,0 +1,86 @@
+"""``discovery dev``: run a local cluster in the foreground."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+import click
+
+from discovery.cli.common import output
+from discovery.cli.common.command import Command
+from discovery.dev import cluster
+from discovery.system import user_files
+
+EPILOG: Final = """\b
+The nodes listen on 127.0.0.1: HTTP on 8500 to 8502, DNS on 8600 to 8602, Raft on 8300 to 8302.
+They need no token. Try a failover in another terminal:
+  discovery drill all
+
+A process that exits is reported, and the others keep running. SIGUSR1 starts it again. Ctrl-C stops everything.
+
+Exit codes: 0 stopped by a signal; 1 a port is in use, or all processes have exited; 2 usage error."""
+
+
+@click.command(cls=Command, epilog=EPILOG)
+@click.option(
+    "--data-dir", type=click.Path(file_okay=False, path_type=Path), metavar="DIR",
+    help="Keep the data in DIR  [default: a temporary directory that is removed at exit]",
+)  # fmt: skip
+@click.option(
+    "--port-offset", type=click.IntRange(0, cluster.PORT_OFFSET_MAX), default=0, metavar="N",
+    help="Add N to every port number",
+)  # fmt: skip
+@click.option(
+    "--procfile", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE",
+    help="Run the processes of this Procfile instead",
+)  # fmt: skip
+def dev(data_dir: Path | None, port_offset: int, procfile: Path | None) -> None:
+    """Run three local nodes and a sample service."""
+    if procfile is None:
+        sys.exit(_run_default(data_dir, port_offset))
+    if data_dir is not None or port_offset:
+        raise click.UsageError("--data-dir and --port-offset do not apply to a Procfile: edit its commands instead")
+    sys.exit(_run(_read_procfile(procfile), os.environ, "Press Ctrl-C to stop."))
+
+
+def _read_procfile(file: Path) -> dict[str, list[str]]:
+    from discovery.dev import procfile
+
+    try:
+        return procfile.parse(user_files.read_text(file))
+    except user_files.InvalidFile as error:
+        raise click.UsageError(str(error)) from error
+    except ValueError as error:
+        raise click.UsageError(f"{file}: {error}") from error
+
+
+def _run_default(data_dir: Path | None, port_offset: int) -> int:
+    if taken := [str(port) for port in cluster.ports(port_offset) if not cluster.is_free(port)]:
+        output.fail(
+            f"cannot start the cluster, because these ports are in use: {', '.join(taken)}. "
+            f"Stop the program that uses them, or pass --port-offset {port_offset + 1000}"
+        )
+    # The settings and the token of a real cluster must not reach these processes.
+    env = {name: value for name, value in os.environ.items() if not name.startswith("DISCOVERY_")}
+    with contextlib.ExitStack() as stack:
+        directory = Path(
+            os.path.expanduser(data_dir or stack.enter_context(tempfile.TemporaryDirectory(prefix="discovery-")))
+        )
+        try:
+            cluster.prepare(directory)
+        except OSError as error:
+            output.fail(f"cannot write to {directory}: {error.strerror}; choose another --data-dir")
+        fate = f"is kept in {directory}" if data_dir else "is then deleted; pass --data-dir to keep it"
+        return _run(cluster.commands(directory, port_offset), env, f"Press Ctrl-C to stop. The data {fate}.")
+
+
+def _run(commands: Mapping[str, list[str]], env: Mapping[str, str], last_line: str) -> int:
+    from discovery.dev import greeting, procfile  # imported late to keep the client commands quick to start
+
+    return procfile.run(commands, sys.stdout, lambda runner: greeting.greet(runner, commands, last_line), env)

@@ -1,0 +1,1 @@
+"""The local cluster of ``discovery dev``: its processes, their runner, and the commands to try."""

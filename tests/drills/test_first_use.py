@@ -1,0 +1,85 @@
+"""A new user installs the package, and runs ``discovery dev``, the Python client and a drill without root."""
+
+import json
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import venv
+from pathlib import Path
+
+import pytest
+
+from harness.cluster.hosts import hosts
+from harness.cluster.nodes import eventually
+from harness.cluster.requirements import require, require_root, require_tool
+
+ROOT = Path(__file__).parents[2]
+WHEELS = ROOT / ".wheels"
+NOBODY = 65534
+SNIPPET = """
+from discovery.client import Client
+
+with Client("http://127.0.0.1:8500") as client, client.register("web", port=8080, ttl=10):
+    for instance in (*client.instances("web"), *client.instances("hello")):
+        print(instance.address, instance.port)
+"""
+
+
+@pytest.fixture
+def home():
+    """A directory that another user can enter, unlike ``tmp_path``."""
+    require_root()
+    require(WHEELS.is_dir(), "the runtime packages: make wheels")
+    with tempfile.TemporaryDirectory() as folder:
+        shutil.chown(folder, NOBODY, NOBODY)
+        yield Path(folder)
+
+
+def install(source, home):
+    """Install the package with its dependencies in a new environment, without network access."""
+    if source == "wheel":
+        build = [sys.executable, "-P", "-m", "build", "--wheel", "--no-isolation", "--outdir", home / "dist", ROOT]
+        subprocess.run(build, check=True, capture_output=True)
+    requirement = next((home / "dist").glob("*.whl")) if source == "wheel" else f"git+{ROOT.as_uri()}"
+    venv.create(home / "env")
+    pip = [sys.executable, "-m", "pip", "--python", home / "env/bin/python", "--disable-pip-version-check", "install"]
+    options = ["--quiet", "--no-index", "--find-links", WHEELS]
+    subprocess.run(["env", "-u", "PYTHONSAFEPATH", *pip, *options, requirement], check=True, cwd=home)
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("source", "scenarios"),
+    [
+        ("wheel", ["leader-kill"]),
+        pytest.param("wheel", ["all"], marks=pytest.mark.long),
+        pytest.param("git", ["all"], marks=pytest.mark.long),
+    ],
+)
+def test_dev_cluster_serves_the_client_and_passes_a_drill(home, source, scenarios):
+    require_tool("ip", "iproute2")
+    install(source, home)
+    env = {"PATH": str(home / "env/bin"), "HOME": str(home), "TMPDIR": str(home), "DISCOVERY_PROFILE": ""}
+    user = {"user": NOBODY, "group": NOBODY, "extra_groups": [], "cwd": home, "env": env, "stdin": subprocess.DEVNULL}
+
+    def run(*argv):
+        result = subprocess.run(argv, capture_output=True, text=True, check=False, **user)
+        assert result.returncode == 0, result.stdout + result.stderr
+        return result.stdout
+
+    log = home / "dev.log"
+    with hosts(1) as network, network.inside(), log.open("wb") as out:  # the default ports are free there
+        dev = subprocess.Popen(["discovery", "dev"], stdout=out, stderr=out, **user)
+        try:
+            eventually(lambda: "Press Ctrl-C" in log.read_text(), 90, "the greeting")
+            assert run("python", "-c", SNIPPET) == "127.0.0.1 8080\n127.0.0.1 8088\n"
+            assert json.loads(run("discovery", "instances", "web", "--json"))["instances"] == []
+            report = json.loads(run("discovery", "drill", *scenarios, "--short", "--yes", "--json"))
+            assert report["ok"]
+        finally:
+            dev.send_signal(signal.SIGINT)
+            code = dev.wait(60)
+    assert code == 0
+    assert list(home.glob("discovery-*")) == []  # the temporary data directory
