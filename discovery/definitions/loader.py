@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import codecs
 import json
+import re
 import stat
 import subprocess
 import sys
 from pathlib import Path
 from typing import Final
 
-from discovery.definitions import consul_format
+from discovery.definitions import consul_format, toml_format
 from discovery.definitions.model import Definition, Directory, InvalidFile, Name
 
-SUFFIXES: Final = (".json", ".hcl")
+SUFFIXES: Final = (".json", ".hcl", ".toml")
 FILES_MAX: Final = 1_000
 FILE_BYTES_MAX: Final = 512 * 1024
 DEFINITIONS_MAX: Final = 1_000
@@ -29,7 +30,8 @@ def load(directory: Path, datacenter: str) -> Directory:
         return Directory(errors=(f"{directory}: cannot read the directory: {error.strerror}",))
     if len(paths) > FILES_MAX:
         return Directory(errors=(f"{directory}: has more than {FILES_MAX} files: combine them",))
-    texts, errors = _read_as_json(paths)
+    sources, errors = _read_all(paths)
+    texts = _convert_to_json(sources, errors)
     definitions: list[Definition] = []
     ignored: set[str] = set()
     files: dict[Name, str] = {}
@@ -48,7 +50,7 @@ def load(directory: Path, datacenter: str) -> Directory:
             ignored.update(other_keys)
     return Directory(
         tuple(sorted(definitions, key=lambda definition: definition.name.kind != "service")),
-        tuple(f"{path}: {error}" for path, error in sorted(errors.items())),
+        tuple(f"{path}: {error}" for path, error in sorted(_with_lines(errors, sources).items())),
         tuple(sorted(ignored)),
     )
 
@@ -68,8 +70,30 @@ def _unique_names(definitions: list[Definition], earlier: dict[Name, str]) -> di
     return files
 
 
-def _read_as_json(paths: list[Path]) -> tuple[dict[Path, str], dict[Path, str]]:
-    """Return the content of the readable files as JSON, and the errors of the others."""
+def _with_lines(errors: dict[Path, str], sources: dict[Path, str]) -> dict[Path, str]:
+    return {path: _line_prefix(error, sources.get(path, "")) + error for path, error in errors.items()}
+
+
+def _line_prefix(error: str, source: str) -> str:
+    """Return ``line N: `` for an error about a definition, if only one line sets its field, or else its ID or name.
+
+    The parsers give a position only for syntax errors.
+    """
+    if re.search(r"\bline \d", error):
+        return ""
+    field = re.search(r'"(\w+)"|Invalid (\w+):|: (\w+) must ', error)
+    label = re.match(r"(?:service|check) '([^']+)'", error)
+    patterns = [rf'\b{"_?".join(field[field.lastindex or 0].replace("_", ""))}"?\s*[=:{{]'] if field else []
+    patterns += [rf'\b(?:id|name)"?\s*[=:]\s*["\']\s*{re.escape(label[1])}\s*["\']'] if label else []
+    for pattern in patterns:
+        lines = [number for number, line in enumerate(source.split("\n"), 1) if re.search(pattern, line, re.I)]
+        if len(lines) == 1:
+            return f"line {lines[0]}: "
+    return ""
+
+
+def _read_all(paths: list[Path]) -> tuple[dict[Path, str], dict[Path, str]]:
+    """Return the content of the readable files, and the errors of the others."""
     texts, errors = {}, {}
     for path in paths:
         try:
@@ -78,14 +102,26 @@ def _read_as_json(paths: list[Path]) -> tuple[dict[Path, str], dict[Path, str]]:
             errors[path] = f"cannot read the file: {error.strerror}"
         except InvalidFile as error:
             errors[path] = str(error)
+    return texts, errors
+
+
+def _convert_to_json(sources: dict[Path, str], errors: dict[Path, str]) -> dict[Path, str]:
+    """Return the content of the files as Consul's JSON. Those with a syntax error go to ``errors`` instead."""
+    texts = dict(sources)
+    for path in (path for path in sources if path.suffix.lower() == ".toml"):
+        try:
+            texts[path] = json.dumps(toml_format.convert(texts[path]), default=str)  # TOML also has dates
+        except InvalidFile as error:
+            errors[path] = str(error)
+        except RecursionError:
+            errors[path] = "is nested too deeply"
     hcl = [path for path in texts if path.suffix.lower() == ".hcl" and not texts[path].lstrip().startswith("{")]
     for path, result in zip(hcl, _convert_hcl([texts[path] for path in hcl]), strict=True):
         if "json" in result:
             texts[path] = result["json"]
         else:
             errors[path] = result["error"]
-            del texts[path]
-    return texts, errors
+    return {path: text for path, text in texts.items() if path not in errors}
 
 
 def _read(path: Path) -> str:

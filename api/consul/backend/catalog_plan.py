@@ -15,7 +15,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from discovery import model
+from discovery import limits, model
 from discovery.api.consul.backend import catalog_instance
 from discovery.api.consul.backend.catalog_view import CatalogView, lease_key, needs_lease
 from discovery.api.consul.backend.instance_plan import InstancePlan
@@ -290,7 +290,7 @@ class CatalogPlan:
             service=record.label,
             id="",
             addresses=addresses,
-            ports=(Port(None, registration.port),) if registration.port else (),
+            ports=_ports(registration),
             tags=record.tags,
             meta=tuple(sorted(record.meta.items())),
             inherits_address=not registration.address and self.level >= feature_levels.AGENTS,
@@ -576,6 +576,15 @@ def _with_tag_override(record: ServiceRecord, previous: ServiceRecord) -> Servic
     if not record.origin:
         return record if record.tags == own else replace(record, agent_tags=own)
     return replace(record, tags=previous.tags, agent_tags=previous.agent_tags) if record.tags == own else record
+
+
+def _ports(registration: ServiceRegistration) -> tuple[Port, ...]:
+    """Return the default port, followed by the other entries of ``Ports`` whose names can be SRV labels."""
+    named = {item["Name"].lower(): item["Port"] for item in registration.record.extra.get("Ports", ())}
+    ports = [Port(name, port) for name, port in named.items() if port and model.is_port_name(name)]
+    default = next((port for port in ports if port.port == registration.port), Port(None, registration.port))
+    ordered = (default, *(port for port in ports if port is not default))
+    return ordered[: limits.PORTS_PER_INSTANCE_MAX] if registration.port else ()
 
 
 def _port(spec: Instance) -> int:
