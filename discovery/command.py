@@ -357,7 +357,28 @@ _FIELD_LEVELS: Final = {
 
 def level_of(command: Command) -> int:
     """Return the feature level that must be in force before this command may enter the log."""
+    if _has_relaxed_name(command):
+        return feature_levels.NAMES
     return feature_levels.AGENTS if _has_extended_value(command) else format_level(command)
+
+
+def _has_relaxed_name(command: Command) -> bool:
+    """Return whether a command has a name that is valid only from feature level 9."""
+    match command:
+        case Register():
+            return validation.has_relaxed_name(command.instance)
+        case Deregister() | SetStatus() | DeleteService():
+            return validation.is_relaxed(command.namespace, command.service)
+        case SetService():
+            return validation.has_relaxed_name(command.service)
+        case PutToken():
+            return validation.has_relaxed_name(command.token)
+        case Guarded():
+            return _has_relaxed_name(command.command)
+        case Batch():
+            return any(map(_has_relaxed_name, command.instances))
+        case _:
+            return False
 
 
 def _has_extended_value(command: Command | TxnOp | Compare) -> bool:

@@ -11,7 +11,9 @@ from typing import Final
 
 # Names and values
 LABEL_CHARS_MAX: Final = 63
-PORT_NAME_CHARS_MAX: Final = 15  # RFC 6335 section 5.1
+PORT_NAME_CHARS_MAX: Final = 15  # RFC 6335 section 5.1; the limit below feature level 9
+PORT_LABEL_CHARS_MAX: Final = 62  # the SRV label adds an underscore
+SRV_NAMES_CHARS_MAX: Final = 172  # port name, service name and namespace together; DNS-SD names then fit any zone
 INSTANCE_ID_CHARS_MAX: Final = 128
 ZONE_CHARS_MAX: Final = 57  # leaves space for the longest name in the zone (RFC 1035: 255 octets)
 KEY_BYTES_MAX: Final = 512

@@ -3,8 +3,9 @@
 Records are ``msgspec.Struct(gc=False)`` and contain only tuples, so a full garbage collection never visits them. A
 collection over 100,000 dict records pauses the process for 0.14 s; over these records it takes about 1 ms.
 
-Names are RFC 1123 labels (section 2.1: letters, digits and hyphens, at most 63 octets, may start with a digit). Port
-names are RFC 6335 section 5.1 service names.
+Names are RFC 1123 labels (section 2.1: letters, digits and hyphens, at most 63 octets, may start with a digit). From
+feature level 9, those of namespaces, services, hosts and ports may also contain underscores (:func:`is_name`). Below
+that level, port names are RFC 6335 section 5.1 service names.
 
 The eviction *brake* delays expiry that would leave a service with less than ``min_healthy`` of its instances. *Log
 time* is the timestamp that the leader puts on Raft entries; it never decreases.
@@ -36,6 +37,7 @@ CHECK_TYPES: Final[tuple[CheckType, ...]] = ("http", "tcp", "grpc", "https", "al
 ON_FAILURE: Final[tuple[OnFailure, ...]] = ("not_ready", "deregister")
 
 LABEL: Final = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
+NAME: Final = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,61}[a-z0-9_])?")
 PORT_NAME: Final = re.compile(r"(?=[a-z0-9-]*[a-z])[a-z0-9](?:(?:-?[a-z0-9])*)?")
 INSTANCE_ID: Final = re.compile(rf"[A-Za-z0-9._:-]{{1,{limits.INSTANCE_ID_CHARS_MAX}}}")
 
@@ -43,8 +45,8 @@ INSTANCE_ID: Final = re.compile(rf"[A-Za-z0-9._:-]{{1,{limits.INSTANCE_ID_CHARS_
 class Port(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """A port of an instance or of a virtual service.
 
-    ``name`` is the RFC 6335 service name without the leading underscore of its SRV label, or ``None``: an
-    unnamed port has no SRV record.
+    ``name`` is its SRV label without the leading underscore, or ``None``. An unnamed port has an SRV record only at
+    the name of the service, and only if no port beside it has a name.
     """
 
     name: str | None
@@ -380,6 +382,19 @@ def lease_text(lease_id: int) -> str:
 def is_label(text: str) -> bool:
     """Return whether ``text`` is a lower-case RFC 1123 label."""
     return LABEL.fullmatch(text) is not None
+
+
+def is_name(text: str) -> bool:
+    """Return whether ``text`` can name a namespace, service or host: a label that may contain underscores.
+
+    It cannot start with one, because that marks the labels of SRV and DNS-SD names (RFC 8552).
+    """
+    return NAME.fullmatch(text) is not None
+
+
+def is_port_label(text: str) -> bool:
+    """Return whether ``text`` can name a port: a name that leaves room for SRV's underscore and is not a number."""
+    return len(text) <= limits.PORT_LABEL_CHARS_MAX and is_name(text) and not text.isdigit()
 
 
 def is_port_name(text: str) -> bool:

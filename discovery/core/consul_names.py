@@ -66,6 +66,15 @@ def label(name: str) -> str:
     return f"{stem}-{digest(name)}" if stem else f"x-{digest(name)}"
 
 
+def labels(name: str) -> tuple[str, ...]:
+    """Return the registry's service names that a Consul service name can refer to, in order of preference.
+
+    The first is :func:`label`. A name with underscores can also be that of a service of the native API.
+    """
+    own, native = label(name), name.lower()
+    return (own, native) if own != native and model.is_name(native) else (own,)
+
+
 def render_template(text: str, *, name: str, prefix: str, groups: Sequence[str]) -> str:
     """Expand the placeholders in one field of a prepared query template. ``$${`` stands for ``${``.
 

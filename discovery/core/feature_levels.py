@@ -50,7 +50,12 @@ AGENTS: Final = 8
 
 Also: an instance's address can be a host name, checks have more types and options, and Consul keys can be longer.
 """
-LEVEL: Final = 8
+NAMES: Final = 9
+"""Namespaces, service names, hostnames, external names and token rules can contain underscores.
+
+Also: a port name can be any name that fits in a DNS label.
+"""
+LEVEL: Final = 9
 """The highest level that this version supports."""
 
 _VARIABLE: Final = "DISCOVERY_TESTING_LEVEL"

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from discovery import limits
 from discovery.core import acl, consul_names
-from discovery.core.feature_levels import AGENTS, LEVEL
+from discovery.core.feature_levels import AGENTS, LEVEL, NAMES
 from discovery.errors import FieldError
 from discovery.model import (
     Check,
@@ -27,6 +27,8 @@ from discovery.model import (
     is_host_name,
     is_instance_id,
     is_label,
+    is_name,
+    is_port_label,
     is_port_name,
 )
 
@@ -36,6 +38,14 @@ UINT16_MAX: Final = 65_535
 HOST_NAME_CHARS_MAX: Final = 253  # RFC 1035 section 2.3.4: 255 octets on the wire
 
 LABEL_RULE: Final = "must be a lower-case RFC 1123 label: 1..63 letters, digits and hyphens, no hyphen at either end"
+NAME_RULE: Final = (
+    "must be a lower-case DNS label: 1..63 letters, digits, hyphens and underscores, no hyphen at either end"
+)
+UNDERSCORE_RULE: Final = "must not start with an underscore, which marks the labels of SRV and DNS-SD names"
+PORT_LABEL_RULE: Final = (
+    f"must be 1..{limits.PORT_LABEL_CHARS_MAX} lower-case letters, digits, hyphens and underscores, "
+    "no hyphen at either end"
+)
 INSTANCE_ID_RULE: Final = f"must be 1..{limits.INSTANCE_ID_CHARS_MAX} characters of A-Z a-z 0-9 . _ : -"
 PORT_NAME_RULE: Final = (
     f"must be an RFC 6335 service name: 1..{limits.PORT_NAME_CHARS_MAX} lower-case letters, digits and single "
@@ -197,8 +207,8 @@ def _addresses(field: str, addresses: tuple[str, ...], limit: int) -> list[Field
     return errors
 
 
-def ports(ports: tuple[Port, ...], field: str = "ports") -> list[FieldError]:
-    """Validate a list of ports: range, RFC 6335 names, and unique names per protocol."""
+def ports(ports: tuple[Port, ...], field: str = "ports", level: int = LEVEL) -> list[FieldError]:
+    """Validate a list of ports: range, names, and unique names per protocol."""
     errors = _check_count(field, ports, limits.PORTS_PER_INSTANCE_MAX)
     if errors:
         return errors
@@ -208,27 +218,52 @@ def ports(ports: tuple[Port, ...], field: str = "ports") -> list[FieldError]:
             errors.append(_error(f"{field}[{position}].port", f"must be 1..{PORT_MAX}", port.port))
         if port.name is None:
             continue
-        if not is_port_name(port.name):
-            errors.append(_error(f"{field}[{position}].name", PORT_NAME_RULE, port.name))
+        if rule := port_name_rule(port.name, level):
+            errors.append(_error(f"{field}[{position}].name", rule, port.name))
         if (port.name, port.protocol) in seen:
             errors.append(_error(f"{field}[{position}].name", f"must be unique for {port.protocol}", port.name))
         seen.add((port.name, port.protocol))
     return errors
 
 
-def checks(checks: Checks) -> list[FieldError]:
+def port_name_rule(text: str, level: int = LEVEL) -> str | None:
+    """Return the rule that a port name violates, if any."""
+    if level < NAMES:
+        return None if is_port_name(text) else PORT_NAME_RULE
+    if is_port_label(text):
+        return None
+    if text.startswith("_"):
+        return "must not start with an underscore: the SRV name adds it"
+    is_number = text.isascii() and text.isdigit()
+    return "must not be a number, which would be read as a port number" if is_number else PORT_LABEL_RULE
+
+
+def _check_srv_names(namespace: str, service: str, ports: tuple[Port, ...]) -> list[FieldError]:
+    """Validate that each port's DNS names fit in 255 octets, in every zone that a server can have."""
+    chars_max = limits.SRV_NAMES_CHARS_MAX - len(namespace) - len(service)
+    if not 0 < chars_max < limits.PORT_LABEL_CHARS_MAX:
+        return []
+    rule = f"must be at most {chars_max} characters with this service and namespace, or its DNS names are too long"
+    return [
+        _error(f"ports[{position}].name", rule, port.name)
+        for position, port in enumerate(ports[: limits.PORTS_PER_INSTANCE_MAX])
+        if port.name and len(port.name) > chars_max
+    ]
+
+
+def checks(checks: Checks, level: int = LEVEL) -> list[FieldError]:
     """Validate an instance's checks, except for their address indexes."""
     errors = label(checks.node, "checks.node") + _check_count("checks", checks.items, limits.CHECKS_PER_INSTANCE_MAX)
     if not checks.items:
         errors.append(_error("checks", "must name at least one check, or not be there"))
     if not errors:
         errors.extend(
-            error for position, item in enumerate(checks.items) for error in check(f"checks[{position}]", item)
+            error for position, item in enumerate(checks.items) for error in check(f"checks[{position}]", item, level)
         )
     return errors
 
 
-def check(field: str, check: Check) -> list[FieldError]:
+def check(field: str, check: Check, level: int = LEVEL) -> list[FieldError]:
     """Validate one check, except for its address index. ``field`` is its name in errors."""
     errors = [] if check.type == "alias" else _check_range(f"{field}.port", check.port, 1, PORT_MAX)
     protocol = "http" if check.type == "https" else check.type
@@ -236,7 +271,7 @@ def check(field: str, check: Check) -> list[FieldError]:
         if value and protocol != kind:
             errors.append(_error(f"{field}.{name}", f"is only for type {kind}"))
     if check.is_extended:
-        errors += _check_options(field, check) + _check_request(field, check)
+        errors += _check_options(field, check, level) + _check_request(field, check)
     if protocol == "http" and not _PATH.fullmatch(check.path):
         errors.append(_error(f"{field}.path", PATH_RULE, check.path))
     if not _GRPC_SERVICE.fullmatch(check.service):
@@ -252,7 +287,7 @@ def check(field: str, check: Check) -> list[FieldError]:
     return errors + _check_range(f"{field}.failure_threshold", check.failures, 1, limits.CHECK_THRESHOLD_MAX)
 
 
-def _check_options(field: str, check: Check) -> list[FieldError]:
+def _check_options(field: str, check: Check, level: int) -> list[FieldError]:
     """Validate the fields of feature level 8, except for the content of an HTTP request."""
     is_alias, is_http = check.type == "alias", check.type in ("http", "https")
     uses_tls = check.type == "https" or check.tls
@@ -273,7 +308,7 @@ def _check_options(field: str, check: Check) -> list[FieldError]:
             errors.append(_error(f"{field}.{name}", rule, host))
     if check.alias is not None:
         namespace, service, instance_id = check.alias
-        alias_errors = names(namespace, service, instance_id or None)
+        alias_errors = names(namespace, service, instance_id or None, level)
         errors += [_error(f"{field}.alias.{error.field}", error.rule, error.value) for error in alias_errors]
     elif is_alias:
         errors.append(_error(f"{field}.alias", "must be given for type alias"))
@@ -358,18 +393,25 @@ def meta(meta: tuple[tuple[str, str], ...]) -> list[FieldError]:
     return errors
 
 
-def names(namespace: str, service: str, instance_id: str | None = None) -> list[FieldError]:
+def names(namespace: str, service: str, instance_id: str | None = None, level: int = LEVEL) -> list[FieldError]:
     """Validate a namespace, a service name and optionally an instance ID."""
     if is_label(namespace) and is_label(service) and (instance_id is None or is_instance_id(instance_id)):
         return []
-    errors = label(namespace, "namespace") + label(service, "service")
+    errors = name(namespace, "namespace", level) + name(service, "service", level)
     if instance_id is not None and not is_instance_id(instance_id):
         errors.append(_error("id", INSTANCE_ID_RULE, instance_id))
     return errors
 
 
+def name(text: str, field: str, level: int = LEVEL) -> list[FieldError]:
+    """Validate a namespace, a service name or an instance's hostname. Below feature level 9 it must be a label."""
+    if level < NAMES:
+        return label(text, field)
+    return [] if is_name(text) else [_error(field, UNDERSCORE_RULE if text.startswith("_") else NAME_RULE, text)]
+
+
 def label(text: str, field: str) -> list[FieldError]:
-    """Validate one DNS label."""
+    """Validate an RFC 1123 label, such as the name of a node, network or token."""
     return [] if is_label(text) else [_error(field, LABEL_RULE, text)]
 
 
@@ -379,11 +421,13 @@ def instance(spec: Instance) -> list[FieldError]:
     return identity(spec) + lists + networks(spec.networks) + (checks(spec.checks) if spec.checks else [])
 
 
-def identity(spec: Instance) -> list[FieldError]:
+def identity(spec: Instance, level: int = LEVEL) -> list[FieldError]:
     """Validate an instance's names and scalar fields. :func:`instance` also validates its lists."""
-    errors = names(spec.namespace, spec.service, spec.id)
+    errors = names(spec.namespace, spec.service, spec.id, level)
     if spec.hostname is not None:
-        errors += label(spec.hostname, "hostname")
+        errors += name(spec.hostname, "hostname", level)
+    if spec.ports and level >= NAMES:
+        errors += _check_srv_names(spec.namespace, spec.service, spec.ports)
     if spec.networks and len(spec.networks) != len(spec.addresses):
         errors.append(_error("addresses", f"must be as many as their networks, {len(spec.networks)}"))
     if spec.checks and any(not 0 <= check.place < len(spec.addresses) for check in spec.checks.items):
@@ -402,10 +446,13 @@ def identity(spec: Instance) -> list[FieldError]:
 _IPV4_LIKE = re.compile(r"[0-9.]+")
 
 
-def host_name(text: str, field: str) -> list[FieldError]:
-    """Validate an external host name: lower-case labels (optional leading ``_``), at most 253 characters, not an IP."""
-    labels = text.split(".")
-    if len(text) > HOST_NAME_CHARS_MAX or not all(is_label(part.removeprefix("_")) for part in labels):
+def host_name(text: str, field: str, level: int = LEVEL) -> list[FieldError]:
+    """Validate an external host name: lower-case labels, at most 253 characters, not an IP address.
+
+    Below feature level 9, an underscore is allowed only at the start of a label.
+    """
+    is_valid = is_name if level >= NAMES else is_label
+    if len(text) > HOST_NAME_CHARS_MAX or not all(is_valid(part.removeprefix("_")) for part in text.split(".")):
         return [_error(field, f"must be a host name of lower-case labels, at most {HOST_NAME_CHARS_MAX} long", text)]
     if _IPV4_LIKE.fullmatch(text):
         return [_error(field, "must be a host name, not an address", text)]
@@ -417,9 +464,9 @@ def _check_only_for_type(spec: Service, field: str, kind: str) -> list[FieldErro
     return [_error(field, f"is only for type {kind}")] if is_set and spec.type != kind else []
 
 
-def service(spec: Service) -> list[FieldError]:
+def service(spec: Service, level: int = LEVEL) -> list[FieldError]:
     """Validate service settings. CNAME loops between external names are handled by DNS, not here."""
-    errors = names(spec.namespace, spec.name)
+    errors = names(spec.namespace, spec.name, level=level)
     for field, kind in (("virtual_ips", "virtual"), ("ports", "virtual"), ("external_name", "external")):
         errors += _check_only_for_type(spec, field, kind)
     if spec.type == "virtual" and not spec.virtual_ips:
@@ -427,9 +474,11 @@ def service(spec: Service) -> list[FieldError]:
     if spec.type == "external" and not spec.external_name:
         errors.append(_error("external_name", "must be given for type external"))
     if spec.external_name is not None:
-        errors += host_name(spec.external_name, "external_name")
+        errors += host_name(spec.external_name, "external_name", level)
     errors += _addresses("virtual_ips", spec.virtual_ips, limits.VIRTUAL_IPS_MAX)
-    errors += ports(spec.ports)
+    errors += ports(spec.ports, level=level)
+    if level >= NAMES:
+        errors += _check_srv_names(spec.namespace, spec.name, spec.ports)
     errors += _check_range("dns_ttl", spec.dns_ttl, 0, limits.DNS_TTL_S_MAX)
     errors += _check_range("min_healthy", spec.min_healthy_ppm, 0, 1_000_000)
     if spec.brake_timeout_ms is not None:
@@ -458,6 +507,30 @@ def has_extended_value(spec: Instance) -> bool:
     if len(spec.tags) > limits.TAGS_PER_INSTANCE_MAX:
         return True
     return len(spec.addresses) == 1 and _is_valid_host_name(spec.addresses[0])
+
+
+def has_relaxed_name(subject: Instance | Service | Token) -> bool:
+    """Return whether an instance, service or token has a name that is valid only from feature level 9."""
+    if isinstance(subject, Token):
+        return any(map(_is_relaxed_rule, subject.rules))
+    if any(port.name and not is_port_name(port.name) and is_port_label(port.name) for port in subject.ports):
+        return True
+    if isinstance(subject, Service):
+        parts = (subject.external_name or "").split(".")
+        return is_relaxed(subject.namespace, subject.name, *(part.removeprefix("_") for part in parts))
+    if subject.checks and any(check.alias and is_relaxed(*check.alias[:2]) for check in subject.checks.items):
+        return True
+    return is_relaxed(subject.namespace, subject.service, subject.hostname or "")
+
+
+def is_relaxed(*names: str) -> bool:
+    """Return whether any of these namespaces, service names or hostnames is valid only from feature level 9."""
+    return "_" in "".join(names) and any("_" in text and is_name(text) for text in names)
+
+
+def _is_relaxed_rule(text: str) -> bool:
+    rule = acl.parse_rule(text) if "_" in text else None
+    return rule is not None and rule.namespace is not None
 
 
 def is_extended_key(key: str, value: bytes = b"") -> bool:
@@ -521,7 +594,7 @@ def value(data: bytes, key: str = "", level: int = LEVEL) -> list[FieldError]:
     return [_error("value", f"must be at most {limit} bytes", len(data))] if len(data) > limit else []
 
 
-def token(spec: Token) -> list[FieldError]:
+def token(spec: Token, level: int = LEVEL) -> list[FieldError]:
     """Validate a token. Older versions apply the same rules, so new rule syntax requires a feature level."""
     errors = label(spec.name, "name") + _check_count("allow", spec.rules, limits.TOKEN_RULES_MAX)
     if not spec.rules:
@@ -531,7 +604,7 @@ def token(spec: Token) -> list[FieldError]:
         errors += [
             _error("allow", _FROZEN_RULE_SYNTAX, rule)
             for rule in spec.rules
-            if len(rule) > chars_max or not acl.parse_rule(rule)
+            if len(rule) > chars_max or not acl.parse_rule(rule) or (level < NAMES and _is_relaxed_rule(rule))
         ]
     if len(spec.digest) != 32:
         errors.append(_error("digest", "must be a SHA-256"))

@@ -180,8 +180,9 @@ class Store:
 
     def refusal(self, batch: commands.Batch, actor: str, level: int) -> Failure | None:
         """Check a batch against this state without applying it; return the reason it would fail, if any."""
-        if level < feature_levels.AGENTS <= commands.level_of(batch):
-            text = f"this request needs feature level {feature_levels.AGENTS}, but the cluster is at level {level}"
+        needed = commands.level_of(batch)
+        if level < needed and needed >= feature_levels.AGENTS:
+            text = f"this request needs feature level {needed}, but the cluster is at level {level}"
             return Failure("invalid_input", f"{text}: upgrade all members (see `discovery members`)")
         return batches.refusal(ApplyContext(self._tables, 0, self.time_ms, actor, level), batch)
 

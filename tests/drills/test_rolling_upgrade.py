@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from discovery import __version__
-from discovery.core.feature_levels import BASE, EXACT, HANDOVER, LEVEL, MEMBERS, NETWORKS
+from discovery.core.feature_levels import AGENTS, BASE, EXACT, HANDOVER, LEVEL, MEMBERS, NETWORKS
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Cluster, HttpResponse, Node, eventually, running_cluster
 from harness.dev.tree import ROOT
@@ -23,6 +23,7 @@ from harness.dev.tree import ROOT
 OLDER = ("env", f"DISCOVERY_TESTING_LEVEL={BASE}")
 RELEASE = "54fe0b1"  # 0.1.0
 RELEASES = {"0.1.0": RELEASE, "0.2.0": "86737fb"}
+AGENTS_RELEASE = "e165457"  # 0.3.0
 N4 = {"id": "n4", "raft": "127.0.0.1:1", "http": "http://127.0.0.1:1"}
 
 
@@ -275,6 +276,49 @@ def test_edge_of_an_earlier_release_serves_what_it_can_until_it_is_upgraded(tmp_
             edge.prefix = ()
             edge.start().wait_ready()
             eventually(lambda: len(edge.request("GET", "/v1/health/service/db?passing").json()) == 4, what="db")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("commit", [*RELEASES.values(), AGENTS_RELEASE])
+def test_edge_of_an_earlier_release_resolves_names_with_underscores(tmp_path: Path, commit: str) -> None:
+    install(check_out(commit, tmp_path / "release"), site := tmp_path / "site")
+    port = "http-legacy_discovery"
+    with running_cluster(tmp_path / "nodes", 1) as cluster:
+        node = cluster.leader()
+
+        def write(number: int) -> None:
+            fields: dict[str, Any] = {"ports": {port: 80}, "hostname": f"db_{number}", "ttl": None}
+            assert node.register("proj_db", f"i{number}", f"10.0.0.{number}", **fields).status == 201
+            external = {"type": "external", "external_name": "my_db.corp.example"}
+            assert node.request("PUT", f"namespaces/my_shop/services/out_{number}", external).status == 201
+
+        eventually(lambda: level(node) == LEVEL, what="the new level")
+        write(1)  # reaches the edge in a full state
+        with running_edge(tmp_path / "edges", cluster.urls, prefix=("env", f"PYTHONPATH={site}")) as edge:
+            write(2)  # reaches it as changes
+            eventually(lambda: edge.query("out_2.my_shop", "CNAME").answers, what="the last write at the edge")
+            assert edge.query("db_2.proj_db.default").addresses == ["10.0.0.2"]
+            assert len(edge.query(f"_{port}._tcp.proj_db.default", "SRV").answers) == 2
+            for path in ("instances", "/v1/catalog/services", "/v1/health/state/any"):
+                assert edge.request("GET", path).status == 200
+            assert edge.full_syncs() == 1
+            assert edge.terminate() == 0
+            assert "Traceback" not in edge.log()
+
+
+@pytest.mark.long
+def test_names_with_underscores_are_refused_while_a_member_is_older(tmp_path: Path) -> None:
+    old, new = previous_release(tmp_path, AGENTS_RELEASE), Node("n2", tmp_path / "new")
+    cluster = Cluster.of([old, new])
+    try:
+        cluster.start().leader()
+        eventually(lambda: level(new) == level(old) == AGENTS, what="the highest common level")
+        refused = new.register("proj_db", "a", "10.0.0.1", ttl=None)
+        assert (refused.status, "needs feature level 9" in refused.json()["detail"]) == (409, True)
+        assert new.register("db", "a", "10.0.0.1", ttl=None).status == 201
+        eventually(lambda: old.query("db.default").addresses == ["10.0.0.1"], what="the write at the older member")
+    finally:
+        cluster.close()
 
 
 def previous_release(tmp_path: Path, commit: str = RELEASE, **settings: Any) -> Node:

@@ -62,7 +62,7 @@ def _validate(batch: Batch, level: int) -> list[FieldError]:
     for put in batch.puts:
         errors += validation.key(put.key, level=level) + validation.value(put.value, put.key, level)
     for change in batch.instances:
-        errors += validation.names(*target(change))
+        errors += validation.names(*target(change), level)
     if any(put.if_revision is not None for put in batch.puts) or not all(map(_is_plain, batch.instances)):
         errors.append(FieldError("batch", "must not use if_revision, a holder or an instance lease"))
     targets = [*(grant.id for grant in batch.grants), *(put.key for put in batch.puts), *batch.deletes]

@@ -97,7 +97,7 @@ def _resolve_spec(
 ) -> tuple[Instance, list[FieldError]]:
     """Return the instance as it would be stored, and its validation errors."""
     requested = command.instance
-    errors = validation.identity(requested)
+    errors = validation.identity(requested, ctx.level)
     if command.if_revision is not None:
         errors += validation.revision(command.if_revision)
     if command.ttl_ms is not None:
@@ -250,7 +250,7 @@ def check_holder(record: InstanceRecord, holder: int) -> Failure | None:
 def deregister(ctx: ApplyContext, command: Deregister) -> Result:
     """Remove an instance. A missing instance is not an error."""
     names = (command.namespace, command.service, command.id)
-    if errors := validation.names(*names) + validation.revision(command.if_revision):
+    if errors := validation.names(*names, ctx.level) + validation.revision(command.if_revision):
         return invalid(errors)
     record = ctx.tables.catalog.instance(*names)
     refusal = check_revision(command.if_revision, record.mod_revision if record else 0)
@@ -291,7 +291,7 @@ def _last_change(ctx: ApplyContext, location: tuple[str, str, str]) -> int:
 def set_status(ctx: ApplyContext, command: SetStatus) -> Result:
     """Change the status of an instance without touching its lease."""
     names = (command.namespace, command.service, command.id)
-    if errors := validation.names(*names):
+    if errors := validation.names(*names, ctx.level):
         return invalid(errors)
     record = ctx.tables.catalog.instance(*names)
     if record is None:
@@ -317,7 +317,7 @@ def set_status(ctx: ApplyContext, command: SetStatus) -> Result:
 def set_service(ctx: ApplyContext, command: SetService) -> Result:
     """Create or replace the settings of a service."""
     spec = command.service
-    if errors := validation.service(spec) + validation.revision(command.if_revision):
+    if errors := validation.service(spec, ctx.level) + validation.revision(command.if_revision):
         return invalid(errors)
     catalog = ctx.tables.catalog
     state = catalog.find(spec.namespace, spec.name)
@@ -344,7 +344,7 @@ def set_service(ctx: ApplyContext, command: SetService) -> Result:
 
 def delete_service(ctx: ApplyContext, command: DeleteService) -> Result:
     """Remove the settings of a service. Fails while it has instances; a missing service is not an error."""
-    if errors := validation.names(command.namespace, command.service):
+    if errors := validation.names(command.namespace, command.service, level=ctx.level):
         return invalid(errors)
     catalog = ctx.tables.catalog
     state = catalog.find(command.namespace, command.service)

@@ -80,7 +80,7 @@ class ValidatingLoader(Loader):
         namespaces = self.tables.catalog.namespaces
         count = len(namespaces) + len(rows)
         for name, _ in rows:
-            _raise_if_invalid(validation.label(name, "namespace"))
+            _raise_if_invalid(validation.name(name, "namespace", self.level))
             self._empty[name,] = None
         super()._namespaces(rows)
         _check_unique("namespace", len(namespaces), count)
@@ -88,12 +88,12 @@ class ValidatingLoader(Loader):
     def _services(self, rows: list[ServiceRow]) -> None:
         catalog = self.tables.catalog
         for namespace, name, _, record in rows:
-            _raise_if_invalid(validation.names(namespace, name))
+            _raise_if_invalid(validation.names(namespace, name, level=self.level))
             self._empty.pop((namespace,), None)
             if record is None:
                 self._empty[namespace, name] = None
                 continue
-            _raise_if_invalid(validation.service(record.spec))
+            _raise_if_invalid(validation.service(record.spec, self.level))
             if (record.spec.namespace, record.spec.name) != (namespace, name):
                 raise CorruptData(f"the settings of service {name} are another's")
             self._track_revision(record.mod_revision)
@@ -115,7 +115,7 @@ class ValidatingLoader(Loader):
             spec = record.spec
             self._empty.pop((spec.namespace, spec.service), None)
             self._track_revision(record.mod_revision)
-            _raise_if_invalid(validation.identity(spec))
+            _raise_if_invalid(validation.identity(spec, self.level))
             if self.level < feature_levels.AGENTS and spec.is_extended:
                 raise InvalidInput(f"instance {spec.id} needs feature level {feature_levels.AGENTS}")
         super()._instances(rows)
@@ -144,7 +144,7 @@ class ValidatingLoader(Loader):
     def _tokens(self, rows: list[Token]) -> None:
         count = len(self.tables.tokens) + len(rows)
         for token in rows:
-            _raise_if_invalid(validation.token(token))
+            _raise_if_invalid(validation.token(token, self.level))
         super()._tokens(rows)
         _check_unique("token", len(self.tables.tokens), count)
 

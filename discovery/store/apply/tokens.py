@@ -16,7 +16,7 @@ from discovery.store.apply.context import ApplyContext, invalid, limit_reached
 def put(ctx: ApplyContext, command: PutToken) -> Result:
     """Add a token. Expired tokens are removed at the same time, which frees their names."""
     token = command.token
-    if errors := validation.token(token):
+    if errors := validation.token(token, ctx.level):
         return invalid(errors)
     tokens = ctx.tables.tokens
     valid = {name: other for name, other in tokens.items() if not other.expires_ms or other.expires_ms > ctx.time_ms}

@@ -208,6 +208,8 @@ class Snapshot:
 
     def level(self) -> int:
         """Return the feature level required to restore the content, or 0."""
+        if self._has_relaxed_names():
+            return feature_levels.NAMES
         if self._has_extended_data():
             return feature_levels.AGENTS
         if any(lease.ttl_ms > limits.LEASE_TTL_MS_MAX for lease in self._leases.values()):
@@ -222,6 +224,12 @@ class Snapshot:
                 if record.spec.networks:
                     needed = max(needed, feature_levels.NETWORKS)
         return needed
+
+    def _has_relaxed_names(self) -> bool:
+        """Return whether anything needs feature level 9."""
+        settings = (service[3].spec for service in self._services if service[3] is not None)
+        specs = (record.spec for service in self._services for record in service[4].values())
+        return any(any(map(validation.has_relaxed_name, subjects)) for subjects in (self._tokens, settings, specs))
 
     def _has_extended_data(self) -> bool:
         """Return whether anything needs feature level 8."""

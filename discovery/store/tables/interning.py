@@ -7,6 +7,7 @@ values are immutable and compare equal.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Generic, TypeVar
 
 from discovery import limits
@@ -59,7 +60,10 @@ class InternPool(Generic[T]):
 class Interner:
     """The pools for all instance fields and lease TTLs."""
 
-    __slots__ = ("addresses", "checks", "hosts", "meta", "networks", "nodes", "ports", "stored_tags", "tags", "ttls")
+    __slots__ = (
+        "addresses", "checks", "hosts", "legacy_checks", "legacy_ports", "meta", "networks", "nodes", "ports",
+        "stored_tags", "tags", "ttls",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.addresses: InternPool[tuple[str, ...]] = InternPool(validation.addresses, limits.SHARED_ADDRESSES_MAX)
@@ -77,6 +81,15 @@ class Interner:
         self.checks: InternPool[Checks] = InternPool(
             validation.checks, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
         )
+        # A pooled value is not validated again, so the rules below feature level 9 need pools of their own.
+        self.legacy_ports: InternPool[tuple[Port, ...]] = InternPool(
+            partial(validation.ports, level=feature_levels.AGENTS), limits.SHARED_VALUES_MAX
+        )
+        self.legacy_checks: InternPool[Checks] = InternPool(
+            partial(validation.checks, level=feature_levels.AGENTS),
+            limits.SHARED_VALUES_MAX,
+            limits.SHARED_VALUE_CHARS_MAX,
+        )
         self.ttls: InternPool[int] = InternPool(validation.ttl, limits.SHARED_ADDRESSES_MAX)
 
     def instance(
@@ -87,12 +100,13 @@ class Interner:
         ``namespace`` and ``service`` equal those in ``spec``, but are the string objects that the catalog holds.
         """
         extended = level >= feature_levels.AGENTS  # allows a host name, and more tags
+        relaxed = level >= feature_levels.NAMES
         return Instance(
             namespace,
             service,
             spec.id,
             (self.hosts if extended else self.addresses).intern(spec.addresses, errors),
-            self.ports.intern(spec.ports, errors) if spec.ports else (),
+            (self.ports if relaxed else self.legacy_ports).intern(spec.ports, errors) if spec.ports else (),
             spec.hostname,
             spec.weight,
             spec.priority,
@@ -101,7 +115,7 @@ class Interner:
             self.meta.intern(spec.meta, errors) if spec.meta else (),
             spec.status,
             self.networks.intern(spec.networks, errors) if spec.networks else (),
-            self.checks.intern(spec.checks, errors) if spec.checks else None,
+            (self.checks if relaxed else self.legacy_checks).intern(spec.checks, errors) if spec.checks else None,
             self.nodes.intern(spec.node, errors) if spec.node else "",
             spec.inherits_address,
             spec.warning,

@@ -51,6 +51,7 @@ NEW_CHECKS = (
     Check("tcp", 80, method="invalid"),
 )
 SERVICES = [("default", "web")] * 4 + [("default", "db"), ("shop", "pay"), ("system", "defaults")]
+RELAXED_SERVICES = [("default", "proj_db")] * 3 + [("my_shop", "pay_"), ("default", "_tcp"), ("n" * 63, "s" * 63)]
 
 
 class Recorder:
@@ -72,7 +73,32 @@ class Recorder:
             self.last_lease[record.spec.namespace, record.spec.service, record.spec.id] = record.lease
 
     def name(self):
-        return (*self.pick(*SERVICES), f"i{self.random.randrange(6)}")
+        return (*self.service(), f"i{self.random.randrange(6)}")
+
+    def service(self):
+        return self.pick(*RELAXED_SERVICES) if self.at_names_level(0.25) else self.pick(*SERVICES)
+
+    def at_names_level(self, probability):
+        """Like :meth:`at_agents_level`, for the level of relaxed names."""
+        return self.level >= feature_levels.NAMES and self.random.random() < probability
+
+    def relaxed_ports(self):
+        return (
+            Port(self.pick(None, "http-legacy-discovery", "my_port", "80-8080", "p" * 62, "p" * 63, "80", "_p"), 80),
+        )
+
+    def relaxed_command(self):
+        pick = self.pick
+        external_name = pick("my_db.corp.example", "_a_.example", "__a.example")
+        rule = pick("register:my_shop/proj_*", "read:*/proj_db", "read:a b")
+        return pick(
+            c.SetService(Service("default", "ext_db", type="external", external_name=external_name)),
+            c.SetService(
+                Service(*self.service(), type="virtual", virtual_ips=("10.9.0.1",), ports=self.relaxed_ports())
+            ),
+            c.DeleteService(*pick(("default", "ext_db"), self.service())),
+            c.PutToken(Token(pick("a", "b", "a_b"), bytes(32), (rule,))),
+        )
 
     def at_agents_level(self, probability):
         """Return true with a probability from the level of agents on. It draws no random number below that level."""
@@ -105,6 +131,10 @@ class Recorder:
         )
         if self.at_agents_level(0.6):
             spec = self.extend(spec)
+        if self.at_names_level(0.3):
+            alias = Checks("n1", (Check("alias", 0, alias=(*self.pick(*RELAXED_SERVICES), "")),))
+            hostname, checks = self.pick(None, "db_1", "db_1", "_db"), self.pick(spec.checks, spec.checks, alias)
+            spec = replace(spec, ports=self.relaxed_ports(), hostname=hostname, checks=checks)
         old = self.store.instance(*name)
         join = self.pick(0, 0, 0, 0, self.lease())
         ttl_ms = None if join else self.pick(None, 3_000, 3_000, 120_000)
@@ -158,6 +188,8 @@ class Recorder:
         )
 
     def command(self):
+        if self.at_names_level(0.08):
+            return self.relaxed_command()
         if self.at_agents_level(0.1):
             everything = self.pick(c.Delete("", True, None, 2), c.Txn((), (c.Get("", True),), ()))
             return self.pick(everything, *[self.agent(self.pick(*AGENTS))] * 4)
