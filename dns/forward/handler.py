@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from discovery.config.upstreams import InvalidTarget, parse_excluding_self
+from discovery.config.upstreams import InvalidTarget, parse_excluding_self, read_resolv_conf
 from discovery.dns.forward import policy
 from discovery.dns.forward.cache import CacheKey, ForwardCache
 from discovery.dns.forward.forwarder import Forwarder
@@ -333,12 +333,14 @@ def _build_pools(
     by_address = {(upstream.host, upstream.port): upstream for upstream in previous}
     zones: dict[Labels, dict[Upstream, None]] = {}
     for entry in entries:
+        if entry.startswith("/"):
+            zones.setdefault((), {})
         try:
+            for problem in read_resolv_conf(entry)[1] if entry.startswith("/") else ():
+                log.warning("ignoring invalid DNS upstream", extra={"upstream": entry, "error": problem})
             targets = parse_excluding_self(entry, listen)
-        except InvalidTarget as error:  # the resolv.conf was valid when the node started and has changed since
+        except InvalidTarget as error:  # a resolv.conf that is unreadable or lists no servers
             log.error("ignoring invalid DNS upstream", extra={"upstream": entry, "error": str(error)})
-            if entry.startswith("/"):
-                zones.setdefault((), {})
             continue
         for target in targets:
             address = (target.host, target.port)

@@ -14,7 +14,7 @@ from typing import Final, Protocol
 
 from discovery import limits
 from discovery.dns.forward.forwarder import Attempt
-from discovery.dns.forward.upstreams import Random
+from discovery.dns.forward.upstreams import Random, Upstream
 from discovery.dns.transport.loop import READ, WRITE, Loop
 
 log: Final = logging.getLogger(__name__)
@@ -77,7 +77,7 @@ class SocketTransport:
         return True
 
     def _connect(self, sock: socket.socket, attempt: Attempt) -> None:
-        address = (attempt.upstream.host, attempt.upstream.port)
+        address = _socket_address(attempt.upstream)
         if attempt.tcp:
             with contextlib.suppress(BlockingIOError):
                 sock.connect(address)
@@ -126,6 +126,22 @@ class SocketTransport:
     def set_events(self, fd: int, events: int) -> None:
         """Change the events that the loop waits for on ``fd``."""
         self._loop.modify(fd, events)
+
+
+def _socket_address(upstream: Upstream) -> tuple[str, int] | tuple[str, int, int, int]:
+    """Return the address to connect to. The interface of ``fe80::53%eth0`` can come and go, so it is looked up here.
+
+    Raises:
+        OSError: there is no such interface.
+    """
+    host, _, zone = upstream.host.partition("%")
+    if not zone:
+        return host, upstream.port
+    is_index = zone.isascii() and zone.isdigit() and int(zone) < 2**31
+    try:
+        return host, upstream.port, 0, int(zone) if is_index else socket.if_nametoindex(zone)
+    except ValueError as error:  # the name contains NUL
+        raise OSError(str(error)) from None
 
 
 class _UdpExchange:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import shutil
 import socket
 import struct
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -510,3 +513,31 @@ def test_deferred_response_comes_from_queried_address(
                 sock.send(query_packet(OUTSIDE, rd=True))
                 assert data(dnslib.DNSRecord.parse(sock.recv(512))) == ["192.0.2.7"]
     node.close()
+
+
+def forward_to_link_local_upstream(folder: Path) -> None:
+    """Start with an empty resolv.conf, then list a link-local server. Runs in a network namespace of its own."""
+    (conf := folder / "resolv.conf").write_text("# no network yet\n")
+    with (
+        contextlib.closing(FeedNode(folder / "feed")) as node,
+        upstream(answering(RECORD), "::", 53) as server,
+        DnsWorker(node.path, settings={"forward": [str(conf)]}) as worker,
+    ):
+        node.accept()
+        node.sync([instance_record(instance("web", "web-0", "10.0.0.7"))], [])
+        assert (data(query(worker, WEB)), rcode(query(worker, OUTSIDE))) == (["10.0.0.7"], "SERVFAIL")
+        conf.write_text("nameserver fe804::53%lo\nnameserver fe80::53%absent0\nnameserver fe80::53%lo\n")
+        eventually(lambda: data(query(worker, OUTSIDE)) == ["192.0.2.7"], TIMEOUT_S, "forwarding")
+        assert server.senders[0][0].startswith("fe80::53")
+
+
+@pytest.mark.system
+def test_forwarding_starts_when_resolv_conf_gets_a_link_local_server(tmp_path: Path) -> None:
+    setup = 'ip link set lo up && ip address add fe80::53/64 dev lo nodad && exec "$@"'
+    code = "import pathlib, runpy, sys; runpy.run_path(sys.argv[1])[sys.argv[2]](pathlib.Path(sys.argv[3]))"
+    script = [sys.executable, "-c", code, __file__, forward_to_link_local_upstream.__name__, str(tmp_path)]
+    if not shutil.which("ip") or subprocess.run(["unshare", "--net", "true"], check=False).returncode:
+        pytest.skip("needs iproute2 and permission to create a network namespace")
+    command = ["unshare", "--net", "sh", "-c", setup, "sh", *script]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert result.returncode == 0, result.stderr
