@@ -184,8 +184,13 @@ class Resolver:
         self._origin = Origin(self._zone, settings)
         self._networks = Networks(settings.networks)
 
+    @property
+    def ttl_max(self) -> int:
+        """The server's limit on the TTL of a registration's records, in seconds."""
+        return self._origin.settings.ttl
+
     def query(self, name: str, type: str, client: str = "") -> dict[str, Any]:
-        """Return the DNS response as ``{"rcode", "answers": [{"name", "type", "ttl", "data"}], "stale"}``.
+        """Return the response as ``{"rcode", "answers": [{"name", "type", "ttl", "data"}], "stale", "ttl_max"}``.
 
         Args:
             name: a domain name, with or without the final dot. No search list is applied.
@@ -198,11 +203,17 @@ class Resolver:
         labels, rtype = _parse_name(name), _parse_type(type)
         network = self._networks.match(ipaddress.ip_address(client).packed) if client else None
         source = self._source()
+        ttl_max = self.ttl_max
         if source is None:
-            return {"rcode": codes.RCODE_TEXT[codes.SERVFAIL], "answers": [], "stale": True}
+            return {"rcode": codes.RCODE_TEXT[codes.SERVFAIL], "answers": [], "stale": True, "ttl_max": ttl_max}
         response = resolve(StoreCatalog(self._origin, source, network), labels, rtype)
         records = [record for rrset in response.answer for record in _format_records(rrset, labels)]
-        return {"rcode": codes.RCODE_TEXT[response.rcode], "answers": records, "stale": self._stale()}
+        return {
+            "rcode": codes.RCODE_TEXT[response.rcode],
+            "answers": records,
+            "stale": self._stale(),
+            "ttl_max": ttl_max,
+        }
 
 
 def _format_records(rrset: RRSet, qname: Labels) -> Iterator[dict[str, Any]]:

@@ -35,12 +35,19 @@ def _address(data: bytes) -> str:
 
 
 def _character_strings(data: bytes) -> list[str]:
-    return [item.decode("latin-1") for item in _parse(dnslib.TXT, data).data]
+    return [item.decode("utf-8", "surrogateescape") for item in _parse(dnslib.TXT, data).data]
 
 
 def _quoted_strings(data: bytes) -> str:
-    """Format TXT or HINFO with one character per byte. dnslib lacks HINFO, and decodes and escapes TXT as UTF-8."""
-    return " ".join(f'"{item}"' for item in _character_strings(data))
+    """Format TXT or HINFO so that a zone file parser reads the same bytes. dnslib lacks HINFO and escapes in octal."""
+    return " ".join('"' + "".join(map(_escape, item)) + '"' for item in _character_strings(data))
+
+
+def _escape(char: str) -> str:
+    """Return a character of a quoted string. Unprintable characters and invalid UTF-8 become decimal escapes."""
+    if char in '"\\':
+        return "\\" + char
+    return char if char.isprintable() else "".join(f"\\{byte:03d}" for byte in char.encode("utf-8", "surrogateescape"))
 
 
 def _service_binding(data: bytes) -> str:

@@ -60,7 +60,7 @@ ROWS = [
 @pytest.mark.parametrize(("name", "rtype", "rcode", "answers"), ROWS)
 def test_query_matches_table(name: str, rtype: str, rcode: str, answers: list[tuple[object, ...]]) -> None:
     expected = [dict(zip(("name", "type", "ttl", "data"), row, strict=True)) for row in answers]
-    assert resolver().query(name, rtype) == {"rcode": rcode, "answers": expected, "stale": False}
+    assert resolver().query(name, rtype) == {"rcode": rcode, "answers": expected, "stale": False, "ttl_max": 5}
 
 
 def test_stale_flag_is_reported() -> None:
@@ -68,7 +68,7 @@ def test_stale_flag_is_reported() -> None:
 
 
 def test_missing_state_gives_servfail() -> None:
-    assert resolver(registry=None).query(WEB, "A") == {"rcode": "SERVFAIL", "answers": [], "stale": True}
+    assert resolver(registry=None).query(WEB, "A") == {"rcode": "SERVFAIL", "answers": [], "stale": True, "ttl_max": 5}
 
 
 @pytest.mark.parametrize("name", ["a..b", "a" * 64, "ä", ".".join(["a" * 60] * 5)])

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from ipaddress import ip_address
 
+import dns.rdata
 import dnslib
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from discovery.dns.lookup import svcb
 from discovery.dns.protocol import codes, presentation
@@ -40,7 +43,7 @@ def test_rdata_text(rtype: int, data: bytes, text: str) -> None:
     ("rtype", "data", "text"),
     [
         (codes.AAAA, TWO_ZERO_RUNS, "fd00:0:0:1::1"),
-        (codes.TXT, b"\3a\tb", '"a\tb"'),
+        (codes.TXT, b"\3a\tb", r'"a\009b"'),
         (
             codes.HTTPS,
             svcb.encode(1, b"\0", [], 1, [b"\0\x10" + TWO_ZERO_RUNS])[2:],
@@ -53,3 +56,24 @@ def test_rdata_text(rtype: int, data: bytes, text: str) -> None:
 def test_own_formatters_cover_cases_where_dnslib_differs(rtype: int, data: bytes, text: str) -> None:
     parsed = getattr(dnslib, codes.TYPE_TEXT[rtype]).parse(dnslib.DNSBuffer(data), len(data))
     assert presentation.rdata(rtype, data) == text != parsed.toZone()
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        ("city=Zürich 東京".encode(), '"city=Zürich 東京"'),
+        (b'a" "b\\027', r'"a\" \"b\\027"'),
+        (b"\x1b[31mred\nsecond", r'"\027[31mred\010second"'),
+        ("\u202e\x9b".encode(), r'"\226\128\174\194\155"'),
+        (b"cut \xc3", r'"cut \195"'),
+    ],
+)
+def test_txt_keeps_text_and_escapes_the_rest(value: bytes, text: str) -> None:
+    assert presentation.rdata(codes.TXT, bytes((len(value),)) + value) == text
+
+
+@given(st.lists(st.binary(max_size=20) | st.text(max_size=20).map(str.encode), min_size=1, max_size=3))
+def test_txt_text_parses_back_to_the_same_strings(strings: list[bytes]) -> None:
+    text = presentation.rdata(codes.TXT, b"".join(bytes((len(item),)) + item for item in strings))
+    assert text.isprintable()
+    assert list(dns.rdata.from_text("IN", "TXT", text).strings) == strings
