@@ -11,8 +11,10 @@ section 4.3.2, RFC 2308 (negative responses), RFC 8020 (empty non-terminals), RF
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
+
+from msgspec.structs import replace
 
 from discovery import limits
 from discovery.dns.lookup import consul, dnssd, svcb
@@ -95,11 +97,27 @@ def _find(catalog: Catalog, origin: Origin, relative: Labels, rtype: int) -> tup
         return _apex(catalog, origin, rtype), True
     if origin is catalog.origin:
         parsed = name.parse(relative)
-        return _LOOKUPS[parsed.kind](catalog, parsed, rtype), parsed.kind not in _WITHOUT_RECORDS
+        result = _LOOKUPS[parsed.kind](catalog, parsed, rtype)
+        if result is NXDOMAIN and b"_" in parsed.service:
+            result = _under_consul_name(catalog, parsed, rtype)
+        return result, parsed.kind not in _WITHOUT_RECORDS
     if relative == name.CONSUL_NS_LABELS:
         return _server_addresses(origin, rtype), True
     result = consul.find(catalog, relative, rtype)
     return result, result is not NODATA
+
+
+def _under_consul_name(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
+    """Look up a name in the service that the Consul API registered as ``parsed.service``, which has another label.
+
+    A service with exactly that name takes precedence. It can appear at any time, so the result is not cached.
+    """
+    label = consul.stored_label(parsed.namespace, parsed.service)
+    if label == parsed.service or catalog.find(parsed.namespace, parsed.service) is not None:
+        return NXDOMAIN
+    result = _LOOKUPS[parsed.kind](catalog, replace(parsed, service=label), rtype)
+    result.view = None
+    return result
 
 
 def _build_response(
@@ -180,7 +198,7 @@ def _service(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
     if alias is not None:
         return external_cname(alias, ttl)
     addresses = view.virtual if view.is_virtual() else view.addresses
-    if rtype == codes.SRV and (view.with_named_ports or not addresses.is_alias()):
+    if rtype == codes.SRV and (view.with_ports or not addresses.is_alias()):
         return (
             _virtual_srv(catalog, view, view.settings.ports if view.settings else ())
             if view.is_virtual()
@@ -235,11 +253,14 @@ def _virtual_ports(view: ServiceView, protocol: bytes, port: bytes | None) -> It
             yield candidate
 
 
-def _virtual_srv(catalog: Catalog, view: ServiceView, ports: Iterable[Port]) -> LookupResult:
-    """Return one SRV record per named port, with the service as its target (Kubernetes specification 2.3.2)."""
+def _virtual_srv(catalog: Catalog, view: ServiceView, ports: Sequence[Port]) -> LookupResult:
+    """Return one SRV record per named port, with the service as its target (Kubernetes specification 2.3.2).
+
+    If no port has a name, the unnamed ones are used.
+    """
     origin = catalog.origin
     ttl = view.ttl_cap(origin.settings.ttl)
-    numbers = dict.fromkeys(port.port for port in ports if port.name)
+    numbers = dict.fromkeys(port.port for port in [port for port in ports if port.name] or ports)
     data = [srv_rdata(VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, number, view.wire) for number in numbers]
     families = [(rtype, view.virtual.of_type(rtype)) for rtype in ADDRESS_TYPES]
     additional = [
@@ -253,11 +274,12 @@ def _virtual_srv(catalog: Catalog, view: ServiceView, ports: Iterable[Port]) -> 
 def _headless_srv(catalog: Catalog, view: ServiceView, protocol: bytes | None, port: bytes | None) -> LookupResult:
     """Return one SRV record per published instance and named port (Kubernetes specification 2.4.2).
 
-    ``protocol`` and ``port`` select one port. If they are ``None``, all named ports are included.
+    ``protocol`` and ``port`` select one port. If they are ``None``, all named ports are included, and the unnamed
+    ports of each instance that has no named one.
     """
     count_max = catalog.origin.settings.max_answers
     ttl = view.ttl_cap(catalog.origin.settings.ttl)
-    rotation = view.with_named_ports if protocol is None or port is None else view.ports[protocol][port]
+    rotation = view.with_ports if protocol is None or port is None else view.ports[protocol][port]
     data: dict[bytes, None] = {}  # instances with the same alias and port make one record
     additional: list[RRSet] = []
     for instance in rotation.select_by_priority(count_max):

@@ -103,14 +103,24 @@ def _tagged(catalog: Catalog, service: bytes, tag: bytes, rtype: int) -> LookupR
         return NXDOMAIN
     group = view.index().with_tag(tag)
     if group is None:
-        return _without_instances(catalog, view, rtype) if not tag else NXDOMAIN
-    return _group_records(catalog, view, group, rtype, is_unfiltered=not tag)
+        result = _without_instances(catalog, view, rtype) if not tag else NXDOMAIN
+    else:
+        result = _group_records(catalog, view, group, rtype, is_unfiltered=not tag)
+    if b"_" in view.name:
+        result.view = None  # not cached, because a Consul service of this name would take precedence
+    return result
 
 
 def _find_service(catalog: Catalog, service: bytes) -> ServiceView | None:
     if service == consul_names.SERVER_SERVICE.encode():
         return catalog.find(*_SERVERS)
-    return catalog.find(_NAMESPACE, consul_names.label(service.decode("utf-8", "replace")).encode())
+    view = catalog.find(_NAMESPACE, stored_label(_NAMESPACE, service))
+    return catalog.find(_NAMESPACE, service) if view is None and b"_" in service else view
+
+
+def stored_label(namespace: bytes, service: bytes) -> bytes:
+    """Return the label under which the Consul API stores a service. Outside its namespace, return ``service``."""
+    return consul_names.label(service.decode("utf-8", "replace")).encode() if namespace == _NAMESPACE else service
 
 
 def _without_instances(catalog: Catalog, view: ServiceView, rtype: int) -> LookupResult:

@@ -129,9 +129,13 @@ def _headless(zone: SingleServiceZone, view: ServiceView, ttl: int) -> Iterator[
     yield from _addresses(view.addresses, ttl, view.wire)
     is_alias = view.addresses.is_alias()
     if not is_alias:
-        named, named_ttl = view.with_named_ports.select(_UNLIMITED), view.with_named_ports.ttls.minimum(ttl)
-        yield from _instance_rrsets(view, named, codes.SRV, named_ttl, view.wire, _srv_encoder(None))
-        yield from _instance_rrsets(view, named, codes.SVCB, named_ttl, view.wire, _svcb_encoder(None))
+        for rtype, members, encode in (
+            (codes.SRV, view.with_ports, _srv_encoder(None)),
+            (codes.SVCB, view.with_named_ports, _svcb_encoder(None)),
+        ):
+            yield from _instance_rrsets(
+                view, members.select(_UNLIMITED), rtype, members.ttls.minimum(ttl), view.wire, encode
+            )
     for protocol, names in view.ports.items():
         for port, rotation in names.items():
             key, instances, port_ttl = (protocol, port), rotation.select(_UNLIMITED), rotation.ttls.minimum(ttl)

@@ -5,6 +5,7 @@ A message changes exactly one instance, which the owner names determine:
 - ``web-0.web.default.svc`` A, AAAA: the addresses of the instance ``web-0``.
 - ``web.default.svc`` A, AAAA: the addresses of the instance :data:`SERVICE_INSTANCE_ID`.
 - ``_http._tcp.web.default.svc`` SRV, with one of these names as its target: a port of that instance.
+- ``web.default.svc`` SRV, with such a target: the unnamed port of an instance that has no named one.
 
 Such an instance is permanent, and is deregistered with its last address. Derived records (DNS-SD lists, PTR, TXT and so
 on) cannot be written. An instance that has a lease, health checks or a host name as its address cannot be changed by an
@@ -25,6 +26,7 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.command import Deregister, Register
+from discovery.dns.lookup import consul
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.lookup.resolver import Source, StoreCatalog
 from discovery.dns.protocol import codes, name, presentation
@@ -168,6 +170,11 @@ def dependencies(request: Request, origin: Origin, source: Source) -> tuple[_Ins
         for prerequisite in request.prerequisites
         if not _is_static(prerequisite, origin)
     }
+    # A name with an underscore can be answered by the Consul service of that name, while it has no service of its own.
+    for namespace, service, _ in [key for key in keys if "_" in key[1]]:
+        label = consul.stored_label(namespace.encode("latin-1"), service.encode("latin-1")).decode("latin-1")
+        if label != service and source.instances(namespace, label):
+            keys |= {(namespace, label, ""), (namespace, service, "")}
     return tuple(sorted(keys - {_target_instance(request.updates, origin)}))
 
 
@@ -297,15 +304,16 @@ def _instance_of(update: Record, origin: Origin) -> _InstanceKey | None:
         UpdateRejected: if the record cannot be written.
     """
     parsed = name.parse(update.labels[: -origin.label_count])
-    if (parsed.kind is Kind.PORT) != (update.rtype == codes.SRV):
-        raise UpdateRejected(codes.REFUSED)
-    if parsed.kind is Kind.PORT:
+    if update.rtype == codes.SRV:
+        if parsed.kind not in (Kind.PORT, Kind.SERVICE):
+            raise UpdateRejected(codes.REFUSED)
         if not update.target:
             return None
         target = name.parse(update.target[: -origin.label_count])
         in_zone = update.target[-origin.label_count :] == origin.labels
-        if in_zone and (target.namespace, target.service) == (parsed.namespace, parsed.service):
-            parsed = target
+        if not in_zone or (target.namespace, target.service) != (parsed.namespace, parsed.service):
+            raise UpdateRejected(codes.REFUSED)
+        parsed = target
     if parsed.kind not in (Kind.HOST, Kind.SERVICE) or update.rtype not in (*_ADDRESS_SIZES, codes.ANY, codes.SRV):
         raise UpdateRejected(codes.REFUSED)
     id = parsed.host if parsed.kind is Kind.HOST else SERVICE_INSTANCE_ID.encode()
@@ -314,8 +322,11 @@ def _instance_of(update: Record, origin: Origin) -> _InstanceKey | None:
 
 def _apply_updates(record: InstanceRecord | None, key: _InstanceKey, updates: Iterable[Record]) -> Instance:
     """Return the instance after applying all updates in order (section 3.4.2)."""
-    spec = Instance(*key, ()) if record is None else record.spec
+    hostname = key[2] if "_" in key[2] else None  # no label is derived from an ID with underscores
+    spec = Instance(*key, (), hostname=hostname) if record is None else record.spec
     for update in updates:
+        if update.rtype == codes.SRV and _port(update)[0] is None and any(port.name for port in spec.ports):
+            raise UpdateRejected(codes.REFUSED)  # the records at the service's name are derived from the named ports
         spec = (
             _SRV_OPERATIONS[update.rclass](spec, update) if update.rtype == codes.SRV else _apply_address(spec, update)
         )
@@ -339,28 +350,33 @@ def _apply_address(spec: Instance, update: Record) -> Instance:
     return replace(spec, addresses=added, networks=(), dns_ttl=min(update.ttl, limits.DNS_TTL_S_MAX))
 
 
-def _port(update: Record) -> tuple[str, Protocol]:
-    """Return the port name and protocol from the owner of an SRV record."""
+def _port(update: Record) -> tuple[str | None, Protocol]:
+    """Return the port name and protocol from the owner of an SRV record. The service's name is an unnamed TCP port."""
+    if not update.labels[0].startswith(b"_"):
+        return None, "tcp"
     port, protocol = (label[1:].decode("latin-1") for label in update.labels[:2])
     if protocol not in get_args(Protocol):
         raise UpdateRejected(codes.REFUSED)
     return port, cast(Protocol, protocol)
 
 
+def _is_at_owner(port: Port, update: Record) -> bool:
+    """Return whether the owner of an SRV record refers to this port. Unnamed ports of all protocols share one."""
+    port_name, protocol = _port(update)
+    return port.name == port_name and (port_name is None or port.protocol == protocol)
+
+
 def _delete_srv_rrset(spec: Instance, update: Record) -> Instance:
-    remaining = [existing for existing in spec.ports if (existing.name, existing.protocol) != _port(update)]
-    return replace(spec, ports=tuple(remaining))
+    return replace(spec, ports=tuple(existing for existing in spec.ports if not _is_at_owner(existing, update)))
 
 
 def _delete_srv_record(spec: Instance, update: Record) -> Instance:
-    port, protocol = _port(update)
-    number = update.srv.port
-    remaining = [existing for existing in spec.ports if existing != Port(port, number, protocol)]
+    remaining = [port for port in spec.ports if not _is_at_owner(port, update) or port.port != update.srv.port]
     return replace(spec, ports=tuple(remaining))
 
 
 def _add_srv_record(spec: Instance, update: Record) -> Instance:
-    """Set a port. A named port has one number, so the record replaces any previous one."""
+    """Set a port. A port has one number, so the record replaces any previous one."""
     srv = update.srv
     port, protocol = _port(update)
     ports = (*_delete_srv_rrset(spec, update).ports, Port(port, srv.port, protocol))
@@ -390,7 +406,10 @@ def _check_conflicts(key: _InstanceKey, updates: Iterable[Record], source: Sourc
     )
     if (namespace, service) == OWN_SERVICE or matches_generated_label:
         raise UpdateRejected(codes.REFUSED)
-    if id == SERVICE_INSTANCE_ID and settings is not None and settings.spec.type != "headless":
+    at_service = id == SERVICE_INSTANCE_ID or any(
+        update.labels[0] == service.encode("latin-1") and update.rtype == codes.SRV for update in updates
+    )
+    if at_service and settings is not None and settings.spec.type != "headless":
         raise UpdateRejected(codes.REFUSED)
     removals = [update for update in updates if update.rclass != codes.IN and update.rtype != codes.SRV]
     if removals:

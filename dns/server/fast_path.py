@@ -171,7 +171,7 @@ class FastPath:
         namespace = self._namespaces.get(body[label_end:end])
         if namespace is not None and label_end <= _FIRST_LABEL_END_MAX:
             labels = [body[_NAME_AT + 1 : label_end], namespace, b"svc"]
-            is_absent = catalog.find(namespace, labels[0]) is None and labels[0][0] != _UNDERSCORE
+            is_absent = catalog.find(namespace, labels[0]) is None and _UNDERSCORE not in labels[0]
         else:
             split = self._split_labels(body, stop)
             if split is None:
@@ -400,7 +400,7 @@ def is_nxdomain(catalog: Catalog, labels: Sequence[bytes]) -> bool:
         return True
     view = catalog.find(labels[-2], labels[-3])
     if view is None:
-        return labels[-3][0] != _UNDERSCORE  # a DNS-SD name may exist there
+        return _UNDERSCORE not in labels[-3]  # else a DNS-SD name or a Consul service may exist there
     if count == 3:
         return False
     first = labels[0]

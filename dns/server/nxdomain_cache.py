@@ -14,7 +14,7 @@ from discovery.dns.zone.catalog import Catalog
 ENTRIES_MAX: Final = 4096
 _SIZE_AT: Final = message.HEADER_BYTES - 2  # offsets in this module are relative to the end of the ID
 _LABEL_AT: Final = _SIZE_AT + 1
-_UNDERSCORE: Final = ord("_")  # starts a DNS-SD name, which may exist
+_UNDERSCORE: Final = ord("_")  # marks a DNS-SD name or the name of a Consul service, which may exist
 
 
 class _Entry(NamedTuple):
@@ -71,7 +71,7 @@ class NxdomainCache:
         if entry is None or catalog is None:
             return None
         label = body[_LABEL_AT:label_end]
-        if label[0] == _UNDERSCORE or catalog.find(entry.namespace, label.lower()) is not None:
+        if _UNDERSCORE in label or catalog.find(entry.namespace, label.lower()) is not None:
             return None
         self.hits += 1
         return entry.before + label + entry.after

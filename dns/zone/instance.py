@@ -184,7 +184,12 @@ class PublishedInstance:
         )
 
     def port_numbers(self, protocol: bytes | None, port: bytes | None) -> Iterator[int]:
-        """Yield the numbers of the given named port, or of all named ports if both arguments are ``None``."""
+        """Yield the numbers of the given named port.
+
+        If both arguments are ``None``, yield those of all named ports, or of the unnamed ones if no port has a name.
+        """
+        if not self.ports and protocol is None:
+            yield from (unnamed.port for unnamed in self.spec.ports)
         for port_protocol, port_name, number in self.ports:
             if protocol is None or (port_protocol == protocol and port_name == port):
                 yield number

@@ -65,6 +65,7 @@ class ServiceView:
         "virtual",
         "wire",
         "with_named_ports",
+        "with_ports",
     )  # fmt: skip
 
     def __init__(self, namespace: str, service: str, zone: bytes, network: str | None = None) -> None:
@@ -81,6 +82,7 @@ class ServiceView:
         self.addresses = Addresses()  # of all published instances
         self.virtual = NO_ADDRESSES  # the service's virtual IPs
         self.with_named_ports: PriorityRoundRobin[PublishedInstance] = PriorityRoundRobin()
+        self.with_ports = self.with_named_ports  # the same object until an instance has only unnamed ports
         self.ports: dict[bytes, dict[bytes, PriorityRoundRobin[PublishedInstance]]] = {}  # by protocol and port name
         self.hosts: dict[bytes, PublishedInstance | HostGroup] = {}
         self.tag_index: TagIndex | None = None  # see index()
@@ -285,18 +287,27 @@ class ServiceView:
         if self.tag_index is not None:
             self.tag_index.remove(old)
             self.tag_index.add(new)
-        if old.ports is not new.ports:
+        if old.ports is not new.ports or bool(old.spec.ports) != bool(new.spec.ports):
             self._unindex_ports(old)
             self._index_ports(new)
-        elif new.ports:
-            self.with_named_ports.replace(old, new, old_ttl, new_ttl, priority)
+        elif new.spec.ports:
+            self.with_ports.replace(old, new, old_ttl, new_ttl, priority)
+            if new.ports and self.with_ports is not self.with_named_ports:
+                self.with_named_ports.replace(old, new, old_ttl, new_ttl, priority)
             for protocol, port, _ in new.ports:
                 self.ports[protocol][port].replace(old, new, old_ttl, new_ttl, priority)
 
     def _index_ports(self, instance: PublishedInstance) -> None:
-        if not instance.ports:
+        if not instance.spec.ports:
             return
-        self.with_named_ports.add(instance, instance.spec.dns_ttl, instance.spec.priority)
+        if not instance.ports and self.with_ports is self.with_named_ports:
+            self.with_ports = PriorityRoundRobin()
+            for other in self.published.values():
+                if other.ports:
+                    self.with_ports.add(other, other.spec.dns_ttl, other.spec.priority)
+        self.with_ports.add(instance, instance.spec.dns_ttl, instance.spec.priority)
+        if instance.ports and self.with_ports is not self.with_named_ports:
+            self.with_named_ports.add(instance, instance.spec.dns_ttl, instance.spec.priority)
         for protocol, port, _ in instance.ports:
             names = self.ports.setdefault(protocol, {})
             rotation = names.get(port)
@@ -306,9 +317,11 @@ class ServiceView:
             rotation.add(instance, instance.spec.dns_ttl, instance.spec.priority)
 
     def _unindex_ports(self, instance: PublishedInstance) -> None:
-        if not instance.ports:
+        if not instance.spec.ports:
             return
-        self.with_named_ports.remove(instance, instance.spec.dns_ttl, instance.spec.priority)
+        self.with_ports.remove(instance, instance.spec.dns_ttl, instance.spec.priority)
+        if instance.ports and self.with_ports is not self.with_named_ports:
+            self.with_named_ports.remove(instance, instance.spec.dns_ttl, instance.spec.priority)
         for protocol, port, _ in instance.ports:
             names = self.ports[protocol]
             names[port].remove(instance, instance.spec.dns_ttl, instance.spec.priority)

@@ -124,10 +124,12 @@ SERVICES = [
     Case("web.default.svc.cluster.local. SRV", """
         web.default.svc.cluster.local. 5 IN SRV 0 1 8080 web-0.web.default.svc.cluster.local.
         web.default.svc.cluster.local. 5 IN SRV 0 1 53 web-0.web.default.svc.cluster.local.
+        web.default.svc.cluster.local. 5 IN SRV 0 1 99 blue.web.default.svc.cluster.local.
         web.default.svc.cluster.local. 5 IN SRV 3 10 8081 10-0-0-2.web.default.svc.cluster.local.""",
         extra="""
         web-0.web.default.svc.cluster.local. 5 IN A 10.0.0.1
         web-0.web.default.svc.cluster.local. 5 IN AAAA fd00::1
+        blue.web.default.svc.cluster.local. 5 IN A 10.0.0.3
         10-0-0-2.web.default.svc.cluster.local. 5 IN A 10.0.0.2"""),
     Case("_dns._udp.web.default.svc.cluster.local. SRV",
          "_dns._udp.web.default.svc.cluster.local. 5 IN SRV 0 1 53 web-0.web.default.svc.cluster.local.",

@@ -262,3 +262,25 @@ def test_largest_records_leave_space_for_tsig() -> None:
     ]
     assert not any(message[2] & TC >> 8 for message in messages), "records were left out"
     assert max(map(len, messages)) < TCP_BYTES_MAX - 1024
+
+
+def test_transfers_follow_an_unnamed_port() -> None:
+    zone = make_zone([instance("web", "a", "10.0.0.1", ports={"": 80})])
+    serial = zone.serial
+
+    def ports(sets: Iterable[RRSet | None]) -> list[int]:
+        return [int.from_bytes(data[6:8], "big") for _, rtype, _, data in rows(sets) if rtype == codes.SRV]
+
+    assert ports(transfer.axfr(zone, TRANSFER_ORIGIN)) == [80]
+    change(zone, instance("web", "a", "10.0.0.1", ports={"": 81}))
+    assert ports(transfer.ixfr(zone, TRANSFER_ORIGIN, serial)) == [80, 81]
+
+
+def test_longest_port_name_fits_255_octets_in_the_longest_zone() -> None:
+    zone_text = "z" * limits.ZONE_CHARS_MAX
+    zone = JournaledZone(Origin(zone_text, SETTINGS))
+    port = "p" * (limits.SRV_NAMES_CHARS_MAX - 126)
+    zone.put_instance(instance("s" * 63, "i" * 63, "10.0.0.1", namespace="n" * 63, ports={port: 80, f"{port}/sctp": 1}))
+    transferred = rows(transfer.axfr(zone, records.transfer_origin(zone_text, SETTINGS)))
+    targets = [data[2:] for _, rtype, _, data in transferred if rtype == codes.PTR]
+    assert max(map(len, [*targets, *(owner for owner, *_ in transferred)])) == name.NAME_BYTES_MAX

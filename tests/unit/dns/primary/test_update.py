@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.command import Deregister, Register
+from discovery.core import consul_names
 from discovery.dns.primary import records, update
 from discovery.dns.protocol import codes
 from discovery.dns.zone.settings import Settings
@@ -350,3 +351,33 @@ def test_any_bytes_are_planned_or_rejected(data: st.DataObject) -> None:
         update.plan(
             update.read(cut, ORIGIN.labels), ORIGIN, LeasingRegistry().put(instance("web", "web-0", "10.0.0.7"))
         )
+
+
+def test_srv_at_service_name_sets_and_deletes_the_unnamed_port() -> None:
+    srv = "0 1 8080 web-0.web.default.svc.cluster.local."
+    adding, deleting = message(), message()
+    adding.add(WEB, 5, "SRV", srv)
+    deleting.delete(WEB, "SRV", srv)
+    assert planned_instance(adding, instance("web", "web-0", "10.0.0.7", ports={"": 80})).ports == (Port(None, 8080),)
+    assert planned_instance(deleting, instance("web", "web-0", "10.0.0.7", ports={"/udp": 8080})).ports == ()
+    named = instance("web", "web-0", "10.0.0.7", ports={"http": 8080})
+    assert rejection(adding, named) == rejection(deleting, named) == rejection(adding) == codes.REFUSED
+    virtual = Service("default", "web", "virtual", ("10.9.0.1",))
+    assert rejection(adding, instance("web", "web-0", "10.0.0.7"), virtual) == codes.REFUSED
+
+
+def test_prerequisite_that_a_consul_service_satisfies_depends_on_it() -> None:
+    label = consul_names.label("my_db")
+    registry = Registry().put(instance(label, "a", "10.0.0.2"))
+    request = message()
+    request.present("my_db.default.svc", "A")
+    request.add("db_1.my_web.default.svc", 60, "A", "10.0.0.7")
+    parsed = update.read(request.to_wire(), ORIGIN.labels)
+    assert update.dependencies(parsed, ORIGIN, registry) == (("default", label, ""), ("default", "my_db", ""))
+
+
+def test_update_with_underscores_names_the_instance_as_written() -> None:
+    request = message()
+    request.add("db_1.my_db.default.svc", 60, "A", "10.0.0.7")
+    spec = planned_instance(request)
+    assert (spec.service, spec.id, spec.hostname) == ("my_db", "db_1", "db_1")
