@@ -12,26 +12,43 @@ import click
 
 from discovery import __version__
 from discovery.cli import attend
-from discovery.cli.admin import certs, cluster, completion, drill, manual, recover, settings, snapshot, status, tokens
+from discovery.cli.admin import (
+    about,
+    certs,
+    cluster,
+    completion,
+    dev,
+    drill,
+    manual,
+    recover,
+    settings,
+    snapshot,
+    status,
+    tokens,
+)
 from discovery.cli.common.command import Group
 from discovery.cli.daemon import agent, check_config, edge, health, serve, sync, upgrade
-from discovery.cli.services import catalog, instance, kv, run, watch
+from discovery.cli.services import catalog, drain, instance, kv, run, service, watch
 
 EPILOG: Final = """\b
 Quick start (the first two commands keep running, so start each in a separate terminal):
-  discovery serve
-  discovery run web -a 127.0.0.1 -p http=8080 -- python3 -m http.server 8080
+  discovery dev
+  discovery run web -p http=8080 -- python3 -m http.server 8080
   discovery instances web
   dig @127.0.0.1 -p 8600 web.default.svc.cluster.local +short
 
-Client commands connect to http://127.0.0.1:8500 unless --server or DISCOVERY_SERVER names other servers, which are
-tried in order. With --json, a command prints its result as JSON on stdout and its errors as JSON on stderr.
+Client commands connect to the servers in --server, DISCOVERY_SERVER or the client profile, and otherwise to
+http://127.0.0.1:8500. Connection options may also precede the command. With --json, a command prints its result as JSON
+on stdout and its errors as JSON on stderr.
 
 Exit codes: 0 success, 1 failure, 2 usage or configuration error."""
 
 COMMANDS: Final[dict[str, tuple[click.Command, ...]]] = {
-    "Server": (serve.serve, edge.edge, check_config.check_config, health.health, upgrade.upgrade),
-    "Registration": (run.run, instance.register, instance.heartbeat, instance.deregister),
+    "Server": (dev.dev, serve.serve, edge.edge, check_config.check_config, health.health, upgrade.upgrade),
+    "Registration": (
+        run.run, instance.register, instance.heartbeat, instance.deregister, drain.drain, drain.undrain,
+        drain.maintenance, service.service,
+    ),
     "Data": (
         catalog.services, catalog.instances, catalog.resolve, catalog.events, watch.watch, kv.kv,
     ),
@@ -42,7 +59,7 @@ COMMANDS: Final[dict[str, tuple[click.Command, ...]]] = {
         drill.drill,
     ),
     "Security": (certs.certs, tokens.tokens),
-    "Other": (completion.completion, manual.manual),
+    "Other": (completion.completion, manual.manual, about.version, about.help_),
 }  # fmt: skip
 
 

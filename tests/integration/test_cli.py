@@ -52,9 +52,9 @@ def test_instance_lifecycle_from_register_to_deregister(cluster: Cluster) -> Non
 
 
 def test_errors_name_the_invalid_field_and_the_remedy(cluster: Cluster) -> None:
-    stderr = discovery(cluster, "register", "web", "-a", "10.0.0.7", "-p", "http=70000", code=1)
-    assert "ports[0].port: must be 1..65535 (got 70000)" in stderr
-    assert stderr.count("must be 1..65535") == 1
+    stderr = discovery(cluster, "register", "web", "-a", "10.0.0.7", "--weight", "70000", code=1)
+    assert "weight: must be 0..65535 (got 70000)" in stderr
+    assert stderr.count("must be 0..65535") == 1
     assert "register again" in discovery(cluster, "heartbeat", "web", "nobody", code=1)
 
 

@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 import click
-from click.core import ParameterSource
 
 from discovery.cli.common import agents, options, output
 from discovery.cli.common.command import Command, Group
+from discovery.cli.common.progress import Progress
 from discovery.client.http import API, path
 
 PATH: Final = API + "cluster"
@@ -37,15 +37,13 @@ def members(context: click.Context, /, as_json: bool, **connection: Any) -> None
     """List the nodes and edges, or add, update or remove a member."""
     if context.invoked_subcommand is None:
         _list_members(as_json, connection)
-    else:
-        _reject_group_options(context)
 
 
-def _reject_group_options(context: click.Context) -> None:
-    """Reject options placed before the subcommand. It would not receive them and might change the wrong cluster."""
-    for option in context.command.params:
-        if option.name and context.get_parameter_source(option.name) is ParameterSource.COMMANDLINE:
-            raise click.UsageError(f"put {option.opts[0]} after the subcommand `{context.invoked_subcommand}`")
+@members.command("list")
+@options.client
+def list_(as_json: bool, **connection: Any) -> None:
+    """List the nodes and edges."""
+    _list_members(as_json, connection)
 
 
 @members.command()
@@ -63,11 +61,13 @@ def add(id: str, raft: str, http: str, wait_s: float, as_json: bool, **connectio
     First start the node with an empty data directory and --peer for the existing members; it waits to be added. It
     joins as a learner and becomes a voter once it has caught up, so adding it does not endanger the quorum.
     """
-    body = options.request("POST", f"{PATH}/members", {"id": id, "raft": raft, "http": http}, **connection).json()
-    deadline = time.monotonic() + wait_s
-    while _role(body, id) in (None, "learner") and time.monotonic() < deadline:
-        time.sleep(POLL_INTERVAL_S)
-        body = options.get_cluster(**connection).json()
+    with Progress(f"adding {id}") as progress:
+        body = options.request("POST", f"{PATH}/members", {"id": id, "raft": raft, "http": http}, **connection).json()
+        deadline = time.monotonic() + wait_s
+        progress.label = f"waiting for {id} to catch up"
+        while _role(body, id) in (None, "learner") and time.monotonic() < deadline:
+            time.sleep(POLL_INTERVAL_S)
+            body = options.get_cluster(**connection).json()
     if as_json:
         output.print_json({"members": body["members"]})
     elif _role(body, id) in (None, "learner"):

@@ -17,7 +17,7 @@ A cluster created by a release before 0.3.0 has cluster-wide Consul IDs. To scop
 
 @click.command(cls=Command, epilog=EPILOG)
 @click.option(
-    "--consul-ids", type=click.Choice(["agent", "cluster"], case_sensitive=False),
+    "--consul-ids", type=options.Choice(["agent", "cluster"]),
     help="Make Consul service and check IDs unique per agent, or in the whole cluster",
 )  # fmt: skip
 @click.option(

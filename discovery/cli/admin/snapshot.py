@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import http.client
+import io
 import os
+import shutil
+import sys
 import tempfile
 import uuid
 from collections.abc import Iterator
@@ -19,16 +22,18 @@ import msgspec
 
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
+from discovery.cli.common.progress import Progress
 from discovery.client.http import API, FAILOVER_STATUSES, Client, Response, Unreachable, with_query
 from discovery.errors import CorruptData
 from discovery.store.snapshot import backup
 from discovery.store.snapshot.backup import Header
-from discovery.system.backup_file import BLOCK_BYTES, publish, read_blocks
+from discovery.system.backup_file import BLOCK_BYTES, publish
+from discovery.system.user_files import STDIN
 
 PATH: Final = API + "snapshot"
 STALE_HINT: Final = "without a quorum, pass --stale to save this node's copy, which may lack the latest writes"
 
-file_argument = click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+file_argument = click.argument("file", type=options.UserPath(dir_okay=False, allow_dash=True, path_type=str))
 
 
 @click.group(
@@ -37,6 +42,7 @@ file_argument = click.argument("file", type=click.Path(dir_okay=False, path_type
 Examples:
   discovery snapshot save before-upgrade.snapshot
   discovery snapshot save last.snapshot --stale                # without a quorum
+  discovery snapshot save - | gzip > backup.snapshot.gz
   discovery snapshot inspect before-upgrade.snapshot
   discovery snapshot restore before-upgrade.snapshot           # into an empty cluster
   discovery snapshot restore before-upgrade.snapshot --force   # replace all data""",
@@ -55,29 +61,42 @@ class LocalFileError(Exception):
     "--stale", is_flag=True, help="Save the node's own copy, which may be out of date. Works without a quorum"
 )
 @options.client
-def save(file: Path, stale: bool, as_json: bool, servers: list[str], token: str, timeout_s: float) -> None:
+def save(file: str, stale: bool, as_json: bool, servers: list[str], token: str, timeout_s: float) -> None:
     """Save the cluster's state to FILE.
 
-    FILE is replaced atomically, and only after the download has been verified and synced to disk.
+    FILE is replaced atomically, and only after the download has been verified and synced to disk. If FILE is -, the
+    verified backup is written to stdout and its description to stderr.
     """
+    to_stdout = file == STDIN
+    if to_stdout and sys.stdout.isatty():
+        raise click.UsageError("stdout is a terminal, and a backup is binary: redirect it, or give a file name")
+    target = Path(tempfile.gettempdir(), "discovery-snapshot") if to_stdout else Path(file)
     query = {"consistency": None if stale else "strong"}
     headers: list[Header] = []
 
     def read_body(stream: http.client.HTTPResponse) -> bytes:
-        headers[:] = [_download(part, file, stream)]
+        headers[:] = [_download(part, target, stream, progress)]
         return b""
 
     try:
-        with _temporary_file(file) as part:
-            with Client(servers, token, timeout_s) as node:
+        with _temporary_file(target) as part:
+            with Client(servers, token, timeout_s) as node, Progress("saving") as progress:
                 response = node.send("GET", with_query(PATH, query), read_body=read_body)
             unavailable = response.status in FAILOVER_STATUSES
             output.require_success(response, STALE_HINT if unavailable and not stale else "")
-            with _local_errors(file):
-                publish(Path(part.name), file)
+            size = part.tell()
+            if to_stdout:
+                os.unlink(part.name)  # a closed pipe may end the process
+                part.seek(0)
+                shutil.copyfileobj(part, sys.stdout.buffer, BLOCK_BYTES)
+                sys.stdout.buffer.flush()
+            else:
+                with _local_errors(target):
+                    publish(Path(part.name), target)
     except (Unreachable, LocalFileError, CorruptData) as error:
         output.fail(str(error))
-    _print_header(file, headers[0], as_json)
+    with contextlib.redirect_stdout(sys.stderr) if to_stdout else contextlib.nullcontext():
+        _print_header(file, size, headers[0], as_json)
 
 
 @contextlib.contextmanager
@@ -95,7 +114,7 @@ def _temporary_file(file: Path) -> Iterator[IO[bytes]]:
             part.close()
 
 
-def _download(part: IO[bytes], file: Path, response: http.client.HTTPResponse) -> Header:
+def _download(part: IO[bytes], file: Path, response: http.client.HTTPResponse, progress: Progress) -> Header:
     """Download a snapshot into ``part`` and verify it.
 
     Start from the beginning: a previous server may have failed midway.
@@ -104,8 +123,10 @@ def _download(part: IO[bytes], file: Path, response: http.client.HTTPResponse) -
     with _local_errors(file):
         part.seek(0)
         part.truncate()
+    progress.done, progress.total = 0, response.length
     while data := response.read(BLOCK_BYTES):
         reader.push(data)
+        progress.done += len(data)
         with _local_errors(file):
             part.write(data)
     header = reader.finish()
@@ -116,7 +137,7 @@ def _download(part: IO[bytes], file: Path, response: http.client.HTTPResponse) -
 
 
 @contextlib.contextmanager
-def _local_errors(file: Path) -> Iterator[None]:
+def _local_errors(file: Path | str) -> Iterator[None]:
     """Convert OSError to LocalFileError, so that the client does not mistake it for a connection error."""
     try:
         yield
@@ -128,19 +149,17 @@ def _local_errors(file: Path) -> Iterator[None]:
 @file_argument
 @click.option("--force", is_flag=True, help="Replace all data in a cluster that is not empty")
 @options.client
-def restore(file: Path, force: bool, as_json: bool, servers: list[str], token: str, timeout_s: float) -> None:
+def restore(file: str, force: bool, as_json: bool, servers: list[str], token: str, timeout_s: float) -> None:
     """Restore FILE into a running cluster.
 
-    The cluster must be empty unless --force is given.
+    The cluster must be empty unless --force is given. If FILE is -, the backup is read from stdin.
     """
-    header = _verify_file(file)
-    try:
-        with _local_errors(file):
-            source = file.open("rb")
-        with source, Client(servers, token, timeout_s) as node:
-            response = _upload(node, source, force)
-    except (Unreachable, LocalFileError) as error:
-        output.fail(str(error))
+    with _open_verified(file) as (source, size, header):
+        try:
+            with Client(servers, token, timeout_s) as node, Progress("restoring", size) as progress:
+                response = _upload(node, _Upload(source, progress), size, force)
+        except Unreachable as error:
+            output.fail(str(error))
     body = output.require_success(response).json()
     if as_json:
         output.print_json(body)
@@ -151,8 +170,23 @@ def restore(file: Path, force: bool, as_json: bool, servers: list[str], token: s
     )
 
 
-def _upload(node: Client, source: Any, force: bool) -> Response:
-    size = os.fstat(source.fileno()).st_size
+class _Upload(io.BufferedIOBase):
+    """A file that reports its position as progress while it is sent."""
+
+    def __init__(self, source: IO[bytes], progress: Progress) -> None:
+        self._source = source
+        self._progress = progress
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
+        return self._source.seek(offset, whence)
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        data = self._source.read(-1 if size is None else size)
+        self._progress.done = self._source.tell()
+        return data
+
+
+def _upload(node: Client, source: Any, size: int, force: bool) -> Response:
     headers = {"Content-Length": str(size), "Idempotency-Key": uuid.uuid4().hex}
     return node.send("PUT", with_query(PATH, {"force": "true" if force else None}), source, headers)
 
@@ -160,31 +194,46 @@ def _upload(node: Client, source: Any, force: bool) -> Response:
 @snapshot.command("inspect")
 @file_argument
 @click.option("--json", "as_json", is_flag=True, help="Print the result and errors as JSON")
-def inspect(file: Path, as_json: bool) -> None:
+def inspect(file: str, as_json: bool) -> None:
     """Verify FILE and show what it contains.
 
-    Does not connect to a server.
+    Does not connect to a server. If FILE is -, the backup is read from stdin.
     """
-    _print_header(file, _verify_file(file), as_json)
+    with _open_verified(file) as (_, size, header):
+        _print_header(file, size, header, as_json)
 
 
-def _verify_file(file: Path) -> Header:
-    """Verify a snapshot file and return its header. Exit with 1 if it is unreadable or corrupt."""
-    reader = backup.Reader()
-    try:
-        with _local_errors(file):
-            for data in read_blocks(file):
-                reader.push(data)
-        return reader.finish()
-    except (LocalFileError, CorruptData) as error:
-        text = str(error)
-        output.fail(text if text.startswith(str(file)) else f"{file}: {text}")
+@contextlib.contextmanager
+def _open_verified(file: str) -> Iterator[tuple[IO[bytes], int, Header]]:
+    """Yield a backup as a seekable file, with its size and header. Exit with 1 if it is unreadable or corrupt.
+
+    A pipe is copied to a temporary file, because the backup is verified before it is sent and may be sent twice.
+    """
+    if file == STDIN and sys.stdin.isatty():
+        raise click.UsageError("stdin is a terminal: redirect a backup into the command, or give a file name")
+    name, reader = "stdin" if file == STDIN else file, backup.Reader()
+    with contextlib.ExitStack() as stack:
+        try:
+            with _local_errors(name), Progress("verifying") as progress:
+                source: IO[bytes] = sys.stdin.buffer if file == STDIN else stack.enter_context(open(file, "rb"))
+                copy = stack.enter_context(tempfile.TemporaryFile()) if file == STDIN or not source.seekable() else None
+                while data := source.read(BLOCK_BYTES):
+                    reader.push(data)
+                    progress.done += len(data)
+                    if copy is not None:
+                        copy.write(data)
+                (copy or source).seek(0)
+            header = reader.finish()
+        except LocalFileError as error:
+            output.fail(str(error))
+        except CorruptData as error:
+            output.fail(f"{name}: {error}")
+        yield copy or source, progress.done, header
 
 
-def _print_header(file: Path, header: Header, as_json: bool) -> None:
-    size = file.stat().st_size
+def _print_header(file: str, size: int, header: Header, as_json: bool) -> None:
     if as_json:
-        output.print_json({"file": str(file), "bytes": size, "format": header.format, **msgspec.to_builtins(header)})
+        output.print_json({"file": file, "bytes": size, "format": header.format, **msgspec.to_builtins(header)})
         return
     pairs: list[tuple[str, object]] = [
         ("file", f"{file}, {size:,} bytes, checksum valid"),

@@ -1,4 +1,4 @@
-"""Base classes for commands: ``--help`` with headings, and usage errors as JSON under ``--json``."""
+"""Base classes for commands: ``--help`` with headings, aliases, and usage errors as JSON under ``--json``."""
 
 from __future__ import annotations
 
@@ -15,6 +15,10 @@ Sections = Mapping[str, Sequence[str]]
 """Help headings in display order, each with the flags or command names listed under it."""
 
 CONNECTION_SECTION: Final[Sections] = {"Connection options": ("--server", "--ca-file", "--token-file", "--timeout")}
+ALIASES: Final = {"del": "delete", "rm": "delete", "ls": "list"}
+"""Other names of a subcommand, in every group that has it."""
+_LEADING_OPTIONS: Final = {"--server": 2, "--ca-file": 2, "--token-file": 2, "--timeout": 2, "--json": 1}
+"""The options that may precede a command's name, each with the number of arguments that it occupies."""
 
 
 class Command(click.Command):
@@ -67,6 +71,18 @@ class Group(Command, click.Group):
     def __init__(self, *args: Any, command_sections: Sections | None = None, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.command_sections = command_sections or {}
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        return self.commands.get(cmd_name) or self.commands.get(ALIASES.get(cmd_name, ""))
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Move the connection options that precede a subcommand behind its name, so that it receives them."""
+        end = 0
+        while end < len(args) and (width := _LEADING_OPTIONS.get(args[end].partition("=")[0])):
+            end += 1 if "=" in args[end] else width
+        if 0 < end < len(args) and not args[end].startswith("-"):
+            args = [args[end], *args[:end], *args[end + 1 :]]
+        return super().parse_args(ctx, args)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         super().format_options(ctx, formatter)

@@ -195,7 +195,8 @@ def _check_reachability(view: ClusterView) -> Iterator[Finding]:
         if not node.error:
             continue
         if CERTIFICATE_EXPIRED in node.error:
-            yield Finding("problem", node.id, "has a certificate that has expired (HTTPS)", RENEW_REMEDY)
+            pause = "While the leader's HTTPS certificate is invalid, leases do not expire, for at most 24 hours"
+            yield Finding("problem", node.id, "has a certificate that has expired (HTTPS)", f"{RENEW_REMEDY}. {pause}")
         elif alive.get(node.id):
             what = f"is connected to the cluster, but its HTTP API is not reachable from this host: {node.error}"
             remedy = "run `discovery status` on its host, or make its API reachable with --http and --http-advertise"
@@ -293,6 +294,12 @@ def _check_certificates(view: ClusterView) -> Iterator[Finding]:
         if any(node.values("tls_certificate_unfit")):
             remedy = "correct the files (its log has the error); the previous ones stay in use until they expire"
             yield Finding("problem", node.id, "cannot load its new certificate files", remedy)
+        if any(node.values("tls_certificate_renewal_failing")):
+            remedy = "see its log; check tls.ca_key and that the certificate's directory is writable"
+            yield Finding("problem", node.id, "cannot renew its certificate", remedy)
+        if any(node.values("lease_expiry_paused")):
+            what = "has paused lease expiry because clients reject its HTTPS certificate, so dead instances stay in DNS"
+            yield Finding("problem", node.id, what, RENEW_REMEDY)
         for expires, uses in _expiries(node):
             remaining_s = expires - node.now
             if remaining_s < CERTIFICATE_S_SOON:

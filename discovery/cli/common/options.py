@@ -2,27 +2,28 @@
 
 from __future__ import annotations
 
+import functools
 import os
-import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 import click
 
 from discovery.cli.common import output
+from discovery.client import profile
 from discovery.client.http import API, DEFAULT_SERVER, TIMEOUT_S, Client, InvalidServer, Response, Unreachable
+from discovery.core import inputs
 from discovery.security import client_tls
+from discovery.system import user_files
 
 Callback = TypeVar("Callback", bound=Callable[..., Any])
 
-DURATION: Final = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h)?")
-UNITS_S: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, None: 1.0}
-PORT: Final = re.compile(r"(?:([A-Za-z0-9-]+)=)?(\d{1,5})(?:/(tcp|udp|sctp))?")
+_SETTINGS: Final = "discovery.settings"
 
 
 class Duration(click.ParamType[Any]):
-    """A duration as in the API: seconds, ``10s``, ``1500ms`` or ``2m``. With ``none=True``, also the word ``none``."""
+    """A duration as in the API: seconds, ``10s``, ``1m30s`` or ``30d``. With ``none=True``, also the word ``none``."""
 
     name = "duration"
 
@@ -30,13 +31,37 @@ class Duration(click.ParamType[Any]):
         self.none = none
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """Return seconds as a float, or the word ``none``."""
-        if isinstance(value, int | float) or (self.none and value == "none"):
+        """Return seconds as a number, or the word ``none``."""
+        if isinstance(value, int | float):
             return value
-        match = DURATION.fullmatch(value)
-        if match is None:
-            self.fail(f"{value!r} is not a duration: use seconds or a value such as 10s, 1500ms or 2m", param, ctx)
-        return float(match[1]) * UNITS_S[match[2]]
+        if self.none and value.strip().lower() == "none":
+            return "none"
+        try:
+            return inputs.duration_s(value)
+        except inputs.InvalidValue as error:
+            self.fail(f"{value!r} {error}", param, ctx)
+
+
+class Choice(click.Choice[str]):
+    """One of several words, in any letter case and with a hyphen or an underscore."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        """Return the word as the list of choices spells it."""
+        try:
+            return inputs.choice(value, self.choices)
+        except inputs.InvalidValue as error:
+            self.fail(f"{value!r} {error}", param, ctx)
+
+
+class UserPath(click.Path):
+    """A path in which ``~`` is the home directory. A shell does not expand it in ``--flag=~/file`` or in quotes."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Expand ``~``, then apply the checks of :class:`click.Path`."""
+        try:
+            return super().convert(user_files.expand(value) if os.fspath(value)[:1] == "~" else value, param, ctx)
+        except user_files.InvalidFile as error:
+            self.fail(str(error), param, ctx)
 
 
 class Address(click.ParamType[Any]):
@@ -46,7 +71,7 @@ class Address(click.ParamType[Any]):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the address as text, or as an object ``{"address", "network"}``."""
-        address, at, network = value.partition("@")
+        address, at, network = value.strip().partition("@")
         if at and not network:
             self.fail(f"{value!r} has no network name after @: use IP or IP@NETWORK", param, ctx)
         return {"address": address, "network": network} if at else address
@@ -59,11 +84,11 @@ class Port(click.ParamType[Any]):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return an object ``{"name", "port", "protocol"}``."""
-        match = PORT.fullmatch(value)
-        if match is None:
-            self.fail(f"{value!r} is not a port: use NAME=N, NAME=N/udp or N", param, ctx)
-        name = {"name": match[1]} if match[1] else {}
-        return {**name, "port": int(match[2]), "protocol": match[3] or "tcp"}
+        try:
+            name, port, protocol = inputs.port_spec(value)
+        except inputs.InvalidValue as error:
+            self.fail(f"{value!r} {error}; use NAME=N, NAME=N/udp or N", param, ctx)
+        return {**({"name": name} if name else {}), "port": port, "protocol": protocol}
 
 
 class Pair(click.ParamType[Any]):
@@ -79,70 +104,93 @@ class Pair(click.ParamType[Any]):
         return key, rest
 
 
-def _parse_servers(ctx: click.Context, param: click.Parameter, value: tuple[str, ...]) -> list[str]:
-    """Return the server URLs from repeated flags or a comma-separated variable."""
-    urls = [url.strip() for text in value for url in text.split(",") if url.strip()]
-    try:
-        Client(urls)
-    except InvalidServer as error:
-        raise click.BadParameter(str(error)) from error
-    return urls
-
-
-def _read_token(ctx: click.Context, param: click.Parameter, value: Path | None) -> str:
-    if value is None:
-        return ""
-    try:
-        token = value.read_text("ascii").strip()
-    except (OSError, UnicodeDecodeError) as error:
-        raise click.BadParameter(f"cannot read {value}: {error}") from error
-    if not token.isprintable() or " " in token:
-        raise click.BadParameter(f"{value} must contain exactly one token")
-    if not token:  # not an error: `tokens bootstrap > FILE` empties FILE before it runs
-        ctx.meta[output.EMPTY_TOKEN_FILE] = value
-    return token
-
-
-def _validate_token_file(ctx: click.Context, param: click.Parameter, value: Path | None) -> Path | None:
-    """Validate the token file now. The command reads it again for each request."""
-    if value is not None and not _read_token(ctx, param, value):
-        click.echo(f"warning: the token file {value} is empty; requests carry no token until it is written", err=True)
-    return value
-
-
-def _set_ca_file(ctx: click.Context, param: click.Parameter, value: str | None) -> None:
+def _set_ca_file(ctx: click.Context, param: click.Parameter, value: str | Path | None) -> None:
     """Put the CA file in the environment, where every TLS connection of this process looks for it."""
     if value is not None:
-        os.environ[client_tls.CA_VARIABLE] = value
+        os.environ[client_tls.CA_VARIABLE] = os.fspath(value)
 
 
 ca_file = click.option(
-    "--ca-file", type=click.Path(exists=True, dir_okay=False), callback=_set_ca_file, expose_value=False,
+    "--ca-file", type=UserPath(exists=True, dir_okay=False), callback=_set_ca_file, expose_value=False,
     metavar="FILE", envvar=client_tls.CA_VARIABLE,
     help=f"CA certificate file used to verify HTTPS servers  [default: ${client_tls.CA_VARIABLE} or the system's CAs]",
 )  # fmt: skip
 
 
 def servers(command: Callback) -> Callback:
-    """Add ``--server``, ``--token-file`` and ``--ca-file``. The command receives ``servers`` and ``token``."""
-    return _servers_and_token(command, "token", _read_token)
+    """Add ``--server``, ``--token-file`` and ``--ca-file``. The command receives ``servers`` and ``token``.
+
+    The environment and the client profile supply what the flags do not.
+    """
+    return _connection_options(command, "token")
 
 
 def servers_with_token_file(command: Callback) -> Callback:
-    """Like :func:`servers`, for a process that may outlive its token. It receives ``token_file`` instead."""
-    return _servers_and_token(command, "token_file", _validate_token_file)
+    """Like :func:`servers`, for a process that may outlive its token. It receives ``token_file`` instead.
+
+    If that is ``None``, the command must use :func:`fixed_token`.
+    """
+    return _connection_options(command, "token_file")
 
 
-def _servers_and_token(command: Callback, name: str, callback: Callable[..., Any]) -> Callback:
-    command = click.option(
-        "--token-file", name, type=click.Path(path_type=Path), callback=callback, metavar="FILE",
-        envvar="DISCOVERY_TOKEN_FILE", help="File with an API token  [default: $DISCOVERY_TOKEN_FILE]",
-    )(command)  # fmt: skip
-    command = ca_file(command)
+def fixed_token() -> str:
+    """Return ``$DISCOVERY_TOKEN`` if the current command uses it, otherwise an empty string."""
+    return str(click.get_current_context().meta[_SETTINGS].token)
+
+
+def _connection_options(command: Callback, token_parameter: str) -> Callback:
+    @functools.wraps(command)
+    def with_settings(*args: Any, **values: Any) -> Any:
+        context = click.get_current_context()
+        if context.invoked_subcommand is None:  # a subcommand has its own settings
+            settings = _resolve_settings(context, values["servers"], values[token_parameter])
+            token = _read_token(context, settings)
+            values["servers"] = list(settings.servers)
+            values[token_parameter] = token if token_parameter == "token" else settings.token_file  # noqa: S105
+            if token_parameter == "token_file" and settings.token_file and not token:  # noqa: S105
+                output.warn(
+                    f"the token file {settings.token_file} is empty; requests carry no token until it is written"
+                )
+        return command(*args, **values)
+
+    decorated = click.option(
+        "--token-file", token_parameter, type=UserPath(path_type=Path, readable=False), metavar="FILE",
+        help="File with an API token  [default: $DISCOVERY_TOKEN_FILE, $DISCOVERY_TOKEN or the profile]",
+    )(cast(Callback, with_settings))  # fmt: skip
     return click.option(
-        "--server", "servers", multiple=True, callback=_parse_servers, envvar="DISCOVERY_SERVER", metavar="URL",
-        help="Server URL (repeatable; tried in order)  [default: $DISCOVERY_SERVER or http://127.0.0.1:8500]",
-    )(command)  # fmt: skip
+        "--server", "servers", multiple=True, envvar="DISCOVERY_SERVER", metavar="URL",
+        help="Server URL or HOST[:PORT] (repeatable; tried in order)  "
+             "[default: $DISCOVERY_SERVER, the profile or http://127.0.0.1:8500]",
+    )(ca_file(decorated))  # fmt: skip
+
+
+def _resolve_settings(context: click.Context, urls: tuple[str, ...], token_file: Path | None) -> profile.Settings:
+    """Combine the flags with the environment and the profile, and put the CA file into effect."""
+    try:
+        settings = profile.resolve(urls, token_file=token_file)
+    except InvalidServer as error:
+        raise click.BadParameter(str(error), context, param_hint="'--server'") from error
+    except ValueError as error:
+        raise click.UsageError(str(error), context) from error
+    if settings.ca_file is not None:
+        os.environ[client_tls.CA_VARIABLE] = str(settings.ca_file)
+    context.meta[_SETTINGS] = settings
+    context.meta[output.TOKEN_NOTE] = settings.token_note
+    return settings
+
+
+def _read_token(context: click.Context, settings: profile.Settings) -> str:
+    if settings.token_file is None:
+        if not settings.token.isascii() or not settings.token.isprintable() or " " in settings.token:
+            raise click.UsageError(f"{profile.TOKEN_VARIABLE} must contain one token and nothing else", context)
+        return settings.token
+    try:
+        token = user_files.read_token(settings.token_file)
+    except user_files.InvalidFile as error:
+        raise click.UsageError(f"token file {error}", context) from error
+    if not token:  # not an error: `tokens bootstrap > FILE` empties FILE before it runs
+        context.meta[output.TOKEN_NOTE] = f"the token file {settings.token_file} is empty, so no token was sent"
+    return token
 
 
 def client(command: Callback) -> Callback:
@@ -162,7 +210,7 @@ if_revision = click.option(
     "--if-revision", type=int, metavar="N", help="Fail unless the current revision is N; 0 means that it must not exist"
 )
 visible = click.option(
-    "--visible", type=click.Choice(["node", "cluster"]), default="node", show_default=True,
+    "--visible", type=Choice(["node", "cluster"]), default="node", show_default=True,
     help="Wait until the change is visible in DNS on the responding node, or on all live nodes",
 )  # fmt: skip
 limit = click.option("--limit", type=int, metavar="N", help="Maximum number of entries to list")
@@ -185,11 +233,16 @@ def request(
     response with ``allow_status`` is returned even though it is an error.
     """
     with Client(servers, token, timeout_s) as client:
-        try:
-            response = client.get(path) if method == "GET" else client.write(method, path, body)
-        except Unreachable as error:
-            output.fail(str(error))
+        response = send(client, method, path, body)
     return response if response.status == allow_status else output.require_success(response)
+
+
+def send(client: Client, method: str, path: str, body: object = None) -> Response:
+    """Send a request and return the response, whatever its status. If no server responds, exit with 1."""
+    try:
+        return client.get(path) if method == "GET" else client.write(method, path, body)
+    except Unreachable as error:
+        output.fail(str(error))
 
 
 def get_cluster(*, servers: list[str], token: str, timeout_s: float) -> Response:

@@ -12,13 +12,14 @@ from typing import Any, Final, NoReturn
 
 import click
 
+from discovery.cli.common import progress
 from discovery.client.http import Response
 from discovery.client.problem import format_problem, printable
 
-EMPTY_TOKEN_FILE: Final = "discovery.empty_token_file"  # noqa: S105 -- a key, not a secret
-"""Key in ``click.Context.meta`` for the path of ``--token-file`` if that file is empty."""
+TOKEN_NOTE: Final = "discovery.token_note"  # noqa: S105 -- a key, not a secret
+"""Key in ``click.Context.meta`` for the reason why a configured token is not sent."""
 TOKEN_HINT: Final = (
-    "pass a valid token with --token-file or DISCOVERY_TOKEN_FILE. "  # noqa: S105 -- not a secret
+    "pass a valid token with --token-file, DISCOVERY_TOKEN_FILE or DISCOVERY_TOKEN. "  # noqa: S105 -- not a secret
     "On a node's host, DATA_DIR/operator-token is valid for that node"
 )
 
@@ -41,6 +42,11 @@ def fields(pairs: Iterable[tuple[str, object]]) -> str:
     cells = [(name, printable(value)) for name, value in pairs]
     width = max(len(name) for name, _ in cells)
     return "\n".join(f"{name.ljust(width)}  {value}" for name, value in cells)
+
+
+def instance_name(instance: Mapping[str, Any]) -> str:
+    """Format the full name of an instance, which the commands also accept as an argument."""
+    return f"{instance['namespace']}/{instance['service']}/{instance['id']}"
 
 
 def addresses(instance: Mapping[str, Any]) -> str:
@@ -76,23 +82,34 @@ def require_success(response: Response, hint: str = "") -> Response:
     """Return a successful response. Otherwise print its error, followed by ``hint``, and exit with 1."""
     if not response.ok:
         if response.status == HTTPStatus.UNAUTHORIZED:
-            hint = hint or _token_hint()
+            hint = hint or _token_note() or TOKEN_HINT
+        elif response.status == HTTPStatus.FORBIDDEN:
+            hint = hint or _token_note()
         problem = None
         with contextlib.suppress(ValueError):
             problem = response.json()
         fail(format_problem(response), hint=hint, problem=problem)
     if response.headers.get("x-registry-visible") == "false":
-        click.echo("warning: the write succeeded, but a DNS worker has not applied it yet", err=True)
+        warn("the write succeeded, but a DNS worker has not applied it yet")
     if nodes := response.headers.get("x-registry-missing"):
-        click.echo(f"warning: the write succeeded, but is not yet visible on {nodes}", err=True)
+        warn(f"the write succeeded, but is not yet visible on {nodes}")
     return response
 
 
-def _token_hint() -> str:
+def _token_note() -> str:
     context = click.get_current_context(silent=True)
-    if context is not None and (file := context.meta.get(EMPTY_TOKEN_FILE)):
-        return f"the token file {file} is empty, so no token was sent"
-    return TOKEN_HINT
+    return "" if context is None else str(context.meta.get(TOKEN_NOTE, ""))
+
+
+def warn(message: str) -> None:
+    """Print a warning on stderr."""
+    note(f"warning: {message}")
+
+
+def note(message: str) -> None:
+    """Print a line on stderr, with control characters escaped."""
+    progress.stop()
+    click.echo(printable(message), err=True)
 
 
 def fail(message: str, *, code: int = 1, hint: str = "", problem: object = None) -> NoReturn:
@@ -102,6 +119,7 @@ def fail(message: str, *, code: int = 1, hint: str = "", problem: object = None)
         hint: the remedy, printed on a line of its own.
         problem: the server's error document (RFC 9457), included in JSON output only.
     """
+    progress.stop()
     context = click.get_current_context(silent=True)
     if context is not None and context.params.get("as_json"):
         details = {"hint": hint, "problem": problem}

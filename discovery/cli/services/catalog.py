@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
+import time
 from collections.abc import Mapping
+from datetime import datetime
+from http import HTTPStatus
 from typing import Any
 
 import click
 
-from discovery.cli.common import options, output
+from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Command
 from discovery.client import http
+from discovery.client.problem import printable
+from discovery.core import inputs
 from discovery.model import STATUSES
 
 
@@ -56,7 +62,7 @@ Examples:
 )
 @click.argument("service", required=False)
 @options.namespace
-@click.option("--status", type=click.Choice(STATUSES), help="List only instances with this status")
+@click.option("--status", type=options.Choice(STATUSES), help="List only instances with this status")
 @click.option("--tag", metavar="TAG", help="List only instances with this tag")
 @options.limit
 @options.after
@@ -69,7 +75,7 @@ def instances(
     """List the instances of one service or of all services."""
     query = {"status": status, "tag": tag, "limit": limit, "after": after}
     query["consistency"] = "strong" if strong else None
-    path = http.path("namespaces", namespace, "services", service, "instances") if service else http.API + "instances"
+    path = targets.service(service, namespace).path("instances") if service else http.API + "instances"
     body = options.request("GET", http.with_query(path, query), **connection).json()
     if as_json:
         output.print_json(body)
@@ -84,7 +90,7 @@ def _row(instance: Mapping[str, Any]) -> tuple[object, ...]:
     lease = instance.get("lease") or {}
     remaining_s = lease.get("remaining")
     return (
-        f"{instance['namespace']}/{instance['service']}/{instance['id']}",
+        output.instance_name(instance),
         output.addresses(instance),
         output.ports(instance["ports"]),
         instance["status"],
@@ -97,12 +103,13 @@ def _row(instance: Mapping[str, Any]) -> tuple[object, ...]:
     cls=Command,
     epilog="""\b
 Examples:
-  discovery resolve web.default.svc.cluster.local
+  discovery resolve web
   discovery resolve _http._tcp.web.default.svc.cluster.local SRV
   discovery resolve web.default.svc.cluster.local --from 10.1.0.20""",
 )
 @click.argument("name")
 @click.argument("type", default="A")
+@options.namespace
 @click.option(
     "--from",
     "client_ip",
@@ -110,13 +117,24 @@ Examples:
     help="Resolve as if the query came from this address, if networks are configured  [default: your address]",
 )
 @options.client
-def resolve(name: str, type: str, client_ip: str | None, as_json: bool, **connection: Any) -> None:
+def resolve(name: str, type: str, namespace: str, client_ip: str | None, as_json: bool, **connection: Any) -> None:
     """Show a node's DNS answer for a name.
 
-    NAME is a fully qualified name, and TYPE is a record type (default: A). Exits with 1 if the answer is empty.
+    NAME is a full DNS name, or a short one such as web, web.default, default/web or default/web/web-0. TYPE is a record
+    type (default: A). Exits with 1 if the answer is empty.
     """
-    path = http.with_query(http.API + "resolve", {"name": name, "type": type.upper(), "client": client_ip})
-    body = options.request("GET", path, **connection).json()
+
+    def query(name: str) -> http.Response:
+        path = http.with_query(http.API + "resolve", {"name": name, "type": type.upper(), "client": client_ip})
+        return options.send(client, "GET", path)
+
+    with http.Client(**connection) as client:
+        if "/" in name:
+            name = _dns_name_of(client, name, namespace)
+        response = query(name)
+        if _is_unknown(response) and (full_name := _complete_name(client, name, namespace)):
+            name, response = full_name, query(full_name)
+    body = output.require_success(response).json()
     if as_json:
         output.print_json(body)
     else:
@@ -125,30 +143,95 @@ def resolve(name: str, type: str, client_ip: str | None, as_json: bool, **connec
         if body.get("stale"):
             click.echo("warning: stale answer, because the node has no leader", err=True)
         if not body["answers"]:
-            click.echo(f"{name} {type.upper()}: {body['rcode']}, no answer", err=True)
+            output.note(f"{name} {type.upper()}: {body['rcode']}, no answer; `discovery explain {name}` shows why")
     if body["rcode"] != "NOERROR" or not body["answers"]:
         sys.exit(1)
 
 
+def _is_unknown(response: http.Response) -> bool:
+    """Return whether a name is not in DNS. A token that is limited to some services is refused for a short name."""
+    if response.ok:
+        return response.json()["rcode"] in ("NXDOMAIN", "REFUSED")
+    return response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+
+
+def _dns_name_of(client: http.Client, text: str, namespace: str) -> str:
+    """Return the DNS name of ``NAMESPACE/SERVICE`` or ``NAMESPACE/SERVICE/ID``."""
+    service, instance_id = targets.instance_or_service(text, None, namespace)
+    path = service.path("instances", instance_id) if instance_id else service.path()
+    return str(output.require_success(options.send(client, "GET", path)).json()["dns"][1 if instance_id else 0])
+
+
+def _complete_name(client: http.Client, name: str, namespace: str) -> str | None:
+    """Return the full name for ``[LABELS.]SERVICE[.NAMESPACE[.svc]]``, or ``None`` if there is no such service."""
+    labels = name.lower().removesuffix(".svc").split(".")
+    if not all(labels) or "svc" in labels[2:]:  # absolute, or already in a zone
+        return None
+    for parts in (labels, [*labels, namespace]):
+        if len(parts) >= 2:
+            response = options.send(client, "GET", targets.Service(parts[-1], parts[-2]).path())
+            if response.ok:
+                return ".".join([*parts[:-2], response.json()["dns"][0]])
+    return None
+
+
 def _format_record(answer: Mapping[str, Any]) -> str:
     """Format a record as in a zone file (RFC 1035 section 5.1)."""
-    return f"{answer['name']} {answer['ttl']} IN {answer['type']} {answer['data']}"
+    return printable(f"{answer['name']} {answer['ttl']} IN {answer['type']} {answer['data']}")
+
+
+def _parse_since(ctx: click.Context, param: click.Parameter, value: str | None) -> tuple[int | None, float | None]:
+    """Return the revision or the Unix time after which events are shown. A number without a unit is a revision."""
+    if value is None:
+        return None, None
+    with contextlib.suppress(ValueError):
+        return inputs.integer(value), None
+    with contextlib.suppress(ValueError):
+        return None, time.time() - inputs.duration_s(value)
+    with contextlib.suppress(ValueError, OverflowError):
+        return None, datetime.fromisoformat(value.strip().upper()).timestamp()
+    raise click.BadParameter(
+        f"{value!r} must be a revision, a duration such as 10m, or a time such as 2030-01-31T12:00Z"
+    )
 
 
 @click.command(
     cls=Command,
     epilog="""\b
-Example:
-  discovery events --service web --since 41""",
+Examples:
+  discovery events web --since 10m
+  discovery events default/web/web-0 --since 41""",
 )
+@click.argument("target", metavar="[SERVICE]", required=False)
 @click.option("--namespace", "-n", metavar="NS", help="Show only events in this namespace")
 @click.option("--service", metavar="SVC", help="Show only events of this service")
-@click.option("--since", type=int, metavar="REV", help="Show only events after this revision")
+@click.option(
+    "--since", callback=_parse_since, metavar="WHEN",
+    help="Show only events after a revision (41), within a duration (10m), or after a time (2030-01-31T12:00Z)",
+)  # fmt: skip
 @options.client
-def events(namespace: str | None, service: str | None, since: int | None, as_json: bool, **connection: Any) -> None:
-    """Show recent registrations, expiries and other events."""
-    query = {"namespace": namespace, "service": service, "since": since}
+def events(
+    target: str | None, namespace: str | None, service: str | None, since: tuple[int | None, float | None],
+    as_json: bool, **connection: Any,
+) -> None:  # fmt: skip
+    """Show recent registrations, expiries and other events.
+
+    Without a namespace, SERVICE matches in every namespace. NAMESPACE/SERVICE/ID selects one instance.
+    """
+    if target and service:
+        raise click.UsageError("give either SERVICE or --service")
+    service, instance_id = target or service, None
+    if service and targets.is_qualified(service):
+        (namespace, service), instance_id = targets.instance_or_service(service, None, namespace)
+    revision, start = since
+    query = {"namespace": namespace, "service": service, "since": revision}
     body = options.request("GET", http.with_query(http.API + "events", query), **connection).json()
+    body["events"] = [
+        event
+        for event in body["events"]
+        if instance_id in (None, event["id"])
+        and (start is None or datetime.fromisoformat(event["time"]).timestamp() >= start)
+    ]
     if as_json:
         output.print_json(body)
         return
@@ -157,7 +240,7 @@ def events(namespace: str | None, service: str | None, since: int | None, as_jso
             event["revision"],
             output.timestamp(event["time"]),
             event["kind"],
-            f"{event['namespace']}/{event['service']}/{event['id']}",
+            output.instance_name(event),
             output.timestamp(event["last_heartbeat"]),
             event["actor"],
             event["detail"],

@@ -5,21 +5,22 @@
 
 from __future__ import annotations
 
-import re
-import socket
 from collections.abc import Callable, Mapping, Sequence
+from http import HTTPStatus
 from typing import Any, Final, TypeVar
 
 import click
 
-from discovery import limits
-from discovery.cli.common import options, output
+from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Command
+from discovery.cli.services import agent_checks, dns_ttl, instance_ids
+from discovery.cli.services.default_address import RegisteringClient
 from discovery.client import http
 from discovery.model import STATUSES
 
 Callback = TypeVar("Callback", bound=Callable[..., Any])
 
+ATTEMPTS_MAX: Final = 5
 OPTIONAL_FIELDS: Final = ("hostname", "weight", "priority", "dns_ttl", "status")
 INSTANCE_SECTION: Final = {
     "Instance": ("--address", "--port", "--namespace", "--id", "--tag", "--meta", "--status"),
@@ -31,11 +32,12 @@ def registration_options(command: Callback) -> Callback:
     """Add the options that describe an instance."""
     for option in reversed(
         (
-            click.option("--address", "-a", "addresses", multiple=True, required=True, type=options.Address(),
+            click.option("--address", "-a", "addresses", multiple=True, type=options.Address(),
                          metavar="IP[@NET]",
-                         help="IP address, optionally limited to one network (repeatable), or one host name"),
+                         help="IP address, optionally limited to one network (repeatable), or one host name  "
+                              "[default: this host's address, as the server knows it]"),
             click.option("--port", "-p", "ports", multiple=True, type=options.Port(), metavar="NAME=N",
-                         help="Port as NAME=N, NAME=N/udp or N (repeatable). Only named ports get an SRV record"),
+                         help="Port as NAME=N, NAME=N/udp or N (repeatable)"),
             options.namespace,
             click.option("--id", "instance_id", metavar="ID", help="Instance id  [default: HOST-PORT]"),
             click.option("--hostname", metavar="LABEL", help="DNS label of the instance within the service"),
@@ -45,19 +47,12 @@ def registration_options(command: Callback) -> Callback:
             click.option("--tag", "tags", multiple=True, metavar="TAG", help="Tag (repeatable)"),
             click.option("--meta", multiple=True, type=options.Pair(), metavar="KEY=VALUE",
                          help="Metadata entry (repeatable)"),
-            click.option("--status", type=click.Choice(STATUSES),
+            click.option("--status", type=options.Choice(STATUSES),
                          help="Initial status. Only ready instances appear in DNS  [default: ready]"),
         )
     ):  # fmt: skip
         command = option(command)
     return command
-
-
-def default_id(ports: Sequence[Mapping[str, Any]], host: str = "") -> str:
-    """Return the default instance id: the host name and the first port, which stay the same across restarts."""
-    name = re.sub(r"[^A-Za-z0-9-]", "-", (host or socket.gethostname() or "host").split(".")[0]).strip("-").lower()
-    suffix = f"-{ports[0]['port']}" if ports else ""
-    return (name[: limits.LABEL_CHARS_MAX - len(suffix)] or "host") + suffix
 
 
 def registration_body(
@@ -68,7 +63,8 @@ def registration_body(
     **optional: object,
 ) -> dict[str, object]:
     """Build the body of a registration request. Omitted fields get the server's defaults."""
-    body: dict[str, object] = {"addresses": list(addresses), "ports": list(ports)}
+    body: dict[str, object] = {"addresses": list(addresses)} if addresses else {}
+    body["ports"] = list(ports)
     if tags:
         body["tags"] = list(tags)
     if meta:
@@ -77,33 +73,34 @@ def registration_body(
     return body
 
 
-def instance_path(namespace: str, service: str, instance_id: str, *segments: str) -> str:
-    """Return the API path of an instance, followed by any further segments."""
-    return http.path("namespaces", namespace, "services", service, "instances", instance_id, *segments)
-
-
 @click.command(
     cls=Command,
     epilog="""\b
 Examples:
+  discovery register web --port 8080 --check-http /healthz   # the agent checks it
   discovery register web --address 10.0.0.7 --port http=8080 --id web-0
   discovery register web --address 10.0.0.7 --address 10.1.0.7@blue
   discovery register db --address 10.0.0.9 --port 5432 --ttl none   # never expires
 
-Without heartbeats, the instance expires after its TTL. `discovery run` sends heartbeats for you.""",
+Without heartbeats, the instance expires after its TTL. `discovery run` sends heartbeats for you. An instance with
+checks and no --ttl never expires, and is in DNS while its checks pass.
+
+If another address already has the default id, the id is ADDRESS-PORT, so that both instances are kept.""",
     option_sections={
         **INSTANCE_SECTION,
+        **agent_checks.SECTION,
         "Lease and conditions": ("--ttl", "--join", "--lease", "--if-revision"),
         **CONNECTION_SECTION,
     },
 )
 @click.argument("service")
 @registration_options
+@agent_checks.check_options
 @click.option(
     "--ttl",
     type=options.Duration(none=True),
     metavar="TIME",
-    help="Lease TTL, or none for a permanent instance  [default: 15]",
+    help="Lease TTL, or none for a permanent instance  [default: 15, or none with checks]",
 )
 @click.option("--join", metavar="LEASE", help="Attach the instance to this existing lease instead of creating one")
 @options.lease
@@ -116,15 +113,30 @@ def register(
 ) -> None:  # fmt: skip
     """Register or replace an instance of a service."""
     connection = {name: fields.pop(name) for name in ("servers", "token", "timeout_s")}
+    target, instance_id = targets.instance_or_service(service, instance_id, namespace)
+    checks = agent_checks.build({name: fields.pop(name) for name in list(fields) if name.startswith("check_")})
     content = registration_body(**fields)
+    if checks:
+        content["checks"] = checks
     if ttl is not None:
         content["ttl"] = None if ttl == "none" else ttl
     if join is not None:
         content["lease"] = join
-    path = instance_path(namespace, service, instance_id or default_id(fields["ports"]))
-    query = {"lease": lease, "if_revision": if_revision, "visible": _visible_parameter(visible)}
-    response = options.request("PUT", http.with_query(path, query), content, **connection)
-    output.print_json(response.json()) if as_json else click.echo(describe(response.json()))
+    query: dict[str, object] = {"lease": lease, "if_revision": if_revision, "visible": _visible_parameter(visible)}
+    with RegisteringClient(**connection) as client:
+        for attempt in range(ATTEMPTS_MAX):
+            slot = instance_ids.choose(client, target, instance_id, fields["addresses"], fields["ports"], attempt > 0)
+            # The condition keeps two concurrent commands from choosing the same id for different addresses.
+            guard = {} if slot.revision is None or if_revision is not None else {"if_revision": slot.revision}
+            response = options.send(
+                client, "PUT", http.with_query(target.path("instances", slot.id), query | guard), content
+            )
+            if not guard or response.status != HTTPStatus.PRECONDITION_FAILED:
+                break
+        instance = output.require_success(response).json()
+        output.print_json(instance) if as_json else click.echo(describe(instance))
+        instance_ids.report(slot, instance)
+        dns_ttl.warn_if_capped(client, instance, fields["dns_ttl"])
 
 
 def describe(instance: Mapping[str, Any]) -> str:
@@ -133,10 +145,11 @@ def describe(instance: Mapping[str, Any]) -> str:
     lease_text = f"{lease['id']} ({lease['ttl']:g} s)" if lease else "none, permanent"
     return output.fields(
         (
-            ("instance", f"{instance['namespace']}/{instance['service']}/{instance['id']}"),
+            ("instance", output.instance_name(instance)),
             ("addresses", output.addresses(instance)),
             ("ports", output.ports(instance["ports"])),
             ("status", instance["status"]),
+            *(("check", agent_checks.describe(check)) for check in instance.get("checks") or ()),
             ("lease", lease_text),
             ("revision", instance["revision"]),
             ("dns", " ".join(instance.get("dns", ()))),
@@ -151,30 +164,39 @@ def _visible_parameter(visible: str) -> str | None:
 @click.command(
     cls=Command,
     epilog="""\b
-Example:
-  discovery deregister web web-0""",
+Examples:
+  discovery deregister web web-0
+  discovery deregister default/web/web-0""",
 )
 @click.argument("service")
-@click.argument("instance_id", metavar="ID")
+@click.argument("instance_id", metavar="[ID]", required=False)
 @options.namespace
 @options.lease
 @options.if_revision
 @options.visible
 @options.client
 def deregister(
-    service: str, instance_id: str, namespace: str, lease: str | None, if_revision: int | None, visible: str,
+    service: str, instance_id: str | None, namespace: str, lease: str | None, if_revision: int | None, visible: str,
     as_json: bool, **connection: Any,
 ) -> None:  # fmt: skip
     """Remove an instance of a service.
 
-    Also succeeds if the instance does not exist.
+    Also succeeds if the instance does not exist, and says so.
     """
     query = {"lease": lease, "if_revision": if_revision, "visible": _visible_parameter(visible)}
-    response = options.request(
-        "DELETE", http.with_query(instance_path(namespace, service, instance_id), query), **connection
-    )
+    target, instance_id = targets.instance(service, instance_id, namespace)
+    path = target.path("instances", instance_id)
+    with http.Client(**connection) as client:
+        # A DELETE has the same response whether or not the instance existed.
+        before = options.send(client, "GET", http.with_query(path, {"consistency": "strong"}))
+        if before.status in http.FAILOVER_STATUSES:
+            output.require_success(before)
+        response = output.require_success(options.send(client, "DELETE", http.with_query(path, query)))
+    existed = before.status != HTTPStatus.NOT_FOUND
     if as_json:
-        output.print_json({"revision": int(response.headers.get("x-registry-revision", "0"))})
+        output.print_json({"revision": int(response.headers.get("x-registry-revision", "0")), "existed": existed})
+    elif not existed:
+        output.note(f"nothing to deregister: {target}/{instance_id} does not exist; see `discovery instances {target}`")
 
 
 @click.command(
@@ -184,15 +206,16 @@ Example:
   discovery heartbeat web web-0 --lease 00a1b2c3d4e5f607""",
 )
 @click.argument("service")
-@click.argument("instance_id", metavar="ID")
+@click.argument("instance_id", metavar="[ID]", required=False)
 @options.namespace
 @options.lease
 @options.client
 def heartbeat(
-    service: str, instance_id: str, namespace: str, lease: str | None, as_json: bool, **connection: Any
+    service: str, instance_id: str | None, namespace: str, lease: str | None, as_json: bool, **connection: Any
 ) -> None:
     """Renew the lease of an instance."""
-    path = http.with_query(instance_path(namespace, service, instance_id, "heartbeat"), {"lease": lease})
+    target, instance_id = targets.instance(service, instance_id, namespace)
+    path = http.with_query(target.path("instances", instance_id, "heartbeat"), {"lease": lease})
     response = options.request("PUT", path, **connection)
     body = response.json()
     if as_json:

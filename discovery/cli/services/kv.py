@@ -4,36 +4,36 @@ from __future__ import annotations
 
 import base64
 import os
-from typing import Any, BinaryIO, Final
-from urllib.parse import quote
+from typing import Any, Final
 
 import click
 
 from discovery import limits
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
+from discovery.cli.common.targets import key_path
+from discovery.cli.services import kv_transfer
 from discovery.client import http
+from discovery.system import user_files
 
 _TOO_MANY_KEYS: Final = 413
 
 
 @click.group(
     cls=Group,
+    commands=[kv_transfer.export, kv_transfer.import_],
     epilog="""\b
 Examples:
   discovery kv put config/color blue
   discovery kv put config/logo --file logo.png --if-revision 0   # only if the key is new
   discovery kv get config/color
   discovery kv list config/
-  discovery kv delete config/ --prefix""",
+  discovery kv delete config/ --prefix
+  discovery kv export config/ > config.json
+  discovery kv import config.json""",
 )
 def kv() -> None:
     """Read and write the key-value store."""
-
-
-def key_path(key: str) -> str:
-    """Return the API path of a key, percent-encoded except for its slashes."""
-    return f"{http.API}kv/{quote(key, safe='/', errors=http.ENCODING_ERRORS)}"
 
 
 @kv.command("get")
@@ -60,18 +60,26 @@ def get(key: str, strong: bool, as_json: bool, **connection: Any) -> None:
 @kv.command("put")
 @click.argument("key")
 @click.argument("value", required=False)
-@click.option("--file", "source", type=click.File("rb"), metavar="FILE", help="Read the value from FILE; - means stdin")
+@click.option("--file", "source", metavar="FILE", help="Read the value from FILE; - means stdin")
 @click.option("--lease", metavar="ID", help="Delete the key when this lease ends")
 @options.if_revision
 @options.client
 def put(
-    key: str, value: str | None, source: BinaryIO | None, lease: str | None, if_revision: int | None, as_json: bool,
+    key: str, value: str | None, source: str | None, lease: str | None, if_revision: int | None, as_json: bool,
     **connection: Any,
 ) -> None:  # fmt: skip
-    """Set KEY to VALUE or to the contents of a file."""
+    """Set KEY to VALUE or to the contents of a file.
+
+    A VALUE of - reads stdin. The bytes are stored unchanged, including a final newline.
+    """
     if (value is None) == (source is None):
         raise click.UsageError("give either a VALUE or --file")
-    data: bytes = source.read() if source is not None else os.fsencode(value or "")
+    data = os.fsencode(value or "")
+    if source is not None or value == user_files.STDIN:
+        try:
+            data = user_files.read_bytes(user_files.STDIN if source is None else source, stdin=True)
+        except user_files.InvalidFile as error:
+            raise click.UsageError(str(error)) from error
     path = http.with_query(key_path(key), {"lease": lease, "if_revision": if_revision})
     body = options.request("PUT", path, data, **connection).json()
     output.print_json(body) if as_json else click.echo(f"revision {body['revision']}")

@@ -11,11 +11,11 @@ from typing import Any, Final
 
 import click
 
-from discovery.cli.common import options
+from discovery.cli.common import options, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Command
-from discovery.cli.services import instance, run_check
+from discovery.cli.services import instance, instance_ids, run_check
+from discovery.cli.services.default_address import RegisteringClient
 from discovery.cli.services.run_process import TERMINATION_SIGNALS, Child, StartError
-from discovery.client.http import Client
 from discovery.client.registration import LEAVE_TIMEOUT_S, KeepAlive, Registration
 from discovery.core import validation
 from discovery.model import Instance, Port
@@ -23,6 +23,7 @@ from discovery.model import Instance, Port
 DEREGISTER_TIMEOUT_S: Final = 3 * LEAVE_TIMEOUT_S  # limits the delay of a signal if no server responds
 POLL_S: Final = 0.02  # used only while a signal is deferred
 WAIT_S_MAX: Final = 3600.0
+PLACEHOLDER_ADDRESS: Final = "192.0.2.1"  # stands for the default address during validation
 NEVER: Final = float("inf")
 
 
@@ -32,7 +33,7 @@ def check_options(command: Callable[..., Any]) -> Callable[..., Any]:
         (
             click.option("--check-http", "http_checks", multiple=True, metavar="URL",
                          help="Require a 2xx response to a GET request (repeatable). Give a URL, or PORT/PATH or /PATH "
-                              "on the first --address; PORT may be a port name"),
+                              "on the instance's address; PORT may be a port name"),
             click.option("--check-tcp", "tcp_checks", multiple=True, metavar="PORT",
                          help="Require a TCP connection to a port number, port name or HOST:PORT (repeatable)"),
             click.option("--check-interval", "interval_s", type=options.Duration(), default=5, show_default=True,
@@ -53,7 +54,7 @@ def check_options(command: Callable[..., Any]) -> Callable[..., Any]:
     cls=Command,
     epilog="""\b
 Examples:
-  discovery run web --address 10.0.0.7 --port http=8080 -- python3 -m http.server 8080
+  discovery run web --port http=8080 -- python3 -m http.server 8080
   discovery run web --address 10.0.0.7 --port http=8080 --ttl 5 --drain 10 --grace 20 \\
       --server http://10.0.0.1:8500 --server http://10.0.0.2:8500 -- /usr/bin/web-server
   discovery run web -a 10.0.0.7 -p http=8080 --check-http http/healthz -- /usr/bin/web-server
@@ -112,9 +113,11 @@ def run(
 
     CMD is registered as an instance of SERVICE.
     """
-    name = instance_id or instance.default_id(fields["ports"])
-    _validate_instance(service, namespace, name, ttl, fields)
-    checks = _parse_checks(http_checks, tcp_checks, fields)
+    target, instance_id = targets.instance_or_service(service, instance_id, namespace)
+    name = instance_id or instance_ids.default_id(fields["ports"])
+    _validate_instance(target.name, target.namespace, name, ttl, fields)
+    client = RegisteringClient(servers, options.fixed_token(), token_file=token_file)
+    checks = _parse_checks(http_checks, tcp_checks, fields, lambda: client.address)
     try:
         child = Child(command)
     except StartError as error:
@@ -122,10 +125,7 @@ def run(
         sys.exit(error.code)
     if child.subreaper_error:
         _log(child.subreaper_error)
-    path = instance.instance_path(namespace, service, name)
-    registration = Registration(
-        Client(servers, token_file=token_file), path, instance.registration_body(**fields), ttl, _log
-    )
+    registration = Registration(client, target.path("instances", name), instance.registration_body(**fields), ttl, _log)
     keep_alive = KeepAlive(registration, drain_s)
     if checks:
         keep_alive.set_ready(False)
@@ -137,23 +137,28 @@ def run(
     sys.exit(_supervise(child, keep_alive, shutdown))
 
 
-def _parse_checks(http: Sequence[str], tcp: Sequence[str], fields: dict[str, Any]) -> list[run_check.Check]:
+def _parse_checks(
+    http: Sequence[str], tcp: Sequence[str], fields: dict[str, Any], default_address: Callable[[], str]
+) -> list[run_check.Check]:
     """Parse the ``--check-*`` options. Raises :class:`click.UsageError`."""
-    address, ports = validation.canonical_host(fields["addresses"][0]), fields["ports"]
+    first, ports = next(iter(fields["addresses"]), ""), fields["ports"]
+    address = validation.canonical_host(first["address"] if isinstance(first, dict) else first)
     try:
-        checks: list[run_check.Check] = [run_check.parse_http(text, address, ports) for text in http]
-        checks += [run_check.parse_tcp(text, address, ports) for text in tcp]
+        checks: list[run_check.HttpCheck | run_check.TcpCheck] = [
+            *(run_check.parse_http(text, address, ports) for text in http),
+            *(run_check.parse_tcp(text, address, ports) for text in tcp),
+        ]
     except run_check.InvalidCheck as error:
         raise click.UsageError(str(error)) from error
     if checks and fields["status"] is not None:
         raise click.UsageError("--status cannot be combined with a check, because the check sets the status")
-    return checks
+    return [check if check.host else run_check.DefaultAddressCheck(check, default_address) for check in checks]
 
 
 def _validate_instance(service: str, namespace: str, name: str, ttl: float | None, fields: dict[str, Any]) -> None:
     """Reject an instance that every server would reject, before CMD starts. Raises :class:`click.UsageError`."""
     addresses = [(entry["address"], entry["network"].lower()) if isinstance(entry, dict) else (entry, None)
-              for entry in fields["addresses"]]  # fmt: skip
+              for entry in fields["addresses"] or (PLACEHOLDER_ADDRESS,)]  # fmt: skip
     networks = tuple(network for _, network in addresses)
     spec = Instance(
         namespace.lower(),

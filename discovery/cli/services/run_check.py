@@ -12,7 +12,7 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, Protocol
 from urllib.parse import urlsplit
 
@@ -20,7 +20,7 @@ from discovery import __version__
 
 STARTUP_INTERVAL_S: Final = 0.25  # the longest check interval until the instance is first ready
 STATUS_LINE_BYTES_MAX: Final = 4096
-_PORT_AND_PATH: Final = re.compile(r"([A-Za-z0-9-]*)((?:/.*)?)")
+_PORT_AND_PATH: Final = re.compile(r"([A-Za-z0-9_-]*)((?:/.*)?)")
 _STATUS_LINE: Final = re.compile(rb"HTTP/\d(?:\.\d)? (\d{3})(?: .*)?")
 
 
@@ -103,6 +103,22 @@ class HttpCheck:
             "Connection: close",
         )
         return "".join(f"{line}\r\n" for line in (*lines, "")).encode()
+
+
+@dataclass(frozen=True)
+class DefaultAddressCheck:
+    """A check of an instance whose address the server chooses. ``address`` is empty until it has registered."""
+
+    check: HttpCheck | TcpCheck
+    address: Callable[[], str]
+
+    def __str__(self) -> str:
+        return str(replace(self.check, host=self.address() or "ADDRESS"))
+
+    def probe(self, timeout_s: float) -> str | None:
+        """Probe the address at which the instance is registered."""
+        host = self.address()
+        return replace(self.check, host=host).probe(timeout_s) if host else "waiting for a server to assign the address"
 
 
 def _redirect_note(status: int) -> str:
@@ -200,7 +216,7 @@ def _resolve_port(text: str, ports: Sequence[Mapping[str, Any]]) -> int:
             raise InvalidCheck(f"invalid port {text}: must be 1..65535")
         return int(text)
     for port in ports:
-        if port["protocol"] == "tcp" and text in ("", port.get("name")):
+        if port["protocol"] == "tcp" and text.lower() in ("", port.get("name")):
             return int(port["port"])
     raise InvalidCheck(
         f"unknown port name: add --port {text}=N" if text else "there is no TCP port to check: add --port"

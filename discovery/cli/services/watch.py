@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from discovery.cli.common import options, output
+from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Command
 from discovery.client.http import Unreachable
 from discovery.client.watch import Watch, WatchRejected
@@ -46,7 +46,9 @@ def watch(
     """
     if key_prefix is not None and (service or namespace):
         raise click.UsageError("--key-prefix cannot be combined with SERVICE or --namespace")
-    query = {"namespace": (namespace or "default") if service else namespace, "service": service}
+    if service:
+        namespace, service = targets.service(service, namespace)
+    query = {"namespace": namespace, "service": service}
     stream = Watch(servers, token, {**query, "key_prefix": key_prefix}, since, _print_json if as_json else _print_text)
     try:
         stream.run()

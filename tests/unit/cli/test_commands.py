@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import sys
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -12,7 +13,7 @@ from click.testing import CliRunner
 
 from discovery.cli import main
 from discovery.cli.root import group
-from discovery.cli.services.instance import default_id
+from discovery.cli.services.instance_ids import default_id
 
 INSTANCE: dict[str, Any] = {
     "namespace": "default", "service": "web", "id": "web-0", "addresses": ["10.0.0.7"],
@@ -37,6 +38,11 @@ CLUSTER: dict[str, Any] = {
 KEY = {"key": "config/a", "value_base64": "MQ==", "revision": 9, "create_revision": 3, "version": 2, "lease": None}
 WEB_0 = "/api/v1/namespaces/default/services/web/instances/web-0"
 
+
+def puts(server) -> list[Any]:
+    return [request.json() for request in server.requests if request.method == "PUT"]
+
+
 # command line | expected request | server response | expected output
 ROWS: list[tuple[str, str, object, str]] = [
     ("register web -a 10.0.0.7 --id web-0", f"PUT {WEB_0}", INSTANCE, "instance   default/web/web-0"),
@@ -47,6 +53,19 @@ ROWS: list[tuple[str, str, object, str]] = [
     ("deregister web web-0 --lease 00aa", f"DELETE {WEB_0}?lease=00aa", {}, ""),
     ("heartbeat web web-0 --lease 00aa", f"PUT {WEB_0}/heartbeat?lease=00aa", {"ttl": 10, "remaining": 10},
      "renewed for 10 s"),
+    ("deregister default/web/web-0", f"DELETE {WEB_0}", {}, ""),
+    ("deregister default/web web-0 -n default", f"DELETE {WEB_0}", {}, ""),
+    ("deregister web default/web/web-0", f"DELETE {WEB_0}", {}, ""),
+    ("deregister Web.Default web-0", f"DELETE {WEB_0}", {}, ""),
+    ("deregister web.default.svc.cluster.local. web-0", f"DELETE {WEB_0}", {}, ""),
+    ("register default/web/web-0 --status NOT-READY", f"PUT {WEB_0}", INSTANCE, "default/web/web-0"),
+    ("heartbeat default/web/web-0", f"PUT {WEB_0}/heartbeat", {"ttl": 10}, "renewed"),
+    ("instances prod/web", "GET /api/v1/namespaces/prod/services/web/instances", {"instances": []}, "INSTANCE"),
+    ("events web", "GET /api/v1/events?service=web", {"events": [EVENT]}, "expired"),
+    ("events default/web/web-0", "GET /api/v1/events?namespace=default&service=web", {"events": [EVENT]}, "expired"),
+    ("kv del a", "DELETE /api/v1/kv/a", {"deleted": 1, "revision": 10}, "deleted 1"),
+    ("members list", "GET /api/v1/cluster", CLUSTER, "n2      leader"),
+    ("members ls", "GET /api/v1/cluster", CLUSTER, "n2      leader"),
     ("heartbeat web web-0", f"PUT {WEB_0}/heartbeat", {"ttl": None, "remaining": None}, "permanent"),
     ("services -n prod", "GET /api/v1/namespaces/prod/services",
      {"services": [{"name": "web", "instances": 3, "ready": 2}], "revision": 4}, "web      3          2"),
@@ -100,12 +119,42 @@ def test_command_sends_request_and_prints_result(
     assert printed in result.output
 
 
-@pytest.mark.parametrize("line", ["--server http://127.0.0.1:1 remove n1", "--timeout 9 remove n1", "--json remove n1"])
-def test_members_rejects_options_before_the_subcommand(cli, server, line: str) -> None:
+@pytest.mark.parametrize(
+    "line",
+    [
+        "members --server {url} --json remove n1",
+        "--server {url} --timeout 1m30s members remove n1 --json",
+        "--json --server={url} members --timeout 9 remove n1",
+    ],
+)
+def test_connection_options_before_a_command_reach_it(cli, server, second_server, line: str) -> None:
     """An ignored ``--server`` would remove the member from the cluster in DISCOVERY_SERVER instead."""
-    result = cli("members", *line.split())
-    assert (result.exit_code, server.requests) == (2, [])
-    assert f"put {line.split()[0]} after the subcommand `remove`" in result.output
+    result = cli(*line.format(url=second_server.url).split())
+    assert (result.stdout, server.requests) == ('{"removed": "n1"}\n', [])
+    assert [request.method for request in second_server.requests] == ["DELETE"]
+
+
+def test_version_and_help_commands_equal_their_flags(cli) -> None:
+    assert cli("version").stdout == cli("--version").stdout
+    for words in ([], ["kv"], ["kv", "put"]):
+        assert cli("help", *words).stdout == cli(*words, "--help").stdout != ""
+    assert "No such command 'x'" in cli("help", "kv", "x").stderr
+
+
+@pytest.mark.parametrize(
+    ("since", "revisions"), [("10m", [3]), ("1h30m", [2, 3]), ("30d", [1, 2, 3]), ("2999-01-01T00:00Z", [])]
+)
+def test_events_since_a_duration_or_time_filters_by_age(cli, server, since: str, revisions: list[int]) -> None:
+    times = [(datetime.now(UTC) - timedelta(seconds=age_s)).isoformat() for age_s in (86_400, 3600, 0)]
+    server.respond_with((200, {"events": [EVENT | {"revision": n, "time": at} for n, at in enumerate(times, 1)]}))
+    events = json.loads(cli("events", "--since", since, "--json").stdout)["events"]
+    assert ([event["revision"] for event in events], server.requests[0].path) == (revisions, "/api/v1/events")
+
+
+def test_resolve_escapes_control_characters_from_an_old_server(cli, server) -> None:
+    answer = {"name": "a.", "type": "TXT", "ttl": 5, "data": '"a=\x1b[31m\nü"'}
+    server.respond_with((200, {"rcode": "NOERROR", "answers": [answer]}))
+    assert cli("resolve", "a.", "txt").stdout == 'a. 5 IN TXT "a=\\x1b[31m\\nü"\n'
 
 
 def test_non_utf8_arguments_are_sent_unchanged(cli, server) -> None:
@@ -178,11 +227,11 @@ def test_members_and_leader_json(cli, server) -> None:
 def test_register_sends_all_options(cli, server) -> None:
     server.respond_with((201, INSTANCE))
     line = (
-        "register web -a 10.0.0.7 -a fd00::7 -p http=8080 -p dns=53/udp -p 9 --ttl 1500ms --hostname h --weight 0 "
+        "register web -a 10.0.0.7 -a fd00::7 -p http=8080 -p dns=53/UDP -p 9 --ttl 1500ms --hostname h --weight 0 "
         "--priority 2 --dns-ttl 5 --tag v2 --tag blue --meta version=2.1 --meta x=a=b --status not_ready --id web-0"
     )
     assert cli(*line.split()).exit_code == 0
-    assert server.requests[0].json() == {
+    assert puts(server)[0] == {
         "addresses": ["10.0.0.7", "fd00::7"],
         "ports": [
             {"name": "http", "port": 8080, "protocol": "tcp"},
@@ -197,18 +246,18 @@ def test_register_sends_all_options(cli, server) -> None:
 def test_register_accepts_an_address_on_a_network(cli, server) -> None:
     server.respond_with((201, INSTANCE | {"addresses": ["10.0.0.7", "fd00::7"], "networks": [None, "blue"]}))
     result = cli("register", "web", "-a", "10.0.0.7", "-a", "fd00::7@blue", "--id", "web-0")
-    assert server.requests[0].json()["addresses"] == ["10.0.0.7", {"address": "fd00::7", "network": "blue"}]
+    assert puts(server)[0]["addresses"] == ["10.0.0.7", {"address": "fd00::7", "network": "blue"}]
     assert "10.0.0.7,fd00::7@blue" in result.output
     assert "has no network name" in cli("register", "web", "-a", "10.0.0.7@").output
 
 
 def test_register_sends_null_ttl_or_the_joined_lease(cli, server) -> None:
     server.respond_with((201, INSTANCE))
-    cli("register", "web", "-a", "10.0.0.7", "--ttl", "none")
+    cli("register", "web", "-a", "10.0.0.7", "--ttl", "None")
     cli("register", "web", "-a", "10.0.0.7", "--join", "00aa")
-    assert server.requests[0].json()["ttl"] is None
-    assert "ttl" not in server.requests[1].json()
-    assert server.requests[1].json()["lease"] == "00aa"
+    assert puts(server)[0]["ttl"] is None
+    assert "ttl" not in puts(server)[1]
+    assert puts(server)[1]["lease"] == "00aa"
 
 
 def test_default_id_is_the_host_name_and_first_port() -> None:
@@ -218,9 +267,10 @@ def test_default_id_is_the_host_name_and_first_port() -> None:
     assert default_id([{"port": 8080}], "___") == "host-8080"
 
 
-def test_kv_put_reads_the_value_from_stdin(cli, server) -> None:
+@pytest.mark.parametrize("source", ["--file -", "-"])
+def test_kv_put_reads_the_value_from_stdin(cli, server, source: str) -> None:
     server.respond_with((200, {"revision": 9}))
-    assert cli("kv", "put", "a", "--file", "-", input=b"\x00\xff").exit_code == 0
+    assert cli("kv", "put", "a", *source.split(), input=b"\x00\xff").exit_code == 0
     assert server.requests[0].body == b"\x00\xff"
 
 
@@ -230,12 +280,12 @@ def test_kv_list_shows_the_size_of_a_binary_value(cli, server) -> None:
 
 
 def test_validation_error_names_the_field_on_stderr_and_exits_1(cli, server) -> None:
-    error = {"field": "ports[0].port", "rule": "must be 1..65535", "value": 70000}
+    error = {"field": "weight", "rule": "must be 0..65535", "value": 70000}
     server.respond_with((400, {"detail": "a field breaks a rule", "errors": [error]}))
-    result = cli("register", "web", "-a", "10.0.0.7", "-p", "http=70000")
+    result = cli("register", "web", "-a", "10.0.0.7", "--weight", "70000")
     assert result.exit_code == 1
     assert result.stdout == ""
-    assert "ports[0].port: must be 1..65535 (got 70000)" in result.stderr
+    assert "weight: must be 0..65535 (got 70000)" in result.stderr
 
 
 def test_unreachable_server_is_named_and_exits_1() -> None:
@@ -254,7 +304,7 @@ def test_write_not_yet_visible_in_dns_prints_a_warning(cli, server) -> None:
 
 @pytest.mark.parametrize("rcode", ["NXDOMAIN", "NOERROR"])
 def test_resolve_exits_1_for_an_empty_answer(cli, server, rcode: str) -> None:
-    server.respond_with((200, {"rcode": rcode, "answers": [], "stale": False}))
+    server.respond_with((200, {"rcode": rcode, "answers": [], "stale": False}), (404, {}))
     result = cli("resolve", "nothing")
     assert result.exit_code == 1
     assert rcode in result.stderr
@@ -269,20 +319,32 @@ def test_leader_exits_1_without_a_leader(cli, server) -> None:
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ("register web", "--address"),
+        ("deregister default/web", "names no instance"),
+        ("deregister prod/web/a -n default", "--namespace is 'default'"),
+        ("deregister prod/web/a b", "two instance ids"),
+        ("deregister a//b", "NAMESPACE/SERVICE/ID"),
+        ("instances default/web/web-0", "use 'default/web'"),
+        ("drain", "SERVICE --all"),
+        ("drain web", "exactly one of ID, --all and --address"),
+        ("maintenance on web web-0 --all", "exactly one of"),
+        ("service set web", "at least one setting"),
+        ("service set web --dns-ttl 1 --unset dns-ttl", "both set and unset"),
+        ("events --since soon", "must be a revision, a duration"),
+        ("register web --check-interval 5s", "needs --check-http"),
+        ("kv export consul/kv/", "--consul"),
         ("register web -a 10.0.0.7 -p http", "use NAME=N"),
-        ("register web -a 10.0.0.7 --ttl soon", "not a duration"),
+        ("register web -a 10.0.0.7 --ttl soon", "must be a duration"),
         ("register web -a 10.0.0.7 --meta x", "KEY=VALUE"),
-        ("services --server ftp://x", "HOST:PORT"),
-        ("services --token-file /nonexistent", "cannot read /nonexistent"),
+        ("services --server ftp://x", "--server"),
+        ("services --token-file /nonexistent", "/nonexistent: cannot be read"),
         ("kv put a", "give either a VALUE or --file"),
         ("kv put a b --file -", "give either a VALUE or --file"),
         ("nothing", "No such command"),
         ("run web -a 10.0.0.7", "CMD"),
-        ("run Web_1 -a 10.0.0.7 -- true", "RFC 1123"),
+        ("run web! -a 10.0.0.7 -- true", "service"),
         ("run web -a 10.0.0 -- true", "an IPv6 address or a host name"),
         ("run web -a 10.0.0.7 --ttl 0.5 -- true", "must be 1 s to 24 h"),
-        ("run web -a 10.0.0.7 -p http=70000 -- true", "must be 1..65535"),
+        ("run web -a 10.0.0.7 -p http=70000 -- true", "1..65535"),
     ],
 )
 def test_usage_error_exits_2_with_an_explanation(cli, server, line: str, message: str) -> None:

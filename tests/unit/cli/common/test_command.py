@@ -59,7 +59,7 @@ def test_each_option_is_described_once_in_a_short_section(path: str) -> None:
 
 def test_top_level_commands_are_grouped() -> None:
     listed = " ".join(sections(help_of(""))["Commands"])
-    assert listed.startswith("[Server] serve ")
+    assert listed.startswith("[Server] dev ")
     assert "[Security] certs tokens [Other]" in listed
     assert set(group.commands) <= set(listed.split())
 
@@ -94,11 +94,11 @@ def test_every_command_with_a_json_flag_reports_usage_errors_as_json() -> None:
 @pytest.mark.parametrize(
     ("line", "code", "message"),
     [
-        ("register web --json", 2, "--address"),
-        ("register web -a 10.0.0.7 --ttl soon --json", 2, "not a duration"),
+        ("register --json", 2, "SERVICE"),
+        ("register web -a 10.0.0.7 --ttl soon --json", 2, "must be a duration"),
         ("services --no-such-option --json", 2, "No such option"),
         ("kv put a --json", 2, "give either a VALUE or --file"),
-        ("members --json remove n1", 2, "put --json after the subcommand `remove`"),
+        ("--json members remove", 2, "Missing argument"),
         ("upgrade --json --config {tmp}/missing", 2, "cannot be read"),
         ("certs show --json {tmp}/junk", 2, "contains no PEM certificate"),
         ("snapshot inspect --json {tmp}/missing", 1, "No such file"),

@@ -1,0 +1,181 @@
+"""``drain``, ``undrain`` and ``maintenance``: take instances out of DNS, and put them back."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from http import HTTPStatus
+from typing import Any, Final, TypeVar
+
+import click
+
+from discovery.cli.common import options, output, targets
+from discovery.cli.common.command import Command, Group
+from discovery.client import http
+from discovery.core import validation
+from discovery.model import OWN_SERVICE
+
+Callback = TypeVar("Callback", bound=Callable[..., Any])
+
+_ENDED_BY: Final = {"draining": "discovery undrain", "maintenance": "discovery maintenance off"}
+
+resume_status = click.option(
+    "--status", type=options.Choice(("ready", "not_ready")), default="ready", show_default=True,
+    help="Status to return to. With not_ready, the instance stays out of DNS until its checks pass",
+)  # fmt: skip
+
+
+def selection_options(command: Callback) -> Callback:
+    """Add the arguments and options that select instances, and the connection options."""
+    for option in reversed(
+        (
+            click.argument("service", required=False),
+            click.argument("instance_id", metavar="[ID]", required=False),
+            options.namespace,
+            click.option("--all", "select_all", is_flag=True, help="Select every instance of SERVICE"),
+            click.option("--address", "-a", metavar="IP",
+                         help="Select the instances with this address: of SERVICE, or else of every service"),
+            options.visible,
+            options.client,
+        )
+    ):  # fmt: skip
+        command = option(command)
+    return command
+
+
+@click.command(
+    cls=Command,
+    epilog="""\b
+Examples:
+  discovery drain web web-0
+  discovery drain default/web/web-0 --visible cluster
+  discovery drain --address 10.0.0.7   # everything on one host""",
+)
+@selection_options
+def drain(**selection: Any) -> None:
+    """Take instances out of DNS until `undrain`.
+
+    They stay registered with the status draining. An instance in maintenance is left as it is.
+    """
+    _change("draining", None, **selection)
+
+
+@click.command(cls=Command)
+@resume_status
+@selection_options
+def undrain(status: str, **selection: Any) -> None:
+    """Put drained instances back into DNS.
+
+    Only instances with the status draining are changed.
+    """
+    _change(status, "draining", **selection)
+
+
+@click.group(
+    cls=Group,
+    epilog="""\b
+Examples:
+  discovery maintenance on web web-0
+  discovery maintenance off --address 10.0.0.7
+  discovery instances --status maintenance""",
+)
+def maintenance() -> None:
+    """Start or end the maintenance of instances."""
+
+
+@maintenance.command()
+@selection_options
+def on(**selection: Any) -> None:
+    """Take instances out of DNS until `maintenance off`.
+
+    They stay registered with the status maintenance, which `drain` and `undrain` do not change.
+    """
+    _change("maintenance", None, **selection)
+
+
+@maintenance.command()
+@resume_status
+@selection_options
+def off(status: str, **selection: Any) -> None:
+    """Put instances in maintenance back into DNS."""
+    _change(status, "maintenance", **selection)
+
+
+def applies(current: str, status: str, ends: str | None) -> bool:
+    """Return whether to set ``status`` on an instance. ``ends`` is the status that the command ends, if any.
+
+    A drain is set again on a draining instance: its own client may have set that status, and could end it.
+    """
+    return current == ends if ends else current != "maintenance" or status == "maintenance"
+
+
+def _change(
+    status: str, ends: str | None, *, servers: list[str], token: str, timeout_s: float, visible: str, as_json: bool,
+    **selection: Any,
+) -> None:  # fmt: skip
+    """Set the status of the selected instances. Each is printed at once, so a failure shows how far the command got."""
+    query = {"visible": "cluster" if visible == "cluster" else None}
+    results = []
+    with http.Client(servers, token, timeout_s) as client:
+        for instance in _select(client, **selection):
+            name, before = output.instance_name(instance), instance["status"]
+            if not applies(before, status, ends):
+                remedy = f"; end it with `{_ENDED_BY[before]} {name}`" if before in _ENDED_BY else ""
+                results.append(instance)
+                line = f"{name}: {before}, unchanged{remedy}"
+            else:
+                path = http.with_query(_service_of(instance).path("instances", instance["id"], "status"), query)
+                response = options.send(client, "PUT", path, {"status": status})
+                if response.status == HTTPStatus.NOT_FOUND:
+                    output.warn(f"{name} was deregistered in the meantime")
+                    continue
+                results.append(output.require_success(response).json())
+                after = results[-1]["status"]
+                line = f"{name}: {before}, unchanged" if after == before else f"{name}: {before} -> {after}"
+            if not as_json:
+                click.echo(output.row([line]))
+    if not results:
+        output.fail("no instance matches", hint="`discovery instances` lists them")
+    if as_json:
+        output.print_json({"instances": results})
+
+
+def _service_of(instance: Mapping[str, Any]) -> targets.Service:
+    return targets.Service(instance["namespace"], instance["service"])
+
+
+def _select(
+    client: http.Client, service: str | None, instance_id: str | None, namespace: str, select_all: bool,
+    address: str | None,
+) -> list[Mapping[str, Any]]:  # fmt: skip
+    """Return the selected instances, from a linearizable read."""
+    if service is None:
+        if address is None or select_all:
+            raise click.UsageError("give SERVICE ID, SERVICE --all, or --address IP")
+        only = namespace.lower() if targets.has_namespace_flag() else None
+        instances = [
+            instance
+            for instance in _list(client, http.API + "instances")
+            if _service_of(instance) != OWN_SERVICE and only in (None, instance["namespace"])
+        ]
+    else:
+        target, instance_id = targets.instance_or_service(service, instance_id, namespace)
+        if (instance_id is not None) + select_all + (address is not None) != 1:
+            raise click.UsageError(f"give exactly one of ID, --all and --address; see `discovery instances {target}`")
+        if instance_id is not None:
+            response = options.send(client, "GET", f"{target.path('instances', instance_id)}?consistency=strong")
+            if response.status == HTTPStatus.NOT_FOUND:
+                output.fail(f"no instance {target}/{instance_id}", hint=f"see `discovery instances {target}`")
+            return [output.require_success(response).json()]
+        instances = list(_list(client, target.path("instances")))
+    host = None if address is None else validation.canonical_host(address.strip().partition("@")[0])
+    return [instance for instance in instances if host is None or host in instance["addresses"]]
+
+
+def _list(client: http.Client, path: str) -> Iterator[Mapping[str, Any]]:
+    after = None
+    while True:
+        response = options.send(client, "GET", http.with_query(path, {"consistency": "strong", "after": after}))
+        page = output.require_success(response).json()
+        yield from page["instances"]
+        if not (after := page.get("next")):
+            return

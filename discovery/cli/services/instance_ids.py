@@ -1,0 +1,92 @@
+"""Choose the id of a registration, so that it never replaces another instance unnoticed."""
+
+from __future__ import annotations
+
+import re
+import socket
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import Any
+
+from discovery import limits
+from discovery.cli.common import options, output, targets
+from discovery.cli.services.default_address import is_local
+from discovery.client import http
+from discovery.core import validation
+
+Instance = Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class Slot:
+    """The id to register under.
+
+    Args:
+        previous: the instance that has this id, if it is known.
+        revision: the revision that the choice depends on (0: the id is free), or ``None`` if it depends on none.
+        neighbor: the instance with another address that has the default id.
+    """
+
+    id: str
+    previous: Instance | None
+    revision: int | None = None
+    neighbor: Instance | None = None
+
+
+def default_id(ports: Sequence[Mapping[str, Any]], host: str = "") -> str:
+    """Return the default instance id: the host name and the first port, which stay the same across restarts."""
+    name = re.sub(r"[^A-Za-z0-9-]", "-", (host or socket.gethostname() or "host").split(".")[0]).strip("-").lower()
+    suffix = f"-{ports[0]['port']}" if ports else ""
+    return (name[: limits.LABEL_CHARS_MAX - len(suffix)] or "host") + suffix
+
+
+def choose(
+    client: http.Client, service: targets.Service, instance_id: str | None,
+    addresses: Sequence[str | Mapping[str, str]], ports: Sequence[Mapping[str, Any]], strong: bool,
+) -> Slot:  # fmt: skip
+    """Return ``instance_id`` if it is given; else ``HOST-PORT``, or ``ADDRESS-PORT`` if another address has that id."""
+
+    def fetch(id: str) -> tuple[Instance | None, int | None]:
+        query = {"consistency": "strong" if strong else None}
+        response = options.send(client, "GET", http.with_query(service.path("instances", id), query))
+        if response.status == HTTPStatus.OK:
+            return response.json(), response.json()["revision"]
+        return None, 0 if response.status == HTTPStatus.NOT_FOUND else None
+
+    host_id = instance_id or default_id(ports)
+    holder, revision = fetch(host_id)
+    if instance_id or not addresses:
+        return Slot(host_id, holder)
+    wanted = [validation.canonical_host(item if isinstance(item, str) else item["address"]) for item in addresses]
+    if holder is not None and not set(wanted).isdisjoint(holder["addresses"]):
+        return Slot(host_id, holder, revision)
+    address_id = default_id(ports, re.sub(r"[.:]", "-", wanted[0]))
+    if (own := fetch(address_id)[0]) is not None:
+        return Slot(address_id, own)
+    if holder is None or _has_moved(holder["addresses"], wanted):
+        return Slot(host_id, holder, revision)
+    return Slot(address_id, None, neighbor=holder)
+
+
+def _has_moved(old: Sequence[str], new: Sequence[str]) -> bool:
+    """Return whether this host has one of the new addresses and none of the old ones."""
+    return any(map(is_local, new)) and not any(map(is_local, old))
+
+
+def report(slot: Slot, registered: Instance) -> None:
+    """Say on stderr if the registration replaced a different endpoint, or did not get the default id."""
+    if slot.neighbor is not None:
+        output.note(
+            f"note: {output.instance_name(slot.neighbor)} is at {_endpoint(slot.neighbor)} and was kept; "
+            f"to replace it instead, deregister {output.instance_name(registered)} and pass --id {slot.neighbor['id']}"
+        )
+    elif slot.previous is not None and _endpoint(slot.previous) != _endpoint(registered):
+        output.note(
+            f"note: replaced {output.instance_name(slot.previous)}, which was at {_endpoint(slot.previous)}; "
+            "to keep both, give each its own --id"
+        )
+
+
+def _endpoint(view: Instance) -> str:
+    return f"{output.addresses(view)} {output.ports(view['ports'])}".strip()

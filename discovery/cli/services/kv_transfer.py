@@ -1,0 +1,175 @@
+"""``discovery kv export`` and ``discovery kv import``: copy native or Consul keys to and from a file."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from http import HTTPStatus
+from http.client import HTTPResponse, IncompleteRead
+from typing import Any, Final
+
+import click
+
+from discovery import limits
+from discovery.cli.common import options, output, targets
+from discovery.cli.common.command import Command
+from discovery.cli.common.progress import Progress
+from discovery.cli.services import kv_file
+from discovery.cli.services.kv_file import CONSUL_PREFIX, Entry
+from discovery.client import http
+from discovery.client.problem import format_problem, printable
+from discovery.model import KeyRecord
+from discovery.system import user_files
+
+FILE_BYTES_MAX: Final = 4 * limits.KEYS_BYTES_MAX  # a full store in base64, with the JSON around each key
+_LINE_BYTES_MAX: Final = 2 * limits.CONSUL_STORED_VALUE_BYTES_MAX
+
+Keys = dict[str, tuple[bytes, bool]]
+"""The value of each key, and whether it has a lease."""
+
+consul_option = click.option(
+    "--consul", is_flag=True, help="Use the keys of the Consul API (/v1/kv), with their flags, instead of native keys"
+)
+
+
+@click.command(cls=Command)
+@click.argument("prefix", default="")
+@consul_option
+@click.option("--stale", is_flag=True, help="Export the server's own copy, which may be out of date. Needs no quorum")
+@options.client
+def export(prefix: str, consul: bool, stale: bool, as_json: bool, **connection: Any) -> None:
+    """Print all keys, or those that start with PREFIX, as JSON.
+
+    The format is that of `consul kv export`. The keys are those of one revision, even while clients write. Native keys
+    with a lease are left out, because an import would make them permanent.
+    """
+    if consul:
+        entries = _export_consul(prefix, stale, connection)
+    elif prefix.startswith(CONSUL_PREFIX):
+        raise click.UsageError(f"native keys under {CONSUL_PREFIX} belong to the Consul API; export them with --consul")
+    else:
+        keys = _read_keys(prefix, stale, connection)
+        native = {key: item for key, item in keys.items() if not key.startswith(CONSUL_PREFIX)}
+        entries = [Entry(key, value) for key, (value, leased) in native.items() if not leased]
+        if leased_count := len(native) - len(entries):
+            output.note(f"note: left out {_count(leased_count, 'key')} with a lease")
+        if consul_count := sum(key.startswith(f"{CONSUL_PREFIX}kv/") for key in keys):
+            output.note(f"note: left out {_count(consul_count, 'Consul key')}; export Consul keys with --consul")
+    if not entries:
+        output.note(f"note: no {'Consul' if consul else 'native'} keys to export{'' if consul else '; see --consul'}")
+    click.echo(kv_file.dump(entries))
+
+
+def _export_consul(prefix: str, stale: bool, connection: Mapping[str, Any]) -> list[Entry]:
+    from discovery.api.consul.protocol import kv_entry, names  # loads the HTTP server, which only --consul needs
+
+    entries = []
+    stored_prefix = os.path.commonprefix(names.kv_prefixes(prefix))  # noqa: RUF071 -- keys, not paths
+    for stored, (value, _) in _read_keys(stored_prefix, stale, connection).items():
+        if (key := names.kv_name(stored)).startswith(prefix):
+            entry = kv_entry.read(KeyRecord(value, 0, 0, 0, 0))
+            entries.append(Entry(key, entry.value, entry.flags))
+    return entries
+
+
+def _read_keys(prefix: str, stale: bool, connection: Mapping[str, Any]) -> Keys:
+    """Return the keys with a prefix at one revision.
+
+    The pages of a list have different revisions, so this reads the start of a watch. A linearizable read comes first,
+    after which the same server has every acknowledged write.
+    """
+    keys: Keys = {}
+
+    def read_body(stream: HTTPResponse) -> bytes:
+        keys.clear()
+        read_until_synced(iter(lambda: stream.readline(_LINE_BYTES_MAX), b""), keys, progress)
+        return b""
+
+    with Progress("exporting", unit="keys") as progress:
+        if not stale:
+            path = http.with_query(targets.key_path(prefix), {"prefix": "true", "limit": 1, "consistency": "strong"})
+            response = options.request("GET", path, **connection, allow_status=HTTPStatus.SERVICE_UNAVAILABLE)
+            output.require_success(response, "without a quorum, pass --stale to export the server's own copy")
+            connection = {**connection, "servers": [response.server]}
+        path = http.with_query(http.API + "watch", {"key_prefix": prefix})
+        try:
+            with http.Client(**connection) as client:
+                output.require_success(client.send("GET", path, read_body=read_body))
+        except http.Unreachable as error:
+            output.fail(f"the export was interrupted: {error}", hint="nothing was printed; run the command again")
+    return keys
+
+
+def read_until_synced(lines: Iterable[bytes], keys: Keys, progress: Progress) -> None:
+    """Apply the lines of a watch to ``keys`` until they are complete. Raises IncompleteRead if the watch ends first."""
+    for line in lines:
+        if not line.endswith(b"\n"):
+            break
+        change = json.loads(line)
+        if change["kind"] == "synced":
+            return
+        if change["kind"] == "put":
+            keys[change["key"]] = base64.b64decode(change["value_base64"]), bool(change["lease"])
+        elif change["kind"] == "delete":
+            keys.pop(change["key"], None)
+        progress.done = len(keys)
+    raise IncompleteRead(b"")
+
+
+@click.command("import", cls=Command)
+@click.argument("file")
+@consul_option
+@click.option("--prefix", default="", metavar="PREFIX", help="Put PREFIX before every key, as in staging/")
+@options.client
+def import_(file: str, consul: bool, prefix: str, as_json: bool, **connection: Any) -> None:
+    """Set the keys in a file from `kv export` or `consul kv export`.
+
+    A FILE of - reads stdin. Nothing is written unless the whole file is valid. Existing keys are overwritten, and other
+    keys are kept. The keys are written in transactions of up to 128; if one fails, the import is safe to repeat.
+    """
+    file = file if os.path.exists(file) else file.removeprefix("@")  # Consul's spelling is @FILE
+    try:
+        entries = kv_file.parse(user_files.read_text(file, stdin=True, max_bytes=FILE_BYTES_MAX), prefix, consul)
+    except user_files.InvalidFile as error:
+        output.fail(str(error))
+    except kv_file.InvalidExport as error:
+        output.fail(printable(f"{'stdin' if file == user_files.STDIN else file}: {error}"), hint="nothing was written")
+    with http.Client(**connection) as client, Progress("importing", len(entries), "keys") as progress:
+        for batch in kv_file.batches(entries):
+            hint = f"the first {progress.done} of {len(entries)} keys were written; the import is safe to repeat"
+            try:
+                response = _write(client, batch, consul)
+            except http.Unreachable as error:
+                output.fail(str(error), hint=hint)
+            if not response.ok:
+                output.fail(_describe_error(response, consul), hint=hint)
+            progress.done += len(batch)
+    if as_json:
+        output.print_json({"imported": len(entries)})
+    else:
+        click.echo(f"imported {_count(len(entries), 'Consul key' if consul else 'native key')}")
+
+
+def _write(client: http.Client, batch: Sequence[Entry], consul: bool) -> http.Response:
+    items = [(key, base64.b64encode(value).decode(), flags) for key, value, flags in batch]
+    if consul:
+        operations = [
+            {"KV": {"Verb": "set", "Key": key, "Value": value, "Flags": flags}} for key, value, flags in items
+        ]
+        return client.send("PUT", "/v1/txn", json.dumps(operations).encode())
+    puts = [{"put": {"key": key, "value_base64": value}} for key, value, _ in items]
+    return client.write("POST", http.API + "txn", {"then": puts})
+
+
+def _describe_error(response: http.Response, consul: bool) -> str:
+    if not consul:
+        return format_problem(response)
+    return (
+        f"{printable(response.body[:500].decode(errors='replace').strip())} ({response.status} from {response.server})"
+    )
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}{'' if number == 1 else 's'}"

@@ -1,0 +1,88 @@
+"""``kv export`` and ``kv import``: the file format, validation and failures."""
+
+from __future__ import annotations
+
+import json
+import random
+
+import pytest
+
+from discovery import limits
+from discovery.cli.services import kv_file
+from discovery.cli.services.kv_file import Entry
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_any_entries_survive_the_file_and_the_batches(seed: int) -> None:
+    rng = random.Random(seed)
+    entries = sorted(
+        Entry(
+            "".join(rng.choices('a/ü"\n%.\0😀', k=8)) + str(number),
+            rng.randbytes(rng.choices([0, 9, 300_000], [50, 50, 1])[0]),
+            rng.getrandbits(64),
+        )
+        for number in range(rng.randrange(400))
+    )
+    assert kv_file.parse(kv_file.dump(entries), "", consul=True) == entries
+    batches = list(kv_file.batches(entries))
+    assert [entry for batch in batches for entry in batch] == entries
+    for batch in batches:
+        assert 1 <= len(batch) <= limits.TXN_OPS_MAX
+        assert len(batch) == 1 or sum(len(entry.value) for entry in batch) <= kv_file.BATCH_BYTES_MAX
+
+
+@pytest.mark.parametrize(
+    ("last", "message"),
+    [
+        ("\n{", "line 2: invalid JSON"),
+        ("7", "entry 301: must be an object"),
+        ('{"key": "x", "value": "not base64!"}', "entry 301 ('x'): value must be a string in base64"),
+        ('{"key": "x", "value": 7}', "value must be a string"),
+        ('{"key": "x", "valeu": ""}', "unsupported field 'valeu'"),
+        ('{"key": "x", "Key": "y"}', "same field twice"),
+        ('{"key": "x", "flags": -1}', "flags must be an integer"),
+        ('{"key": "x", "flags": 1}', "pass --consul"),
+        ('{"key": "consul/session/x"}', "belong to the Consul API"),
+        ('{"key": "a/../b"}', "segment"),
+        ('{"key": "\\ud800"}', "UTF-8"),
+        ('{"key": "k0", "value": "MQ=="}', "an earlier entry has the same key"),
+        pytest.param(json.dumps({"key": "x", "value": "AAAA" * 200_000}), "must be at most", id="large"),
+    ],
+)
+def test_import_writes_nothing_if_the_last_entry_is_invalid(cli, server, last: str, message: str) -> None:
+    valid = "".join(f'{{"key": "k{number}"}},' for number in range(300))
+    result = cli("kv", "import", "-", input=f"[{valid}{last}]".encode())
+    assert (result.exit_code, server.requests) == (1, [])
+    assert message in result.stderr
+
+
+def test_import_accepts_a_windows_file_and_consuls_at_sign(cli, server, tmp_path) -> None:
+    (tmp_path / "a.json").write_bytes(b'\xef\xbb\xbf [\r\n{"Key": "a", "Flags": 0, "Value": "/w=="}\r\n]\r\n')
+    assert cli("kv", "import", f"@{tmp_path}/a.json", "--prefix", "p/").stdout == "imported 1 native key\n"
+    assert server.requests[0].json() == {"then": [{"put": {"key": "p/a", "value_base64": "/w=="}}]}
+
+
+def test_failed_import_says_how_many_keys_were_written(cli, server) -> None:
+    server.respond_with((200, {}), (403, {"detail": "not allowed"}))
+    result = cli("kv", "import", "-", input=kv_file.dump(Entry(f"k{n}", b"") for n in range(300)).encode())
+    assert result.exit_code == 1
+    assert "the first 128 of 300 keys were written" in result.stderr
+
+
+def watch(*changes: dict[str, object]) -> tuple[int, bytes]:
+    return 200, "".join(json.dumps({"lease": None, **change}) + "\n" for change in changes).encode()
+
+
+def test_export_applies_the_changes_up_to_synced(cli, server) -> None:
+    puts = [{"kind": "put", "key": key, "value_base64": "MQ=="} for key in "abc"]
+    stream = watch(*puts[:2], {"kind": "delete", "key": "a"}, {"kind": "synced"}, puts[2])
+    server.respond_with((200, {}), stream)
+    assert json.loads(cli("kv", "export").stdout) == [{"key": "b", "flags": 0, "value": "MQ=="}]
+    assert "consistency=strong" in server.requests[0].path
+
+
+def test_interrupted_export_prints_no_keys(cli, server) -> None:
+    server.respond_with(watch({"kind": "put", "key": "a", "value_base64": ""}, {"kind": "end"}))
+    result = cli("kv", "export", "--stale")
+    assert (result.exit_code, result.stdout) == (1, "")
+    assert "interrupted" in result.stderr
