@@ -9,6 +9,7 @@ from discovery.api import pages
 from discovery.api.agents import routes as agents
 from discovery.api.edge import renewals
 from discovery.api.handlers import (
+    checks,
     envoy,
     feed,
     instances,
@@ -23,6 +24,7 @@ from discovery.api.handlers import (
     topics,
     watch,
 )
+from discovery.api.join import routes as join
 from discovery.api.request.context import BYTES, JSON
 from discovery.api.request.pagination import PAGE_QUERY
 from discovery.api.request.router import Endpoint, Route
@@ -104,6 +106,20 @@ _API_ROUTES: Final = (
                 topic=topics.instances,
                 etag=True,
                 responses={200: responses.Instances},
+                permission="read",
+            )
+        },
+    ),
+    Route(
+        "service_checks",
+        _SERVICE + "/checks",
+        {
+            "GET": Endpoint(
+                checks.list_results,
+                "read",
+                checks.QUERY,
+                topic=checks.topic,
+                responses={200: checks.CheckResults},
                 permission="read",
             )
         },
@@ -448,6 +464,7 @@ _API_ROUTES: Final = (
     *renewals.ROUTES,
     *feed.ROUTES,
     *tokens.ROUTES,
+    *join.ROUTES,
     *operator.HEALTH,
 )
 ROUTES: Final = pages.with_pages(_API_ROUTES)

@@ -24,8 +24,14 @@ def native(check: Check, host: str, result: ProbeResult) -> Outcome:
     reason = result.error or f"status {result.http_status}"
     if result.status == "critical" and 300 <= result.http_status < 400:
         reason += " (redirects are not followed)"
-    target = _shorten(join_address(host, check.port) + check.path, TARGET_CHARS_MAX)
-    return Outcome(result.status, _shorten(f"{check.type} {target}: {reason}", OUTPUT_CHARS_MAX))
+    return Outcome(result.status, _shorten(f"{native_name(check, host)}: {reason}", OUTPUT_CHARS_MAX))
+
+
+def native_name(check: Check, host: str) -> str:
+    """Return the type and target of a native check. Each of its outputs starts with this name and a colon."""
+    if check.alias is not None:
+        return f"alias {'/'.join(check.alias)}".removesuffix("/")
+    return f"{check.type} {_shorten(join_address(host, check.port) + check.path, TARGET_CHARS_MAX)}"
 
 
 def consul(check: Check, host: str, result: ProbeResult) -> Outcome:

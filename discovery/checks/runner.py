@@ -23,7 +23,7 @@ from discovery.checks.live_nodes import LiveEdges, LiveNodes
 from discovery.checks.results import ConsulCheck, Outcome, Report
 from discovery.checks.scheduler import Probe, Scheduler
 from discovery.checks.scripts import Scripts
-from discovery.checks.subjects import CheckedConsul, consul_key
+from discovery.checks.subjects import CheckedConsul, CheckedInstance, consul_key
 from discovery.errors import RegistryError
 from discovery.feed.frames import Sample
 from discovery.lease.leadership import BackgroundTasks
@@ -163,6 +163,14 @@ class Runner:
         yield Sample("checks_late_seconds", (), self._scheduler.late_s(self._clock()))
         for (kind, result), count in self._results.items():
             yield Sample("checks_tried_total", (("result", result), ("type", kind)), count)
+
+    def outcomes(self, record: InstanceRecord) -> list[Outcome | None]:
+        """Return the latest outcome of each check of an instance, or nothing if this agent does not run them."""
+        spec = record.spec
+        subject = self._scheduler.assigned.get((spec.namespace, spec.service, spec.id))
+        if not isinstance(subject, CheckedInstance) or subject.revision != record.mod_revision:
+            return []
+        return subject.outcomes()
 
     # Change notifications
 
@@ -339,3 +347,8 @@ class Runner:
         """Return how long the eviction brake (``min_healthy``) may keep a failing instance of this service ready."""
         timeout_ms = self._state.store.brake_timeout_ms(namespace, service)
         return float("inf") if timeout_ms is None else timeout_ms / 1000
+
+
+def latest_outcomes(changes: ChangeNotifier, record: InstanceRecord) -> list[Outcome | None]:
+    """Return :meth:`Runner.outcomes` of the runner that follows ``changes``, or nothing if there is none."""
+    return next((listener.outcomes(record) for listener in changes.listeners if isinstance(listener, Runner)), [])

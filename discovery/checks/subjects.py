@@ -106,7 +106,7 @@ class CheckedInstance(_Subject):
         renew_at_s: when to renew the lease next.
     """
 
-    __slots__ = ("_last_failure", "_last_warning", "record", "renew_at_s", "ttl_ms")
+    __slots__ = ("_last_failure", "_last_warning", "_outputs", "record", "renew_at_s", "ttl_ms")
 
     def __init__(self, record: InstanceRecord, ttl_ms: int) -> None:
         spec = record.spec
@@ -117,6 +117,7 @@ class CheckedInstance(_Subject):
         self.ttl_ms = ttl_ms
         self.renew_at_s = 0.0
         self._last_failure = self._last_warning = ""
+        self._outputs: list[str | None] = []
 
     @property
     def revision(self) -> int:
@@ -141,17 +142,24 @@ class CheckedInstance(_Subject):
         """Start from the stored status. Return the longest delay of the first probes."""
         spec = self.record.spec
         self.health = [Health(spec.status != "not_ready", warning=spec.warning) for _ in self.checks]
+        self._outputs = [None] * len(self.checks)
         self.failing_since_s = None
         return FIRST_PROBE_S_MAX
 
     def observe(self, position: int, outcome: Outcome, now: float) -> None:
         """Count the result of a probe."""
         self.health[position] = self.health[position].after(self.checks[position], outcome.status)
+        self._outputs[position] = outcome.output
         self._note_failure(now)
         if outcome.status == "critical":
             self._last_failure = outcome.output
         elif outcome.status == "warning":
             self._last_warning = outcome.output
+
+    def outcomes(self) -> list[Outcome | None]:
+        """Return the state and latest output of each check, or ``None`` for a check that has not been probed yet."""
+        pairs = zip(self.health, self._outputs, strict=False)
+        return [None if output is None else Outcome(health.status, output) for health, output in pairs]
 
     def evaluate(self, now: float) -> Verdict | None:
         """Return a verdict if the stored status does not match the checks."""

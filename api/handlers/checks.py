@@ -1,0 +1,179 @@
+"""Handler for the results of health checks, whichever API registered them.
+
+A Consul check has a stored status and output. A native instance stores only the combined result of its checks. The
+agent that runs them adds its latest probes from memory; other agents go by the status and the instance's events.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final, Literal
+
+import msgspec
+from aiohttp import web
+
+from discovery.api.consul.backend.catalog_reader import CatalogReader
+from discovery.api.consul.protocol import names, records
+from discovery.api.request.context import Call
+from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, Page, names_after, page_of, take_page
+from discovery.api.schema import requests, views
+from discovery.checks import outputs, runner
+from discovery.core.agents import LIVENESS_CHECK
+from discovery.model import Event, Instance, InstanceRecord
+from discovery.registry import topics
+
+QUERY: Final = PAGE_QUERY | {"id", "status"}
+_CHECK_BYTES: Final = 300  # the size of a result without its texts
+_CONSUL_TYPES: Final = {records.LIVENESS: "agent", "": "external"}
+
+ResultStatus = Literal["passing", "warning", "critical", "unknown"]
+
+
+class CheckResult(msgspec.Struct):
+    """The result of one check. ``agent`` runs it, and ``since`` is the time of its status, if that is known."""
+
+    id: str
+    name: str
+    type: str
+    scope: Literal["instance", "node"]
+    status: ResultStatus
+    output: str
+    notes: str
+    agent: str | None
+    since: str | None
+
+
+class ConsulNames(msgspec.Struct):
+    """The service name, service ID and node of an instance in the Consul API."""
+
+    service: str
+    id: str
+    node: str
+
+
+class InstanceResults(msgspec.Struct):
+    """The checks that count for an instance. ``braked`` is true if only ``min_healthy`` keeps its expired lease."""
+
+    id: str
+    status: str
+    consul: ConsulNames | None
+    braked: bool
+    checks: list[CheckResult]
+
+
+class CheckResults(msgspec.Struct):
+    """A page of instances with their check results. ``next`` is present only if there are more."""
+
+    instances: list[InstanceResults]
+    revision: int
+    next: str | msgspec.UnsetType = msgspec.UNSET
+
+
+class _Selection(msgspec.Struct):
+    namespace: str
+    service: str
+    ids: list[str] | None
+    status: str | None
+    page: Page
+
+
+def _selection(call: Call) -> _Selection:
+    namespace, service = requests.names(call.parameters["namespace"], call.parameters["service"])[:2]
+    text, status = call.option("id"), call.option("status")
+    ids = None if text is None else sorted({requests.names(namespace, service, id)[2] for id in text.split(",")})
+    return _Selection(namespace, service, ids, None if status is None else requests.status(status), page_of(call))
+
+
+def topic(call: Call) -> topics.Topic:
+    """Validate the request and return its topic. Check results have no index of their own."""
+    _selection(call)
+    return topics.ANYTHING
+
+
+async def list_results(call: Call) -> web.StreamResponse:
+    """List the instances of a service with the status and output of their checks."""
+    selection, revision = _selection(call), call.store.revision
+    page, next_after = await take_page(_results(call, selection), selection.page.limit, lambda item: item.id, _size)
+    return call.read_response(CheckResults(page, revision, next_after or msgspec.UNSET), revision, revision)
+
+
+def _size(item: InstanceResults) -> int:
+    return sum(_CHECK_BYTES + len(check.name) + len(check.output) + len(check.notes) for check in item.checks)
+
+
+def _results(call: Call, selection: _Selection) -> Iterator[InstanceResults | None]:
+    """Yield the selected instances, and ``None`` wherever the caller may pause."""
+    store, owner = call.store, (selection.namespace, selection.service)
+    reader = CatalogReader(store, call.registry.status().members)
+    changes = _last_changes(store.events(None, *owner))
+    ids = list(store.instance_ids(*owner)) if selection.ids is None else selection.ids
+    for number, id in enumerate(names_after(ids, selection.page.after), 1):
+        record = store.instance(*owner, id)
+        if record is not None and selection.status in (None, record.spec.status):
+            consul, checks = _consul_results(reader, record.spec)
+            checks += _native_results(call, record, changes.get(id))
+            yield InstanceResults(id, record.spec.status, consul, record.lease in store.braked_leases(), checks)
+            yield None
+        elif number % SCAN_STEP == 0:
+            yield None
+
+
+def _last_changes(events: Sequence[Event]) -> dict[str, Event]:
+    """Return the last event that checks caused for each instance, unless it was registered afterwards."""
+    changes: dict[str, Event] = {}
+    for event in events:
+        if event.kind == "registered":
+            changes.pop(event.id, None)
+        elif event.kind == "check_failed" or (event.kind == "updated" and event.detail):
+            changes[event.id] = event
+    return changes
+
+
+def _consul_results(reader: CatalogReader, spec: Instance) -> tuple[ConsulNames | None, list[CheckResult]]:
+    record = reader.record(spec.id, spec.service) if spec.namespace == names.NAMESPACE else None
+    if record is None:
+        return None, []
+    node = None if record.node == names.CLUSTER_NODE else reader.node(record.node)
+    of_node = records.applicable(reader.checks_of_node(node), record) if node else ()
+    checks = [*reader.stored_checks(spec.service, spec.id), *of_node]
+    return ConsulNames(record.name, record.id, record.node), list(map(_consul_result, checks))
+
+
+def _consul_result(check: records.CheckRecord) -> CheckResult:
+    is_liveness = not check.label and check.id == LIVENESS_CHECK
+    kind = _CONSUL_TYPES.get(records.LIVENESS if is_liveness else check.kind, check.kind)
+    scope: Literal["instance", "node"] = "instance" if check.label else "node"
+    return CheckResult(
+        check.id, check.name, kind, scope, check.status, check.output, check.notes, check.agent or None, None
+    )
+
+
+def _native_results(call: Call, record: InstanceRecord, change: Event | None) -> list[CheckResult]:
+    spec = record.spec
+    if spec.checks is None:
+        return []
+    probes = runner.latest_outcomes(call.registry.waiting, record)
+    agent = call.registry.node_id if probes else spec.checks.node
+    results = []
+    for position, check in enumerate(spec.checks.items):
+        name = outputs.native_name(check, check.target or spec.addresses[check.place])
+        status, output, since = _stored_result(spec, name, change)
+        probe = probes[position] if probes else None
+        if probe is not None:
+            status, output, since = probe.status, probe.output, since if probe.status == status else None
+        results.append(
+            CheckResult(f"checks[{position}]", name, check.type, "instance", status, output, "", agent, since)
+        )
+    return results
+
+
+def _stored_result(spec: Instance, name: str, change: Event | None) -> tuple[ResultStatus, str, str | None]:
+    """Infer the status, output and time of a native check from its instance and the last event of its checks."""
+    if spec.status == "ready" and not spec.warning:
+        return "passing", "", None
+    if change is None or not change.detail.startswith(f"{name}: "):
+        return "unknown", "", None
+    failed = change.kind == "check_failed"
+    if spec.status != ("not_ready" if failed else "ready"):
+        return "unknown", "", None
+    return "critical" if failed else "warning", change.detail, views.timestamp(change.time_ms)
