@@ -28,7 +28,9 @@ from discovery.cli.admin import (
 )
 from discovery.cli.common.command import Group
 from discovery.cli.daemon import agent, check_config, edge, health, serve, sync, upgrade
+from discovery.cli.explain import command as explain
 from discovery.cli.services import catalog, drain, instance, kv, run, service, watch
+from discovery.cli.setup import commands as setup
 
 EPILOG: Final = """\b
 Quick start (the first two commands keep running, so start each in a separate terminal):
@@ -44,13 +46,14 @@ on stdout and its errors as JSON on stderr.
 Exit codes: 0 success, 1 failure, 2 usage or configuration error."""
 
 COMMANDS: Final[dict[str, tuple[click.Command, ...]]] = {
-    "Server": (dev.dev, serve.serve, edge.edge, check_config.check_config, health.health, upgrade.upgrade),
+    "Setup": (dev.dev, setup.init, setup.join),
+    "Server": (serve.serve, edge.edge, check_config.check_config, health.health, upgrade.upgrade),
     "Registration": (
         run.run, instance.register, instance.heartbeat, instance.deregister, drain.drain, drain.undrain,
         drain.maintenance, service.service,
     ),
     "Data": (
-        catalog.services, catalog.instances, catalog.resolve, catalog.events, watch.watch, kv.kv,
+        catalog.services, catalog.instances, catalog.resolve, explain.explain, catalog.events, watch.watch, kv.kv,
     ),
     # `attend` runs the agent that registers the containers reported by OCI hooks and the CNI plugin.
     "Containers": (agent.agent, sync.sync, attend.hook, attend.attend),

@@ -129,7 +129,7 @@ def test_resolve_accepts_short_names_and_keeps_text_as_text(cli: Cli) -> None:
     for name in ("short -n prod", "Short.prod", "short.prod.svc", "prod/short", "s-0.short.prod", "prod/short/s-0"):
         assert cli(f"resolve {name}").stdout.endswith("short.prod.svc.cluster.local. 5 IN A 127.0.0.7\n"), name
     assert " 80 s-0.short" in cli("resolve _http._tcp.short.prod SRV").stdout
-    text = cli("resolve prod/short/s-0 TXT").stdout
+    text = cli("resolve s-0._http._tcp.short.prod TXT").stdout
     assert '"city=Zürich"' in text
     assert '"color=\\027[31m"' in text
     assert "discovery explain short" in cli("resolve short", code=1).stderr

@@ -19,7 +19,17 @@ SETTINGS: Final = (
     "brake_timeout",
 )  # fmt: skip
 _DURATIONS: Final = ("dns_ttl", "default_ttl", "brake_timeout")
-_READ_ONLY: Final = ("namespace", "name", "instances", "ready", "braked", "created_revision", "revision", "dns")
+_READ_ONLY: Final = (
+    "namespace",
+    "name",
+    "instances",
+    "ready",
+    "braked",
+    "created_revision",
+    "revision",
+    "dns",
+    "notes",
+)
 _UNSET_NAMES: Final = {"all": "all", "virtual_ip": "virtual_ips", "port": "ports", **{name: name for name in SETTINGS}}
 
 
@@ -147,4 +157,4 @@ def _print(view: Mapping[str, Any], as_json: bool) -> None:
         ("revision", view["revision"]),
         ("dns", " ".join(view["dns"])),
     ]
-    click.echo(output.fields(pairs))
+    click.echo(output.fields([*pairs, *(("note", text) for text in view.get("notes", ()))]))

@@ -59,7 +59,7 @@ def test_each_option_is_described_once_in_a_short_section(path: str) -> None:
 
 def test_top_level_commands_are_grouped() -> None:
     listed = " ".join(sections(help_of(""))["Commands"])
-    assert listed.startswith("[Server] dev ")
+    assert listed.startswith("[Setup] dev init join [Server] serve ")
     assert "[Security] certs tokens [Other]" in listed
     assert set(group.commands) <= set(listed.split())
 
