@@ -3,50 +3,35 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from discovery import limits
 from discovery.config.validation import is_loopback
-from discovery.core.join_token import Role
 from discovery.errors import Conflict
 from discovery.model import Token
 from discovery.raft.protocol.addresses import same_address
 from discovery.raft.protocol.status import MemberStatus
 
-HOST_RULES: Final[dict[Role, tuple[str, ...]]] = {"node": ("read",), "edge": ("read", "register:system/agents")}
-"""The rules of the token that a host receives."""
+EDGE_RULES: Final = ("read", "register:system/agents")
+"""The rules of the token that an edge receives."""
 UNREACHABLE_LEARNERS_MAX: Final = 2
-ABANDONED_AFTER_MS: Final = 3_600_000
 RESERVED_TOKENS: Final = 100  # joins leave room for operators to create tokens
 _LABEL_CHARS_MAX: Final = 63
 
 
-def token_name(role: Role, id: str) -> str:
-    """Return the name of a host's token. It depends only on the ID, so a repeated join replaces the token."""
-    name = f"joined-{role}-{id}"
+def token_name(id: str) -> str:
+    """Return the name of an edge's token. It depends only on the ID, so a repeated join replaces the token."""
+    name = f"joined-edge-{id}"
     if len(name) <= _LABEL_CHARS_MAX:
         return name
     return f"{name[: _LABEL_CHARS_MAX - 16]}{hashlib.sha256(id.encode()).hexdigest()[:16]}"
 
 
-def abandoned_tokens(tokens: Iterable[Token], members: Sequence[MemberStatus], now_ms: float) -> list[str]:
-    """Return the tokens of hosts that asked to join as nodes over an hour ago and are not members."""
-    in_use = {token_name("node", member.id) for member in members}
-    return [
-        token.name
-        for token in tokens
-        if token.name.startswith(token_name("node", ""))
-        and token.rules == HOST_RULES["node"]
-        and token.name not in in_use
-        and now_ms - token.created_ms > ABANDONED_AFTER_MS
-    ]
-
-
-def check_token(role: Role, name: str, tokens: Sequence[Token], now_ms: float) -> None:
-    """Check that a host's token may be created or replaced. Raises Conflict."""
+def check_token(name: str, tokens: Sequence[Token], now_ms: float) -> None:
+    """Check that an edge's token may be created or replaced. Raises Conflict."""
     valid = {token.name: token for token in tokens if not token.expires_ms or token.expires_ms > now_ms}
-    if name in valid and valid[name].rules != HOST_RULES[role]:
+    if name in valid and valid[name].rules != EDGE_RULES:
         raise Conflict(f"the token {name} exists and was not created by a join: revoke it, or choose another --id")
     if name not in valid and len(valid) >= limits.TOKENS_MAX - RESERVED_TOKENS:
         raise Conflict(f"the cluster has {len(valid)} tokens: revoke those of hosts that are gone, then join again")
@@ -61,6 +46,8 @@ def check_node(id: str, raft: str, members: Sequence[MemberStatus], *, may_be_me
     Raises:
         Conflict: the node cannot be admitted.
     """
+    if id == "localhost":
+        raise Conflict("localhost cannot be a node's ID, because every node's certificate has it: choose another --id")
     own = next((member for member in members if member.id == id), None)
     others = [member for member in members if member is not own]
     if own is not None:

@@ -22,14 +22,14 @@ from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import Body, Field
 from discovery.command import DropToken, PutToken
-from discovery.core.join_token import Role
+from discovery.config.validation import split_address
 from discovery.errors import Conflict, NotFound, Unavailable
 from discovery.raft.protocol.addresses import same_address
 from discovery.raft.protocol.status import MemberStatus
-from discovery.security import tokens
+from discovery.security import client_tls, tokens
 
 EDGE: Final = Body({"id": Field(requests.LABEL, "The ID of the edge", required=True)})
-_PRUNED_TOKENS_MAX: Final = 16  # per join
+PROBE_TIMEOUT_S: Final = 3.0
 _HEADERS: Final[dict[str, str]] = {hdrs.CACHE_CONTROL: "no-store", VISIBLE: "true"}
 
 
@@ -41,19 +41,24 @@ class MemberAddresses(msgspec.Struct):
     http: str
 
 
-class EdgeGrant(msgspec.Struct):
-    """The settings and the token of a host that joins. ``ca`` is PEM."""
+class Grant(msgspec.Struct):
+    """The cluster's settings and its other members. ``ca`` is PEM."""
 
     ca: str
     zone: str
     datacenter: str
     members: list[MemberAddresses]
+
+
+class EdgeGrant(Grant):
+    """The settings and the token of an edge that joins."""
+
     token: str
     token_name: str
 
 
-class NodeGrant(EdgeGrant):
-    """The settings, the token and the CA key of a node that joins. ``cert_lifetime`` is in seconds."""
+class NodeGrant(Grant):
+    """The settings and the CA key of a node that joins. ``cert_lifetime`` is in seconds."""
 
     ca_key: str
     cert_lifetime: float
@@ -73,19 +78,15 @@ async def certificates(call: Call) -> web.StreamResponse:
 
 
 async def join_node(call: Call) -> web.StreamResponse:
-    """Give a new node the CA key, the cluster's settings and a token. Needs a join token for nodes."""
+    """Give a new node the CA key and the cluster's settings. Needs a join token for nodes."""
     authority = await access.authorize(call, "node")
     id, raft, _ = _node_fields(call)
     admission.check_node(id, raft, call.registry.status().members, may_be_member=False)
     _refuse_live_edge(call, id)
     ca, key = authority.certificates().ca, await asyncio.to_thread(authority.read_key)
-    abandoned = admission.abandoned_tokens(call.store.tokens(), call.registry.status().members, time.time() * 1000)
-    for name in abandoned[:_PRUNED_TOKENS_MAX]:
-        await call.registry.write(DropToken(name), actor=call.actor)
-    grant = msgspec.structs.asdict(await _grant(call, "node", id, ca))
     auth.log.info("join: %s received the CA key for node %s at %s", call.actor, id, raft)
     anonymous = access.app_of(call).anonymous
-    return _respond(call, NodeGrant(**grant, ca_key=key, cert_lifetime=authority.lifetime_s, anonymous=anonymous))
+    return _respond(call, NodeGrant(*_settings(call, id, ca), key, authority.lifetime_s, anonymous))
 
 
 async def add_member(call: Call) -> web.StreamResponse:
@@ -97,6 +98,8 @@ async def add_member(call: Call) -> web.StreamResponse:
         _refuse_live_edge(call, id)
     if own is not None and own.role != "learner" and own.alive:
         return _respond(call, JoinedMember(id, "voter"))
+    if own is None or not same_address(own.raft, raft):
+        await _require_listener(call, raft)
     admin = call.registry.consensus().admin
     try:
         await admin.add(id, raft, http)
@@ -122,9 +125,14 @@ async def join_edge(call: Call) -> web.StreamResponse:
     if any(member.id == id for member in call.registry.status().members):
         raise Conflict(f"{id} is the ID of a node: choose another --id")
     _refuse_live_edge(call, id)
-    grant = await _grant(call, "edge", id, authority.certificates().ca)
-    auth.log.info("join: %s received the token %s for edge %s", call.actor, grant.token_name, id)
-    return _respond(call, grant)
+    ca, name = authority.certificates().ca, admission.token_name(id)
+    admission.check_token(name, list(call.store.tokens()), time.time() * 1000)
+    text, token = tokens.generate(name, admission.EDGE_RULES)
+    if call.store.token(name) is not None:
+        await call.registry.write(DropToken(name), actor=call.actor)
+    await call.registry.write(PutToken(token), actor=call.actor)
+    auth.log.info("join: %s received the token %s for edge %s", call.actor, name, id)
+    return _respond(call, EdgeGrant(*_settings(call, id, ca), text, name))
 
 
 def _node_fields(call: Call) -> tuple[str, str, str]:
@@ -152,20 +160,29 @@ def _refuse_live_edge(call: Call, id: str) -> None:
         )
 
 
-async def _grant(call: Call, role: Role, id: str, ca: str) -> EdgeGrant:
-    """Create the host's token in place of one from an earlier join, and return it with the cluster's settings."""
-    name = admission.token_name(role, id)
-    admission.check_token(role, name, list(call.store.tokens()), time.time() * 1000)
-    text, token = tokens.generate(name, admission.HOST_RULES[role])
-    if call.store.token(name) is not None:
-        await call.registry.write(DropToken(name), actor=call.actor)
-    await call.registry.write(PutToken(token), actor=call.actor)
+async def _require_listener(call: Call, raft: str) -> None:
+    """Raise Conflict unless a Raft address accepts connections, so that a firewall leaves no learner behind."""
+    address = split_address(raft)
+    assert address is not None
+    try:
+        async with asyncio.timeout(PROBE_TIMEOUT_S):
+            transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, *address)
+    except OSError as error:
+        raise Conflict(
+            f"cannot reach the Raft port {raft} from {call.registry.node_id}: {client_tls.describe_error(error)}; "
+            "check the address, and open the port in the firewall"
+        ) from error
+    transport.close()
+
+
+def _settings(call: Call, id: str, ca: str) -> tuple[str, str, str, list[MemberAddresses]]:
+    """Return the fields of a :class:`Grant`."""
     others = [
         MemberAddresses(member.id, member.raft_mismatch or member.raft, member.http)
         for member in call.registry.status().members
         if member.id != id
     ]
-    return EdgeGrant(ca, call.app.zone, call.app.agent.datacenter, others, text, name)
+    return ca, call.app.zone, call.app.agent.datacenter, others
 
 
 def _respond(call: Call, body: msgspec.Struct) -> web.StreamResponse:

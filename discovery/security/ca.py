@@ -211,7 +211,7 @@ def _dns_names(subject: Subject) -> list[str]:
     for name in names:
         if len(name) > 253 or not all(model.is_label(label) for label in name.split(".")):
             raise InvalidInput(f"a host name must be DNS labels joined by dots (got {name!r})")
-        if "." not in name and name != subject.node:
+        if "." not in name and name not in (subject.node, "localhost"):
             raise InvalidInput(
                 f"a host name must contain a dot; otherwise {subject.node} could use the certificate to "
                 f"impersonate node {name!r}"

@@ -5,9 +5,11 @@ from __future__ import annotations
 import http.client
 import json
 import shutil
+import socket
 import ssl
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -85,6 +87,7 @@ class Hosts:
         assert grant["ca_key"] == self.root.key.decode()
         node.peers = {member["id"]: member["raft"] for member in grant["members"]} | {node.id: node.raft}
         node.start()
+        eventually(lambda: self.call(node, "GET", "/healthz", token=""), 60, f"the API of {node.id}")
 
         def is_voter() -> bool:
             status, body = self.call(server, "POST", "/api/v1/join/member", addresses(node), token)
@@ -93,7 +96,6 @@ class Hosts:
 
         eventually(is_voter, 90, f"{node.id} to become a voter")
         node.wait_ready()
-        assert self.call(node, "GET", "/api/v1/cluster", token=grant["token"])[0] == 200
 
     def metric(self, node: Node, name: str, **options: Any) -> float:
         lines = self.call(node, "GET", "/metrics", **options)[1].splitlines()
@@ -192,7 +194,14 @@ def test_failed_node_joins_leave_no_voter_and_few_learners(shared: Hosts) -> Non
     def add(body: dict[str, str]) -> int:
         return shared.call(n1, "POST", "/api/v1/join/member", body, token)[0]
 
-    assert [add(absent(id)) for id in ("a", "a", "a", "b", "c", "n1")] == [200, 200, 200, 200, 409, 409]
+    status, problem = shared.call(n1, "POST", "/api/v1/join/member", absent("closed"), token)
+    assert status == 409
+    assert "cannot reach the Raft port" in problem["detail"]
+    bodies = [absent(id) for id in ("a", "a", "a", "b", "c", "n1")]
+    with ExitStack() as stack:  # ports that accept connections, but never speak Raft
+        for body in bodies:
+            stack.enter_context(socket.create_server(("127.0.0.1", int(body["raft"].rpartition(":")[2]))))
+        assert [add(body) for body in bodies] == [200, 200, 200, 200, 409, 409]
     assert shared.roles(n1) == {"n1": "voter", "a": "learner", "b": "learner"}
     assert shared.call(n1, "POST", "/api/v1/join/node", addresses(n1), token)[0] == 409
     for id in "ab":

@@ -20,6 +20,7 @@ def member(number: int, role: str = "follower", alive: bool = True) -> MemberSta
     [
         ([member(1, alive=False)], "n1", "10.0.0.9:8300", "already a member"),
         ([member(1), member(2, "learner")], "n2", "10.0.0.9:8300", "already a member"),
+        ([member(1)], "localhost", "10.0.0.2:8300", "every node's certificate"),
         ([member(1)], "new", "10.0.0.1:8300", "the Raft address of n1"),
         ([member(1)], "new", "127.0.0.1:8300", "could not reach each other"),
         ([member(n) for n in range(limits.PEERS_MAX)], "new", "10.0.1.1:8300", "the maximum"),
@@ -33,21 +34,14 @@ def test_node_is_refused(members: list[MemberStatus], id: str, raft: str, text: 
 
 
 def test_token_names_of_long_ids_are_distinct_labels() -> None:
-    names = {admission.token_name("edge", "a" * length) for length in range(1, 64)}
+    names = {admission.token_name("a" * length) for length in range(1, 64)}
     assert len(names) == 63
     assert all(map(model.is_label, names))
 
 
-def test_only_old_tokens_of_nodes_that_are_no_members_are_abandoned() -> None:
-    now_ms = 2 * admission.ABANDONED_AFTER_MS
-    tokens = [Token(name, b"", ("read",)) for name in ("joined-node-n1", "joined-node-n2", "joined-edge-n3", "n4")]
-    tokens += [Token("joined-node-n5", b"", ("operate",)), Token("joined-node-n6", b"", ("read",), created_ms=now_ms)]
-    assert admission.abandoned_tokens(tokens, [member(1)], now_ms) == ["joined-node-n2"]
-
-
 def test_join_does_not_replace_another_token_or_fill_the_table() -> None:
     with pytest.raises(Conflict, match="not created by a join"):
-        admission.check_token("node", "joined-node-a", [Token("joined-node-a", b"", ("operate",))], 0)
+        admission.check_token("joined-edge-a", [Token("joined-edge-a", b"", ("operate",))], 0)
     tokens = [Token(f"t{n}", b"", ("read",)) for n in range(limits.TOKENS_MAX - admission.RESERVED_TOKENS)]
     with pytest.raises(Conflict, match="revoke those"):
-        admission.check_token("node", "joined-node-a", tokens, 0)
+        admission.check_token("joined-edge-a", tokens, 0)
