@@ -23,6 +23,7 @@ from discovery.api.consul.backend.catalog_reader import (
     check_json,
     service_json,
     service_topics,
+    stored_label,
 )
 from discovery.api.consul.backend.catalog_writer import CatalogWriter
 from discovery.api.consul.backend.owner_index import Kind
@@ -371,7 +372,7 @@ async def health_by_name(request: ConsulRequest) -> web.Response:
     await request.admit()
     reader, nodes = CatalogReader.for_request(request), AgentScope.of(request).nodes
     name = request.call.parameters["name"]
-    index, label = request.index(*service_topics(request, name)), names.label(name)
+    index, label = request.index(*service_topics(request, name)), stored_label(request.call.store, name)
     entries = reader.entries(name) if names.CLUSTER_NODE in nodes else reader.node_entries(nodes[0])
     items = [
         _health_json(reader, entry)

@@ -102,7 +102,7 @@ def _node_checks(reader: CatalogReader, node: NodeRecord) -> Iterator[dict[str, 
 
 async def state(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/health/state/{state}``: all checks with that status."""
-    state = request.call.parameters["state"]
+    state = request.call.parameters["state"].lower()
     if state not in (ANY, *STATUSES):
         reject(f"Invalid state {state[:40]!r}: must be any, passing, warning or critical")
     await request.wait(*CHECK_TOPICS)

@@ -16,7 +16,13 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.api.consul.backend.catalog_reader import SERVER_SERVICE, CatalogReader, ServiceEntry, service_topics
+from discovery.api.consul.backend.catalog_reader import (
+    SERVER_SERVICE,
+    CatalogReader,
+    ServiceEntry,
+    service_topics,
+    stored_label,
+)
 from discovery.api.consul.backend.key_commit import commit_keys
 from discovery.api.consul.backend.plan import Plan
 from discovery.api.consul.catalog import service_entries
@@ -282,7 +288,8 @@ async def execute(request: ConsulRequest) -> web.Response:
     await request.admit(consistent=request.flag("consistent"))
     query = _resolve(request.call.store, request.call.parameters["id"])
     if query is None or not (
-        query.service == SERVER_SERVICE or request.call.can_read(names.NAMESPACE, names.label(query.service))
+        query.service == SERVER_SERVICE
+        or request.call.can_read(names.NAMESPACE, stored_label(request.call.store, query.service))
     ):
         reject("Query not found", 404)
     watched = service_topics(request, query.service)

@@ -115,7 +115,7 @@ async def _write(request: ConsulRequest, command: Command) -> Any:
 
 
 def _parse_session(fields: Mapping[str, Any]) -> SessionRecord:
-    behavior = string_field(fields, "Behavior") or "release"
+    behavior = string_field(fields, "Behavior").lower() or "release"
     if behavior not in ("release", "delete"):
         reject(f"Invalid Behavior setting {behavior[:40]!r}: must be release or delete")
     present = [name for name in ("Checks", "NodeChecks") if fields.get(fold(name)) is not None]

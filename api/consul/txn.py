@@ -120,7 +120,7 @@ def _parse_op(item: object, datacenter: str) -> Op | CatalogOp:
 
 
 def _parse_catalog_op(kind: txn_catalog.Kind, fields: Mapping[str, Any], datacenter: str) -> CatalogOp:
-    verb, body = string_field(fields, "Verb"), parsing.object_field(fields, kind)
+    verb, body = string_field(fields, "Verb").lower(), parsing.object_field(fields, kind)
     if verb not in txn_catalog.VERBS:
         reject(f"Unknown {kind} verb {verb[:40]!r}: must be one of {', '.join(txn_catalog.VERBS)}")
     parsing.check_scope(body, datacenter)
@@ -150,7 +150,7 @@ def _with_value(op: CatalogOp, body: Mapping[str, Any], datacenter: str) -> Cata
 
 
 def _parse_kv_op(fields: Mapping[str, Any]) -> Op:
-    verb, key = _parse_verb(string_field(fields, "Verb")), string_field(fields, "Key")
+    verb, key = _parse_verb(string_field(fields, "Verb").lower()), string_field(fields, "Key")
     if key or verb not in _TREE_VERBS:
         check_key(key)
     value = check_value(_parse_value(string_field(fields, "Value")))

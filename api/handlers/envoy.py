@@ -27,6 +27,7 @@ from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec
 from discovery.api.schema.types import Body
+from discovery.core import inputs
 from discovery.core.acl import AccessTarget
 from discovery.errors import TooLarge, Unavailable
 from discovery.store import Store
@@ -106,7 +107,7 @@ async def _resources(store: Store, names: dict[ResourceName, str]) -> list[msgsp
 
 def _request(body: bytes) -> _Request:
     try:
-        request = _decoder.decode(body)
+        request = _decoder.decode(codec.parse("body", inputs.without_bom, body))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         codec.reject("body", f"must be a DiscoveryRequest in JSON: {error}")
     if request.type_url not in ("", TYPE):

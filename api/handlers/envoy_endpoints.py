@@ -45,7 +45,7 @@ def parse(field: str, name: str, zone: str) -> ResourceName:
     if len(labels) == 4 and labels[0].startswith("_") and labels[1] in ("_tcp", "_udp", "_sctp"):
         port, protocol = labels[0][1:], labels[1][1:]
         labels = labels[2:]
-    if len(labels) != 2 or not all(map(model.is_label, labels)) or (port is not None and not model.is_port_name(port)):
+    if len(labels) != 2 or not all(map(model.is_name, labels)) or (port is not None and not model.is_port_label(port)):
         codec.reject(field, f"must be SERVICE.NAMESPACE[.svc.{zone}], optionally prefixed with _PORT._tcp.", name)
     return ResourceName(labels[1], labels[0], port, protocol)
 

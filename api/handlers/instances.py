@@ -15,7 +15,7 @@ from discovery.api.http import read_budget
 from discovery.api.request.context import JSON, Call, new_lease_id
 from discovery.api.request.list_cache import CachedList, build_list
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, names_after, page_of, take_page
-from discovery.api.schema import checks, codec, requests, views
+from discovery.api.schema import checks, codec, requests, resubmission, views
 from discovery.api.schema.responses import Heartbeats
 from discovery.api.schema.types import Body, Field, Kind, list_of
 from discovery.command import Deregister, DeregisterReason, Register, SetStatus, Written
@@ -74,10 +74,14 @@ async def put(call: Call) -> web.StreamResponse:
     """Register, replace or renew an instance."""
     parameters = call.parameters
     registration = requests.registration(
-        parameters["namespace"], parameters["service"], parameters["id"], call.body, lambda: call.caller
+        parameters["namespace"], parameters["service"], parameters["id"], call.body, lambda: call.caller, True
     )
-    instance = _admit_checks(call, registration.instance)
-    await call.require_lease(registration.join)
+    if registration.resubmission is None:
+        instance = _admit_checks(call, registration.instance)
+        await call.require_lease(registration.join)
+    else:
+        registration = await _complete(call, registration)
+        instance = registration.instance
     result = await call.write(
         Register(
             instance=instance,
@@ -85,16 +89,30 @@ async def put(call: Call) -> web.StreamResponse:
             ttl_ms=registration.ttl_ms,
             ttl_given=registration.ttl_given,
             join=registration.join,
-            holder=call.lease_option(),
+            holder=call.lease_option() or registration.holder,
             new_lease=new_lease_id(),
             if_revision=call.number("if_revision"),
         )
     )
     # With an idempotency key, the result may be that of an earlier request, so the lease may not have its full TTL.
     renewed = not registration.join and not call.has_idempotency_key
-    return await call.write_response(
-        result, 201 if result.created else 200, await _view_after_write(call, result, renewed)
-    )
+    view = await _view_after_write(call, result, renewed)
+    if instance.dns_ttl is not None:
+        view.notes = views.ttl_notes(instance.dns_ttl, call.app.resolver.ttl_max) or msgspec.UNSET
+    return await call.write_response(result, 201 if result.created else 200, view)
+
+
+async def _complete(call: Call, request: requests.Registration) -> requests.Registration:
+    """Complete a registration that repeats a response, and authorize what it changes."""
+    await call.require_lease(request.join)
+    await call.registry.barrier()
+    spec = request.instance
+    record = call.store.instance(spec.namespace, spec.service, spec.id)
+    lease = call.store.brief_lease(record.lease) if record is not None and record.lease else None
+    registration = resubmission.complete(request, record, None if lease is None else lease.ttl_ms)
+    if record is not None and registration.instance.checks is record.spec.checks:
+        return registration  # they were admitted when they were stored
+    return msgspec.structs.replace(registration, instance=_admit_checks(call, registration.instance))
 
 
 def _admit_checks(call: Call, spec: Instance) -> Instance:

@@ -64,7 +64,7 @@ async def get(call: Call) -> web.StreamResponse:
 
 async def list_remaining(call: Call) -> web.StreamResponse:
     """Get the remaining lease times of the given instances."""
-    namespace = requests.label("namespace", call.parameters["namespace"])
+    namespace = requests.name("namespace", call.parameters["namespace"])
     store, records = call.store, list(_requested_instances(call, namespace))
     leases = {record.lease: store.brief_lease(record.lease) for record in records if record.lease}
     remaining = await call.registry.remaining(tuple(leases)) if leases else {}

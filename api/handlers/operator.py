@@ -38,8 +38,8 @@ _NAME_CHARS_MAX: Final = 1024  # presentation format with escapes; the resolver 
 async def events(call: Call) -> web.StreamResponse:
     """List instance events. ``since`` selects those after a revision, ``limit`` the most recent ones."""
     namespace, service, since = call.option("namespace"), call.option("service"), call.number("since")
-    namespace = None if namespace is None else requests.label("namespace", namespace)
-    service = None if service is None else requests.label("service", service)
+    namespace = None if namespace is None else requests.name("namespace", namespace)
+    service = None if service is None else requests.name("service", service)
     limit = codec.decimal("limit", call.option("limit") or str(limits.EVENTS_MAX), 1, limits.EVENTS_MAX)
     store = call.store
     if since is not None and since > store.revision:
@@ -127,6 +127,7 @@ async def healthz(call: Call) -> web.Response:
 async def readyz(call: Call) -> web.Response:
     """Check readiness: 200, or 503 with the reasons. ``?for=dns|reads|writes`` checks only that kind of request."""
     area = dict(part.partition("=")[::2] for part in call.raw_query.split("&")).get("for")
+    area = area and codec.ascii_lower(area)
     if area is not None and area not in READY_FOR:
         codec.reject("for", f"must be one of {', '.join(READY_FOR)}", area)
     problems = [problem for problem in call.registry.readiness() if area is None or area in problem.areas]

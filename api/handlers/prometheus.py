@@ -30,8 +30,8 @@ _INVALID_LABEL_CHAR: Final = re.compile(r"[^a-zA-Z0-9_]")
 async def targets(call: Call) -> web.StreamResponse:
     """List Prometheus targets, one group per instance and TCP port."""
     namespace, service, port = call.option("namespace"), call.option("service"), call.option("port")
-    namespace = None if namespace is None else requests.label("namespace", namespace)
-    service = None if service is None else requests.label("service", service)
+    namespace = None if namespace is None else requests.name("namespace", namespace)
+    service = None if service is None else requests.name("service", service)
     store = call.store
     if not store.history:  # empty until the node has the cluster's state
         raise Unavailable("this node has no cluster state yet; keep the current targets and retry")

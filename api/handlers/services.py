@@ -40,7 +40,7 @@ async def list_namespaces(call: Call) -> web.StreamResponse:
 
 async def list_services(call: Call) -> web.StreamResponse:
     """List the services of a namespace."""
-    namespace = requests.label("namespace", call.parameters["namespace"])
+    namespace = requests.name("namespace", call.parameters["namespace"])
     store = call.store
     page = page_of(call)
     index, revision = index_of(store, topics.services(call)), store.revision
@@ -80,6 +80,8 @@ async def put(call: Call) -> web.StreamResponse:
     counts = call.store.counts(namespace, name)
     braked = call.store.braked(namespace, name)
     view = views.service(namespace, name, result.service, counts, braked, call.app.zone)
+    if spec.dns_ttl is not None and (notes := views.ttl_notes(spec.dns_ttl, call.app.resolver.ttl_max)):
+        view["notes"] = notes
     return await call.write_response(result, 201 if result.created else 200, view)
 
 

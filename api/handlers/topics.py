@@ -58,7 +58,7 @@ def lease(call: Call) -> Topic:
 def services(call: Call) -> Topic:
     """Return the topic of a page of one namespace's services."""
     page_of(call)
-    namespace = requests.label("namespace", call.parameters["namespace"])
+    namespace = requests.name("namespace", call.parameters["namespace"])
     return topics.namespace(namespace) if call.access.allows_any_in("read", namespace) else topics.NOTHING
 
 
@@ -92,12 +92,12 @@ def events(call: Call) -> Topic:
     namespace, service = call.option("namespace"), call.option("service")
     if namespace is None:
         return topics.CATALOG
-    namespace_label = requests.label("namespace", namespace)
+    namespace_label = requests.name("namespace", namespace)
     if service is None:
         return (
             topics.namespace(namespace_label) if call.access.allows_any_in("read", namespace_label) else topics.NOTHING
         )
-    service_label = requests.label("service", service)
+    service_label = requests.name("service", service)
     return (
         topics.service(namespace_label, service_label)
         if call.can_read(namespace_label, service_label)

@@ -97,7 +97,7 @@ def _topic(call: Call) -> Topic:
             codec.reject("service", "requires namespace", service)
         return topics.CATALOG
     if service is None:
-        return topics.namespace(requests.label("namespace", namespace))
+        return topics.namespace(requests.name("namespace", namespace))
     return topics.service(*requests.names(namespace, service)[:2])
 
 

@@ -54,6 +54,10 @@ _KEY: Final = re.compile(rf"[!-~]{{1,{limits.IDEMPOTENCY_KEY_CHARS_MAX}}}")
 class Resolver(Protocol):
     """The DNS lookup code, applied to this node's state (``GET /api/v1/resolve``)."""
 
+    @property
+    def ttl_max(self) -> int:
+        """The zone's maximum TTL in seconds."""
+
     def query(self, name: str, type: str, client: str = "") -> Mapping[str, Any]:
         """Return ``{"rcode", "answers", "stale"}``. Raises InvalidInput for an invalid name or type."""
 

@@ -10,11 +10,11 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.api.schema.codec import ascii_lower, reject, reject_all, seconds, text
+from discovery.api.schema.codec import ascii_lower, parse, reject, reject_all, seconds, text
 from discovery.api.schema.types import (
     DURATION,
     FLAG,
-    LABEL_SCHEMA,
+    NAME_SCHEMA,
     TEXT,
     Body,
     Field,
@@ -27,14 +27,14 @@ from discovery.api.schema.types import (
 )
 from discovery.checks.allowlist import Allowlist, Privileges
 from discovery.checks.redaction import HIDDEN
-from discovery.core import feature_levels, validation
+from discovery.core import feature_levels, inputs, validation
 from discovery.core.agents import Caller
 from discovery.errors import FieldError
 from discovery.model import CHECK_TYPES, ON_FAILURE, Check, Checks, Instance, Port, is_host_name
 
 _HTTP_TYPES: Final = ("http", "https")
 _HOST: Final = Kind(lambda field, value: validation.canonical_host(text(field, value)), {"type": "string"})
-_LABEL: Final = Kind(lambda field, value: ascii_lower(text(field, value)), LABEL_SCHEMA)
+_LABEL: Final = Kind(lambda field, value: ascii_lower(text(field, value)), NAME_SCHEMA)
 _THRESHOLD: Final = integer_range(1, limits.CHECK_THRESHOLD_MAX)
 _ALIAS: Final = Body(
     {
@@ -131,6 +131,11 @@ def _check_view(check: Check, address: str) -> CheckView:
     )
 
 
+def has_hidden_values(check: Check) -> bool:
+    """Return whether a check has the placeholder that responses show instead of a secret."""
+    return check.body == HIDDEN or any(value == HIDDEN for _, value in check.headers)
+
+
 def admit(spec: Instance, caller: Caller, allowlist: Allowlist, *, own_agent: str, level: int) -> Instance:
     """Validate the check targets of a valid instance, and record the privileges of a local client if they are needed.
 
@@ -190,8 +195,6 @@ def _check(field: str, fields: Mapping[str, Any], addresses: tuple[str, ...], po
     if "address" in fields and (is_alias or "target" in fields):
         reject(f"{field}.address", "must not be combined with target or with type alias")
     headers, body = fields.get("headers", {}), fields.get("body", "")
-    if HIDDEN in (body, *headers.values()):
-        reject(field, f"must have the real header values and body: responses show {HIDDEN} in their place")
     return Check(
         type=fields["type"],
         port=0 if is_alias and "port" not in fields else _port(field, fields.get("port"), ports),
@@ -226,6 +229,8 @@ def _address_index(field: str, address: str | None, addresses: tuple[str, ...]) 
 def _port(field: str, port: int | str | None, ports: tuple[Port, ...]) -> int:
     if isinstance(port, int):
         return port
+    if port is not None and port.isdecimal():  # no port name consists of digits
+        return parse(f"{field}.port", inputs.port, port)
     number = next(
         (candidate.port for candidate in ports if candidate.protocol == "tcp" and port in (None, candidate.name)), None
     )

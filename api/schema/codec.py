@@ -1,7 +1,7 @@
-"""Strict parsers for JSON, durations, numbers and percent-encoding. No I/O.
+"""Parsers for JSON, durations, numbers and percent-encoding. No I/O.
 
-Every parser raises :class:`discovery.errors.InvalidInput`, whose ``errors`` give the field, rule and value. Nothing is
-lenient, because input that is ignored today cannot be given a meaning later.
+Every parser raises :class:`discovery.errors.InvalidInput`, whose ``errors`` give the field, rule and value. Values
+follow :mod:`discovery.core.inputs`. Unknown names are errors, because ignored input cannot be given a meaning later.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ import math
 import re
 from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, TypeVar
 
 import msgspec
 
 from discovery import limits
+from discovery.core import inputs
 from discovery.core.failure_text import reword
 from discovery.errors import FieldError, InvalidInput
 
 EXCERPT_CHARS_MAX: Final = 100
 INTEGER_MAX: Final = 2**63 - 1
 
-_DURATION: Final = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,6})?)(ms|s|m|h)")
-DURATION_PATTERN: Final = rf"^(?:{_DURATION.pattern}|[0-9]{{1,19}})$"
-_UNIT_MS: Final[Mapping[str, int]] = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000}
+DURATION_PATTERN: Final = r"^(?:(?:[0-9]{1,12}(?:\.[0-9]{1,6})?(?:ms|s|m|h|d))+|[0-9]{1,19})$"
+_KEYWORD_PARAMETERS: Final = frozenset({"consistency", "reason", "status", "visible"})
 _LEASE: Final = re.compile(r"[0-9a-fA-F]{1,16}")
 LEASE_PATTERN: Final = rf"^{_LEASE.pattern}$"
 _BAD_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
@@ -34,6 +34,8 @@ _ESCAPE: Final = re.compile(rb"%([0-9A-Fa-f]{2})")
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 _DECIMAL: Final = re.compile(r"[0-9]{1,19}")
 _TEXT_OR_COMMA: Final = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"?|,', re.DOTALL)
+
+Parsed = TypeVar("Parsed")
 
 _encoder: Final = msgspec.json.Encoder()
 encode: Final[Callable[[Any], bytes]] = _encoder.encode
@@ -69,6 +71,14 @@ def reject_all(errors: Iterable[FieldError]) -> None:
     reported = tuple(FieldError(error.field, reword(error.rule), error.value) for error in first)
     if reported:
         raise InvalidInput(f"{reported[0].field} {reported[0].rule}", reported)
+
+
+def parse(field: str, parser: Callable[[Any], Parsed], value: object) -> Parsed:
+    """Apply a parser of :mod:`discovery.core.inputs`, and report its error for ``field``."""
+    try:
+        return parser(value)
+    except inputs.InvalidValue as error:
+        reject(field, str(error), None if isinstance(value, bytes) else value)
 
 
 # JSON
@@ -116,7 +126,9 @@ def decode_json(body: bytes) -> Any:
     if has_too_many_values(body):
         reject("body", f"must hold at most {limits.JSON_VALUES_MAX} values")
     try:
-        value = _decoder.decode(body.decode())
+        value = _decoder.decode(inputs.without_bom(body).decode())
+    except inputs.InvalidValue as error:
+        reject("body", str(error))
     except UnicodeDecodeError as error:
         reject("body", f"must be UTF-8: byte {error.start} is invalid")
     except json.JSONDecodeError as error:
@@ -182,25 +194,8 @@ def _unknown_rule(name: str, known: frozenset[str], reserved: Mapping[str, str] 
 
 
 def duration_ms(field: str, value: object) -> int:
-    """Parse a duration to milliseconds: a number of seconds, or a string such as ``"10s"``, ``"1500ms"``, ``"2m"``."""
-    milliseconds = _milliseconds(value)
-    if milliseconds is None or abs(milliseconds) > INTEGER_MAX:
-        reject(field, 'must be a duration: seconds, or a string such as "10s", "1500ms", "2m"', value)
-    return milliseconds
-
-
-def _milliseconds(value: object) -> int | None:
-    if isinstance(value, int) and not isinstance(value, bool):
-        return value * 1000
-    if isinstance(value, float) and math.isfinite(value * 1000):
-        return round(value * 1000)
-    if isinstance(value, str):
-        match = _DURATION.fullmatch(value)
-        if match:
-            return round(float(match[1]) * _UNIT_MS[match[2]])
-        if _DECIMAL.fullmatch(value):
-            return int(value) * 1000
-    return None
+    """Parse a duration to milliseconds: a number of seconds, or a string such as ``"10s"`` or ``"1m30s"``."""
+    return parse(field, inputs.duration_ms, value)
 
 
 def lease_ttl_ms(field: str, value: object) -> int:
@@ -252,9 +247,13 @@ def flag(field: str, value: object) -> bool:
 
 
 def array(field: str, value: object, max_items: int) -> list[Any]:
-    """Parse a JSON array of at most ``max_items`` items."""
+    """Parse a JSON array of at most ``max_items`` items. A single value is an array of one."""
     if not isinstance(value, list):
-        reject(field, "must be an array", value)
+        if value is None:
+            reject(field, "must be an array")
+        if isinstance(value, str) and "," in value:
+            reject(field, 'is ambiguous: write an array, ["a", "b"] for two items or ["a,b"] for one', value)
+        return [value]
     if len(value) > max_items:
         reject(field, f"must hold at most {max_items} items", len(value))
     return value
@@ -330,7 +329,7 @@ def _add(
         return
     if name in parameters:
         reject(name, "appears twice in the query", value)
-    parameters[name] = value
+    parameters[name] = ascii_lower(value).replace("-", "_") if name in _KEYWORD_PARAMETERS else value
 
 
 def decimal(field: str, value: str, minimum: int = 0, maximum: int = INTEGER_MAX) -> int:
@@ -342,6 +341,4 @@ def decimal(field: str, value: str, minimum: int = 0, maximum: int = INTEGER_MAX
 
 def query_flag(field: str, value: str) -> bool:
     """Parse a query parameter that is ``true`` or ``false``."""
-    if value not in ("true", "false"):
-        reject(field, "must be true or false", value)
-    return value == "true"
+    return parse(field, inputs.boolean, value)

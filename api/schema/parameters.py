@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from discovery import limits
 from discovery.api.schema.codec import DURATION_PATTERN, INTEGER_MAX, LEASE_PATTERN
-from discovery.api.schema.types import LABEL_SCHEMA, Schema
+from discovery.api.schema.types import LABEL_SCHEMA, NAME_SCHEMA, Schema
 from discovery.model import INSTANCE_ID, STATUSES
 
 _TEXT: Final[Schema] = {"type": "string"}
@@ -27,6 +27,10 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
         "Free text that is recorded in the deregistration event",
     ),
     "for": ({"type": "string", "enum": ["dns", "reads", "writes"]}, "Check readiness only for this kind of request"),
+    "id": (
+        {"type": "string", "pattern": f"^{INSTANCE_ID.pattern}(,{INSTANCE_ID.pattern})*$"},
+        "Only the instances with these comma-separated IDs",
+    ),
     "force": (_FLAG, "Replace the contents of a cluster that is not empty"),
     "history": (
         _TEXT,
@@ -40,14 +44,14 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "limit": (_number(1, limits.LIST_LIMIT_MAX), "Maximum number of items"),
     "meta": (_TEXT, "Only instances whose metadata contains KEY=VALUE"),
     "name": (_TEXT, "The DNS name to resolve"),
-    "namespace": (LABEL_SCHEMA, "Only this namespace"),
+    "namespace": (NAME_SCHEMA, "Only this namespace"),
     "port": (_TEXT, "Only the port with this name or number"),
     "prefix": (_FLAG, "Apply to all keys that start with the given key"),
     "reason": (
         {"type": "string", "enum": ["deregistered", "drained", "container_died", "check_failed"]},
         "Why the instance is deregistered; recorded as the kind of the event",
     ),
-    "service": (LABEL_SCHEMA, "Only this service"),
+    "service": (NAME_SCHEMA, "Only this service"),
     "since": (_number(0), "Only changes after this revision"),
     "status": ({"type": "string", "enum": list(STATUSES)}, "Only instances with this status"),
     "tag": ({"type": "array", "items": {"type": "string"}}, "Only instances with all of these tags"),
@@ -56,8 +60,8 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "wait": ({"type": "string", "pattern": DURATION_PATTERN}, "How long `index` blocks (default 60s, up to 10m)"),
 }
 PATH: Final[dict[str, tuple[Schema, str]]] = {
-    "namespace": (LABEL_SCHEMA, "An RFC 1123 label, converted to lower case"),
-    "service": (LABEL_SCHEMA, "An RFC 1123 label, converted to lower case"),
+    "namespace": (NAME_SCHEMA, "A DNS label, converted to lower case"),
+    "service": (NAME_SCHEMA, "A DNS label, converted to lower case"),
     "file": (_TEXT, "A file of the web UI"),
     "id": ({"type": "string", "pattern": f"^{INSTANCE_ID.pattern}$"}, "The ID of the instance or member"),
     "lease": ({"type": "string", "pattern": LEASE_PATTERN}, "A lease ID of 16 hexadecimal digits"),

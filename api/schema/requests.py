@@ -13,15 +13,17 @@ import msgspec
 
 from discovery import limits
 from discovery.api.schema import codec, views
-from discovery.api.schema.checks import CHECK, parse_checks
+from discovery.api.schema.checks import CHECK, has_hidden_values, parse_checks
 from discovery.api.schema.codec import reject, reject_all, text
 from discovery.api.schema.types import (
+    ANYTHING,
     DURATION,
     DURATION_SCHEMA,
     FLAG,
     LABEL_SCHEMA,
     LEASE_ID,
     LEASE_TTL,
+    NAME_SCHEMA,
     TEXT,
     Body,
     Field,
@@ -34,7 +36,8 @@ from discovery.api.schema.types import (
     nullable,
     object_or,
 )
-from discovery.core import validation
+from discovery.checks.redaction import HIDDEN
+from discovery.core import inputs, validation
 from discovery.core.agents import Caller
 from discovery.errors import FieldError
 from discovery.model import PROTOCOLS, STATUSES, Instance, Port, Service, ServiceType, Status
@@ -71,12 +74,31 @@ def _label(field: str, value: object) -> str:
     return label(field, text(field, value))
 
 
+def _port_text(field: str, value: object) -> dict[str, Any]:
+    """Parse ``8080``, ``"53/udp"`` or ``"http=8080"`` into the fields of a port."""
+    if not isinstance(value, str):
+        return {"port": codec.integer(field, value, 1, validation.PORT_MAX)}
+    name, number, protocol = codec.parse(field, inputs.port_spec, value)
+    return {"name": name, "port": number, "protocol": protocol}
+
+
+def _named_port(field: str, value: object) -> dict[str, Any]:
+    port = _port_text(field, value)
+    if port.get("name"):
+        reject(field, "is ambiguous: the key and the value both name the port", value)
+    return port
+
+
+def _read_only(*names: str) -> dict[str, Field]:
+    """Return fields that a response has and a request may repeat."""
+    return dict.fromkeys(names, Field(ANYTHING, "Ignored, so that a response can be sent back"))
+
+
 LABEL: Final = described(Kind(_label, LABEL_SCHEMA), "An RFC 1123 label, converted to lower case")
-HOST_LABEL: Final = described(Kind(_lower, LABEL_SCHEMA), "An RFC 1123 label, converted to lower case")
-_SERVICE_NAME: Final = "^([0-9]-?)*[A-Za-z](-?[A-Za-z0-9])*$"  # digits, the first letter, the rest
+HOST_LABEL: Final = described(Kind(_lower, NAME_SCHEMA), "A DNS label, converted to lower case")
 PORT_NAME: Final = described(
-    Kind(_lower, {"type": "string", "maxLength": limits.PORT_NAME_CHARS_MAX, "pattern": _SERVICE_NAME}),
-    "An RFC 6335 service name of at most 15 characters, converted to lower case",
+    Kind(_lower, {**NAME_SCHEMA, "maxLength": limits.PORT_LABEL_CHARS_MAX, "not": {"pattern": "^[0-9]+$"}}),
+    "A DNS label that is not a number, converted to lower case",
 )
 HOST_NAME: Final = described(Kind(_lower, TEXT.schema), "A host name, converted to lower case")
 _LITERAL: Final = {"type": "string", "anyOf": [{"format": "ipv4"}, {"format": "ipv6"}]}
@@ -87,23 +109,41 @@ FRACTION: Final = Kind(_fraction, {"type": "number", "minimum": 0, "maximum": 1}
 PORT: Final = Body(
     {
         "port": Field(integer_range(1, validation.PORT_MAX), required=True),
-        "name": Field(nullable(PORT_NAME), "An RFC 6335 service name; an unnamed port has no SRV record"),
+        "name": Field(nullable(PORT_NAME), "If no port has a name, the SRV record is at the service name"),
         "protocol": Field(choice(*PROTOCOLS)),
     }
 )
+_PORT_SCHEMA: Final = {
+    "anyOf": [
+        integer_range(1, validation.PORT_MAX).schema,
+        {"type": "string", "pattern": "^[0-9]{1,5}(/(tcp|udp|sctp))?$"},
+    ]
+}
+_ONE_PORT: Final = object_or(PORT.kind, Kind(_port_text, _PORT_SCHEMA))
 PORTS: Final = object_or(
-    described(map_of(integer_range(1, validation.PORT_MAX), limits.PORTS_PER_INSTANCE_MAX), "TCP ports by name"),
-    list_of(PORT.kind, limits.PORTS_PER_INSTANCE_MAX),
+    described(map_of(Kind(_named_port, _PORT_SCHEMA), limits.PORTS_PER_INSTANCE_MAX), "Ports by name"),
+    list_of(_ONE_PORT, limits.PORTS_PER_INSTANCE_MAX),
 )
+_LEASE_VIEW: Final = Body(
+    {"id": Field(LEASE_ID, required=True), "ttl": Field(nullable(LEASE_TTL)), **_read_only("remaining")}
+)
+_IN_PATH: Final = Field(TEXT, "Must be the same as in the path")
 NETWORK_ADDRESS: Final = Body({"address": Field(HOST, required=True), "network": Field(nullable(LABEL))})
 STATUS: Final = choice(*STATUSES)
 INSTANCE: Final = Body(
     {
         "address": Field(HOST, "An IP address or host name (default: the address of the client's host)"),
         "addresses": Field(list_of(object_or(NETWORK_ADDRESS.kind, HOST), limits.ADDRESSES_PER_INSTANCE_MAX)),
+        "networks": Field(
+            list_of(nullable(LABEL), limits.ADDRESSES_PER_INSTANCE_MAX), "The network of each address, as in a response"
+        ),
+        "port": Field(_ONE_PORT, "A single port, instead of ports"),
         "ports": Field(PORTS),
         "ttl": Field(nullable(LEASE_TTL), "Lease TTL; null means no expiry (default 15 s, or null with checks)"),
-        "lease": Field(nullable(LEASE_ID), "Attach to this existing lease instead of setting ttl"),
+        "lease": Field(
+            nullable(object_or(_LEASE_VIEW.kind, LEASE_ID)),
+            "Attach to this existing lease instead of setting ttl. The object from a response keeps the lease",
+        ),
         "hostname": Field(nullable(HOST_LABEL), "The instance's DNS label under the service name"),
         "weight": Field(integer_range(0, validation.UINT16_MAX), "SRV weight (default 1)"),
         "priority": Field(integer_range(0, validation.UINT16_MAX), "SRV priority (default 0)"),
@@ -115,6 +155,9 @@ INSTANCE: Final = Body(
             list_of(CHECK.kind, limits.CHECKS_PER_INSTANCE_MAX),
             "Health checks run by the agent. While all pass, they renew the instance's own lease",
         ),
+        **dict.fromkeys(("namespace", "service", "id"), _IN_PATH),
+        "node": Field(TEXT, "Must be the Consul node that the instance is on"),
+        **_read_only("created_revision", "revision", "dns", "warning", "notes"),
     },
     extra_schema={"not": {"required": ["address", "addresses"]}},
 )
@@ -123,6 +166,7 @@ SERVICE: Final = Body(
     {
         "type": Field(choice("headless", "virtual", "external")),
         "virtual_ips": Field(list_of(ADDRESS, limits.VIRTUAL_IPS_MAX), "Returned by DNS even without instances"),
+        "port": Field(_ONE_PORT, "A single port, instead of ports"),
         "ports": Field(PORTS, "The ports of a virtual service"),
         "external_name": Field(nullable(HOST_NAME), "The CNAME target of an external service"),
         "dns_ttl": Field(nullable(DNS_TTL)),
@@ -130,8 +174,17 @@ SERVICE: Final = Body(
         "publish_not_ready": Field(FLAG),
         "min_healthy": Field(nullable(FRACTION), "Eviction brake: the fraction of ready instances to keep"),
         "brake_timeout": Field(nullable(DURATION), "How long min_healthy delays evictions, 1 s to 1 h (default 5 min)"),
+        **dict.fromkeys(("namespace", "name"), _IN_PATH),
+        **_read_only("instances", "ready", "braked", "created_revision", "revision", "dns", "notes"),
     }
 )
+
+
+class Resubmission(msgspec.Struct, frozen=True):
+    """The ID of the lease (or 0) and the Consul node in a registration that repeats a response."""
+
+    lease: int
+    node: str
 
 
 class Registration(msgspec.Struct, frozen=True):
@@ -141,6 +194,8 @@ class Registration(msgspec.Struct, frozen=True):
         status_given: the request has a status, which replaces that of an existing instance.
         ttl_given: ``ttl_ms`` applies even if it is ``None``; otherwise the default TTL does.
         join: the ID of an existing lease to attach to, or 0.
+        resubmission: set if :mod:`discovery.api.schema.resubmission` must complete the registration.
+        holder: the instance's current lease, which is kept with the new TTL, or 0.
     """
 
     instance: Instance
@@ -148,6 +203,8 @@ class Registration(msgspec.Struct, frozen=True):
     ttl_ms: int | None
     ttl_given: bool
     join: int
+    resubmission: Resubmission | None = None
+    holder: int = 0
 
 
 _Small = Annotated[int, msgspec.Meta(ge=0, le=limits.LEASE_TTL_MS_MAX // 1000)]
@@ -181,19 +238,32 @@ def label(field: str, raw: str) -> str:
     return name
 
 
+def name(field: str, raw: str) -> str:
+    """Validate the name of a namespace or service and return it in lower case."""
+    lower = codec.ascii_lower(raw)
+    reject_all(validation.name(lower, field))
+    return lower
+
+
 def registration(
-    namespace: str, service: str, instance_id: str, body: bytes, caller: Callable[[], Caller]
+    namespace: str,
+    service: str,
+    instance_id: str,
+    body: bytes,
+    caller: Callable[[], Caller],
+    can_complete: bool = False,
 ) -> Registration:
     """Parse the path and body of ``PUT …/instances/{id}``.
 
     Args:
         caller: identifies the client. It is called only if the body has checks or lacks an address.
+        can_complete: the result may be a resubmission. Otherwise hidden check secrets are rejected.
 
     Raises:
         InvalidInput: names every invalid field.
     """
     return _parse_fast(namespace, service, instance_id, body) or _parse_strict(
-        namespace, service, instance_id, body, caller
+        namespace, service, instance_id, body, caller, can_complete
     )
 
 
@@ -235,17 +305,23 @@ def _parse_fast(namespace: str, service: str, instance_id: str, body: bytes) -> 
 @lru_cache(limits.USUAL_PORTS_MAX)
 def _cached_ports(pairs: tuple[tuple[str, int], ...]) -> tuple[Port, ...] | None:
     """Return the ports for (name, number) pairs, or ``None`` if invalid. Instances of a service repeat them."""
-    ports = _ports(dict(pairs))
+    ports = tuple([Port(codec.ascii_lower(name), number) for name, number in pairs])
     return None if validation.ports(ports) else ports
 
 
 def _parse_strict(
-    namespace: str, service: str, instance_id: str, body: bytes, caller: Callable[[], Caller]
+    namespace: str,
+    service: str,
+    instance_id: str,
+    body: bytes,
+    caller: Callable[[], Caller],
+    can_complete: bool = False,
 ) -> Registration:
     fields = INSTANCE.read(body)
+    _check_path(fields, namespace=namespace, service=service, id=instance_id)
     ttl_ms, ttl_given, join = _lease(fields)
     addresses, networks = _addresses(fields, caller)
-    ports = _ports(fields.get("ports", ()))
+    ports = _ports_of(fields)
     spec = Instance(
         namespace=codec.ascii_lower(namespace),
         service=codec.ascii_lower(service),
@@ -263,13 +339,38 @@ def _parse_strict(
         checks=parse_checks(fields["checks"], addresses, ports, caller().agent) if fields.get("checks") else None,
     )
     reject_all(_rename_address_errors(validation.instance(spec), "address" in fields))
-    return Registration(spec, "status" in fields, ttl_ms, ttl_given, join)
+    return Registration(spec, "status" in fields, ttl_ms, ttl_given, join, _resubmission(fields, spec, can_complete))
+
+
+def _check_path(fields: dict[str, Any], **path: str) -> None:
+    """Reject a body that names something other than its path does."""
+    for field, expected in path.items():
+        value = fields.get(field, expected)
+        if value != expected and (field == "id" or codec.ascii_lower(value) != codec.ascii_lower(expected)):
+            reject(field, "is ambiguous: it differs from the path; correct it or omit it", value)
+
+
+def _resubmission(fields: dict[str, Any], spec: Instance, can_complete: bool) -> Resubmission | None:
+    """Return what the body repeats from a response, or ``None`` if it does not depend on the stored instance."""
+    hidden = [place for place, check in enumerate(spec.checks.items) if has_hidden_values(check)] if spec.checks else ()
+    if hidden and not can_complete:
+        reject(f"checks[{hidden[0]}]", f"must have the real header values and body: responses show {HIDDEN} instead")
+    lease = fields.get("lease")
+    lease_id = lease["id"] if isinstance(lease, dict) else 0
+    if can_complete and (hidden or lease_id or "revision" in fields or "node" in fields):
+        return Resubmission(lease_id, fields.get("node", ""))
+    return None
 
 
 def _lease(fields: dict[str, Any]) -> tuple[int | None, bool, int]:
     """Return (``ttl_ms``, ``ttl_given``, ``join``). At most one of ``ttl`` and ``lease`` may be given."""
     ttl_given = "ttl" in fields
     join = fields.get("lease")
+    if isinstance(join, dict):
+        ttl_ms = fields["ttl"] if ttl_given else join.get("ttl")
+        return ttl_ms, ttl_given or ttl_ms is not None, 0
+    if join is None and "lease" in fields and "revision" in fields:  # the response for an instance without a lease
+        return fields.get("ttl"), True, 0
     if join is None:
         # Checks without a TTL mean no lease: there is no client to register the instance again after an outage.
         return fields.get("ttl"), ttl_given or bool(fields.get("checks")), 0
@@ -280,6 +381,11 @@ def _lease(fields: dict[str, Any]) -> tuple[int | None, bool, int]:
 
 def _addresses(fields: dict[str, Any], caller: Callable[[], Caller]) -> tuple[tuple[str, ...], tuple[str | None, ...]]:
     """Return the addresses and their networks. The networks are empty if no address has one."""
+    if "networks" in fields:
+        items, names = fields.get("addresses", ()), fields["networks"]
+        if "address" in fields or len(items) != len(names) or not all(isinstance(item, str) for item in items):
+            reject("networks", "must have one item for each plain address in addresses")
+        return items, names if any(names) else ()
     if "address" in fields:
         if "addresses" in fields:
             reject("addresses", "cannot be combined with address; use one of them")
@@ -304,10 +410,15 @@ def _address_and_network(item: str | dict[str, Any]) -> tuple[str, str | None]:
     return (item, None) if isinstance(item, str) else (item["address"], item.get("network"))
 
 
-def _ports(value: Any) -> tuple[Port, ...]:
-    """Parse ``[{"name", "port", "protocol"}]`` or ``{"http": 8080}``."""
+def _ports_of(fields: dict[str, Any]) -> tuple[Port, ...]:
+    """Return the ports in ``port`` or ``ports``, which is a list or an object such as ``{"http": 8080}``."""
+    value = fields.get("ports", ())
+    if "port" in fields:
+        if value:
+            reject("ports", "cannot be combined with port; use one of them")
+        value = [fields["port"]]
     if isinstance(value, dict):
-        return tuple([Port(codec.ascii_lower(name), number) for name, number in value.items()])
+        value = [{**port, "name": codec.ascii_lower(name)} for name, port in value.items()]
     return tuple([Port(item.get("name"), item["port"], item.get("protocol", "tcp")) for item in value])
 
 
@@ -337,13 +448,14 @@ def service(namespace: str, name: str, body: bytes) -> Service:
         InvalidInput: names every invalid field.
     """
     fields = SERVICE.read(body)
+    _check_path(fields, namespace=namespace, name=name)
     external = fields.get("external_name")
     spec = Service(
         namespace=namespace,
         name=name,
         type=cast(ServiceType, fields.get("type", "headless")),
         virtual_ips=fields.get("virtual_ips", ()),
-        ports=_ports(fields.get("ports", ())),
+        ports=_ports_of(fields),
         external_name=None if external is None else external.removesuffix("."),
         dns_ttl=fields.get("dns_ttl"),
         default_ttl_ms=fields.get("default_ttl"),

@@ -240,6 +240,7 @@ class Resolved(TypedDict):
     rcode: str
     answers: list[Any]
     stale: bool
+    ttl_max: NotRequired[int]
 
 
 class Targets(TypedDict):

@@ -7,11 +7,14 @@ value. A :class:`Body` parses a JSON object with named fields.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 import msgspec
 
 from discovery.api.schema import codec
+from discovery.core import inputs
+from discovery.errors import InvalidInput
 
 Schema = Mapping[str, Any]
 
@@ -57,13 +60,21 @@ class Body(msgspec.Struct, frozen=True):
         return self.read_object(field, codec.check_object(value, field, frozenset(self.fields), self.reserved))
 
     def read_object(self, field: str, values: Mapping[str, Any]) -> dict[str, Any]:
-        """Parse the fields of an object whose names were already checked."""
+        """Parse the fields of an object whose names were already checked. A ``null`` without a meaning is absent."""
         prefix = f"{field}." if field else ""
         fields = self.fields
         for name, definition in fields.items():
-            if definition.required and name not in values:
+            if (
+                definition.required
+                and values.get(name) is None
+                and (name not in values or not _accepts_null(definition.kind))
+            ):
                 codec.reject(f"{prefix}{name}", "is required")
-        return {name: fields[name].kind.read(f"{prefix}{name}", value) for name, value in values.items()}
+        return {
+            name: fields[name].kind.read(f"{prefix}{name}", value)
+            for name, value in values.items()
+            if value is not None or _accepts_null(fields[name].kind)
+        }
 
     @property
     def schema(self) -> dict[str, Any]:
@@ -83,15 +94,24 @@ class Body(msgspec.Struct, frozen=True):
         return Kind(self.read_value, self.schema)
 
 
+def _accepts_null(kind: Kind) -> bool:
+    try:
+        kind.read("", None)
+    except InvalidInput:
+        return False
+    return True
+
+
 def _field_schema(field: Field) -> dict[str, Any]:
     return {**field.kind.schema, "description": field.description} if field.description else dict(field.kind.schema)
 
 
 TEXT: Final = Kind(codec.text, {"type": "string"})
 LABEL_SCHEMA: Final[Schema] = {"type": "string", "pattern": "^[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?$"}
+NAME_SCHEMA: Final[Schema] = {"type": "string", "pattern": "^[A-Za-z0-9]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?$"}
 FLAG: Final = Kind(codec.flag, {"type": "boolean"})
 DURATION_SCHEMA: Final[Schema] = {
-    "description": 'Seconds, or a string such as "10s", "1500ms", "2m"',
+    "description": 'Seconds, or a string such as "10s", "1500ms", "1m30s", "30d"',
     "oneOf": [{"type": "number"}, {"type": "string", "pattern": codec.DURATION_PATTERN}],
 }
 DURATION: Final = Kind(codec.duration_ms, DURATION_SCHEMA)
@@ -110,12 +130,11 @@ def integer_range(minimum: int, maximum: int) -> Kind:
 
 
 def choice(*values: str) -> Kind:
-    """Return the type of a string that is one of ``values``."""
+    """Return the type of a string that is one of ``values``, in any letter case."""
+    parser = partial(inputs.choice, choices=values)
 
     def read(field: str, value: object) -> str:
-        if not isinstance(value, str) or value not in values:
-            codec.reject(field, f"must be one of {', '.join(values)}", value)
-        return value
+        return codec.parse(field, parser, value)
 
     return Kind(read, {"type": "string", "enum": list(values)})
 
@@ -127,7 +146,7 @@ def nullable(kind: Kind) -> Kind:
 
 
 def list_of(kind: Kind, max_items: int) -> Kind:
-    """Return the type of an array, which is parsed to a tuple."""
+    """Return the type of an array, which is parsed to a tuple. A single value is an array of one."""
 
     def read(field: str, value: object) -> tuple[Any, ...]:
         items = codec.array(field, value, max_items)
@@ -137,14 +156,16 @@ def list_of(kind: Kind, max_items: int) -> Kind:
 
 
 def map_of(kind: Kind, max_items: int) -> Kind:
-    """Return the type of an object with arbitrary keys."""
+    """Return the type of an object with arbitrary keys. A key whose value is ``null`` is absent."""
 
     def read(field: str, value: object) -> dict[str, Any]:
         if not isinstance(value, dict):
             codec.reject(field, "must be an object", value)
         if len(value) > max_items:
             codec.reject(field, f"must hold at most {max_items} items", len(value))
-        return {name: kind.read(f"{field}.{codec.excerpt(name)}", item) for name, item in value.items()}
+        return {
+            name: kind.read(f"{field}.{codec.excerpt(name)}", item) for name, item in value.items() if item is not None
+        }
 
     return Kind(read, {"type": "object", "additionalProperties": dict(kind.schema), "maxProperties": max_items})
 

@@ -77,7 +77,7 @@ class InstanceView(msgspec.Struct, gc=False):
 
     ``addresses`` are IP addresses, or one host name. ``networks`` has the network of each address, and is omitted if no
     address has one. ``checks`` is omitted if there are none. ``warning`` is present if a check warns, and ``node`` if
-    the instance is on a Consul node.
+    the instance is on a Consul node. ``notes`` is in the response to a write that has less effect than it asked for.
     """
 
     namespace: str
@@ -100,6 +100,14 @@ class InstanceView(msgspec.Struct, gc=False):
     checks: tuple[CheckView, ...] | msgspec.UnsetType = msgspec.UNSET
     warning: bool | msgspec.UnsetType = msgspec.UNSET
     node: str | msgspec.UnsetType = msgspec.UNSET
+    notes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+
+
+def ttl_notes(dns_ttl: int, zone_ttl: int) -> tuple[str, ...]:
+    """Return a note if DNS answers with a lower TTL than the requested one."""
+    if dns_ttl <= zone_ttl:
+        return ()
+    return (f"dns_ttl is {dns_ttl} s, but DNS answers with the zone's maximum of {zone_ttl} s (--dns-ttl of the node)",)
 
 
 def ports(items: Iterable[Port]) -> tuple[PortView, ...]:
@@ -161,7 +169,11 @@ class SettingsView(TypedDict):
     brake_timeout: float | int | None
 
 
-class ServiceView(SettingsView):
+class _Notes(TypedDict, total=False):
+    notes: tuple[str, ...]
+
+
+class ServiceView(SettingsView, _Notes):
     """A service with its settings and instance counts. ``braked`` counts expired instances kept by ``min_healthy``."""
 
     namespace: str
@@ -185,7 +197,7 @@ def service(
     return {
         "namespace": namespace,
         "name": name,
-        **settings(spec),
+        **settings(spec),  # type: ignore[typeddict-item]  # mypy looks for the optional key here
         "instances": counts[0],
         "ready": counts[1],
         "braked": braked,

@@ -1,43 +1,60 @@
 """Merge the defaults, the TOML file, environment variables and flags into a validated :class:`Config`.
 
 Each source overrides the ones before it. An unknown key in the file is an error, but an unknown ``DISCOVERY_*``
-variable is ignored, because Kubernetes injects some. msgspec checks the types, and :mod:`discovery.config.validation`
-checks everything else.
+variable is at most a warning, because Kubernetes injects some. :mod:`discovery.config.spelling` parses the values,
+msgspec checks the types, and :mod:`discovery.config.validation` checks everything else.
 """
 
 from __future__ import annotations
 
 import difflib
 import os
-import tomllib
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from discovery import limits
-from discovery.config import validation
+from discovery.config import spelling, validation
 from discovery.config.schema import BY_KEY, OPTIONS, SECTIONS, Config, Option, RawConfig, config_error
 from discovery.errors import ConfigError
+from discovery.system import user_files
 
 __all__ = ["BY_KEY", "OPTIONS", "Config", "Option", "load"]
+
+CONFIG_VARIABLE: Final = "DISCOVERY_CONFIG"
+_OTHER_VARIABLES: Final = (
+    "CONFIG", "TOKEN", "TOKEN_FILE", "PROFILE", "SERVER", "NAMESPACE", "CA_FILE", "CERT_FILE", "KEY_FILE", "ENGINE",
+    "CONTAINERS_DIR", "SERVICE",
+)  # fmt: skip
+_KNOWN_VARIABLES: Final = frozenset(
+    {name for option in OPTIONS for name in option.variables} | {f"DISCOVERY_{name}" for name in _OTHER_VARIABLES}
+)
+_KUBERNETES_VARIABLE: Final = re.compile(r"_(SERVICE_(HOST|PORT(_\w+)?)|PORT(_[0-9]+_\w+)?)\Z")
+_SIMILARITY_MIN: Final = 0.85
 
 
 def load(file: Path | None, env: Mapping[str, str], flags: Mapping[str, Any]) -> Config:
     """Combine the defaults, ``file``, ``env`` and ``flags``, and validate the result.
 
     Args:
-        file: the TOML file given with ``--config``, or ``None``.
+        file: the TOML file given with ``--config``, or ``None`` for the one in ``DISCOVERY_CONFIG``, if any.
         env: the process environment.
         flags: values by :attr:`Option.name`, possibly as text. ``None`` and empty tuples mean "not given".
 
     Raises:
         ConfigError: names the file and key, variable or flag, and the rule that it violates.
     """
+    return load_with_warnings(file, env, flags)[0]
+
+
+def load_with_warnings(file: Path | None, env: Mapping[str, str], flags: Mapping[str, Any]) -> tuple[Config, list[str]]:
+    """Like :func:`load`, but also return the warnings about input that is ignored or may be a mistake."""
     config, raw = load_with_errors(file, env, flags)
     if not raw.errors:
-        return config
+        return config, raw.warnings
     first, *others = raw.errors
     if others:
         raise ConfigError(f"{first.detail} (and {len(others)} more: see discovery check-config)", first.errors)
@@ -52,12 +69,16 @@ def load_with_errors(file: Path | None, env: Mapping[str, str], flags: Mapping[s
     """
     raw = RawConfig()
     _put_defaults(raw, env)
+    if file is None and (named := env.get(CONFIG_VARIABLE, "").strip()):
+        file = Path(named)
     if file is not None:
         with raw.collecting_errors():
             _put_file(raw, file)
     _put_variables(raw, env)
     _put_flags(raw, flags)
     _drop_invalid_text(raw)
+    spelling.normalize(raw)
+    raw.warnings += _misspelled_variables(env)
     validation.put_edge_defaults(raw, env)
     return validation.validate(_convert(raw), raw), raw
 
@@ -71,13 +92,9 @@ def _put_defaults(raw: RawConfig, env: Mapping[str, str]) -> None:
 
 def _put_file(raw: RawConfig, file: Path) -> None:
     try:
-        tree = tomllib.loads(file.read_text(encoding="utf-8"))
-    except OSError as error:
-        raise config_error(str(file), f"cannot be read: {error.strerror}") from error
-    except UnicodeDecodeError as error:
-        raise config_error(str(file), "must be UTF-8") from error
-    except (ValueError, RecursionError) as error:  # a huge integer, or lists that are nested too deeply
-        raise config_error(str(file), f"is not valid TOML: {error}") from error
+        tree = user_files.read_toml(file)
+    except user_files.InvalidFile as error:
+        raise config_error(str(file), error.reason) from error
     for key, value in _flatten(tree):
         with raw.collecting_errors():
             if key in SECTIONS:
@@ -103,71 +120,27 @@ def _suggestion(key: str) -> str:
 def _put_variables(raw: RawConfig, env: Mapping[str, str]) -> None:
     """Apply the environment variables. An empty one counts as unset, which is common in Compose files."""
     for option in OPTIONS:
-        names = [name for name in option.variables if env.get(name)]
+        names = [name for name in option.variables if env.get(name, "").strip()]
         with raw.collecting_errors():
-            if len({env[name] for name in names}) > 1:
+            if len({env[name].strip() for name in names}) > 1:
                 raise config_error(" and ".join(names), "set the same option to different values", option.key)
             for name in names[:1]:
-                raw.put(option.key, _parse(option, env[name], name), name)
+                raw.put(option.key, env[name], name)
+
+
+def _misspelled_variables(env: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each unknown variable that resembles a known one."""
+    for name in sorted(set(env) - _KNOWN_VARIABLES):
+        if name.upper().startswith("DISCOVERY_") and not _KUBERNETES_VARIABLE.search(name):
+            for known in difflib.get_close_matches(name.upper(), _KNOWN_VARIABLES, 1, _SIMILARITY_MIN):
+                yield f"{name} is not a known variable and is ignored (did you mean {known}?)"
 
 
 def _put_flags(raw: RawConfig, flags: Mapping[str, Any]) -> None:
     for option in OPTIONS:
         value = flags.get(option.name)
-        if value is None or value == ():
-            continue
-        with raw.collecting_errors():
-            raw.put(option.key, _parse(option, value, option.flag), option.flag)
-
-
-def _parse(option: Option, value: Any, origin: str) -> Any:
-    """Parse a variable (text, with commas between list items) or a flag (text, or a tuple if it is repeatable)."""
-    if option.kind in ("list", "table", "lists"):
-        items = [item.strip() for item in value.split(",")] if isinstance(value, str) else list(value)
-        if option.kind == "lists":
-            return _parse_lists(items, origin, option.key)
-        return items if option.kind == "list" else _parse_table(items, origin, option.key)
-    if not isinstance(value, str):
-        return value
-    if option.kind == "integer":
-        return _parse_integer(value, origin, option.key)
-    return _parse_boolean(value, origin, option.key) if option.kind == "boolean" else value
-
-
-def _parse_integer(text: str, origin: str, key: str) -> int:
-    try:
-        return int(text)
-    except ValueError:
-        raise config_error(origin, "must be an integer", key, text) from None
-
-
-def _parse_boolean(text: str, origin: str, key: str) -> bool:
-    words = {"true": True, "1": True, "yes": True, "on": True, "false": False, "0": False, "no": False, "off": False}
-    if text.lower() not in words:
-        raise config_error(origin, "must be true or false", key, text)
-    return words[text.lower()]
-
-
-def _parse_table(items: Iterable[str], origin: str, key: str) -> dict[str, str]:
-    table: dict[str, str] = {}
-    for item in items:
-        name, equals, value = item.partition("=")
-        if not equals:
-            raise config_error(origin, f"must be {BY_KEY[key].metavar}", key, item)
-        if table.setdefault(name.strip(), value.strip()) != value.strip():
-            raise config_error(origin, f"lists {name.strip()} twice", key, item)
-    return table
-
-
-def _parse_lists(items: Iterable[str], origin: str, key: str) -> dict[str, list[str]]:
-    """Parse ``NAME=CIDR`` items. A name may be repeated."""
-    lists: dict[str, list[str]] = {}
-    for item in items:
-        name, equals, value = item.partition("=")
-        if not equals:
-            raise config_error(origin, "must be NAME=CIDR", key, item)
-        lists.setdefault(name.strip(), []).append(value.strip())
-    return lists
+        if value is not None and value != ():
+            raw.put(option.key, value, option.flag)
 
 
 def _drop_invalid_text(raw: RawConfig) -> None:

@@ -41,7 +41,8 @@ class Option(msgspec.Struct, frozen=True):
     Args:
         key: the name in the TOML file, such as ``dns.ttl``.
         group: one of :data:`GROUPS`.
-        metavar: the placeholder for its value in ``--help``.
+        metavar: the placeholder for its value in ``--help``. ``TIME``, ``FILE``, ``DIR``, ``NAME=FILE`` and ``IP:PORT``
+            also select the grammar in :mod:`discovery.config.spelling`.
         short: replaces the key in the preferred flag and variable (``--http`` for ``http.listen``).
         default_note: describes a default that is computed at start-up.
     """
@@ -102,7 +103,7 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("restore", "text", BACKUPS, "FILE",
            "Backup file to bootstrap a new cluster from. Ignored once the cluster has a state"),
     Option("backup.dir", "text", BACKUPS, "DIR", "Directory for scheduled backups. Setting it enables them"),
-    Option("backup.interval", "integer", BACKUPS, "SECONDS", "Time between scheduled backups"),
+    Option("backup.interval", "integer", BACKUPS, "TIME", "Time between scheduled backups, such as 30m or 1d"),
     Option("backup.keep", "integer", BACKUPS, "N", "Number of scheduled backups to keep"),
     Option("networks", "lists", DNS, "NAME=CIDR",
            "Address range of a named network. Clients in it receive the addresses registered on that network",
@@ -131,7 +132,7 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("dns.advertise", "text", DNS, "IP", "Address published for this name server in the zone",
            default_note="the listen addresses"),
     Option("dns.workers", "integer", DNS, "N", "Number of DNS worker processes", default_note="one per CPU core"),
-    Option("dns.ttl", "integer", DNS, "SECONDS", "Default and maximum TTL of records"),
+    Option("dns.ttl", "integer", DNS, "TIME", "Default and maximum TTL of records, such as 5 (seconds) or 1m"),
     Option("dns.udp_max", "integer", DNS, "BYTES", "Maximum size of a UDP response"),
     Option("dns.max_answers", "integer", DNS, "N",
            f"Maximum records of one type in a response, up to {limits.DNS_ANSWERS_MAX}"),
@@ -141,7 +142,7 @@ OPTIONS: Final[tuple[Option, ...]] = (
            "Send a truncated (TC) response to every Nth query over the rate limit; 0 drops all"),
     Option("dns.rate_exempt", "list", DNS, "CIDR", "Client network that is exempt from the rate limit"),
     Option("dns.forward", "list", FORWARDING, "UPSTREAM",
-           "Upstream server for names outside the zone: IP, IP:PORT, ZONE=IP, or the absolute path of a resolv.conf"),
+           "Upstream server for names outside the zone: IP, IP:PORT, ZONE=IP, or the path of a resolv.conf"),
     Option("dns.forward_clients", "list", FORWARDING, "CIDR", "Client network that may use forwarding"),
     Option("dns.reverse_zones", "list", DNS, "CIDR", "Network for which reverse (PTR) queries are answered"),
     Option("dns.tsig_keys", "table", TRANSFERS, "NAME=FILE", "Name and file of a TSIG key that may transfer the zone",
@@ -184,6 +185,10 @@ OPTIONS: Final[tuple[Option, ...]] = (
            "Certificate for mutual TLS between peers. Must contain the node id as a DNS name"),
     Option("tls.key", "text", CLUSTER, "FILE", "Private key for --tls-cert"),
     Option("tls.ca", "text", CLUSTER, "FILE", "CA bundle used to verify peer certificates"),
+    Option("tls.ca_key", "text", CLUSTER, "FILE",
+           "Private key for --tls-ca. The node then renews its own certificates and lets hosts join"),
+    Option("tls.cert_lifetime", "integer", CLUSTER, "TIME",
+           "Lifetime of the certificates that the node renews. It renews them after half of it", default_note="90d"),
     Option("log.format", "text", LOGGING, "FORMAT", "Log format: text or json"),
     Option("log.level", "text", LOGGING, "LEVEL", "Minimum log level: debug, info, warning or error"),
 )  # fmt: skip
@@ -294,12 +299,14 @@ class Raft(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     secret_file: str = ""
 
 
-class Tls(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Section ``[tls]``."""
+class Tls(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Section ``[tls]``. ``cert_lifetime`` is in seconds."""
 
     cert: str = ""
     key: str = ""
     ca: str = ""
+    ca_key: str = ""
+    cert_lifetime: int = 90 * 86400
 
 
 class Log(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -355,12 +362,13 @@ def with_value(config: Config, key: str, value: Any) -> Config:
 
 
 class RawConfig:
-    """The unvalidated values by key, the source of each for error messages, and the errors found so far."""
+    """The unvalidated values by key, the source of each for messages, and the errors and warnings so far."""
 
     def __init__(self) -> None:
         self.values: dict[str, Any] = {}
         self.origins: dict[str, str] = {}
         self.errors: list[ConfigError] = []
+        self.warnings: list[str] = []
 
     @contextmanager
     def collecting_errors(self) -> Iterator[None]:

@@ -9,13 +9,17 @@ from __future__ import annotations
 import ipaddress
 import socket
 from collections.abc import Iterable, Sequence
-from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from discovery.core import inputs
+from discovery.system import user_files
+
 DNS_PORT: Final = 53
 FORWARD_RULE: Final = "must be an IP address with or without port, ZONE=ADDRESS, or the path of a resolv.conf"
+_PORT_RULE: Final = "must have a port of 1..65535"
+_WARNINGS_MAX: Final = 10
 
 
 class Target(msgspec.Struct, frozen=True):
@@ -30,6 +34,10 @@ class InvalidTarget(ValueError):
     """An entry does not specify a usable server."""
 
 
+class NoNameServers(InvalidTarget):
+    """A resolv.conf lists no usable server, as is normal until the network is up."""
+
+
 def parse(entry: str) -> list[Target]:
     """Return the servers of one entry. A file is read now.
 
@@ -37,41 +45,53 @@ def parse(entry: str) -> list[Target]:
         InvalidTarget: the message is the violated rule.
     """
     if entry.startswith("/"):
-        return [Target("", host, DNS_PORT) for host in _name_servers(entry)]
+        hosts, _ = read_resolv_conf(entry)
+        if not hosts:
+            raise NoNameServers("has no nameserver line")
+        return [Target("", host, DNS_PORT) for host in hosts]
     zone, equals, address = entry.rpartition("=")
     if equals and not zone.strip("."):
         raise InvalidTarget("must name a zone before =, such as corp.example=10.0.0.1")
-    return [Target(zone.removesuffix(".").lower(), *_parse_address(address))]
+    return [Target(inputs.name(zone), *_parse_address(address))]
 
 
-def _name_servers(path: str) -> list[str]:
+def read_resolv_conf(path: str) -> tuple[list[str], list[str]]:
+    """Return the servers in a resolv.conf, and a warning for each invalid ``nameserver`` line, which is skipped.
+
+    Raises:
+        InvalidTarget: the file cannot be read.
+    """
     try:
-        lines = Path(path).read_text(encoding="utf-8", errors="replace").splitlines()
-    except OSError as error:
-        raise InvalidTarget(f"cannot be read: {error.strerror}") from None
-    words = [line.split() for line in lines]
-    hosts = [_parse_address(word[1])[0] for word in words if len(word) > 1 and word[0] == "nameserver"]
-    if not hosts:
-        raise InvalidTarget("has no nameserver line")
-    return list(dict.fromkeys(hosts))
+        lines = user_files.read_text(path, errors="replace").split("\n")
+    except user_files.InvalidFile as error:
+        raise InvalidTarget(error.reason) from None
+    hosts, warnings = [], []
+    for number, line in enumerate(lines, 1):
+        keyword, address, *_ = [*line.replace(";", "#").partition("#")[0].split(), "", ""]
+        if keyword.lower() == "nameserver":
+            try:
+                hosts.append(_parse_address(address)[0])
+            except InvalidTarget:
+                warnings.append(f"{path}:{number}: skipping nameserver {address[:64]!r}: not a unicast IP address")
+    return list(dict.fromkeys(hosts)), warnings[:_WARNINGS_MAX]
 
 
 def _parse_address(text: str) -> tuple[str, int]:
     """Return the canonical host and the port. Raises :class:`InvalidTarget`."""
-    host, port = text, str(DNS_PORT)
-    if not text.endswith("]") and (text.startswith("[") or text.count(":") == 1):
-        host, _, port = text.rpartition(":")
+    text = text.strip()
+    is_bare_ipv6 = text.count(":") > 1 and not text.startswith("[")
     try:
-        ip = ipaddress.ip_address(host[1:-1] if host.startswith("[") and host.endswith("]") else host)
-    except ValueError:
-        raise InvalidTarget(FORWARD_RULE) from None
-    if not port.isascii() or not port.isdecimal() or not 1 <= int(port) <= 65535:
-        raise InvalidTarget("must have a port of 1..65535")
+        host, port = (text, DNS_PORT) if is_bare_ipv6 else inputs.host_port(text, DNS_PORT)
+        ip = ipaddress.ip_address("127.0.0.1" if host == "localhost" else host)
+    except ValueError as error:
+        raise InvalidTarget(_PORT_RULE if str(error) == inputs.PORT_RULE else FORWARD_RULE) from None
+    if port == 0:
+        raise InvalidTarget(_PORT_RULE)
     if ip.is_unspecified or ip.is_multicast or str(ip) == "255.255.255.255":
         raise InvalidTarget("must be a unicast address")
     if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped is not None:
         ip = ip.ipv4_mapped
-    return str(ip), int(port)
+    return str(ip), port
 
 
 def parse_excluding_self(entry: str, own: Sequence[tuple[str, int]]) -> list[Target]:
@@ -107,7 +127,7 @@ def _is_local(host: str) -> bool:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.bind((host, 0))
+            probe.bind(socket.getaddrinfo(host, 0, family, flags=socket.AI_NUMERICHOST)[0][4])  # keeps a %zone
     except OSError:
         return False
     return True

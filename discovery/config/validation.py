@@ -20,26 +20,25 @@ from urllib.parse import SplitResult, urlsplit
 import msgspec
 
 from discovery import limits, model
-from discovery.config import upstreams
+from discovery.config import cluster_secret, upstreams
 from discovery.config.schema import AUTO, OPTIONS, Config, RawConfig, value_of, with_value
 from discovery.core.acl import INHERIT
 from discovery.core.validation import canonical_host, host_rule
 from discovery.errors import ConfigError
 from discovery.security import client_tls, server_tls, tsig_keyfile
+from discovery.system import user_files
 from discovery.system.host import label as host_label
 
-SECRET_BYTES_MIN: Final = 16  # a shorter secret could be brute-forced from one recorded handshake
+CERT_LIFETIME_S_MIN: Final = 5
+CERT_LIFETIME_S_MAX: Final = 3650 * 86400
 HOST_NAME: Final = re.compile(
     r"(?=.{1,253}\Z)[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?(\.[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?)*\.?", re.I
 )
 WILDCARDS: Final = ("0.0.0.0", "::")  # noqa: S104 -- only compared, never bound
-LEVELS: Final = ("debug", "info", "warning", "error")
 ANONYMOUS: Final = ("none", "read", "register", "operate")
-FORMATS: Final = ("text", "json")
 DATACENTER: Final = re.compile(r"[a-z0-9_-]{1,63}")
 RESERVED_DATACENTERS: Final = ("service", "node", "query", "addr")  # they would be ambiguous in DNS names
 META_KEY: Final = re.compile(rf"[A-Za-z0-9_-]{{1,{limits.META_KEY_CHARS_MAX}}}")
-LISTEN_RULE: Final = "must be an IP address and a port, such as 127.0.0.1:8500 or [::1]:8500"
 PEER_RULE: Final = "must be HOST:PORT"
 
 
@@ -92,6 +91,7 @@ def validate(config: Config, raw: RawConfig) -> Config:
         raw.errors += errors
         for error in errors:
             valid = without_invalid(valid, error)
+    raw.warnings = list(dict.fromkeys(raw.warnings))  # a rule runs again after each error
     return _normalize(valid, raw)
 
 
@@ -234,9 +234,6 @@ def _check_listeners(config: Config, raw: RawConfig) -> None:
     ):
         if not addresses and key in ("http.listen", "dns.listen"):
             raw.reject(key, "must list at least one address")
-        for address in addresses:
-            if listen_address(address) is None:
-                raw.reject(key, LISTEN_RULE, address)
         if len(set(addresses)) != len(addresses):
             raw.reject(key, "lists an address twice")
 
@@ -310,26 +307,15 @@ def _check_secret(config: Config, raw: RawConfig) -> None:
     if not config.raft.secret_file:
         return
     try:
-        read_secret(config)
-    except OSError as error:
-        raw.reject("raft.secret_file", f"cannot be read: {error.strerror}", config.raft.secret_file)
-    except ValueError as error:
-        raw.reject("raft.secret_file", str(error), config.raft.secret_file)
+        if cluster_secret.differs_in_older_versions(config.raft.secret_file):
+            raw.warnings.append(f"{config.raft.secret_file} {cluster_secret.CHANGED_WARNING}")
+    except user_files.InvalidFile as error:
+        raw.reject("raft.secret_file", error.reason, config.raft.secret_file)
 
 
 def read_secret(config: Config) -> bytes | None:
-    """Return the cluster secret without surrounding whitespace, or ``None`` if no file is configured.
-
-    Raises:
-        OSError: the file cannot be read.
-        ValueError: the secret is too short.
-    """
-    if not config.raft.secret_file:
-        return None
-    secret = Path(config.raft.secret_file).read_bytes().strip()
-    if len(secret) < SECRET_BYTES_MIN:
-        raise ValueError(f"must contain at least {SECRET_BYTES_MIN} bytes")
-    return secret
+    """Return the cluster secret, or ``None`` if no file is configured. Raises InvalidFile, which is a ValueError."""
+    return cluster_secret.read(config.raft.secret_file) if config.raft.secret_file else None
 
 
 def _check_peer_certificate(config: Config, raw: RawConfig) -> None:
@@ -337,8 +323,8 @@ def _check_peer_certificate(config: Config, raw: RawConfig) -> None:
 
     Accept an expired certificate, so that the node can still serve its data.
     """
-    paths = msgspec.structs.asdict(config.tls)
-    if not any(paths.values()):
+    paths = {"cert": config.tls.cert, "key": config.tls.key, "ca": config.tls.ca}
+    if not any(paths.values()) and not config.tls.ca_key:
         return
     for part, path in paths.items():
         if not path:
@@ -347,7 +333,10 @@ def _check_peer_certificate(config: Config, raw: RawConfig) -> None:
     try:
         server_tls.load(server_tls.TlsFiles(config.tls.cert, config.tls.key, config.tls.ca), config.id)
     except server_tls.InvalidCertificate as error:
-        raw.reject(f"tls.{error.part}", str(error))
+        file = Path(paths[error.part]).absolute()
+        was_moved = file.is_relative_to(Path(config.data_dir).absolute()) and not os.path.lexists(file)
+        remedy = "; if the data directory was moved aside, run `discovery join` again" if was_moved else ""
+        raw.reject(f"tls.{error.part}", f"{error}{remedy}")
 
 
 def _check_https_certificate(config: Config, raw: RawConfig) -> None:
@@ -379,6 +368,7 @@ def _check_ranges(config: Config, raw: RawConfig) -> None:
         ("http.rate_limit", config.http.rate_limit, 0, limits.HTTP_RATE_MAX),
         ("backup.interval", config.backup.interval, 1, limits.BACKUP_INTERVAL_S_MAX),
         ("backup.keep", config.backup.keep, 1, limits.BACKUP_KEEP_MAX),
+        ("tls.cert_lifetime", config.tls.cert_lifetime, CERT_LIFETIME_S_MIN, CERT_LIFETIME_S_MAX),
         ("dns.workers", config.dns.workers, 1, limits.DNS_WORKERS_MAX),
         ("dns.ttl", config.dns.ttl, 0, limits.DNS_TTL_S_MAX),
         ("dns.udp_max", config.dns.udp_max, 512, limits.DNS_UDP_BYTES_MAX),
@@ -470,7 +460,11 @@ def _check_forward(config: Config, raw: RawConfig) -> None:
     targets = []
     for entry in config.dns.forward:
         try:
+            if entry.startswith("/"):
+                raw.warnings += upstreams.read_resolv_conf(entry)[1]
             targets += upstreams.parse_excluding_self(entry, own)
+        except upstreams.NoNameServers:
+            raw.warnings.append(f"{entry} has no usable nameserver line; forwarding starts when it has one")
         except upstreams.InvalidTarget as error:
             raw.reject("dns.forward", str(error), entry)
     zones = [f".{_canonical(zone)}" for zone in (config.zone, _named_consul_zone(config)) if zone]
@@ -535,6 +529,8 @@ def put_edge_defaults(raw: RawConfig, env: Mapping[str, str]) -> None:
     always require a token. Otherwise clients with no credentials at all could read the data.
     """
     if raw.values.get("edge.follow"):
+        if env.get("DISCOVERY_TOKEN") and not raw.values.get("edge.token_file"):
+            raw.warnings.append("DISCOVERY_TOKEN is for clients and is ignored; give an edge its token in --token-file")
         bypasses_mtls = env.get(client_tls.CERT_VARIABLE) and not raw.values.get("http.client_ca")
         raw.values.setdefault("http.anonymous", "none" if bypasses_mtls else INHERIT)
 
@@ -562,9 +558,9 @@ def _check_edge_token(config: Config, raw: RawConfig) -> None:
     if not config.edge.follow or not config.edge.token_file:
         return
     try:
-        Path(config.edge.token_file).read_text("ascii")
-    except (OSError, UnicodeDecodeError) as error:
-        raw.reject("edge.token_file", f"cannot be read: {error}", config.edge.token_file)
+        user_files.read_token(config.edge.token_file)
+    except user_files.InvalidFile as error:
+        raw.reject("edge.token_file", error.reason, config.edge.token_file)
 
 
 def _check_node_only_options(config: Config, raw: RawConfig) -> None:
@@ -590,18 +586,12 @@ def _check_containers(config: Config, raw: RawConfig) -> None:
         raw.reject(
             "containers.host_address", "must be an IP address that other hosts can reach", containers.host_address
         )
-    if containers.listen and listen_address(containers.listen) is None:
-        raw.reject("containers.listen", LISTEN_RULE, containers.listen)
 
 
-def _check_choices(config: Config, raw: RawConfig) -> None:
-    for key, value, choices in (
-        ("log.format", config.log.format, FORMATS),
-        ("log.level", config.log.level, LEVELS),
-        ("http.anonymous", config.http.anonymous, (*ANONYMOUS, INHERIT) if config.edge.follow else ANONYMOUS),
-    ):
-        if value not in choices:
-            raw.reject(key, f"must be {', '.join(choices[:-1])} or {choices[-1]}", value)
+def _check_anonymous(config: Config, raw: RawConfig) -> None:
+    choices = (*ANONYMOUS, INHERIT) if config.edge.follow else ANONYMOUS
+    if config.http.anonymous not in choices:
+        raw.reject("http.anonymous", f"must be {', '.join(choices[:-1])} or {choices[-1]}", config.http.anonymous)
 
 
 _RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (
@@ -632,7 +622,7 @@ _RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (
     _check_edge_token,
     _check_node_only_options,
     _check_containers,
-    _check_choices,
+    _check_anonymous,
 )
 
 

@@ -181,13 +181,13 @@ def host_port(text: str, default_port: int | None = None) -> tuple[str, int]:
     """
     host, number = text.strip(), None
     if "://" in host:
-        raise InvalidValue("must be HOST:PORT, not a URL")
+        raise InvalidValue("must be an address and a port, not a URL")
     if host.count(":") == 1 or (host.startswith("[") and "]:" in host):
         host, _, digits = host.rpartition(":")
         number = port(digits, minimum=0)
     elif host.isdecimal():
         raise InvalidValue(f"is ambiguous: give a host too, such as 127.0.0.1:{host[:5]}")
-    elif host.count(":") > 1 and re.search(r":[0-9]{4,5}\Z", host):
+    elif re.search(r":[0-9]{2,5}\Z", host) and _is_ip(host.rpartition(":")[0]):
         raise InvalidValue("is ambiguous: put an IPv6 address in brackets, as [ADDRESS] or [ADDRESS]:PORT")
     if ":" in host:
         host = host[1:-1] if host.startswith("[") and host.endswith("]") else host

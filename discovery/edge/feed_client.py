@@ -16,7 +16,6 @@ import logging
 import random
 import ssl
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Final, NoReturn
 
 import aiohttp
@@ -29,6 +28,7 @@ from discovery.errors import ConfigError, CorruptData, NotApplied, Unavailable
 from discovery.feed import edge_frames, frames
 from discovery.security import client_tls
 from discovery.store.apply import restore
+from discovery.system import user_files
 
 logger: Final = logging.getLogger(__name__)
 
@@ -147,7 +147,7 @@ class FeedClient:
         self, query: dict[str, str], read_timeout_s: float, path: str = PATH, *, anonymous: bool = False
     ) -> contextlib.AbstractAsyncContextManager[aiohttp.ClientResponse]:
         assert self._session is not None
-        token = Path(self._token_file).read_text("ascii").strip() if self._token_file and not anonymous else ""
+        token = user_files.read_token(self._token_file) if self._token_file and not anonymous else ""
         level = {edge_frames.LEVEL_HEADER: str(feature_levels.supported())}
         return self._session.get(
             self.url + path,

@@ -63,7 +63,7 @@ def read_bytes(path: UserPath, *, stdin: bool = False, max_bytes: int = BYTES_MA
 
 
 def decode(data: bytes, path: UserPath, *, errors: str = "strict") -> str:
-    """Decode the content of the file ``path``. Lines end in ``\\n`` in the result. Raises InvalidFile."""
+    """Decode the content of the file ``path``. Lines end in LF in the result. Raises InvalidFile."""
     try:
         text = inputs.without_bom(data).decode("utf-8", errors)
     except inputs.InvalidValue as error:
@@ -74,7 +74,7 @@ def decode(data: bytes, path: UserPath, *, errors: str = "strict") -> str:
 
 
 def read_text(path: UserPath, *, stdin: bool = False, max_bytes: int = BYTES_MAX, errors: str = "strict") -> str:
-    """Return the text of a UTF-8 file, without a byte order mark and with ``\\n`` line endings. Raises InvalidFile."""
+    """Return the text of a UTF-8 file, without a byte order mark and with LF line endings. Raises InvalidFile."""
     return decode(read_bytes(path, stdin=stdin, max_bytes=max_bytes), path, errors=errors)
 
 

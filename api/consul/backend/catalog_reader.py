@@ -235,7 +235,7 @@ class CatalogReader:
 
         Each record is decoded only when it is needed.
         """
-        instances = self._instances(names.label(name))
+        instances = self._instances(stored_label(self._store, name))
         if shuffled:
             random.shuffle(instances)
         return self._entries(instances)
@@ -344,12 +344,19 @@ class CatalogReader:
 
 def service_topics(request: ConsulRequest, name: str) -> tuple[Topic, ...]:
     """Return the topics that affect a query for one service: its instances and checks, and nodes with their checks."""
-    label = names.label(name)
-    if not request.call.can_read(names.NAMESPACE, label):
+    labels = [label for label in consul_names.labels(name) if request.call.can_read(names.NAMESPACE, label)]
+    if not labels:
         return (topics.NOTHING,)
-    prefixes = (names.key(prefix, label) + "/" for prefix in (names.SERVICES, names.CHECKS))
+    prefixes = (names.key(prefix, label) + "/" for label in labels for prefix in (names.SERVICES, names.CHECKS))
     nodes = names.key(names.CHECKS, "") + "/"
-    return topics.service(names.NAMESPACE, label), *map(topics.prefix, (*prefixes, nodes, names.NODES))
+    services = (topics.service(names.NAMESPACE, label) for label in labels)
+    return *services, *map(topics.prefix, (*prefixes, nodes, names.NODES))
+
+
+def stored_label(store: Store, name: str) -> str:
+    """Return the registry's name for a service: the first candidate that has instances, else the preferred one."""
+    labels = consul_names.labels(name)
+    return next((label for label in labels if store.counts(names.NAMESPACE, label)[0]), labels[0])
 
 
 NODE_TOPICS: Final[tuple[Topic, ...]] = (topics.prefix(names.NODES), topics.key(consul_names.SETTINGS))

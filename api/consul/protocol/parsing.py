@@ -18,7 +18,7 @@ from discovery.api.consul.protocol import check_definition, names
 from discovery.api.consul.protocol.known_fields import fold
 from discovery.api.consul.protocol.records import STATUSES, CheckRecord, NodeRecord, ServiceRecord, Status, instance_of
 from discovery.api.consul.protocol.request import reject, string_field
-from discovery.core import consul_names, validation
+from discovery.core import consul_names, inputs, validation
 
 _WEIGHT_MAX: Final = 65_535
 _DEFAULT_WEIGHTS: Final = (1, 1)
@@ -197,7 +197,7 @@ def _check(
 def status(text: str) -> Status:
     """Parse a check status. Raises :class:`ConsulError`."""
     for candidate in STATUSES:
-        if text == candidate:
+        if text.lower() == candidate:
             return candidate
     reject(f"Invalid check status: {text[:40]!r}, must be one of {', '.join(STATUSES)}")
 
@@ -244,9 +244,11 @@ def check_name(name: str, text: str) -> str:
 
 
 def list_field(fields: Mapping[str, Any], name: str, items_max: int = limits.CONSUL_LIST_MAX) -> list[Any]:
-    """Return a list field of a folded body, or an empty list. Raises :class:`ConsulError`."""
+    """Return a list field of a folded body, which may be one string or object. Raises :class:`ConsulError`."""
     value = fields.get(fold(name))
-    value = [] if value is None else value
+    if isinstance(value, str) and "," in value:
+        reject(f'Invalid {name}: is ambiguous; write a list, ["a", "b"] for two items or ["a,b"] for one')
+    value = inputs.one_or_many(value or None) if value is None or isinstance(value, str | dict) else value
     if not isinstance(value, list):
         reject(f"Request decode failed: {name} must be a list")
     if len(value) > items_max:

@@ -2,7 +2,7 @@
 
 This follows Consul's API documentation ("Blocking queries", "Consistency modes") and what its clients send. JSON is
 accepted with any Content-Type. Field names are *folded*: case and underscores are ignored. Query flags may omit their
-value. Booleans and durations use Go's syntax. Authorization happens before these handlers.
+value. Booleans and durations follow :mod:`discovery.core.inputs`. Authorization happens before these handlers.
 
 A *topic* is a part of the state that a blocking query waits on, such as a service or a key prefix. The *read budget*
 limits the time that reads take per event loop iteration. The *coalescer* lets identical requests share one response.
@@ -33,6 +33,7 @@ from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema.codec import has_too_many_values
 from discovery.command import Command, Written
+from discovery.core import inputs
 from discovery.errors import RegistryError
 from discovery.registry.topics import Topic, index_of
 
@@ -45,11 +46,6 @@ _AGENT_PATHS: Final = "/v1/agent/"
 _ANY_DATACENTER_PATHS: Final = (_AGENT_PATHS, "/v1/catalog/datacenters", "/v1/coordinate/datacenters")
 _REQUIRED_PARAMETERS: Final = {"id": "ID", "name": "name", "node": "node name", "state": "check state"}
 _BLOCKING_PARAMETERS: Final = frozenset({"index", "wait"})
-_TRUE: Final = frozenset({"", "1", "t", "T", "TRUE", "true", "True"})
-_FALSE: Final = frozenset({"0", "f", "F", "FALSE", "false", "False"})
-_DURATION: Final = re.compile(r"(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:ns|us|µs|μs|ms|s|m|h)")
-_DURATION_PART: Final = re.compile(r"([0-9.]+)(ns|us|µs|μs|ms|s|m|h)")
-_UNIT_MS: Final = {"ns": 1e-6, "us": 1e-3, "µs": 1e-3, "μs": 1e-3, "ms": 1.0, "s": 1e3, "m": 6e4, "h": 3.6e6}
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -103,14 +99,17 @@ class ConsulRequest:
 
     def flag(self, name: str) -> bool:
         """Parse a boolean parameter, whose value is optional (``?stale``, ``?passing=1``)."""
-        value = self._values.get(name, ["false"])[0]
-        if value not in _TRUE | _FALSE:
-            reject(f"Invalid {name}: must be true or false")
-        return value in _TRUE
+        try:
+            return name in self._values and inputs.boolean(self.param(name) or True)
+        except inputs.InvalidValue as error:
+            reject(f"Invalid {name}: {error}")
 
     def present(self, name: str) -> bool:
         """Parse a flag for which any value but an explicit false means true. Some clients send ``recurse=None``."""
-        return name in self._values and self.param(name) not in _FALSE
+        try:
+            return self.flag(name)
+        except ConsulError:
+            return True
 
     def number(self, name: str) -> int | None:
         """Parse an unsigned 64-bit parameter, or return ``None`` if it is absent."""
@@ -390,7 +389,9 @@ def decode_json(data: bytes) -> Any:
     if has_too_many_values(data):
         reject(f"Request decode failed: more than {limits.JSON_VALUES_MAX} values")
     try:
-        return msgspec.json.decode(data)
+        return msgspec.json.decode(inputs.without_bom(data))
+    except inputs.InvalidValue as error:
+        reject(f"Request decode failed: the body {error}")
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         reject(f"Request decode failed: {error}")
 
@@ -433,29 +434,15 @@ DATA_FIELDS: Final = frozenset(
 
 
 def duration_ms(name: str, value: object) -> int:
-    """Parse a Go duration (``10s``, ``1m30s``, ``1.5h``) or a number of nanoseconds. Only zero rounds to 0 ms.
+    """Parse a duration with a unit (``10s``, ``1m30s``) or a number of nanoseconds. Only zero rounds to 0 ms.
 
     Raises:
         ConsulError: if the value is not a duration or is negative.
     """
-    if isinstance(value, bool) or not isinstance(value, int | float | str):
-        reject(f"Invalid {name}: must be a duration such as 10s")
-    if not isinstance(value, str):
-        return _round_ms(name, value / 1e6 if abs(value) < 2**80 else -1)
-    if value in ("0", "+0", "-0"):
-        return 0
-    if not re.fullmatch(rf"\+?(?:{_DURATION.pattern})+", value):
-        reject(f"Invalid {name}: {value[:40]!r} is not a duration such as 10s, 1m30s or 500ms")
     try:
-        return _round_ms(name, sum(float(number) * _UNIT_MS[unit] for number, unit in _DURATION_PART.findall(value)))
-    except ValueError:
-        reject(f"Invalid {name}: {value[:40]!r} is not a duration")
-
-
-def _round_ms(name: str, milliseconds: float) -> int:
-    if not 0 <= milliseconds < 2**63 / 1e6:  # Go durations are 64-bit nanoseconds
-        reject(f"Invalid {name}: duration is negative or too large")
-    return max(1, round(milliseconds)) if milliseconds else 0
+        return inputs.duration_ms(value, bare_unit=None if isinstance(value, str) else "ns")
+    except inputs.InvalidValue as error:
+        reject(f"Invalid {name}: {f'{value[:40]!r} ' if isinstance(value, str) else ''}{error}")
 
 
 def string_field(fields: Mapping[str, Any], name: str, default: str = "") -> str:

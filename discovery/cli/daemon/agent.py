@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import socket
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import click
@@ -13,7 +13,9 @@ import click
 from discovery.cli.common import options
 from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.client.http import DEFAULT_SERVER
+from discovery.config.spelling import engine_url
 from discovery.containers.model.settings import Settings, validate_settings
+from discovery.core import inputs
 from discovery.system import log, sd_notify
 
 MACHINE_ID = Path("/etc/machine-id")
@@ -27,6 +29,13 @@ def default_host() -> str:
     except OSError:
         return name
     return f"{name}-{hashlib.sha256(machine).hexdigest()[:8]}"
+
+
+def _parse(flag: str, parser: Callable[[str], str], text: str) -> str:
+    try:
+        return parser(text)
+    except ValueError as error:
+        raise click.BadParameter(f"{error} (got {text!r})", param_hint=flag) from None
 
 
 @click.command(
@@ -71,10 +80,16 @@ takes them over, or their leases expire.""",
     help="Lease TTL for containers without a TTL label  [default: 15]",
 )
 @click.option("--listen", default="", metavar="HOST:PORT", help="Address for /metrics, /healthz and /events")
-@click.option("--log-format", type=click.Choice(["text", "json"]), default="text", show_default=True, help="Log format")
 @click.option(
-    "--log-level", type=click.Choice(["debug", "info", "warning", "error"]), default="info", show_default=True,
-    help="Minimum log level",
+    "--log-format",
+    type=options.Choice(["text", "json"]),
+    default="text",
+    show_default=True,
+    help="Log format",
+)
+@click.option(
+    "--log-level", default="info", show_default=True, metavar="LEVEL",
+    help="Minimum log level: debug, info, warning or error",
 )  # fmt: skip
 @options.servers_with_token_file
 def agent(
@@ -87,7 +102,9 @@ def agent(
     """
     from discovery.containers.agent import main  # imported late, so that other commands start without aiohttp
 
-    urls = tuple(url.strip() for text in engines for url in text.split(",") if url.strip())
+    urls = tuple(_parse("--engine", engine_url, url) for text in engines for url in inputs.comma_list(text))
+    log_level = _parse("--log-level", inputs.log_level, log_level)
+    listen = listen and _parse("--listen", inputs.listen_address, listen)
     settings = Settings(
         engines=urls, servers=tuple(servers) or (DEFAULT_SERVER,), host=host or default_host(),
         host_address=host_address, network=network, namespace=namespace, ttl_s=ttl_s, listen=listen,

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import difflib
 import os
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -30,15 +29,13 @@ Takes the same options and environment variables as `discovery serve` and applie
 secret, certificate and service files. It opens no ports, so it can run next to a running node.
 
 Exit codes: 0 the configuration is valid; 2 it has errors, each listed with its source, key and rule."""
-VARIABLES: Final = {name for option in OPTIONS for name in option.variables}
-SIMILARITY_MIN: Final = 0.85
 
 
 def _check_config(as_json: bool, config: Path | None, **flags: Any) -> None:
     """Validate the configuration and show where each value is set."""
     effective, raw = load_with_errors(config, os.environ, flags)
     errors = [error.detail for error in raw.errors] + [*_data_dir_errors(effective), *_backup_errors(effective)]
-    notes = [*_misspelled_variables(os.environ), *_certificate_warnings(effective)]
+    notes = [*raw.warnings, *_certificate_warnings(effective)]
     if effective.services_dir:
         file_errors, file_notes = _check_service_files(effective)
         errors += file_errors
@@ -118,14 +115,6 @@ def _check_service_files(config: Config) -> tuple[tuple[str, ...], list[str]]:
     return directory.errors, notes
 
 
-def _misspelled_variables(env: Mapping[str, str]) -> Iterator[str]:
-    """Yield a note for each unknown variable that resembles a known one."""
-    for name in sorted(set(env) - VARIABLES):
-        close = difflib.get_close_matches(name, VARIABLES, 1, SIMILARITY_MIN) if name.startswith("DISCOVERY_") else []
-        if close:
-            yield f"{name} is not a known variable and is ignored (did you mean {close[0]}?)"
-
-
 def _certificate_warnings(config: Config) -> Iterator[str]:
     tls, http = config.tls, config.http
     if not (tls.cert or http.cert):
@@ -136,6 +125,8 @@ def _certificate_warnings(config: Config) -> Iterator[str]:
         (server_tls.TlsFiles(tls.cert, tls.key, tls.ca), config.id, server_tls.load),
         (server_tls.TlsFiles(http.cert, http.key, http.client_ca), advertised_host(config), server_tls.load_https),
     ):
+        if tls.ca_key and files.cert == tls.cert:
+            continue  # the node renews it
         with contextlib.suppress(server_tls.InvalidCertificate):  # already reported as an error
             if files.cert and (warning := load(files, name).validity_warning(time.time())):
                 yield f"{files.cert} {warning}"

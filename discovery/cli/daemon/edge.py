@@ -11,7 +11,7 @@ import click
 
 from discovery.cli.common import options
 from discovery.cli.common.command import Command
-from discovery.cli.daemon.serve import CONFIG_OPTION, OPTION_SECTIONS, to_click_option
+from discovery.cli.daemon.serve import CONFIG_OPTION, OPTION_SECTIONS, load_at_start, to_click_option
 from discovery.config.schema import EDGE, OPTIONS
 from discovery.errors import ConfigError
 
@@ -38,7 +38,7 @@ def _edge(config: Path | None, **flags: Any) -> None:
     from discovery.supervisor import main  # imported late to keep the client commands quick to start
 
     try:
-        edge_config = load(config, os.environ, flags)
+        edge_config = load_at_start(config, flags)
         if not edge_config.edge.follow:
             raise ConfigError(
                 "--follow (key edge.follow): is required; set it to a node's URL, such as http://10.0.0.1:8500"

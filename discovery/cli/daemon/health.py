@@ -41,7 +41,7 @@ def health(config: Path | None, data_dir: str | None) -> None:
     same container.
     """
     try:
-        directory = Path(data_dir or load(config, os.environ, {}).data_dir)
+        directory = Path(os.path.expanduser(data_dir or load(config, os.environ, {}).data_dir))
         daemon = upgrade_status.find(directory)
         if daemon.requires_client_cert:
             _tls_handshake(daemon.http)

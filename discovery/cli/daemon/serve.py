@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from pathlib import Path
@@ -10,8 +11,9 @@ from typing import Any, Final
 import click
 
 from discovery.cli.common.command import Command, Sections
-from discovery.config.schema import GROUPS, OPTIONS, Option
+from discovery.config.schema import GROUPS, OPTIONS, Config, Option
 from discovery.errors import ConfigError
+from discovery.system import log
 
 EPILOG: Final = """\b
 A single node on loopback (HTTP 8500, DNS 8600, Raft 8300):
@@ -36,7 +38,10 @@ The node prints `ready id=… http=… dns=… raft=…` when it starts serving.
 shuts the node down gracefully."""
 
 CONFIG_OPTION: Final = click.Option(
-    ["--config"], type=click.Path(path_type=Path), metavar="FILE", help="TOML configuration file"
+    ["--config"],
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="TOML configuration file  [default: $DISCOVERY_CONFIG]",
 )
 OPTION_SECTIONS: Final[Sections] = {
     group: [option.flag for option in OPTIONS if option.group == group] for group in GROUPS
@@ -53,13 +58,25 @@ def to_click_option(option: Option) -> click.Option:
     return click.Option([*option.flags, option.name], multiple=multiple, metavar=option.metavar, help=text)
 
 
+def load_at_start(file: Path | None, flags: dict[str, Any]) -> Config:
+    """Load the configuration of a node or an edge, and log its warnings in its log format. Raises ConfigError."""
+    from discovery.config.loader import load_with_warnings
+
+    config, warnings = load_with_warnings(file, os.environ, flags)
+    if warnings:
+        log.setup(config.log.format, config.log.level, process="supervisor")
+    for warning in warnings:
+        logging.getLogger(__name__).warning("check the configuration", extra={"reason": warning})
+    return config
+
+
 def _serve(config: Path | None, **flags: Any) -> None:
     """Run a cluster node with its HTTP API and DNS server."""
     from discovery.config.loader import load
     from discovery.supervisor import main  # imported late to keep the client commands quick to start
 
     try:
-        node_config = load(config, os.environ, flags)
+        node_config = load_at_start(config, flags)
         if node_config.edge.follow:
             raise ConfigError("edge.follow: is for `discovery edge` only; remove it to run a node")
     except ConfigError as error:

@@ -64,19 +64,19 @@ share their leases and write the same data.""",
 @click.option("--api", metavar="URL", help="URL of the Kubernetes API server, instead of a kubeconfig")
 @click.option(
     "--kubeconfig",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=options.UserPath(dir_okay=False, path_type=Path),
     metavar="FILE",
     help="Kubeconfig file in JSON format",
 )
 @click.option(
     "--api-token-file",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=options.UserPath(dir_okay=False, path_type=Path),
     metavar="FILE",
     help="File with a bearer token for the API server",
 )
 @click.option(
     "--api-ca",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=options.UserPath(dir_okay=False, path_type=Path),
     metavar="FILE",
     help="CA certificate file used to verify the API server",
 )

@@ -59,7 +59,7 @@ def upgrade(config: Path | None, data_dir: str | None, wait_s: float, as_json: b
     root.
     """
     try:
-        directory = Path(data_dir or load(config, os.environ, {}).data_dir)
+        directory = Path(os.path.expanduser(data_dir or load(config, os.environ, {}).data_dir))
     except ConfigError as error:
         output.fail(error.detail, code=2)
     report: Callable[[str], None] = (lambda text: None) if as_json else click.echo

@@ -13,12 +13,13 @@ container id.
 
 from __future__ import annotations
 
-import re
-from collections.abc import Mapping
-from typing import Any, Final, NamedTuple
+import os
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple, TypeVar
 
 from discovery import limits
 from discovery.containers.model import labels, services
+from discovery.core import inputs
 
 VERSIONS: Final = ("0.4.0", "1.0.0")
 
@@ -34,12 +35,13 @@ ERR_PLUGIN: Final = 100
 KEYS: Final = frozenset(
     {"cniVersion", "name", "type", "prevResult", "args", "runtimeConfig", "capabilities", "ipMasq", "ipam", "dns",
      "servers", "token_file", "directory", "wait", "required", "service", "namespace", "ports", "ttl", "tags", "meta",
-     "weight", "priority", "dns_ttl"}
+     "weight", "priority", "dns_ttl", "port"}
 )  # fmt: skip
 DEFAULT_WAIT_S: Final = 1.0
 _SCALAR_KEYS: Final = ("namespace", "ttl", "weight", "priority", "dns_ttl", "service")
 _ARG_LABELS: Final = {"DISCOVERY_SERVICE": "service", "DISCOVERY_NAMESPACE": "namespace", "DISCOVERY_ID": "id"}
-_WAIT_PATTERN: Final = re.compile(r"(\d{1,6}(?:\.\d{1,6})?)(ms|s)?")
+
+Parsed = TypeVar("Parsed")
 
 
 class CniError(Exception):
@@ -81,24 +83,35 @@ def parse_network(config: Mapping[str, Any]) -> NetworkConfig:
     unknown = sorted(set(config) - KEYS)
     if unknown:
         raise CniError(ERR_INVALID_CONFIG, f"unknown key {unknown[0]}", f"valid keys: {', '.join(sorted(KEYS))}")
-    servers = _value(config, "servers", list, [])
-    if not all(isinstance(url, str) and url.startswith(("http://", "https://")) for url in servers):
-        raise CniError(ERR_INVALID_CONFIG, "servers must be URLs: http://HOST:PORT")
-    match = _WAIT_PATTERN.fullmatch(str(config.get("wait", DEFAULT_WAIT_S)))
-    wait_s = float(match[1]) * (0.001 if match[2] == "ms" else 1.0) if match else -1.0
+    servers: list[str] = _parse(config, "servers", _servers, [])
+    wait_s = _parse(config, "wait", inputs.duration_s, DEFAULT_WAIT_S)
     if not 0 <= wait_s <= limits.CNI_WAIT_S_MAX:
         raise CniError(ERR_INVALID_CONFIG, f"wait must be 0 to {limits.CNI_WAIT_S_MAX:g} s")
     return NetworkConfig(
         servers,
-        _value(config, "token_file", str, ""),
-        _value(config, "directory", str, ""),
+        os.path.expanduser(_value(config, "token_file", str, "")),
+        os.path.expanduser(_value(config, "directory", str, "")),
         wait_s,
-        _value(config, "required", bool, False),
+        _parse(config, "required", inputs.boolean, False),
     )
 
 
+def _parse(config: Mapping[str, Any], key: str, parser: Callable[[Any], Parsed], default: Parsed) -> Parsed:
+    try:
+        return default if config.get(key) is None else parser(config[key])
+    except inputs.InvalidValue as error:
+        raise CniError(ERR_INVALID_CONFIG, f"{key} {error}") from None
+
+
+def _servers(value: object) -> list[str]:
+    urls = inputs.comma_list(value) if isinstance(value, str) else inputs.one_or_many(value)
+    if not all(isinstance(url, str) for url in urls):
+        raise inputs.InvalidValue("must be URLs: http://HOST:PORT")
+    return [inputs.server_url(url) for url in urls]
+
+
 def _value(config: Mapping[str, Any], key: str, kind: type, default: Any) -> Any:
-    value = config.get(key, default)
+    value = default if config.get(key) is None else config[key]
     if not isinstance(value, kind):
         raise CniError(ERR_INVALID_CONFIG, f"{key} must be of type {kind.__name__}")
     return value
@@ -116,12 +129,15 @@ def instance_labels(config: Mapping[str, Any], args: Mapping[str, str]) -> dict[
     Raises:
         CniError: a label is invalid. The message names every invalid label.
     """
+    config = {key: value for key, value in config.items() if value is not None}
+    if "port" in config and "ports" in config:
+        raise CniError(ERR_INVALID_CONFIG, "ports cannot be combined with port; use one of them")
     result = {labels.PREFIX + key: _text(key, config[key]) for key in _SCALAR_KEYS if key in config}
-    result |= _port_labels(config.get("ports", {}))
+    result |= _port_labels(config.get("ports", config.get("port")))
     if "tags" in config:
-        result[f"{labels.PREFIX}tags"] = ",".join(_text("tags", tag) for tag in _value(config, "tags", list, []))
+        result[f"{labels.PREFIX}tags"] = ",".join(_text("tags", tag) for tag in inputs.one_or_many(config["tags"]))
     meta = _value(config, "meta", dict, {})
-    result |= {f"{labels.PREFIX}meta.{key}": _text("meta", value) for key, value in meta.items()}
+    result |= {f"{labels.PREFIX}meta.{key}": _text("meta", value) for key, value in meta.items() if value is not None}
     result |= _args_labels(config)
     result |= {labels.PREFIX + name: args[key] for key, name in _ARG_LABELS.items() if args.get(key)}
     pod = args.get("K8S_POD_NAME", "")
@@ -135,11 +151,10 @@ def instance_labels(config: Mapping[str, Any], args: Mapping[str, str]) -> dict[
 
 
 def _port_labels(ports: Any) -> dict[str, str]:
-    """Convert ``{"http": 8080, "dns": "53/udp"}``, or a list of unnamed ports, to labels."""
-    if isinstance(ports, list):
-        return {f"{labels.PREFIX}port": ",".join(_text("ports", port) for port in ports)} if ports else {}
+    """Convert ``{"http": 8080, "dns": "53/udp"}``, or one or several ports, to labels."""
     if not isinstance(ports, dict):
-        raise CniError(ERR_INVALID_CONFIG, 'ports must be {"NAME": PORT} or [PORT]')
+        texts = [_text("ports", port) for port in inputs.one_or_many(ports)]
+        return {f"{labels.PREFIX}port": ",".join(texts)} if texts else {}
     return {f"{labels.PREFIX}port.{name}": _text("ports", port) for name, port in ports.items()}
 
 

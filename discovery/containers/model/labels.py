@@ -7,7 +7,7 @@
     discovery.id=web-0               [chosen by the caller: the container's name or id]
     discovery.port.http=8080         a named port; write 53/udp for another protocol
     discovery.port=8080,9000/udp     unnamed ports
-    discovery.ttl=10s                lease TTL: seconds, 10s, 1500ms, 2m  [the service's or registry's default]
+    discovery.ttl=10s                lease TTL: seconds, 10s, 1m30s  [the service's or registry's default]
     discovery.hostname=web-0         the instance's DNS label under the service name
     discovery.weight=10  discovery.priority=0  discovery.dns_ttl=5
     discovery.tags=v2,canary
@@ -28,11 +28,11 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, cast
 
-from discovery.core import validation
+from discovery.core import inputs, validation
 from discovery.errors import FieldError
-from discovery.model import PROTOCOLS, Instance, Port
+from discovery.model import Instance, Port, Protocol
 
 PREFIX: Final = "discovery."
 SERVICE: Final = f"{PREFIX}service"
@@ -41,11 +41,6 @@ RESERVED_META_PREFIX: Final = "container."
 """The prefix of the ``meta`` keys that only the agent may set."""
 HOST, PUBLISHED = "host", "published"
 _PLACEHOLDER_ADDRESSES: Final = ("192.0.2.1",)  # RFC 5737; used for validation before the real addresses are known
-_UNITS_MS: Final = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, None: 1000}
-_DURATION: Final = re.compile(r"(\d{1,9}(?:\.\d{1,6})?)(ms|s|m|h)?")
-_PORT: Final = re.compile(rf"(\d{{1,5}})(?:/({'|'.join(PROTOCOLS)}))?")
-_DURATION_RULE: Final = "must be a duration: seconds, 10s, 1500ms or 2m"
-_PORT_RULE: Final = f"must be PORT or PORT/PROTOCOL, one of {', '.join(PROTOCOLS)}"
 _UNKNOWN_RULE: Final = "is not a known label"
 
 
@@ -127,50 +122,37 @@ class _ParseState:
     errors: list[FieldError] = field(default_factory=list)
 
     def add_port(self, label: str, text: str, name: str | None) -> None:
-        match = _PORT.fullmatch(text.strip())
-        if match is None:
-            self.errors.append(FieldError(label, _PORT_RULE, text[:128]))
+        try:
+            own_name, number, protocol = inputs.port_spec(text)
+            if name and own_name:
+                raise inputs.InvalidValue("is ambiguous: the label and its value both name the port")
+        except inputs.InvalidValue as error:
+            self.errors.append(FieldError(label, str(error), text[:128]))
             return
-        protocol: Any = match[2] or "tcp"
-        self.ports.append(Port(name, int(match[1]), protocol))
+        self.ports.append(Port(name or own_name, number, cast(Protocol, protocol)))
         self.port_labels.append(label)
 
 
-class _InvalidValue(ValueError):
-    """A label value is invalid. The message is the violated rule."""
-
-
-def _number(text: str) -> int:
-    if re.fullmatch(r"\d{1,9}", text) is None:
-        raise _InvalidValue("must be a non-negative integer")
-    return int(text)
-
-
 def _duration_ms(text: str) -> int:
-    match = _DURATION.fullmatch(text)
-    if match is None:
-        raise _InvalidValue(_DURATION_RULE)
-    milliseconds = round(float(match[1]) * _UNITS_MS[match[2]])
+    milliseconds = inputs.duration_ms(text)
     if errors := validation.ttl(milliseconds):
-        raise _InvalidValue(errors[0].rule)
+        raise inputs.InvalidValue(errors[0].rule)
     return milliseconds
 
 
 def _list(text: str) -> tuple[str, ...]:
-    return tuple(part.strip() for part in text.split(",") if part.strip())
+    return tuple(inputs.comma_list(text))
 
 
 def _addresses(text: str) -> tuple[str, ...]:
     addresses = tuple(map(validation.canonical_address, _list(text)))
     if errors := validation.addresses(addresses):
-        raise _InvalidValue(errors[0].rule)
+        raise inputs.InvalidValue(errors[0].rule)
     return addresses
 
 
 def _health(text: str) -> bool:
-    if text not in ("require", "ignore"):
-        raise _InvalidValue("must be require or ignore")
-    return text == "require"
+    return inputs.choice(text, ("require", "ignore")) == "require"
 
 
 _PARSERS: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {  # label suffix -> ServiceSpec field and parser
@@ -179,9 +161,9 @@ _PARSERS: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {  # label suf
     "id": ("id", str),
     "ttl": ("ttl_ms", _duration_ms),
     "hostname": ("hostname", str.lower),
-    "weight": ("weight", _number),
-    "priority": ("priority", _number),
-    "dns_ttl": ("dns_ttl", _number),
+    "weight": ("weight", inputs.integer),
+    "priority": ("priority", inputs.integer),
+    "dns_ttl": ("dns_ttl", inputs.whole_seconds),
     "tags": ("tags", _list),
     "network": ("network", str),
     "address": ("addresses", _addresses),
@@ -219,15 +201,15 @@ def _parse_label(state: _ParseState, label: str, text: str) -> None:
         state.errors.append(FieldError(label, f"must not use the reserved prefix {RESERVED_META_PREFIX!r}", text[:128]))
     elif kind == "meta" and rest:
         state.meta[rest] = text
-    elif kind == "address" and not rest and text in (HOST, PUBLISHED):
-        state.fields["address_mode"] = text
+    elif kind == "address" and not rest and inputs.name(text) in (HOST, PUBLISHED):
+        state.fields["address_mode"] = inputs.name(text)
     elif rest or kind not in _PARSERS:
         state.errors.append(FieldError(label, _UNKNOWN_RULE, text[:128]))
     else:
         name, parse = _PARSERS[kind]
         try:
-            state.fields[name] = parse(text)
-        except _InvalidValue as error:
+            state.fields[name] = parse(text.strip())
+        except inputs.InvalidValue as error:
             state.errors.append(FieldError(label, str(error), text[:128]))
 
 

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from ipaddress import ip_address
 
 import msgspec
 
 from discovery import limits
-from discovery.core import validation
+from discovery.core import inputs, validation
 
 
 class Settings(msgspec.Struct, frozen=True):
@@ -54,7 +53,7 @@ def validate_settings(settings: Settings) -> Sequence[str]:
         messages.append(f"the listen address must be an IP address and a port (got {settings.listen!r})")
     if settings.ttl_s is not None and (errors := validation.ttl(round(settings.ttl_s * 1000))):
         messages.append(validation.summary(errors))
-    if errors := validation.label(settings.namespace, "namespace"):
+    if errors := validation.name(settings.namespace, "namespace"):
         messages.append(validation.summary(errors))
     if not settings.host or len(settings.host) > limits.META_VALUE_CHARS_MAX:
         messages.append(f"the host name must have 1..{limits.META_VALUE_CHARS_MAX} characters")
@@ -66,10 +65,7 @@ def _is_socket(url: str) -> bool:
 
 
 def _is_listen_address(text: str) -> bool:
-    host, _, port = text.rpartition(":")
-    if not port.isdecimal() or int(port) > validation.PORT_MAX:
-        return False
     try:
-        return bool(ip_address(host[1:-1] if host.startswith("[") and host.endswith("]") else host))
-    except ValueError:
+        return inputs.listen_address(text) == text
+    except inputs.InvalidValue:
         return False

@@ -187,6 +187,8 @@ class FakeRegistry:
 class EchoResolver:
     """A resolver that echoes the query."""
 
+    ttl_max = 5
+
     def query(self, name: str, type: str, client: str = "") -> Mapping[str, Any]:
         self.client = client
         return {"rcode": "NOERROR", "answers": [{"name": name, "type": type}], "stale": False}

@@ -149,9 +149,9 @@ def test_unset_flags_are_ignored() -> None:
         ("colour = 1\n", "colour: is not a known key"),
         ("dns = 3\n", "dns: must be a table (got 3)"),
         ("zone = 5\n", "zone: must be text, not an integer"),
-        ("[dns]\nworkers = true\n", "dns.workers: must be an integer, not true or false"),
-        ("[dns]\nworkers = '2'\n", "dns.workers: must be an integer, not text"),
-        ("[http]\nlisten = '127.0.0.1:1'\n", "http.listen: must be a list, not text"),
+        ("[dns]\nworkers = true\n", "dns.workers: must be an integer (got True)"),
+        ("[dns]\nworkers = 'two'\n", "dns.workers: must be an integer (got 'two')"),
+        ("[http]\nlisten = 8500\n", "http.listen: must be a list, not an integer"),
         ("[http]\nlisten = [1]\n", "http.listen: must be text, not an integer"),
         ("[peers]\nn2 = 1\n", "peers: must be text, not an integer"),
         ("peers = 1\n", "peers: must be a table, not an integer"),
@@ -169,7 +169,9 @@ def test_file_error_names_file_key_and_rule(tmp_path: Path, text: str, message: 
 def test_missing_or_binary_file_is_named(tmp_path: Path) -> None:
     assert error_for(tmp_path / "none.toml") == f"{tmp_path}/none.toml: cannot be read: No such file or directory"
     (tmp_path / "bytes.toml").write_bytes(b"\xff\xfe")
-    assert error_for(tmp_path / "bytes.toml") == f"{tmp_path}/bytes.toml: must be UTF-8"
+    assert (
+        error_for(tmp_path / "bytes.toml") == f"{tmp_path}/bytes.toml: is encoded as UTF-16 or UTF-32; save it as UTF-8"
+    )
 
 
 FRAGMENTS = ["http://", "https://", "[", "]", ":", "::1", ":8500", "1.2.3.4", "/", "=", ".", "@", "%", "n" * 64, "n1"]
@@ -228,21 +230,21 @@ def test_variable_error_names_the_variable() -> None:
             {"id": "n1", "peer": tuple(f"p{i}=h:{i}" for i in range(1, 10))},
             "--peer: must describe a cluster of at most 9",
         ),
-        ({"http": ("localhost:8500",)}, "--http: must be an IP address and a port"),
-        ({"http": ("127.0.0.1",)}, "--http: must be an IP address and a port"),
-        ({"http": ("::1:8500",)}, "--http: must be an IP address and a port"),
-        ({"http": ("127.0.0.1:65536",)}, "--http: must be an IP address and a port"),
+        ({"http": ("example.com:8500",)}, "--http: must be an IP address or localhost"),
+        ({"http": ("8500",)}, "--http: is ambiguous: give a host too"),
+        ({"http": ("::1:8500",)}, "--http: is ambiguous: put an IPv6 address in brackets"),
+        ({"http": ("127.0.0.1:65536",)}, "--http: must be a port number"),
         ({"http": ("127.0.0.1:1", "127.0.0.1:1")}, "--http: lists an address twice"),
-        ({"raft": "n1:8300"}, "--raft: must be an IP address and a port"),
+        ({"raft": "n1:8300"}, "--raft: must be an IP address or localhost"),
         (
             {"raft": "0.0.0.0:8300"},
             "--raft: a non-loopback address needs certificates (--tls-cert, --tls-key, --tls-ca)",
         ),
         ({"http": ("0.0.0.0:8500",)}, "--http: a non-loopback address needs --http-anonymous none (or read)"),
         ({"xds": ("0.0.0.0:8502",)}, "--xds: a non-loopback address needs --http-anonymous none (or read)"),
-        ({"xds": ("localhost:8502",)}, "--xds: must be an IP address and a port"),
-        ({"follow": ("10.0.0.1:8500",)}, "--follow: must be URLs such as http://10.0.0.1:8500"),
-        ({"follow": ("http://n1:8500/",)}, "--follow: must be URLs such as http://10.0.0.1:8500"),
+        ({"xds": ("localhost",)}, "--xds: must have a port"),
+        ({"follow": ("ftp://10.0.0.1:8500",)}, "--follow: must be URLs such as http://10.0.0.1:8500"),
+        ({"follow": ("http://n1:0",)}, "--follow: must be URLs such as http://10.0.0.1:8500"),
         ({"follow": ("http://n1",) * 2}, "--follow: lists a node twice"),
         ({"follow": tuple(f"http://n{i}" for i in range(33))}, "--follow: must list at most 32 nodes"),
         ({"follow": ("http://n1",), "token_file": "/nowhere"}, "--token-file: cannot be read"),
@@ -261,7 +263,7 @@ def test_variable_error_names_the_variable() -> None:
         ({"raft_advertise": "10.0.0.1"}, "--raft-advertise: must be HOST:PORT"),
         ({"raft_secret_file": "/nowhere/secret"}, "--raft-secret-file: cannot be read: No such file or directory"),
         ({"dns_workers": 0}, "--dns-workers: must be 1..64 (got 0)"),
-        ({"dns_ttl": -1}, "--dns-ttl: must be 0..2147483647"),
+        ({"dns_ttl": 2**31}, "--dns-ttl: must be 0..2147483647"),
         ({"dns_udp_max": 511}, "--dns-udp-max: must be 512..4096"),
         ({"dns_max_answers": 4097}, "--dns-max-answers: must be 1..4096"),
         ({"dns_reverse_zones": ("10.0.0.1/8",)}, "--dns-reverse-zones: must be networks such as 10.0.0.0/8"),
@@ -271,8 +273,8 @@ def test_variable_error_names_the_variable() -> None:
         ({"network": ("a=10.0.0.0/8", "b=10.0.0.0/8")}, "--network: must not have a range twice, in a and b"),
         ({"network": tuple(f"a=10.{i}.0.0/16" for i in range(65))}, "--network: must have 1..64 ranges each (a)"),
         ({"network": tuple(f"a{i}=10.{i}.0.0/16" for i in range(33))}, "--network: must define at most 32 networks"),
-        ({"log_format": "xml"}, "--log-format: must be text or json (got 'xml')"),
-        ({"log_level": "loud"}, "--log-level: must be debug, info, warning or error"),
+        ({"log_format": "xml"}, "--log-format: must be one of text, json (got 'xml')"),
+        ({"log_level": "loud"}, "--log-level: must be one of debug, info, warning, error"),
         ({"dns_tsig_key": ("k",)}, "--dns-tsig-key: must be NAME=FILE (got 'k')"),
         ({"dns_tsig_key": ("a b=/key",)}, "--dns-tsig-key: must have key names that are domain names"),
         ({"dns_tsig_key": ("k=/nowhere",)}, "--dns-tsig-key: the file of key k cannot be read: No such file"),
@@ -280,7 +282,7 @@ def test_variable_error_names_the_variable() -> None:
         ({"dns_notify": ("10.0.0.1",)}, "--dns-notify: needs dns.tsig_keys"),
         ({"dns_tls": ("127.0.0.1:853",)}, "--dns-tls: needs a certificate: --http-cert with --http-key"),
         ({"dns_https": ("127.0.0.1:443",)}, "--dns-https: needs a certificate: --http-cert with --http-key"),
-        ({"dns_tls": ("localhost:853",)}, "--dns-tls: must be an IP address and a port"),
+        ({"dns_tls": ("n1:853",)}, "--dns-tls: must be an IP address or localhost"),
         ({"dns_forward": ("resolver.example",)}, "--dns-forward: must be an IP address with or without port, ZONE="),
         ({"dns_forward": ("10.0.0.1:0",)}, "--dns-forward: must have a port of 1..65535"),
         ({"dns_forward": ("0.0.0.0",)}, "--dns-forward: must be a unicast address"),
@@ -300,7 +302,7 @@ def test_variable_error_names_the_variable() -> None:
         ({"dns_forward_clients": ("10.0.0.1/8",)}, "--dns-forward-clients: must be networks such as 10.0.0.0/8"),
         ({"containers_engine": ("tcp://127.0.0.1:2375",)}, "--containers-engine: must be unix:///PATH"),
         ({"containers_host_address": "0.0.0.0"}, "--containers-host-address: must be an IP address that other hosts"),
-        ({"containers_listen": "localhost:9"}, "--containers-listen: must be an IP address and a port"),
+        ({"containers_listen": "n1:9"}, "--containers-listen: must be an IP address or localhost"),
         ({"dns_consul_zone": "a_b"}, "--dns-consul-zone: must be DNS labels joined by dots"),
         ({"dns_consul_zone": "a.Cluster.local."}, "--dns-consul-zone: must not contain the main zone or be part of it"),
         ({"dns_consul_zone": "local"}, "--dns-consul-zone: must not contain the main zone or be part of it"),

@@ -37,8 +37,8 @@ def fault(error: InvalidInput) -> tuple[str, str]:
         (b"{", "body", "must be JSON"),
         (b'{"a": 1,}', "body", "must be JSON"),
         (b"{} {}", "body", "must be JSON"),
-        (b"\xff\xfe{}", "body", "must be UTF-8"),
-        (b"\xef\xbb\xbf{}", "body", "must be JSON"),
+        (b"\xff\xfe{}", "body", "UTF-16"),
+        (b'"\xff"', "body", "must be UTF-8"),
         (b'{"a": NaN}', "body", "NaN is not a JSON number"),
         (b'{"a": Infinity}', "body", "Infinity is not a JSON number"),
         (b'{"a": -Infinity}', "body", "-Infinity is not a JSON number"),
@@ -122,14 +122,15 @@ def test_excerpt_is_encodable_and_short(value: Any) -> None:
         ("0.5s", 500),
         ("30", 30_000),
         (0, 0),
-        (-1, -1_000),
+        ("1m30s", 90_000),
+        ("30d", 2_592_000_000),
     ],
 )
 def test_duration_is_seconds_or_a_string_with_a_unit(given_value: Any, milliseconds: int) -> None:
     assert codec.duration_ms("ttl", given_value) == milliseconds
 
 
-NO_DURATIONS = ["", "s", "10 s", "10S", "-1s", "1d", "1e3s", "0x10", "\u0661s", True, None, [], {}, math.inf, math.nan]
+NO_DURATIONS = ["", "s", "1m30", -1, "-1s", "1y", "1e3s", "0x10", "\u0661s", True, None, [], {}, math.inf, math.nan]
 
 
 @pytest.mark.parametrize("value", [*NO_DURATIONS, "9" * 40, "9" * 19, 1e300, 10**320])
@@ -138,7 +139,7 @@ def test_invalid_duration_is_rejected(value: Any) -> None:
         codec.duration_ms("ttl", value)
 
 
-@pytest.mark.parametrize("value", [0, 0.999, "999ms", -5, 86_401, "25h", 31_536_000, 1e15])
+@pytest.mark.parametrize("value", [0, 0.999, "999ms", 86_401, "25h", 31_536_000])
 def test_lease_ttl_is_one_second_to_one_day(value: Any) -> None:
     with pytest.raises(InvalidInput, match=r"ttl must be 1s\.\.24h"):
         codec.lease_ttl_ms("ttl", value)

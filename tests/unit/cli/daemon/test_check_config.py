@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from discovery.cli.root import group
-from discovery.config.validation import LISTEN_RULE
+from discovery.core.inputs import LISTEN_RULE
 from discovery.raft.storage.data_dir import DataDirectory
 from harness.cluster.certificates import Authority, options
 
@@ -19,7 +19,7 @@ colour = 1
 zone = 5
 [dns]
 workers = 99
-listen = ["127.0.0.1:1", "localhost:2", "nobody"]
+listen = ["127.0.0.1:1", "example.com:2", "nobody"]
 [log]
 format = "xml"
 level = "loud"
@@ -62,12 +62,12 @@ def test_check_config_reports_all_errors_with_source_key_and_rule(tmp_path: Path
         f"{file}: zone: must be text",
         "--peer: must be HOST:PORT (n2)",
         "--peer: must be HOST:PORT (n3)",
-        f"{file}: dns.listen: {LISTEN_RULE} (got 'localhost:2')",
+        f"{file}: dns.listen: {LISTEN_RULE} (got 'example.com:2')",
         f"{file}: dns.listen: {LISTEN_RULE} (got 'nobody')",
         "--tls-key (key tls.key): is required",
         f"{file}: dns.workers: must be 1..64 (got 99)",
-        f"{file}: log.format: must be text or json",
-        f"{file}: log.level: must be debug, info, warning or error",
+        f"{file}: log.format: must be one of text, json",
+        f"{file}: log.level: must be one of debug, info, warning, error",
         "found 11 error(s)",
     ]
     assert len(errors) == len(prefixes), errors

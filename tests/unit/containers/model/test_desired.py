@@ -156,7 +156,7 @@ def test_pod_infra_container_has_no_claims() -> None:
 
 
 def test_invalid_label_prevents_claims() -> None:
-    assert only_error({"discovery.weight": "heavy"}) == ("discovery.weight", "must be a non-negative integer")
+    assert only_error({"discovery.weight": "heavy"}) == ("discovery.weight", "must be an integer")
 
 
 # Status

@@ -79,7 +79,7 @@ def test_container_without_discovery_labels_has_no_services() -> None:
             {"discovery.service": "web", "discovery.service.2": "b", "discovery.2.port.http": "x"},
             "discovery.2.port.http",
         ),
-        ({"discovery.service": "web", "discovery.service.2": "B_"}, "discovery.service.2"),
+        ({"discovery.service": "web", "discovery.service.2": "B!"}, "discovery.service.2"),
         ({"discovery.service": "web", "discovery.prot.http": "80"}, "discovery.prot.http"),
         ({"discovery.service": "web", "discovery.service.x": "b"}, "discovery.service.x"),
         ({"discovery.service": "a,b", "discovery.weight": "70000"}, "discovery.weight"),

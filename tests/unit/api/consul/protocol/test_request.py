@@ -30,7 +30,7 @@ def test_duration_is_parsed_as_in_go(text: object, milliseconds: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["", "10", "s", "-1s", "1x", "1s ", "1.2.3s", None, True, [], -5, "9" * 30 + "h", "..s"]
+    "text", ["", "10", "s", "-1s", "1x", "1m30", "1.2.3s", None, True, [], -5, "9" * 30 + "h", "..s"]
 )
 def test_invalid_duration_error_names_the_parameter(text: object) -> None:
     with pytest.raises(ConsulError, match="Invalid wait"):

@@ -1,0 +1,46 @@
+"""Read the cluster secret, which may be text or random bytes."""
+
+from __future__ import annotations
+
+import codecs
+from typing import Final
+
+from discovery.core import inputs
+from discovery.system import user_files
+
+BYTES_MIN: Final = 16  # a shorter secret could be brute-forced from one recorded handshake
+_TEXT_BYTES: Final = bytes(range(0x20, 0x7F)) + b"\t\r\n"
+CHANGED_WARNING: Final = (
+    "has a byte order mark or CRLF between its lines, which versions before 0.4.0 take as part of the secret; "
+    "to stay connected to peers that do, insert an empty line (LF) at the start of the file on every node"
+)
+
+
+def read(path: str) -> bytes:
+    """Return the secret in a file. Raises :class:`~discovery.system.user_files.InvalidFile`."""
+    try:
+        secret = _parse(user_files.read_bytes(path))
+    except inputs.InvalidValue as error:
+        raise user_files.InvalidFile(path, str(error)) from None
+    if len(secret) < BYTES_MIN:
+        raise user_files.InvalidFile(path, f"must contain at least {BYTES_MIN} bytes")
+    return secret
+
+
+def differs_in_older_versions(path: str) -> bool:
+    """Return whether versions before 0.4.0 read another secret from this file. Raises InvalidFile."""
+    return read(path) != user_files.read_bytes(path).strip()
+
+
+def _parse(data: bytes) -> bytes:
+    """Drop surrounding whitespace. Text also loses its byte order mark and CRLF, unless it starts with a bare LF."""
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) and _is_text(data[2:].replace(b"\0", b"")):
+        inputs.without_bom(data)  # raises the error that names the encoding
+    if data.startswith(b"\n"):
+        return data.strip()
+    data = data.removeprefix(codecs.BOM_UTF8).strip()
+    return data.replace(b"\r\n", b"\n") if _is_text(data) else data
+
+
+def _is_text(data: bytes) -> bool:
+    return not data.translate(None, _TEXT_BYTES)

@@ -1,0 +1,109 @@
+"""Every kind of file that users write gives the same result, however their editor saved it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from discovery.api.consul.protocol import request as consul_request
+from discovery.api.schema import codec
+from discovery.cli.cni import _decode_config
+from discovery.client import profile
+from discovery.config import cluster_secret, loader, upstreams
+from discovery.definitions import loader as definitions
+from discovery.drill import plan
+from discovery.security import ca, client_tls, server_tls, tsig_keyfile
+from discovery.system import user_files
+
+AUTHORITY = ca.new_authority("test", 1, time.time())
+NODE = ca.issue(AUTHORITY, ca.Subject("n1"), 1, time.time())
+JSON = '{\n"service": {"name": "web", "port": 80}\n}\n'
+SAVED: dict[str, Callable[[str], str]] = {
+    "crlf": lambda text: text.replace("\n", "\r\n"),
+    "mark": lambda text: "\ufeff" + text,
+    "whitespace": lambda text: "\n" + "".join(f" \t{line} \t\n" for line in text.splitlines()) + "\n\n",
+    "no final newline": lambda text: text.rstrip("\n"),
+    "all": lambda text: "\ufeff" + SAVED["crlf"](SAVED["whitespace"](text)),
+}
+
+
+def read_services(path: Path) -> object:
+    directory = definitions.load(path.parent, "dc1")
+    if directory.errors:
+        raise ValueError(directory.errors)
+    assert directory.definitions
+    return directory
+
+
+def read_node_files(path: Path) -> object:
+    """Load a node's credentials, of which ``path`` is one file."""
+    for name, content in (("node.pem", NODE.cert), ("node.key", NODE.key), ("ca.pem", AUTHORITY.cert)):
+        if name != path.name:
+            path.with_name(name).write_bytes(content)
+    files = server_tls.TlsFiles(*(str(path.with_name(name)) for name in ("node.pem", "node.key", "ca.pem")))
+    return server_tls.load(files, "n1").expires
+
+
+FILES: dict[str, tuple[str, Callable[[Path], Any]]] = {
+    "config.toml": ('zone = "a.test"\n[dns]\nttl = 7\n', lambda path: loader.load(path, {}, {})),
+    "profile.toml": ('servers = ["http://127.0.0.1:1"]\ntoken_file = "t"\n', profile.read),
+    "plan.toml": ('timeout = 5\nzone = "a.test"\n', lambda path: plan.parse(user_files.read_text(path))),
+    "web.toml": ('[[services]]\nname = "web"\nport = 80\n', read_services),
+    "web.json": (JSON, read_services),
+    "web.hcl": ('service {\nname = "web"\nport = 80\n}\n', read_services),
+    "secret": ("0123456789abcdef\n", lambda path: cluster_secret.read(str(path))),
+    "token": ("abc.def\n", user_files.read_token),
+    "tsig.key": (
+        'key "a" {\nalgorithm hmac-sha256;\nsecret "MDEyMzQ1Njc4OWFiY2RlZg==";\n};\n',
+        lambda path: tsig_keyfile.load("a", str(path)),
+    ),
+    "resolv.conf": ("nameserver 192.0.2.1\nnameserver 2001:db8::1:53\n", lambda path: upstreams.parse(str(path))),
+    "node.pem": (NODE.cert.decode(), read_node_files),
+    "node.key": (NODE.key.decode(), read_node_files),
+    "ca.pem": (AUTHORITY.cert.decode(), read_node_files),
+    "client-ca.pem": (AUTHORITY.cert.decode(), lambda path: client_tls.context(path).get_ca_certs()),
+    "native-body": (JSON, lambda path: codec.decode_json(path.read_bytes())),
+    "consul-body": (JSON, lambda path: consul_request.decode_json(path.read_bytes())),
+    "cni.conf": (JSON, lambda path: _decode_config(path.read_bytes())),
+}
+
+
+@pytest.mark.parametrize("variant", SAVED)
+@pytest.mark.parametrize("name", FILES)
+def test_file_gives_the_same_result_however_it_was_saved(name: str, variant: str, tmp_path: Path) -> None:
+    (text, read), path = FILES[name], tmp_path / name
+    path.write_bytes(text.encode())
+    expected = read(path)
+    assert expected
+    path.write_bytes(SAVED[variant](text).encode())
+    assert read(path) == expected
+
+
+@pytest.mark.parametrize("name", [name for name in FILES if name != "cni.conf"])  # the CNI plugin reads UTF-16
+def test_utf16_is_named_in_the_error(name: str, tmp_path: Path) -> None:
+    (text, read), path = FILES[name], tmp_path / name
+    path.write_bytes(text.encode("utf-16"))
+    with pytest.raises(Exception, match="is encoded as UTF-16"):
+        read(path)
+
+
+@pytest.mark.parametrize("data", [b"a = 1\nb = \n", b"a = 1\nb = '\xff'\n"])
+def test_error_names_the_file_and_the_line(data: bytes, tmp_path: Path) -> None:
+    (tmp_path / "a.toml").write_bytes(data)
+    with pytest.raises(user_files.InvalidFile, match=r"a\.toml:2: "):
+        user_files.read_toml(tmp_path / "a.toml")
+
+
+def test_token_error_does_not_quote_the_file(tmp_path: Path) -> None:
+    (tmp_path / "token").write_text("first\nsecond\n")
+    with pytest.raises(user_files.InvalidFile, match=r"token: must contain one token and nothing else$"):
+        user_files.read_token(tmp_path / "token")
+
+
+def test_endless_file_is_rejected() -> None:
+    with pytest.raises(user_files.InvalidFile, match="must not be larger than 10 bytes"):
+        user_files.read_bytes("/dev/zero", max_bytes=10)
