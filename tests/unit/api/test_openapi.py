@@ -66,16 +66,19 @@ def test_body_schema_matches_the_parser() -> None:
     assert (fields["weight"]["minimum"], fields["weight"]["maximum"]) == (0, 65535)
 
 
-@given(st.text("aZ09-", max_size=17))
+@given(st.text("aZ09-_", max_size=17))
 @example("prometheus")
 @example("postgresql")
 @example("http-metrics")
 @example("9pfs")
 @example("a" * 16)
+@example("a" * 63)
 def test_port_name_pattern_matches_the_validator(name: str) -> None:
     schema = requests.PORT_NAME.schema
     described = len(name) <= schema["maxLength"] and re.search(schema["pattern"], name) is not None
-    assert described == model.is_port_name(requests.PORT_NAME.read("name", name))
+    assert (described and not re.search(schema["not"]["pattern"], name)) == model.is_port_label(
+        requests.PORT_NAME.read("name", name)
+    )
 
 
 @pytest.mark.parametrize(("path", "method"), [(path, method) for path, method, _ in operations()])

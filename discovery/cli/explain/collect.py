@@ -1,0 +1,255 @@
+"""Collect the facts about a name through the HTTP API. The number of requests does not grow with the catalog."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from http import HTTPStatus
+from typing import Any, Final
+from urllib.parse import quote
+
+from discovery import limits
+from discovery.cli.explain import instances, target
+from discovery.cli.explain.facts import Facts, Gap, Json
+from discovery.cli.explain.target import Target
+from discovery.client import http
+from discovery.core import consul_names, inputs
+from discovery.model import OWN_SERVICE, STATUSES, is_instance_id, is_name
+
+INSTANCES_MAX: Final = 1_000
+EVENTS_MAX: Final = 200
+NAMESPACES_SEARCHED_MAX: Final = 20
+_DETAIL_CHARS_MAX: Final = 300
+_CONSUL_TYPES: Final = {
+    "serfHealth": "agent",
+    "_node_maintenance": "maintenance",
+    "_service_maintenance": "maintenance",
+}
+
+
+class Collector:
+    """The requests for one explanation. A request that fails becomes a gap in the facts.
+
+    Args:
+        get: sends a GET request.
+        client_ip: the address to resolve for, or ``None`` for that of this host.
+    """
+
+    def __init__(self, get: Callable[[str], http.Response], client_ip: str | None = None) -> None:
+        self._send = get
+        self._client_ip = client_ip
+        self._facts = Facts(Target("other", ""), target.DEFAULT_ZONE)
+        self._status = 0
+
+    def collect(self, text: str, namespace: str) -> Facts:
+        """Return the facts about a typed name, except those of this host."""
+        facts = self._facts
+        facts.cluster = self._get(http.path("cluster"))
+        facts.nodes = self._list(_service_path(*OWN_SERVICE, "instances"), "instances")
+        facts.zone = self._zone(text)
+        namespaces = self._list(
+            http.path("namespaces"), "namespaces", what="the namespaces", limit=limits.LIST_LIMIT_MAX
+        )
+        facts.target = target.parse(
+            text, namespace=namespace, zone=facts.zone, namespaces=namespaces, consul_zone=self._consul_zone(text)
+        )
+        if facts.target.kind != "outside":
+            facts.gaps.clear()  # the namespaces matter only for telling a short name from an outside one
+        if facts.target.kind == "query":
+            self._query()
+        elif facts.target.kind == "node":
+            self._node()
+        if facts.target.service:
+            self._service()
+        self._resolve()
+        if facts.service_missing:
+            self._service_names(namespaces)
+        return facts
+
+    def _get(self, path: str, what: str = "", **query: object) -> Any:
+        """Return the body of a successful response, or ``None``. A failure to read ``what`` is recorded."""
+        response, facts = self._send(http.with_query(path, query)), self._facts
+        self._status, facts.server = response.status, response.server
+        staleness = response.headers.get("x-registry-staleness-ms", "")
+        facts.staleness_ms = int(staleness) if staleness.isdecimal() else facts.staleness_ms
+        try:
+            body = response.json()
+        except ValueError:
+            body = None
+        if response.ok and body is not None:
+            return body
+        if what and response.status != HTTPStatus.NOT_FOUND:
+            detail = body.get("detail", "") if isinstance(body, dict) else response.body.decode(errors="replace")
+            facts.gaps.append(Gap(what, response.status, str(detail).strip()[:_DETAIL_CHARS_MAX]))
+        return None
+
+    def _list(self, path: str, field: str, **query: Any) -> list[Any]:
+        return list((self._get(path, **query) or {}).get(field, ()))
+
+    # Zones and answers
+
+    def _zone(self, text: str) -> str:
+        """Return the main zone. No route states it, but every instance has a name in it."""
+        known = self._facts.nodes or self._list(http.path("instances"), "instances", limit=1)
+        if known:
+            return str(known[0]["dns"][0]).split(".", 3)[3]
+        return inputs.name(text).partition(".svc.")[2] or target.DEFAULT_ZONE
+
+    def _consul_zone(self, text: str) -> str:
+        """Return the zone of a Consul name: the ancestor for which the server has an SOA record."""
+        if inputs.name(text).endswith(f".{self._facts.zone}"):
+            return consul_names.ZONE
+        return next((zone for zone in target.consul_zone_candidates(text) if self._is_zone(zone)), consul_names.ZONE)
+
+    def _is_zone(self, name: str) -> bool | None:
+        response = self._get(http.path("resolve"), name=name, type="SOA")
+        return None if response is None else any(record["type"] == "SOA" for record in response["answers"])
+
+    def _resolve(self) -> None:
+        facts = self._facts
+        if facts.target.kind == "outside":
+            return
+        for kind in facts.target.types:
+            query = {"name": facts.target.name, "type": kind, "client": self._client_ip}
+            if (response := self._get(http.path("resolve"), "the DNS answer", **query)) is None:
+                break
+            facts.responses[kind] = response
+        if facts.target.consul_zone and not facts.answers:
+            facts.consul_zone_served = self._is_zone(facts.target.consul_zone)
+            if facts.target.datacenter:
+                facts.datacenter = next(iter(self._get("/v1/catalog/datacenters") or ()), "")
+
+    # Consul nodes and prepared queries
+
+    def _node(self) -> None:
+        facts = self._facts
+        nodes = self._get("/v1/catalog/nodes", "the Consul nodes")
+        if nodes is not None:
+            facts.known_names = [node["Node"].lower() for node in nodes]
+            facts.subject = next((node for node in nodes if node["Node"].lower() == facts.target.subject), None)
+            facts.subject_missing = facts.subject is None
+
+    def _query(self) -> None:
+        facts = self._facts
+        body = self._get(f"/v1/query/{quote(facts.target.subject, safe='')}/explain", "the prepared query")
+        if body is not None:
+            facts.subject = body["Query"]
+            selector = body["Query"]["Service"]
+            tagged = replace(facts.target, tags=tuple(selector["Tags"] or ()))
+            facts.target = target.with_consul_service(tagged, selector["Service"])
+        elif self._status == HTTPStatus.NOT_FOUND:
+            facts.subject_missing = True
+            facts.known_names = [query["Name"].lower() for query in self._get("/v1/query") or ()]
+
+    # Services
+
+    def _service(self) -> None:
+        facts = self._facts
+        self._find_service()
+        found = facts.target
+        if facts.service is not None:
+            self._instances()
+            self._results([instance["id"] for instance in instances.listed(facts)])
+        if is_name(found.namespace) and is_name(found.service):
+            query = {"namespace": found.namespace, "service": found.service, "limit": EVENTS_MAX}
+            facts.events = self._list(http.path("events"), "events", **query)
+        if found.instance:
+            names = [instance["dns"][1] for instance in facts.instances if instance["id"] == found.instance]
+            facts.target = replace(found, name=names[0] if names else f"{found.instance.lower()}.{found.name}")
+
+    def _find_service(self) -> None:
+        """Read the service. Its name may stand for the label that the Consul API derived."""
+        facts, typed = self._facts, self._facts.target
+        names: tuple[str, ...] = (typed.service,)
+        if typed.consul_zone:
+            names = consul_names.labels(typed.service)
+        elif typed.namespace == consul_names.NAMESPACE:
+            names = tuple(dict.fromkeys((typed.service, consul_names.label(typed.service))))
+        gaps, found = len(facts.gaps), names[0]
+        for name in names:
+            if is_name(typed.namespace) and is_name(name):
+                facts.service = self._get(_service_path(typed.namespace, name), f"the service {typed.namespace}/{name}")
+            if facts.service is not None:
+                found = name
+                break
+        # An older server rejects a name with an underscore, which means that it has no such service.
+        failures = [gap for gap in facts.gaps[gaps:] if gap.status != HTTPStatus.BAD_REQUEST]
+        facts.gaps[gaps:] = failures[:1] if facts.service is None else []
+        facts.service_missing = facts.service is None and not failures
+        facts.target = replace(typed, service=found)
+        if found != typed.service and not typed.consul_zone and not is_name(typed.service):
+            suffix = f".{typed.namespace}.svc.{facts.zone}"
+            name = typed.name.removesuffix(typed.service + suffix) + found + suffix
+            facts.target = replace(facts.target, name=name, typed="")
+
+    def _instances(self) -> None:
+        """Read all instances, or of a huge service the first ones and those most likely to matter."""
+        facts, found = self._facts, self._facts.target
+        path = _service_path(found.namespace, found.service, "instances")
+        page = self._get(path, "the instances", limit=INSTANCES_MAX)
+        facts.instances_complete = page is not None and "next" not in page
+        sample = list(page["instances"]) if page else []
+        if page and not facts.instances_complete:
+            filters = [{"status": status} for status in STATUSES] + [{"tag": tag} for tag in found.tags[:1]]
+            for query in filters:
+                sample += self._list(path, "instances", limit=instances.LISTED_MAX, **query)
+            id = found.instance or found.host
+            if is_instance_id(id) and (instance := self._get(f"{path}/{id}")):
+                sample.append(instance)
+        facts.instances = list({instance["id"]: instance for instance in sample}.values())
+
+    def _results(self, ids: list[str]) -> None:
+        facts, found = self._facts, self._facts.target
+        if not ids:
+            return
+        body = self._get(_service_path(found.namespace, found.service, "checks"), "the check results", id=",".join(ids))
+        if body is not None:
+            facts.results = {result["id"]: result for result in body["instances"]}
+        elif self._status == HTTPStatus.NOT_FOUND and found.namespace == consul_names.NAMESPACE:
+            self._consul_results()
+
+    def _consul_results(self) -> None:
+        """Read Consul checks from a server before version 0.4. Its list has no pages, so skip a huge service."""
+        facts = self._facts
+        entries = self._get(f"/v1/health/service/{facts.target.service}") if facts.instances_complete else None
+        by_id = {instance["id"]: instance for instance in facts.instances}
+        by_endpoint = {
+            (instance["addresses"][0], instance["ports"][0]["port"] if instance["ports"] else 0): instance
+            for instance in facts.instances
+        }
+        for entry in entries or ():
+            service = entry["Service"]
+            endpoint = service["Address"] or entry["Node"]["Address"], service["Port"]
+            instance = by_id.get(service["ID"]) or by_endpoint.get(endpoint)
+            if instance is not None and service["ID"] != f"{instance['service']}:{instance['id']}":  # not a native one
+                names = {"service": service["Service"], "id": service["ID"], "node": entry["Node"]["Node"]}
+                facts.results[instance["id"]] = {"consul": names, "checks": list(map(_check_result, entry["Checks"]))}
+
+    def _service_names(self, namespaces: list[str]) -> None:
+        own = self._facts.target.namespace
+        likely = [
+            name for name in (own, *target.similar(own, namespaces), consul_names.NAMESPACE) if name in namespaces
+        ]
+        for namespace in list(dict.fromkeys([*likely, *namespaces]))[:NAMESPACES_SEARCHED_MAX]:
+            limit = limits.LIST_LIMIT_MAX if namespace == own else limits.LIST_LIMIT_DEFAULT
+            services = self._list(http.path("namespaces", namespace, "services"), "services", limit=limit)
+            self._facts.known_names += [f"{namespace}/{service['name']}" for service in services]
+
+
+def _service_path(namespace: str, service: str, *rest: str) -> str:
+    return http.path("namespaces", namespace, "services", service, *rest)
+
+
+def _check_result(check: Json) -> Json:
+    """Convert a check of the Consul API to the form of the native API."""
+    return {
+        "id": check["CheckID"],
+        "name": check["Name"],
+        "type": _CONSUL_TYPES.get(check["CheckID"].partition(":")[0]) or check.get("Type") or "external",
+        "scope": "instance" if check["ServiceID"] else "node",
+        "status": check["Status"],
+        "output": check["Output"],
+        "notes": check["Notes"],
+        "agent": None,
+        "since": None,
+    }

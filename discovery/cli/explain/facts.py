@@ -1,0 +1,110 @@
+"""The facts that a diagnosis is based on, and the findings that it yields. No I/O."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from discovery.cli.explain.target import Target
+
+Json = dict[str, Any]
+"""An object as the HTTP API returns it."""
+
+
+@dataclass(frozen=True)
+class Finding:
+    """One result of the diagnosis.
+
+    Args:
+        severity: an ``error`` explains why the name does not resolve. A ``warning`` can affect some clients.
+        code: a stable name for programs.
+    """
+
+    severity: Literal["error", "warning", "note"]
+    code: str
+    message: str
+    remedy: str = ""
+
+
+@dataclass(frozen=True)
+class Gap:
+    """A request that failed, so that ``what`` is unknown."""
+
+    what: str
+    status: int
+    detail: str
+
+
+@dataclass(frozen=True)
+class Lookup:
+    """The result of the system resolver for one name. ``error`` is set if there are no addresses."""
+
+    name: str
+    addresses: tuple[str, ...] = ()
+    error: str = ""
+    timed_out: bool = False
+
+
+@dataclass(frozen=True)
+class Host:
+    """The resolver of this host: its ``resolv.conf`` and its answers.
+
+    Args:
+        name, short: the lookups of the full name, and of the name as typed if that is shorter.
+        control: the lookup of a name in the same zone that always resolves, that of the cluster's nodes.
+    """
+
+    nameservers: tuple[str, ...] = ()
+    search: tuple[str, ...] = ()
+    ndots: int = 1
+    name: Lookup | None = None
+    short: Lookup | None = None
+    control: Lookup | None = None
+
+
+@dataclass
+class Facts:
+    """Everything that is known about a name. A field keeps its default if it is irrelevant or could not be read.
+
+    Args:
+        responses: the DNS response for each record type.
+        nodes: the instances of ``system/discovery``, which have the nodes' DNS addresses.
+        consul_zone_served: whether the server answers for the zone of a Consul name.
+        service_missing: the server confirmed that the service has neither settings nor instances.
+        instances: those of the service; only a sample if ``instances_complete`` is false.
+        results: the check results by instance ID.
+        subject: the Consul node or prepared query. ``subject_missing`` confirms that it does not exist.
+        known_names: the services (``NAMESPACE/SERVICE``), nodes or queries among which to look for similar names.
+    """
+
+    target: Target
+    zone: str
+    server: str = ""
+    cluster: Json | None = None
+    staleness_ms: int = 0
+    responses: dict[str, Json] = field(default_factory=dict)
+    nodes: list[Json] = field(default_factory=list)
+    consul_zone_served: bool | None = None
+    datacenter: str = ""
+    service: Json | None = None
+    service_missing: bool = False
+    instances: list[Json] = field(default_factory=list)
+    instances_complete: bool = True
+    results: dict[str, Json] = field(default_factory=dict)
+    events: list[Json] = field(default_factory=list)
+    subject: Json | None = None
+    subject_missing: bool = False
+    known_names: list[str] = field(default_factory=list)
+    gaps: list[Gap] = field(default_factory=list)
+    host: Host | None = None
+
+    @property
+    def answers(self) -> list[Json]:
+        """The records of all responses. A CNAME is listed once."""
+        records = (record for response in self.responses.values() for record in response["answers"])
+        return list({(record["name"], record["type"], record["data"]): record for record in records}.values())
+
+    @property
+    def rcode(self) -> str | None:
+        """The response code of the first query."""
+        return next((str(response["rcode"]) for response in self.responses.values()), None)

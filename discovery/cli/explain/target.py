@@ -1,0 +1,158 @@
+"""Work out what a typed name refers to. No I/O."""
+
+from __future__ import annotations
+
+import contextlib
+import difflib
+import ipaddress
+import re
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, replace
+from typing import Final, Literal
+
+from discovery.core import consul_names, inputs
+from discovery.model import OWN_SERVICE
+
+Kind = Literal["service", "node", "query", "other", "outside"]
+"""``other`` is any further name in our zones, such as a reverse name or the apex."""
+
+DEFAULT_ZONE: Final = "cluster.local"
+SIMILARITY_MIN: Final = 0.65
+SIMILAR_MAX: Final = 5
+_HOST: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://(?:[^/@]*@)?([^/:?#]+).*|([^/:]+):[0-9]+")
+_CONSUL_KINDS: Final = ("service", "node", "query", "addr")
+_PROTOCOLS: Final = ("_tcp", "_udp", "_sctp")
+
+
+@dataclass(frozen=True)
+class Target:
+    """The meaning of a name.
+
+    Args:
+        name: the fully qualified name to query, without the final dot.
+        typed: the name as typed, if a resolver's search list could complete it to ``name``.
+        subject: the name of the Consul node or prepared query.
+        host: the DNS label of one instance.
+        instance: the ID of one instance.
+        consul_zone, datacenter: the zone of a Consul name, and the datacenter that it names, if any.
+    """
+
+    kind: Kind
+    name: str
+    types: tuple[str, ...] = ("A", "AAAA")
+    typed: str = ""
+    namespace: str = ""
+    service: str = ""
+    subject: str = ""
+    host: str = ""
+    instance: str = ""
+    port: str = ""
+    protocol: str = ""
+    tags: tuple[str, ...] = ()
+    consul_zone: str = ""
+    datacenter: str = ""
+
+    @property
+    def path(self) -> str:
+        """The service as ``NAMESPACE/SERVICE``."""
+        return f"{self.namespace}/{self.service}"
+
+
+def host_of(text: str) -> str:
+    """Return the host of a URL or of ``HOST:PORT``, and any other text without surrounding whitespace."""
+    match = _HOST.fullmatch(text.strip())
+    return (match[1] or match[2]) if match else text.strip()
+
+
+def similar(name: str, candidates: Iterable[str]) -> list[str]:
+    """Return the candidates that ``name`` could be a misspelling of, best first."""
+    return difflib.get_close_matches(name, list(candidates), SIMILAR_MAX, SIMILARITY_MIN)
+
+
+def consul_zone_candidates(text: str) -> list[str]:
+    """Return the zones in which ``text`` would be a Consul name, with or without a datacenter."""
+    labels = inputs.name(text).split(".")
+    start = next((index + 1 for index, label in enumerate(labels) if index and label in (*_CONSUL_KINDS, "_tcp")), None)
+    return [] if start is None else [".".join(labels[index:]) for index in range(start, len(labels))][:3]
+
+
+def parse(text: str, *, namespace: str, zone: str, namespaces: Collection[str], consul_zone: str) -> Target:
+    """Interpret a name. ``namespace`` completes a single label. ``namespaces`` tell short names from others."""
+    with contextlib.suppress(ValueError):
+        return Target("other", ipaddress.ip_address(text).reverse_pointer, ("PTR",))
+    if "/" in text:
+        space, service, instance = (*text.split("/", 2), "")[:3]
+        return replace(_in_main_zone([inputs.name(service), inputs.name(space)], zone), instance=instance)
+    name = inputs.name(text)
+    if name.endswith((".in-addr.arpa", ".ip6.arpa")):
+        return Target("other", name, ("PTR",))
+    if name.endswith(f".svc.{zone}"):
+        return _in_main_zone(name.removesuffix(f".svc.{zone}").split("."), zone)
+    if name == zone or name.endswith(f".{zone}"):
+        return Target("other", name, ("A", "AAAA", "SOA", "TXT"))
+    if name.endswith(f".{consul_zone}"):
+        return _in_consul_zone(name, consul_zone)
+    labels = name.split(".")
+    if text.endswith(".") and len(labels) > 1:
+        return Target("outside", name)
+    if len(labels) > 1 and labels[-1] in _CONSUL_KINDS and labels[-1] not in namespaces:
+        return replace(_in_consul_zone(f"{name}.{consul_zone}", consul_zone), typed=name)
+    relative = _complete(labels, namespace, namespaces)
+    return Target("outside", name) if relative is None else replace(_in_main_zone(relative, zone), typed=name)
+
+
+def _complete(labels: list[str], namespace: str, namespaces: Collection[str]) -> list[str] | None:
+    """Return the labels of a short name up to its namespace, or ``None`` if it is not a short name."""
+    if len(labels) > 2 and labels[-1] == "svc":
+        return labels[:-1]
+    if len(labels) == 1 or labels[-2] in _PROTOCOLS:
+        return [*labels, namespace]
+    known = {*namespaces, namespace}
+    is_typo = len(labels[-1]) > len("com") and similar(labels[-1], known)  # short top-level domains resemble anything
+    return labels if labels[-1] in known or is_typo else None
+
+
+def _in_main_zone(labels: list[str], zone: str) -> Target:
+    """Interpret ``[HOST.][_PORT._PROTOCOL.]SERVICE.NAMESPACE``."""
+    name = ".".join([*labels, "svc", zone])
+    if len(labels) < 2 or labels[-2] in _PROTOCOLS:
+        return Target("other", name, ("PTR",) if len(labels) > 1 else ("A", "AAAA"))
+    *prefix, service, namespace = labels
+    target = Target("service", name, namespace=namespace, service=service)
+    if len(prefix) >= 2 and prefix[-1].startswith("_") and prefix[-2].startswith("_"):
+        target = replace(target, types=("SRV",), port=prefix[-2][1:], protocol=prefix[-1][1:])
+        prefix = prefix[:-2]
+    return replace(target, host=".".join(prefix))
+
+
+def _in_consul_zone(name: str, zone: str) -> Target:
+    labels, datacenter = name.removesuffix(f".{zone}").split("."), ""
+    if len(labels) > 3 and labels[-1] == "dc" and _is_consul_kind(labels[-3]):
+        labels.pop()
+    if len(labels) > 2 and not _is_consul_kind(labels[-1]) and _is_consul_kind(labels[-2]):
+        datacenter = labels.pop()
+    kind = "service" if labels[-1].startswith("_") else labels.pop()
+    target = Target("other", name, consul_zone=zone, datacenter=datacenter)
+    if not labels or kind not in ("service", "node", "query"):
+        return target
+    if kind == "node":
+        return replace(target, kind="node", subject=".".join(labels))
+    subject, tag = labels[-1], ".".join(labels[:-1])
+    if len(labels) == 2 and all(label.startswith("_") for label in labels):  # RFC 2782
+        subject, tag = labels[0][1:], "" if labels[1] == "_tcp" else labels[1][1:]
+        target = replace(target, types=("SRV",))
+    elif kind == "query":
+        subject = ".".join(labels)
+    if kind == "query":
+        return replace(target, kind="query", subject=subject)
+    return with_consul_service(replace(target, kind="service", tags=(tag,) if tag else ()), subject)
+
+
+def _is_consul_kind(label: str) -> bool:
+    return label in _CONSUL_KINDS or label.startswith("_")
+
+
+def with_consul_service(target: Target, name: str) -> Target:
+    """Return the target with the service that has this name in the Consul API."""
+    namespace, service = OWN_SERVICE if name == consul_names.SERVER_SERVICE else (consul_names.NAMESPACE, name.lower())
+    return replace(target, namespace=namespace, service=service)

@@ -1,0 +1,115 @@
+"""Format an explanation for a terminal. Every line is escaped, because names and outputs are users' text. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from discovery.cli.common import output
+from discovery.cli.explain.diagnosis import Explanation
+from discovery.cli.explain.facts import Host
+from discovery.cli.explain.host_diagnosis import brief
+from discovery.cli.explain.instances import InstanceReport
+from discovery.client.problem import printable
+
+RECORDS_MAX: Final = 10
+LINE_CHARS_MAX: Final = 600
+
+
+def render(explanation: Explanation) -> str:
+    """Return the verdict, followed by each section that has content."""
+    sections = {
+        f"DNS answer of {explanation.server}": _answers(explanation),
+        _instances_heading(explanation): _instances(explanation),
+        "Recently removed": _removals(explanation),
+        "Similar names": iter(explanation.similar),
+        "This host": _host(explanation.resolver),
+        "Findings": _findings(explanation),
+    }
+    blocks = [_line(explanation.verdict)]
+    for heading, content in sections.items():
+        if lines := [f"  {_line(line)}" for line in content]:
+            blocks.append("\n".join([f"{_line(heading)}:", *lines]))
+    return "\n\n".join(blocks)
+
+
+def _line(text: str) -> str:
+    return printable(text if len(text) <= LINE_CHARS_MAX else text[: LINE_CHARS_MAX - 1] + "…")
+
+
+def _answers(explanation: Explanation) -> Iterator[str]:
+    answers = explanation.answers
+    for record in answers[:RECORDS_MAX]:
+        yield f"{record['name']} {record['ttl']} IN {record['type']} {record['data']}"
+    if len(answers) > RECORDS_MAX:
+        yield f"and {len(answers) - RECORDS_MAX} more"
+    if explanation.rcode and (not answers or explanation.rcode != "NOERROR"):
+        yield explanation.rcode + ("" if answers else ", no records")
+
+
+def _instances_heading(explanation: Explanation) -> str:
+    if (service := explanation.service) is None:
+        return "Instances"
+    shown = f", {len(explanation.instances)} shown" if len(explanation.instances) < service["instances"] else ""
+    counts = f"{service['ready']} of {service['instances']} ready{shown}"
+    return f"Instances of {service['namespace']}/{service['name']} ({counts})"
+
+
+def _instances(explanation: Explanation) -> Iterator[str]:
+    reports = explanation.instances
+    if not reports:
+        return
+    rows = [
+        (
+            report.id,
+            output.addresses({"addresses": report.addresses, "networks": report.networks}),
+            output.ports(report.ports),
+            report.status,
+            "yes" if report.in_dns else "no",
+            _lease(report),
+        )
+        for report in reports
+    ]
+    heading, *lines = output.table(("ID", "ADDRESSES", "PORTS", "STATUS", "IN DNS", "LEASE"), rows).split("\n")
+    yield heading
+    for report, line in zip(reports, lines, strict=True):
+        yield line
+        if report.reason:
+            yield f"  {report.reason}"
+        for check in report.checks:
+            text = check["output"].strip()
+            if not text or text not in report.reason:
+                text = text if text.startswith(check["name"]) else f"{check['name']}: {text}".removesuffix(": ")
+                yield f"  check {check['status']}: {text}"
+
+
+def _lease(report: InstanceReport) -> str:
+    if not report.has_lease:
+        return "none"
+    if report.cause == "braked" or report.remaining_s == 0:
+        return "expired"
+    if report.last_heartbeat_s is None:
+        return "time left unknown (needs a node with a leader)"
+    return f"last heartbeat {report.last_heartbeat_s:.1f} s ago, {report.remaining_s:.1f} s left"
+
+
+def _removals(explanation: Explanation) -> Iterator[str]:
+    for event in explanation.removals:
+        heartbeat = event["last_heartbeat"] and f"last heartbeat {event['last_heartbeat']}"
+        actor = event["actor"] and f"by {event['actor']}"
+        yield "  ".join(filter(None, (event["time"], event["id"], event["kind"], heartbeat, actor, event["detail"])))
+
+
+def _host(host: Host | None) -> Iterator[str]:
+    if host is None:
+        return
+    yield f"nameserver {brief(host.nameservers) or 'none'}; search {brief(host.search) or 'none'}; ndots {host.ndots}"
+    for lookup in filter(None, (host.short, host.name)):
+        yield f"{lookup.name}: {brief(lookup.addresses) or lookup.error}"
+
+
+def _findings(explanation: Explanation) -> Iterator[str]:
+    for finding in explanation.findings:
+        yield f"{finding.severity}: {finding.message}"
+        if finding.remedy:
+            yield f"  {finding.remedy}"
