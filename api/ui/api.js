@@ -7,7 +7,7 @@ const TIMEOUT_MS = 12_000;
 /** An error response from the node. The message is the problem's `detail`. */
 export class ApiError extends Error {
   constructor(status, problem) {
-    const text = problem.detail || problem.title || `HTTP ${status}`;
+    const text = problem.detail?.replace(/: send the header .*/, ".") || problem.title || `HTTP ${status}`;
     super(text[0].toUpperCase() + text.slice(1));
     this.status = status;
   }
@@ -38,6 +38,12 @@ function recordHeaders(headers) {
   node.clockMs = Math.abs(offsetMs) > 2000 ? offsetMs : 0;
 }
 
+/** Read an error body. The Consul API sends plain text. */
+async function problemOf(response) {
+  const isText = response.headers.get("Content-Type")?.startsWith("text/plain");
+  return (isText ? response.text().then((detail) => ({ detail })) : response.json()).catch(() => ({}));
+}
+
 /**
  * Send a request and return the response with its body unread. `etag` is sent as If-None-Match.
  * Throws ApiError for an error response, and TypeError if there is no response.
@@ -49,7 +55,7 @@ export async function open(path, { method = "GET", body, signal, etag } = {}) {
   const response = await fetch(new URL(path, ROOT), { method, headers, body: payload, signal, cache: "no-store" });
   recordHeaders(response.headers);
   if (response.ok || response.status === 304) return response;
-  throw new ApiError(response.status, await response.json().catch(() => ({})));
+  throw new ApiError(response.status, await problemOf(response));
 }
 
 /** Send a request and return its JSON body, or `null` for 204. */
@@ -58,6 +64,7 @@ export async function fetchJson(path, options = {}) {
   return response.status === 204 ? null : response.json();
 }
 
-export const pathOf = (instance) =>
-  `api/v1/namespaces/${encodeURIComponent(instance.namespace)}/services/${encodeURIComponent(instance.service)}` +
-  `/instances/${encodeURIComponent(instance.id)}`;
+export const servicePathOf = (namespace, service) =>
+  `api/v1/namespaces/${encodeURIComponent(namespace)}/services/${encodeURIComponent(service)}`;
+
+export const pathOf = (instance) => `${servicePathOf(instance.namespace, instance.service)}/instances/${encodeURIComponent(instance.id)}`;

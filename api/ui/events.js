@@ -54,8 +54,8 @@ export class Events {
     return found;
   }
 
-  /** Display the events of the selected service, or of all services. */
-  draw(selected, now) {
+  /** Display the events of the selected service, or of all services. `services` has their Consul names. */
+  draw(selected, now, services) {
     const groups = this.#groups(selected);
     const keys = new Set(groups.map((group) => group.key));
     for (const [key, line] of this.#lines) {
@@ -71,7 +71,7 @@ export class Events {
         else this.#list.prepend(line);
         this.#lines.set(group.key, line);
       }
-      fill(line, group.events, now);
+      fill(line, group.events, now, services);
       before = line;
     }
   }
@@ -99,7 +99,7 @@ function lineOf(event) {
   return line;
 }
 
-function fill(line, events, now) {
+function fill(line, events, now, services) {
   const [event] = events;
   const time = Date.parse(event.time);
   const [when, what, reason] = line.children;
@@ -108,6 +108,7 @@ function fill(line, events, now) {
   setText(what.firstChild, events.length > 1 ? many(events.length, "instance") : printable(event.id));
   setText(what.lastChild, labelOf(event));
   const implied = events.length === 1 && event.id.startsWith(event.service); // the ID web-0 already names the service web
-  const where = event.namespace === "default" ? (implied ? "" : event.service) : `${event.namespace}/${event.service}`;
+  const title = services.get(`${event.namespace}/${event.service}`)?.title ?? event.service;
+  const where = event.namespace === "default" ? (implied ? "" : title) : `${event.namespace}/${event.service}`;
   setText(reason, [where, printable(reasonOf(event))].filter(Boolean).join(" · "));
 }

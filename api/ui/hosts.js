@@ -1,12 +1,15 @@
-// The list of agents: one row for each node and edge, with its liveness and lag.
+// The page of hosts: one row for each node and edge, and a dialog with its checks and instances.
 
 import { ApiError, fetchJson } from "./api.js";
-import { Rows } from "./rows.js";
-import { element, many, printable, setText, span } from "./text.js";
+import { drawChecks } from "./checks.js";
+import { $, button, confirmAction, drawFacts, redraw, showToast } from "./controls.js";
+import { nameOf } from "./list.js";
+import { matching, Table } from "./table.js";
+import { count, element, many, printable, setText, span } from "./text.js";
 
 const LAG_REVISIONS_MAX = 100; // a smaller lag is normal under load
-
-const $ = (id) => document.getElementById(id);
+const INSTANCES_MAX = 100;
+const COLUMNS = { name: "Host", role: "Role", address: "Address", state: "State", version: "Version", meta: "Metadata" };
 
 /** Return an agent's state (good, late or bad) and its label. */
 function stateOf({ status, lag_revisions: lag, last_contact_ms: contactMs }) {
@@ -18,40 +21,115 @@ function stateOf({ status, lag_revisions: lag, last_contact_ms: contactMs }) {
 const metaOf = (agent) => Object.entries(agent.meta).map(([name, value]) => `${name}=${value}`).join(" · ");
 const cellsOf = (agent) => [agent.name, agent.role, agent.address, stateOf(agent)[1], agent.version, metaOf(agent)];
 
-export class Hosts {
-  #rows;
+function factsOf(agent) {
+  return [
+    ["Address", [agent.address]],
+    ["URL", agent.url ? [agent.url] : []],
+    ["Version", agent.version ? [agent.version] : []],
+    ["Lag", [agent.lag_revisions === null ? "unknown" : many(agent.lag_revisions, "change")]],
+    ["Last contact", [agent.last_contact_ms === null ? "unknown" : `${span(agent.last_contact_ms / 1000)} ago`]],
+    ...Object.entries(agent.meta).map(([name, value]) => [name, [value]]),
+  ];
+}
 
-  constructor() {
-    this.#rows = new Rows($("hosts").querySelector(".scroll"), $("hosts").querySelector(".space"), {
-      make: () => {
-        const row = element("div.host", ...["name", "role", "address", "state", "version", "meta"].map((name) => element(`span.${name}`)));
-        row.role = "option";
-        return row;
-      },
-      fill: (target, { agent }) => {
-        cellsOf(agent).forEach((text, place) => setText(target.children[place], printable(text)));
-        target.dataset.state = stateOf(agent)[0];
-        target.ariaSelected = "false";
-      },
-      open: () => {},
-    });
+/** An instance without a Consul node is on the host that has its address. */
+const isOnHost = (instance, agent) => (instance.node ? instance.node === agent.name : instance.addresses.includes(agent.address));
+
+export class Hosts {
+  table = new Table($("hosts"), {
+    kind: "host", columns: COLUMNS, cellsOf, stateOf: (agent) => stateOf(agent)[0], open: (agent) => this.#open(agent),
+  });
+  #agent = null;
+  #services;
+  #openInstance;
+
+  /** `services()` returns all services of the registry. */
+  constructor(services, openInstance) {
+    this.#services = services;
+    this.#openInstance = openInstance;
+    $("host-remove").addEventListener("click", () => this.#confirmRemoval(this.#agent));
   }
 
   /** Load the agents and display those that match every word of `search`, failed ones first. */
   async read(search) {
+    let agents;
     try {
-      const { agents } = await fetchJson("api/v1/agents");
-      const words = search.toLowerCase().split(/\s+/);
-      const matches = agents.filter((agent) => words.every((word) => cellsOf(agent).join(" ").toLowerCase().includes(word)));
-      matches.sort((first, second) => (first.status === "alive") - (second.status === "alive"));
-      this.#rows.set(matches.map((agent) => ({ key: agent.name, agent })));
-      const alive = agents.filter((agent) => agent.status === "alive").length;
-      const summary = `${alive} of ${many(agents.length, "host")} alive.${matches.length ? "" : " None matches the search."}`;
-      setText($("hosts-summary"), agents.length ? summary : "Hosts are listed once every node has been upgraded.");
+      ({ agents } = await fetchJson("api/v1/agents"));
+    } catch (error) {
+      return this.table.fail(error);
+    }
+    const matches = matching(agents, search, cellsOf).sort((first, second) => (first.status === "alive") - (second.status === "alive"));
+    const alive = agents.filter((agent) => agent.status === "alive").length;
+    const summary = `${alive} of ${many(agents.length, "host")} alive.${matches.length ? "" : " None matches the search."}`;
+    this.table.set(matches, agents.length ? summary : "Hosts are listed once every node has been upgraded.");
+    if (!$("host-dialog").open) return;
+    this.#draw(agents.find((agent) => agent.name === this.#agent.name));
+    await this.#loadChecks();
+  }
+
+  #open(agent) {
+    this.#draw(agent);
+    drawChecks($("host-checks"), []);
+    setText($("host-checks-note"), "Loading …");
+    $("host-dialog").showModal();
+    this.#loadChecks().catch(() => {}); // the next poll tries again
+  }
+
+  /** `current` is undefined if the displayed agent was removed. */
+  #draw(current) {
+    const agent = (this.#agent = current ?? this.#agent);
+    const [state, label] = current ? stateOf(agent) : ["bad", "is not registered"];
+    setText($("host-name"), printable(agent.name));
+    setText($("host-role"), agent.role);
+    setText($("host-state"), label);
+    $("host-state").dataset.state = state;
+    $("host-actions").hidden = !current || agent.status === "alive" || agent.role !== "edge";
+    drawFacts($("host-facts"), factsOf(agent));
+    this.#drawInstances(agent);
+  }
+
+  #drawInstances(agent) {
+    const all = this.#services().flatMap((service) =>
+      service.sorted.filter((instance) => isOnHost(instance, agent)).map((instance) => ({ service, instance })));
+    const listed = all.slice(0, INSTANCES_MAX).map(({ service, instance }) =>
+      ({ instance, name: service.consulName || service.key.replace(/^default\//, "") }));
+    redraw($("host-instances"), listed.map(({ instance, name }) => [name, instance.id, instance.revision]), () => listed.map(({ instance, name }) => {
+      const control = button(printable(name), () => this.#openInstance(instance));
+      control.append(" ", element("span", printable(instance.id)));
+      const item = element("li", control, element("span.status", nameOf(instance.status)));
+      item.dataset.status = instance.status;
+      return item;
+    }));
+    setText($("host-instances-note"), all.length > INSTANCES_MAX ? `And ${count(all.length - INSTANCES_MAX)} more.` : all.length ? "" : "None.");
+  }
+
+  async #loadChecks() {
+    const { name } = this.#agent;
+    let checks = [];
+    let note = "None.";
+    try {
+      checks = await fetchJson(`v1/health/node/${encodeURIComponent(name)}?filter=${encodeURIComponent('ServiceID == ""')}`);
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
-      this.#rows.set([]);
-      setText($("hosts-summary"), printable(error.message, 600));
+      note = `Cannot read the checks: ${printable(error.message, 600)}`;
     }
+    if (name !== this.#agent.name) return;
+    drawChecks($("host-checks"), checks.map((check) =>
+      ({ id: check.CheckID, name: check.Name, type: check.Type, status: check.Status, output: check.Output, notes: check.Notes })));
+    setText($("host-checks-note"), checks.length ? "" : note);
+  }
+
+  #confirmRemoval({ name }) {
+    confirmAction({
+      title: `Remove ${printable(name)}?`,
+      text: "The host is removed with its node checks and the Consul services of its local clients. If the edge starts again, it registers again without them.",
+      label: "Remove",
+      danger: true,
+      run: async () => {
+        await fetchJson(`api/v1/agents/${encodeURIComponent(name)}`, { method: "DELETE" });
+        $("host-dialog").close();
+        showToast(`${printable(name)} is removed.`);
+      },
+    });
   }
 }

@@ -1,6 +1,7 @@
 // The rows of the instance table: a service, a live instance with its remaining lease, or a failed one with the reason.
 
 import { now } from "./api.js";
+import { problemOf } from "./checks.js";
 import { labelOf, reasonOf } from "./events.js";
 import { count, element, setText, printable, span } from "./text.js";
 
@@ -24,7 +25,7 @@ export function make(row) {
     const lease = cell("lease", element("span.bar", element("span")), element("span.left"));
     return rowOf("instance", cell("name"), cell("address"), cell("status"), lease, cell("about"));
   }
-  if (row.event) return rowOf("dead", cell("name"), cell("address"), cell("cause"));
+  if (row.event) return rowOf("dead", cell("name"), cell("address"), cell("status"), cell("lease"), cell("about"));
   return rowOf("service", cell("name", element("b"), element("span")), cell("address"), cell("status"));
 }
 
@@ -57,7 +58,10 @@ function fillInstance(target, instance) {
   setText(address, formatEndpoint(instance));
   const state = instance.warning && instance.status === "ready" ? "warning" : instance.status;
   setText(status, nameOf(state));
-  setText(about, printable(instance.tags.join(" · "), 120));
+  const problem = state === "ready" ? "" : printable(problemOf(instance));
+  setText(about, problem || printable(instance.tags.join(" · "), 120));
+  about.title = problem;
+  target.classList.toggle("explained", Boolean(problem));
   target.dataset.status = state;
   fillLease(lease, instance);
 }
@@ -75,16 +79,18 @@ function fillLease(target, instance) {
 }
 
 function fillDead(target, event) {
-  const [name, when, cause] = target.children;
+  const [name, , status, , about] = target.children;
   setText(name, printable(event.id));
-  setText(when, `${labelOf(event)} ${span((now() - Date.parse(event.time)) / 1000)} ago`);
-  setText(cause, printable(reasonOf(event)));
+  setText(status, event.kind === "check_failed" ? "failed" : labelOf(event));
+  const age = `${span((now() - Date.parse(event.time)) / 1000)} ago`;
+  setText(about, [age, printable(reasonOf(event))].filter(Boolean).join(": "));
+  about.title = about.textContent;
 }
 
 function fillService(target, service) {
   const [name, address, status] = target.children;
-  setText(name.firstChild, service.name);
-  setText(name.lastChild, service.namespace === "default" ? "" : service.namespace);
+  setText(name.firstChild, service.title);
+  setText(name.lastChild, service.consulName ? service.name : service.namespace === "default" ? "" : service.namespace);
   setText(address, dnsOf(service));
   setText(status, health(service));
   target.dataset.health = service.ready < service.size || (!service.size && service.missing) ? "some" : "all";

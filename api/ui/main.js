@@ -1,8 +1,10 @@
 // The entry point: state, requests and rendering. Changes are rendered at most once per animation frame.
 
 import { ApiError, fetchJson, node, now, open } from "./api.js";
+import { loadConsulNames, loadResults } from "./checks.js";
 import { Cluster } from "./cluster.js";
-import { InstanceDialog, TokenDialog } from "./dialogs.js";
+import { $, askForToken, listenToDialogs } from "./controls.js";
+import { InstanceDialog } from "./instance.js";
 import { Events } from "./events.js";
 import { Watch } from "./watch.js";
 import { Hosts } from "./hosts.js";
@@ -12,15 +14,17 @@ import { Registry, rowsOf } from "./registry.js";
 import { Rows } from "./rows.js";
 import * as services from "./services.js";
 import * as status from "./status.js";
-import { element, setText } from "./text.js";
+import { element } from "./text.js";
+import { Tokens } from "./tokens.js";
 
 const TICK_MS = 1000;
 const SILENT_MS = 40_000; // the node sends a line at least every 15 s, so a connection this quiet is dead
-const PAGES = new Map([["#/hosts", "hosts"], ["#/keys", "keys"]]); // any other URL is the page of services
-const TOAST_MS = 6000;
+const PAGES = new Map([["#/hosts", "hosts"], ["#/keys", "keys"], ["#/tokens", "tokens"]]); // any other URL is the page of services
+const PLACEHOLDERS = { services: "Search by name, address, tag …", hosts: "Search hosts …", keys: "Key prefix …", tokens: "Search tokens …" };
+const DIALOG_RESULTS_MS = 1500; // how long check results are reused
+const ROW_RESULTS_MS = 5000;
 const LEASES_MAX = 30; // per request, because the names go in the URL
 
-const $ = (id) => document.getElementById(id);
 const view = { selected: "", find: "", show: "all" };
 // The connection to the node. `at` is the time of its last cluster status.
 const link = { live: false, error: null, lastLineAt: performance.now(), at: 0, unreachable: false };
@@ -32,15 +36,13 @@ let drawing = false;
 
 const cluster = new Cluster($("cluster"));
 const events = new Events($("events").querySelector("ol"));
-const tokens = new TokenDialog(restart);
-const hosts = new Hosts();
-const keys = new Keys();
-const dialog = new InstanceDialog({ events, token: tokens, notify: showToast });
+const dialog = new InstanceDialog(events, (item) => registry.services.get(`${item.namespace}/${item.service}`)?.live.get(item.id));
+const pages = { hosts: new Hosts(() => registry.sorted, openInstance), keys: new Keys(), tokens: new Tokens() };
 
 const table = new Rows($("table").querySelector(".scroll"), $("table").querySelector(".space"), {
   make: list.make,
   fill: list.fill,
-  open: (row) => (row.instance || row.event ? dialog.open(row.instance ?? row.event) : select(row.service.key)),
+  open: (row) => (row.instance || row.event ? openInstance(row.instance ?? row.event) : select(row.service.key)),
 });
 const index = new Rows($("services").querySelector(".scroll"), $("services").querySelector(".space"), {
   make: services.make,
@@ -104,6 +106,7 @@ function restart(scope = {}) {
   watch.start();
   draw();
   loadCluster();
+  readPage();
 }
 
 /** Wrap `run` so that calls never overlap. Calls made meanwhile result in one more run. */
@@ -148,7 +151,21 @@ const loadCluster = serialized(async () => {
   draw();
 });
 
-const readPage = serialized(async () => ({ hosts, keys })[currentPage()]?.read($("find").value));
+const readPage = serialized(async () => pages[currentPage()]?.read($("find").value));
+
+/** Refresh the check results of the instance in the dialog, and of the visible instances that have a problem. */
+const loadChecks = serialized(async () => {
+  if (dialog.instance) await loadResults(dialog.instance, DIALOG_RESULTS_MS);
+  dialog.update();
+  if (!atServices()) return;
+  const unhealthy = table.seen.map((row) => row.instance).filter((instance) => instance && (instance.status !== "ready" || instance.warning));
+  for (const instance of unhealthy) await loadResults(instance, ROW_RESULTS_MS);
+  table.refresh();
+});
+
+const loadNames = serialized(async () => {
+  while (await loadConsulNames(registry.sorted)) draw();
+});
 
 /** Refresh the remaining lease times of the visible instances. */
 const loadLeases = serialized(async () => {
@@ -168,6 +185,11 @@ const loadLeases = serialized(async () => {
 });
 
 // User input
+
+function openInstance(item) {
+  dialog.open(item);
+  loadChecks();
+}
 
 function select(key) {
   location.hash = key;
@@ -189,18 +211,12 @@ function selectedNow() {
   document.body.dataset.page = page;
   for (const section of document.querySelectorAll("main > section")) section.hidden = pageOf(`#/${section.id}`) !== page;
   for (const each of $("pages").children) each.ariaCurrent = pageOf(each.hash) === page ? "page" : null;
-  $("find").placeholder = page === "keys" ? "Key prefix …" : "Search by name, address, tag …";
+  $("find").placeholder = PLACEHOLDERS[page];
   if (!atServices()) return readPage();
   view.selected = location.hash.slice(1);
   showView("instances");
   table.toTop();
   draw();
-}
-
-function showToast(text) {
-  setText($("toast"), text);
-  clearTimeout(showToast.timer);
-  showToast.timer = setTimeout(() => setText($("toast"), ""), TOAST_MS);
 }
 
 // Rendering
@@ -221,10 +237,10 @@ function drawNow() {
   $("table").ariaRowCount = String(rows.length + 1);
   const state = status.stateOf(link, registry, cluster);
   status.drawSummary(state, registry, view, state === "lost" ? link.at : null);
-  status.drawNotice(state, { link, registry, cluster, tokens });
+  status.drawNotice(state, { link, registry, cluster });
   status.drawEmpty(rows.length, registry, view);
-  events.draw(view.selected, now());
-  dialog.update((item) => registry.services.get(`${item.namespace}/${item.service}`)?.live.get(item.id));
+  events.draw(view.selected, now(), registry.services);
+  dialog.update();
 }
 
 // Timers and event listeners
@@ -237,13 +253,19 @@ function tick() {
     watch.start();
   }
   if (registry.forget(now())) draw();
+  // These pages do not depend on the watch, which a token for keys alone cannot open.
+  if (!atServices() && !link.unreachable && !pages[currentPage()].table.denied) readPage();
   if (!link.live) return;
-  if (!atServices()) return readPage();
+  loadChecks();
+  loadNames();
+  if (!atServices()) return;
   table.refresh();
   loadLeases();
 }
 
 function listen() {
+  listenToDialogs(restart);
+  document.addEventListener("close", readPage, true); // a dialog may have changed the list
   addEventListener("hashchange", selectedNow);
   document.addEventListener("visibilitychange", () => (document.hidden ? watch.stop() : (watch.start(), loadCluster())));
   $("find").addEventListener("input", () => {
@@ -261,7 +283,7 @@ function listen() {
   });
   $("views").addEventListener("click", ({ target }) => target.dataset.view && showView(target.dataset.view));
   $("scope").addEventListener("change", () => restart(scopeOf($("scope").value)));
-  $("token").addEventListener("click", () => tokens.open());
+  $("token").addEventListener("click", () => askForToken());
   document.addEventListener("keydown", (event) => {
     if (event.key !== "/" || event.target.matches("input, select") || document.querySelector("dialog[open]")) return;
     event.preventDefault();

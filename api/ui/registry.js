@@ -1,5 +1,7 @@
 // The client's copy of the registry: live instances from the watch, and failed instances from the events.
 
+import { printable } from "./text.js";
+
 export const FAILURES = new Set(["expired", "container_died", "check_failed"]);
 const RETURNS = new Set(["registered", "deregistered", "drained", "revoked"]); // these events show that a failed instance had come back
 const REMEMBERED_MS = 15 * 60_000;
@@ -11,6 +13,7 @@ class Service {
   dead = new Map();
   settings = null;
   ready = 0;
+  consulName; // the original name if it differs from the label, or ""; undefined until it is loaded
   #order = null;
 
   constructor(namespace, name) {
@@ -24,6 +27,7 @@ class Service {
     if (!before) this.#order = null;
     this.ready += (instance.status === "ready") - (before?.status === "ready");
     if (before?.lease?.id === instance.lease?.id) instance.left = before?.left;
+    if (before?.status === instance.status && before.results) instance.results = { ...before.results, at: -Infinity };
     this.live.set(instance.id, instance);
     if (this.dead.get(instance.id)?.revision < instance.created_revision) this.dead.delete(instance.id);
   }
@@ -42,6 +46,11 @@ class Service {
   /** The events of recently failed instances that have not come back, newest first. */
   get missed() {
     return [...this.dead.values()].filter((event) => !this.live.has(event.id)).reverse();
+  }
+
+  /** The name that its users know. */
+  get title() {
+    return printable(this.consulName || this.name);
   }
 
   get missing() {
@@ -141,7 +150,7 @@ export class Registry {
 /** Return the searchable text of an instance or event in lower case. It is built on first use. */
 export function words(item) {
   return (item.words ??= [
-    item.namespace, item.service, item.id, item.status ?? "", item.hostname ?? "", item.detail ?? "",
+    item.namespace, item.service, item.id, item.status ?? "", item.hostname ?? "", item.detail ?? "", item.node ?? "",
     ...(item.addresses ?? []), ...(item.ports ?? []).map((port) => `${port.name ?? ""}:${port.port}`), ...(item.tags ?? []),
     ...Object.entries(item.meta ?? {}).map(([name, value]) => `${name}=${value.slice(0, VALUE_CHARS)}`),
   ].join(" ").toLowerCase());
@@ -160,9 +169,10 @@ const FILTERS = {
  */
 export function rowsOf(registry, { selected, find, show }) {
   const terms = find.split(/\s+/).filter(Boolean);
-  const fits = (item) => terms.every((word) => words(item).includes(word));
   const rows = [];
   for (const service of selected ? [registry.services.get(selected)].filter(Boolean) : registry.urgent) {
+    const consulName = service.consulName?.toLowerCase() ?? "";
+    const fits = (item) => terms.every((word) => consulName.includes(word) || words(item).includes(word));
     const live = service.sorted.filter((item) => FILTERS[show].live(item) && fits(item));
     const dead = FILTERS[show].dead && service.dead.size ? service.missed.filter(fits) : [];
     const bare = !service.live.size && !service.dead.size && show === "all" && terms.every((word) => service.key.includes(word));

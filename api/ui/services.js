@@ -21,7 +21,7 @@ export function fill(target, row, selected) {
   const missing = (service ?? registry).missing;
   target.ariaSelected = String(row.key === selected);
   target.dataset.state = missing ? "bad" : ready < all ? "late" : all ? "good" : "none";
-  setText(name, service?.name ?? "All services");
+  setText(name, service?.title ?? "All services");
   setText(place, service && service.namespace !== "default" ? service.namespace : "");
   setText(died, service && missing ? `${missing} failed` : "");
   setText(size, ready === all ? `${all}` : `${ready}/${all}`);

@@ -1,9 +1,9 @@
 // Status texts: the summary line, the alert, and the explanation of an empty table.
 
 import { ApiError, node } from "./api.js";
+import { $, askForToken, button } from "./controls.js";
 import { clock, count, element, setText, printable } from "./text.js";
 
-const $ = (id) => document.getElementById(id);
 const EMPTY = { size: 0, ready: 0, missing: 0 };
 const STATE_LABELS = { refused: "access denied", lost: "disconnected", wait: "connecting", stale: "stale", live: "live" };
 
@@ -29,7 +29,9 @@ export function drawSummary(state, registry, view, asOf) {
   setText(unready, `Not ready ${count(size - ready)}`);
   setText(dead, `Failed ${count(missing)}`);
   dead.dataset.some = String(missing > 0);
-  setText($("instances-title"), view.selected.replace(/^default\//, "") || "All services");
+  const consulName = registry.services.get(view.selected)?.consulName;
+  const title = view.selected.replace(/^default\//, "") || "All services";
+  setText($("instances-title"), consulName ? `${printable(consulName)} (${title})` : title);
 }
 
 function summary(registry) {
@@ -42,26 +44,23 @@ function summary(registry) {
 
 /** Name the services that have lost all their instances, which is the most urgent problem. */
 function emptiedServices(registry) {
-  const names = registry.sorted.filter((service) => !service.size && service.missing).map((service) => service.name);
+  const names = registry.sorted.filter((service) => !service.size && service.missing).map((service) => service.title);
   const more = names.length > 3 ? ` and ${count(names.length - 3)} more services` : "";
   return names.length ? `: no instances left in ${names.slice(0, 3).join(", ")}${more}` : "";
 }
 
-export function drawNotice(state, { link, registry, cluster, tokens }) {
+export function drawNotice(state, { link, registry, cluster }) {
   setText($("live"), STATE_LABELS[state]);
   $("live").dataset.state = document.body.dataset.link = state;
   const parts =
-    state === "refused" ? deniedNotice(link.error, tokens) : state === "lost" ? disconnectedNotice(registry, cluster) : [cluster.warning];
+    state === "refused" ? deniedNotice(link.error) : state === "lost" ? disconnectedNotice(registry, cluster) : [cluster.warning];
   const text = parts.map((part) => part.textContent ?? part).join("");
   if ($("notice").textContent !== text) $("notice").replaceChildren(...parts);
   $("notice").hidden = !text;
 }
 
-function deniedNotice(error, tokens) {
-  const button = element("button", "Enter a token …");
-  button.type = "button";
-  button.addEventListener("click", () => tokens.open(error.message));
-  return [`${printable(error.message, 600)} `, button];
+function deniedNotice(error) {
+  return [`${printable(error.message, 600)} `, button("Enter a token…", () => askForToken(error.message))];
 }
 
 function disconnectedNotice(registry, cluster) {

@@ -22,7 +22,7 @@ from discovery.store.snapshot import backup
 from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import Node, eventually
 from harness.cluster.processes import freeze
-from harness.cluster.requirements import require_npm, require_package, require_tool
+from harness.cluster.requirements import require_npm
 
 pytestmark = pytest.mark.system
 
@@ -78,32 +78,6 @@ def large_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         node.close()
 
 
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Any]:
-    """Debian's Chromium. Playwright's own would need a download."""
-    program = require_tool("chromium", "chromium")
-    with require_package("playwright.sync_api").sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=program)
-        yield browser
-        browser.close()
-
-
-@pytest.fixture
-def blank_page(browser: Any) -> Iterator[Any]:
-    """An empty tab. Any console error or warning, including a CSP violation, fails the test."""
-    context = browser.new_context(viewport={"width": 1280, "height": 800})
-    context.set_default_timeout(WAIT_MS)
-    page = context.new_page()
-    console_errors: list[str] = []
-    page.on("console", lambda message: console_errors.append(message.text) if message.type != "log" else None)
-    page.on("pageerror", lambda error: console_errors.append(str(error)))
-    page.on("dialog", lambda dialog: (console_errors.append(dialog.message), dialog.dismiss()))
-    page.console_errors = console_errors
-    yield page
-    context.close()
-    assert console_errors == []
-
-
 @pytest.fixture
 def page(blank_page: Any, node: Node) -> Any:
     """The web UI after it has loaded the registry."""
@@ -128,19 +102,20 @@ def row(page: Any, id: str) -> Any:
 def test_registration_and_expiry_appear_live_among_10000_instances(
     large_page: Any, large_node: Node, measured: bool
 ) -> None:
-    large_page.evaluate("location.hash = 'default/live'")
+    service = "timed" if measured else "live"  # both variants may run on one node
+    large_page.evaluate(f"location.hash = 'default/{service}'")
     started = time.monotonic()
-    large_node.register("live", "live-0", "10.0.0.7", ports={"http": 8080}, ttl=1)
+    large_node.register(service, "live-0", "10.0.0.7", ports={"http": 8080}, ttl=1)
     row(large_page, "live-0").wait_for()
     delay_s = time.monotonic() - started
     large_page.locator("#table .dead", has_text="no heartbeat for").wait_for()
-    events = large_node.request("GET", "events?service=live").json()["events"]
+    events = large_node.request("GET", f"events?service={service}").json()["events"]
     assert [event["kind"] for event in events] == ["registered", "expired"]
     large_page.locator("#events .failure", has_text="live-0 expired").wait_for()
     print(f"seen after {delay_s:.3f} s")
     if measured:
         assert delay_s < LIVE_S_MAX
-    large_node.register("live", "live-0", "10.0.0.7", ttl=None)
+    large_node.register(service, "live-0", "10.0.0.7", ttl=None)
     large_page.locator("#table .instance", has_text="no expiry").wait_for()
     large_page.locator("#table .dead").wait_for(state="detached")
 

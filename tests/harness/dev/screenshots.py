@@ -57,6 +57,10 @@ class Scene:
     def play(self) -> None:
         """Drain one instance, kill one, and wait for another to expire."""
         base = "namespaces/default/services"
+        check = {"Name": "queue", "TTL": "1h"}
+        billing = {"Name": "Billing_API", "ID": "billing-0", "Address": "10.0.2.40", "Port": 8080, "Check": check}
+        self._node.request("PUT", "/v1/agent/service/register", billing)
+        self._node.request("PUT", "/v1/agent/check/fail/service:billing-0?note=1,204%20jobs%20are%20waiting")
         self._node.request("PUT", f"{base}/api/instances/api-3/status", {"status": "draining"})
         reason = "reason=container_died&detail=out%20of%20memory,%20exit%20code%20137"
         self._node.request("DELETE", f"{base}/search/instances/search-2?{reason}")

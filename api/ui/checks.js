@@ -1,0 +1,71 @@
+// Check results and original Consul names. The watch carries neither, so they are loaded for what is displayed.
+
+import { ApiError, fetchJson, now, servicePathOf } from "./api.js";
+import { redraw } from "./controls.js";
+import { element, printable, printableLines, span } from "./text.js";
+
+const OUTPUT_CHARS = 4096;
+const NAMES_PER_ROUND = 20;
+const HASHED_LABEL = /-[0-9a-f]{8}$/; // a Consul name that is not a DNS label gets a digest
+const SEVERITY = ["critical", "warning", "unknown", "passing"];
+
+const bySeverity = (checks) => checks.toSorted((first, second) => SEVERITY.indexOf(first.status) - SEVERITY.indexOf(second.status));
+
+/** Load `instance.results` unless they are newer than `maxAgeMs`. They have an `error` if the node refused. */
+export async function loadResults(instance, maxAgeMs) {
+  if (performance.now() - instance.results?.at < maxAgeMs) return;
+  let results;
+  try {
+    [results] = (await fetchJson(`${servicePathOf(instance.namespace, instance.service)}/checks?id=${encodeURIComponent(instance.id)}`)).instances;
+  } catch (error) {
+    if (!(error instanceof ApiError)) throw error;
+    results = { error: error.message };
+  }
+  instance.results = { checks: [], ...results, at: performance.now() };
+}
+
+/** Load `consulName` for some of the services whose label differs from it. Return whether there were any. */
+export async function loadConsulNames(services) {
+  const unnamed = services.filter((service) => service.consulName === undefined && service.size && HASHED_LABEL.test(service.name));
+  for (const service of unnamed.slice(0, NAMES_PER_ROUND)) {
+    try {
+      const { instances } = await fetchJson(`${servicePathOf(service.namespace, service.name)}/checks?limit=1`);
+      const name = instances[0]?.consul?.service ?? "";
+      service.consulName = name === service.name ? "" : name;
+    } catch (error) {
+      if (!(error instanceof ApiError) || error.status >= 500) throw error;
+      service.consulName = "";
+    }
+  }
+  return unnamed.length > 0;
+}
+
+/** Describe in one line the worst check of an instance, or return "" if none fails. */
+export function problemOf(instance) {
+  const [worst, ...others] = bySeverity(instance.results?.checks ?? []).filter((check) => check.status === "critical" || check.status === "warning");
+  if (!worst) return "";
+  const output = (worst.output || worst.notes || worst.status).trim().split("\n")[0];
+  // The output of a native check starts with its target, which would push the cause out of a narrow column.
+  const cause = instance.results.consul ? `${worst.name || worst.id}: ${output}` : output.replace(/^(\w+) \S+: /, "$1 check: ");
+  const text = worst.type === "agent" ? `host ${instance.node ?? ""} failed` : cause;
+  return others.length ? `${text} (+${others.length})` : text;
+}
+
+/** Fill a list with checks and their output, worst first. */
+export function drawChecks(list, checks) {
+  const lines = bySeverity(checks).map((check) => ({ ...check, about: aboutOf(check) }));
+  redraw(list, lines, () => lines.map(({ id, name, status, output, notes, about }) => {
+    const item = element("li.check", element("b", printable(name || id)), element("span.status", status));
+    item.dataset.status = status;
+    if (about) item.append(element("p", printable(about)));
+    if (notes) item.append(element("p", printable(notes, 600)));
+    if (output) item.append(element("pre", printableLines(output.slice(0, OUTPUT_CHARS).replaceAll("\r\n", "\n").trimEnd(), OUTPUT_CHARS)));
+    return item;
+  }));
+}
+
+function aboutOf({ type, scope, agent, since }) {
+  const seconds = since && (now() - Date.parse(since)) / 1000;
+  const age = since && (seconds < 120 ? "changed just now" : `changed ${span(seconds)} ago`);
+  return [type, scope === "node" && "check of the host", agent && `run by ${agent}`, age].filter(Boolean).join(" · ");
+}

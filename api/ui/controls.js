@@ -1,0 +1,112 @@
+// Building blocks of the dialogs: buttons, lists of facts, error messages, confirmation and token entry.
+
+import { ApiError, token } from "./api.js";
+import { element, printable, printableLines, setText } from "./text.js";
+
+const TOAST_MS = 6000;
+const NO_RESPONSE = "No response, so the change may or may not have been applied. The list shows the current state.";
+
+export const $ = (id) => document.getElementById(id);
+
+export function button(label, run, danger = false) {
+  const control = element(danger ? "button.danger" : "button", label);
+  control.type = "button";
+  control.addEventListener("click", run);
+  return control;
+}
+
+/** Replace the children of `target` with `make()` only if `data` has changed, which keeps the focus and selected text. */
+export function redraw(target, data, make) {
+  const stamp = JSON.stringify(data);
+  if (target.stamp === stamp) return;
+  target.stamp = stamp;
+  target.replaceChildren(...make());
+}
+
+/** Fill a description list with `[name, values]` pairs. Names without values are omitted. */
+export function drawFacts(list, facts) {
+  redraw(list, facts, () => facts.filter(([, values]) => values.length).flatMap(([name, values]) =>
+    [element("dt", printable(name)), ...values.map((value) => element("dd", printableLines(value, 4000)))]));
+}
+
+/** Display the error of a request, with a way to enter another token if that may help. */
+export function showError(target, error) {
+  const hasResponse = error instanceof ApiError;
+  target.replaceChildren(hasResponse ? printable(error.message, 600) : NO_RESPONSE);
+  if (hasResponse && error.isAuthError) {
+    target.append(" ", button(token.get() ? "Use another token…" : "Enter a token…", () => askForToken(error.message)));
+  }
+}
+
+/** Run a write once: further clicks on `control` are ignored meanwhile. An error is displayed in `errors`. */
+export async function submit(control, errors, run) {
+  if (control.ariaDisabled) return;
+  control.ariaDisabled = "true"; // `disabled` would drop the focus
+  setText(errors, "");
+  try {
+    await run();
+  } catch (error) {
+    showError(errors, error);
+  } finally {
+    control.ariaDisabled = null;
+  }
+}
+
+/** Ask for confirmation, then call `run`. The dialog stays open if that fails. */
+export function confirmAction({ title, text, label, danger = false, run }) {
+  setText($("confirm-title"), title);
+  setText($("confirm-text"), text);
+  setText($("confirm-error"), "");
+  const control = button(label, () => submit(control, $("confirm-error"), async () => {
+    await run();
+    if (control.isConnected) $("confirm").close();
+  }), danger);
+  $("confirm-actions").replaceChildren($("confirm-cancel"), control);
+  $("confirm").showModal();
+  $("confirm-cancel").focus();
+}
+
+/** Keep a dialog open, and warn before the page is left, while `isUnsaved()`. `blocked` is called after an attempt to close it. */
+export function protect(dialog, isUnsaved, blocked) {
+  const block = (event) => {
+    if (!isUnsaved()) return;
+    event.preventDefault();
+    if (!dialog.open) dialog.showModal(); // browsers do not let a page cancel repeated close requests
+    blocked();
+  };
+  dialog.addEventListener("keydown", (event) => event.key === "Escape" && block(event));
+  dialog.addEventListener("cancel", block);
+  dialog.addEventListener("close", block);
+  addEventListener("beforeunload", (event) => isUnsaved() && event.preventDefault());
+}
+
+export function showToast(text) {
+  setText($("toast"), text);
+  clearTimeout(showToast.timer);
+  showToast.timer = setTimeout(() => setText($("toast"), ""), TOAST_MS);
+}
+
+/** Open the token dialog. `reason`: the error of the last request, or "". */
+export function askForToken(reason = "") {
+  setText($("token-reason"), printable(reason, 600));
+  $("token-field").value = token.get();
+  $("token-forget").hidden = !token.get();
+  $("token-dialog").showModal();
+}
+
+/** Connect the buttons that all dialogs share. `tokenChanged` is called after a token is entered or forgotten. */
+export function listenToDialogs(tokenChanged) {
+  const use = (value) => {
+    token.set(value);
+    $("token-dialog").close();
+    tokenChanged();
+  };
+  $("token-form").addEventListener("submit", (event) => {
+    event.preventDefault();
+    use($("token-field").value.trim());
+  });
+  $("token-forget").addEventListener("click", () => use(""));
+  for (const control of document.querySelectorAll("[data-close]")) {
+    control.addEventListener("click", () => control.closest("dialog").close());
+  }
+}

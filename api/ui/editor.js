@@ -1,0 +1,155 @@
+// The dialog of a key: view, create, edit and delete. Every write compares the revision that the user has seen.
+
+import { fetchJson } from "./api.js";
+import { $, confirmAction, protect, showToast, submit } from "./controls.js";
+import { count, printable, setText } from "./text.js";
+import * as values from "./values.js";
+
+/** Apply `operation` if the key has `revision`, where 0 means absent. Otherwise return the key's `current` state. */
+async function compareAndSwap(key, revision, operation) {
+  const body = { compare: [{ key, target: "revision", op: "==", value: revision }], then: [operation], else: [{ get: { key } }] };
+  const { succeeded, results } = await fetchJson("api/v1/txn", { method: "POST", body });
+  const item = succeeded ? undefined : results[0].get.items[0];
+  return { succeeded, current: item ? values.decode(item) : null };
+}
+
+function factsOf(entry) {
+  return [
+    values.formatSize(entry.bytes.length),
+    `revision ${entry.revision}`,
+    `created at ${entry.create_revision}`,
+    `version ${count(entry.version)}`,
+    entry.lease && `lease ${entry.lease}`,
+    entry.header && `Consul flags ${entry.header.flags}`,
+    entry.header?.session && `locked by session ${printable(entry.header.session)}`,
+    entry.format.crlf && "CRLF line ends",
+    entry.format.bom && "byte order mark",
+  ].filter(Boolean).join(" · ");
+}
+
+export class KeyEditor {
+  #entry = null; // the state that the next write must find; null: no such key
+  #key = "";
+  #format = {};
+  #initialText = "";
+  #editing = false;
+  #creating = false;
+
+  constructor() {
+    protect($("key-dialog"), () => this.#unsaved, () => setText($("key-error"), "You have unsaved changes. Save or discard them."));
+    $("key-edit").addEventListener("click", () => this.#edit());
+    $("key-delete").addEventListener("click", () => this.#confirmDeletion());
+    $("key-discard").addEventListener("click", () => $("key-save").ariaDisabled || this.#close());
+    // The second half of a double click must not overwrite a value that the user has had no time to see.
+    $("key-save").addEventListener("click", (event) => event.detail > 1 && event.preventDefault());
+    $("key-field").addEventListener("input", () => this.#show(null)); // a conflict was about the previous name
+    $("key-form").addEventListener("submit", (event) => {
+      event.preventDefault();
+      submit($("key-save"), $("key-error"), () => this.#save());
+    });
+  }
+
+  get #unsaved() {
+    return this.#editing && ($("key-text").value !== this.#initialText || Boolean($("key-save").ariaDisabled));
+  }
+
+  /** Display a listed key. */
+  open(item) {
+    this.#editing = this.#creating = false;
+    this.#show(values.decode(item));
+    $("key-dialog").showModal();
+  }
+
+  /** Start a new key whose name begins with `prefix`. */
+  create(prefix) {
+    this.#creating = true;
+    this.#entry = null;
+    $("key-field").value = prefix;
+    this.#edit();
+    $("key-dialog").showModal();
+    $("key-field").focus();
+  }
+
+  #edit() {
+    this.#editing = true;
+    this.#format = this.#entry?.format ?? {};
+    $("key-text").value = this.#initialText = this.#entry?.text ?? "";
+    this.#show(this.#entry);
+    $("key-text").setSelectionRange(0, 0);
+    $("key-text").focus();
+  }
+
+  #close() {
+    this.#editing = false;
+    $("key-dialog").close();
+  }
+
+  /** Make `entry` the state that the user has seen. `conflict` explains why it differs from the previous one. */
+  #show(entry, conflict = "") {
+    this.#entry = entry;
+    if (this.#creating || entry) setText($("key-name"), this.#creating ? "New key" : printable(entry.key, 600));
+    setText($("key-facts"), entry ? factsOf(entry) : "");
+    setText($("key-note"), this.#editing ? "" : entry?.readOnly ?? "");
+    setText($("key-conflict"), conflict);
+    setText($("key-error"), "");
+    setText($("key-value"), entry ? values.preview(entry) : "");
+    setText($("key-save"), !conflict ? "Save" : entry ? "Overwrite" : "Create again");
+    $("key-value").hidden = !entry || (this.#editing && !conflict);
+    $("key-form").hidden = !this.#editing;
+    $("key-field").parentElement.hidden = !this.#creating;
+    $("key-field").disabled = !this.#creating;
+    $("key-actions").hidden = this.#editing || !entry || values.isInternal(entry.key);
+    $("key-edit").hidden = Boolean(entry?.readOnly);
+    if (entry) this.#key = entry.key;
+  }
+
+  async #save() {
+    const entry = this.#entry;
+    const key = this.#creating ? values.storedName($("key-field").value) : this.#key;
+    const text = $("key-text").value;
+    const bytes = values.encode(text, this.#format);
+    const refusal = refusalOf(key, bytes);
+    if (refusal) return setText($("key-error"), refusal);
+    const put = { key, value_base64: values.storedValue(key, bytes, entry?.header), lease: entry?.lease ?? null };
+    $("key-text").readOnly = $("key-field").readOnly = true; // text typed meanwhile would be lost
+    try {
+      const { succeeded, current } = await compareAndSwap(key, entry?.revision ?? 0, { put });
+      // An equal value is usually an earlier attempt whose response was lost.
+      if (succeeded || current?.value_base64 === put.value_base64) {
+        this.#close();
+        return showToast(`${printable(key)} is saved.`);
+      }
+      this.#show(current, conflictOf(entry, current));
+      $("key-text").focus();
+    } finally {
+      $("key-text").readOnly = $("key-field").readOnly = false;
+    }
+  }
+
+  #confirmDeletion() {
+    const { key, revision, header } = this.#entry;
+    confirmAction({
+      title: `Delete ${printable(key)}?`,
+      text: `The key and its value are deleted${header?.session ? ", and its session loses the lock" : ""}. This cannot be undone.`,
+      label: "Delete",
+      danger: true,
+      run: async () => {
+        const { current } = await compareAndSwap(key, revision, { delete: { key } });
+        if (current) return this.#show(current, "The key has changed in the meantime, so it was not deleted. Its current value is:");
+        this.#close();
+        showToast(`${printable(key)} is deleted.`);
+      },
+    });
+  }
+}
+
+function refusalOf(key, bytes) {
+  if (values.isInternal(key)) return "Keys under consul/ belong to the daemon. Use consul/kv/ for a Consul key, or another prefix.";
+  if (bytes.length <= values.VALUE_BYTES_MAX) return "";
+  return `The value has ${count(bytes.length)} bytes. The limit is ${count(values.VALUE_BYTES_MAX)}.`;
+}
+
+function conflictOf(seen, current) {
+  if (!current) return `Not saved: the key was deleted in the meantime.${seen.lease ? " If you create it again, it has no lease." : ""}`;
+  return `Not saved: the key ${seen ? "has changed in the meantime" : "already exists"}. Your text is kept below. The current value is:`;
+}

@@ -1,0 +1,61 @@
+"""Fixtures for the tests of the web UI."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from harness.cluster.requirements import require_npm, require_package, require_tool
+
+WAIT_MS = 30_000
+LOOKS = {"dark": (1280, "dark"), "phone": (390, "light"), "light": (1280, "light")}
+OVERFLOWING = """[...document.querySelectorAll("html, dialog[open], body > header")]
+    .filter((each) => each.scrollWidth > each.clientWidth).map((each) => each.id || each.tagName)"""
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Any]:
+    """Debian's Chromium. Playwright's own would need a download."""
+    program = require_tool("chromium", "chromium")
+    with require_package("playwright.sync_api").sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=program)
+        yield browser
+        browser.close()
+
+
+@pytest.fixture
+def blank_page(browser: Any) -> Iterator[Any]:
+    """An empty tab. Any console error or warning, including a CSP violation, fails the test."""
+    context = browser.new_context(viewport={"width": 1280, "height": 800})
+    context.set_default_timeout(WAIT_MS)
+    page = context.new_page()
+    console_errors: list[str] = []
+    page.on("console", lambda message: console_errors.append(message.text) if message.type != "log" else None)
+    page.on("pageerror", lambda error: console_errors.append(str(error)))
+    page.on("dialog", lambda dialog: (console_errors.append(dialog.message), dialog.dismiss()))
+    page.console_errors = console_errors
+    yield page
+    context.close()
+    assert console_errors == []
+
+
+@pytest.fixture
+def audit(blank_page: Any, tmp_path: Path) -> Callable[[str], None]:
+    """Assert that the page has no axe violation or horizontal overflow in any look, and save screenshots of it."""
+    page, axe = blank_page, Path(require_npm("axe-core/axe.min.js")).read_text()
+
+    def run(name: str) -> None:
+        if page.evaluate("typeof axe") == "undefined":
+            page.evaluate(axe)
+        for look, (width, scheme) in LOOKS.items():
+            page.set_viewport_size({"width": width, "height": 800})
+            page.emulate_media(color_scheme=scheme, reduced_motion="reduce")
+            page.screenshot(path=tmp_path / f"{name}-{look}.png")
+            found = page.evaluate("axe.run({resultTypes: ['violations']}).then((results) => results.violations)")
+            problems = [f"{item['id']}: {each['html']}" for item in found for each in item["nodes"]]
+            assert problems + page.evaluate(OVERFLOWING) == [], f"{name}, {look}"
+
+    return run

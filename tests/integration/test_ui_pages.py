@@ -1,0 +1,418 @@
+"""Hosts, tokens, check results and the key editor of the web UI, in a real Chromium."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from discovery import limits
+from harness.cluster.edges import Edge, running_edge
+from harness.cluster.nodes import Node, eventually
+
+pytestmark = pytest.mark.system
+
+Audit = Callable[[str], None]
+MARKUP = "<img src=x onerror=alert(1)>"
+HOSTILE = f"{MARKUP}\u202e\x1b[31m"
+ESCAPED = f"{MARKUP}\\u{{202e}}\\u{{1b}}[31m"
+BOM = b"\xef\xbb\xbf"
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    """A node with an agent that never renews its lease, and so fails while the first tests run."""
+    node = Node("n1", tmp_path_factory.mktemp("pages"))
+    try:
+        node.start().wait_ready(60)
+        agent = {"name": "web-7", "address": "127.0.0.7", "role": "edge", "meta": {"rack": MARKUP}}
+        eventually(lambda: node.request("PUT", "agents/web-7", agent).status == 200, 30, "the agent's registration")
+        yield node
+    finally:
+        node.close()
+
+
+@pytest.fixture(scope="module")
+def edge(node: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Edge]:
+    with running_edge(tmp_path_factory.mktemp("edge"), [node.url]) as edge:
+        yield edge
+
+
+@pytest.fixture
+def page(blank_page: Any) -> Any:
+    return blank_page
+
+
+def click(page: Any, name: str) -> None:
+    page.get_by_role("button", name=name, exact=True).click()
+
+
+def forgive(page: Any, *statuses: int) -> None:
+    """Drop the console lines that the browser writes for error responses with these statuses."""
+    page.console_errors[:] = [
+        text for text in page.console_errors if not any(f"status of {status}" in text for status in statuses)
+    ]
+
+
+def open_key(page: Any, server: Node, key: str) -> None:
+    page.goto(f"{server.url}/ui#/keys")
+    page.locator("#find").fill(key)
+    page.locator("#keys .key").get_by_text(key, exact=True).click()
+
+
+def edit_key(page: Any, server: Node, key: str, text: str) -> None:
+    """Open a key and type ``text`` at the end of its value."""
+    open_key(page, server, key)
+    click(page, "Edit")
+    page.keyboard.press("Control+End")
+    page.keyboard.insert_text(text)
+
+
+def save(page: Any, label: str = "Save") -> None:
+    click(page, label)
+    page.locator("#key-dialog").wait_for(state="hidden")
+
+
+def value(node: Node, key: str) -> bytes:
+    response = node.request("GET", f"kv/{key}")
+    assert response.status == 200, response.body
+    return response.body
+
+
+# Keys
+
+
+def test_key_is_created_edited_and_deleted_through_an_edge(page: Any, node: Node, edge: Edge, audit: Audit) -> None:
+    node.request("PUT", "kv/app/limits", b"{}")
+    key, path = f"app/{MARKUP} 100%?#", "app/%3Cimg%20src=x%20onerror=alert(1)%3E%20100%25%3F%23"
+    page.goto(f"{edge.url}/ui#/keys")
+    click(page, "New key…")
+    page.get_by_label("Name").first.fill(key)
+    page.locator("#key-text").fill(f"Zürich\n{HOSTILE}")
+    audit("key-new")
+    save(page)
+    assert value(node, path) == f"Zürich\n{HOSTILE}".encode()
+    page.locator("#keys .key", has_text=MARKUP).wait_for()
+    audit("keys")
+    page.locator("#keys .key", has_text=MARKUP).click()
+    assert page.locator("#key-value").inner_text() == f"Zürich\n{ESCAPED}"
+    audit("key")
+    click(page, "Edit")
+    page.locator("#key-text").fill("")
+    save(page)
+    assert value(node, path) == b""
+    page.locator("#keys .key", has_text="0 bytes").click()
+    click(page, "Delete…")
+    click(page, "Cancel")
+    assert value(node, path) == b""
+    click(page, "Delete…")
+    click(page, "Delete")
+    page.locator("#keys .key", has_text=MARKUP).wait_for(state="detached")
+    assert node.request("GET", f"kv/{path}").status == 404
+
+
+@pytest.mark.parametrize(
+    ("before", "added"),
+    [
+        pytest.param(b"a\r\nb\r\n", b"x\r\ny", id="crlf"),
+        pytest.param(BOM + b"a\r\n", b"x\r\ny", id="bom-crlf"),
+        pytest.param(BOM + BOM + b"\n\t a \n", b"x\ny", id="two-boms"),
+        pytest.param("ü😀\u2028\x1b\n".encode() * 9000, b"x\ny", id="longer-than-the-preview"),
+        pytest.param(b'{"flags":1,"lock_index":0,"session":""}\n', b"x\ny", id="like-a-consul-header"),
+    ],
+)
+def test_edit_preserves_every_other_byte(page: Any, node: Node, before: bytes, added: bytes) -> None:
+    node.request("PUT", "kv/exact", before)
+    edit_key(page, node, "exact", "x\ny")
+    save(page)
+    assert value(node, "exact") == before + added
+
+
+def test_value_that_the_editor_would_change_is_read_only(page: Any, node: Node) -> None:
+    cases = [(b"\xff\xfea", "binary"), (b"a\0b", "binary"), (b"a\r\nb\n", "mixed"), (b"a\rb", "CR line ends")]
+    for number, (data, reason) in enumerate(cases):
+        node.request("PUT", f"kv/fixed{number}", data)
+        open_key(page, node, f"fixed{number}")
+        assert reason in page.locator("#key-note").inner_text()
+        assert page.locator("#key-actions button:visible").all_inner_texts() == ["Delete…"]
+        page.keyboard.press("Escape")
+
+
+def test_internal_keys_cannot_be_changed_or_created(page: Any, node: Node) -> None:
+    open_key(page, node, "consul/node/n1")
+    assert "read-only" in page.locator("#key-note").inner_text()
+    assert page.locator("#key-dialog button:not(.close):visible").count() == 0
+    page.keyboard.press("Escape")
+    click(page, "New key…")
+    page.locator("#key-field").fill("consul/node/forged")
+    click(page, "Save")
+    page.locator("#key-error", has_text="belong to the daemon").wait_for()
+    assert node.request("GET", "kv/consul/node/forged").status == 404
+
+
+def test_rejected_key_keeps_the_text(page: Any, node: Node) -> None:
+    page.goto(f"{node.url}/ui#/keys")
+    click(page, "New key…")
+    page.locator("#key-field").fill("a/../b")
+    page.locator("#key-text").fill("mine")
+    click(page, "Save")
+    page.locator("#key-error", has_text=".. segment").wait_for()
+    assert page.locator("#key-text").input_value() == "mine"
+    page.locator("#key-field").fill("large")
+    page.locator("#key-text").evaluate(
+        "(field, size) => field.value = 'ü '.repeat(size)", limits.VALUE_BYTES_MAX // 3 + 1
+    )
+    click(page, "Save")
+    page.locator("#key-error", has_text=f"The limit is {limits.VALUE_BYTES_MAX:,}").wait_for()
+    forgive(page, 400)
+
+
+def test_edit_keeps_the_lease_and_reports_its_end(page: Any, node: Node) -> None:
+    lease = node.request("POST", "leases", {"ttl": 3600}).json()["id"]
+    node.request("PUT", f"kv/leased?lease={lease}", b"a")
+    edit_key(page, node, "leased", "b")
+    save(page)
+    response = node.request("GET", "kv/leased")
+    assert (response.body, response.headers["x-key-lease"]) == (b"ab", lease)
+    page.locator("#keys .key", has_text="2 bytes").wait_for()
+    edit_key(page, node, "leased", "c")
+    node.request("DELETE", f"leases/{lease}")
+    click(page, "Save")
+    page.locator("#key-conflict", has_text="it has no lease").wait_for()
+    assert node.request("GET", "kv/leased").status == 404
+    save(page, "Create again")
+    assert value(node, "leased") == b"abc"
+
+
+def test_edit_keeps_the_flags_and_lock_of_a_consul_key(page: Any, node: Node) -> None:
+    session, flags = node.request("PUT", "/v1/session/create", {}).json()["ID"], 2**64 - 1
+    assert node.request("PUT", f"/v1/kv/leader?acquire={session}&flags={flags}", b"a").json() is True
+    edit_key(page, node, "consul/kv/leader", "b")
+    assert page.locator("#key-text").input_value() == "ab"
+    assert f"Consul flags {flags} · locked by session {session}" in page.locator("#key-facts").inner_text()
+    save(page)
+    [entry] = node.request("GET", "/v1/kv/leader").json()
+    assert (entry["Flags"], entry["Session"], entry["LockIndex"]) == (flags, session, 1)
+    assert base64.b64decode(entry["Value"]) == b"ab"
+
+
+def test_new_consul_key_is_read_back_exactly(page: Any, node: Node) -> None:
+    text = '{"flags":7,"lock_index":0,"session":""}\nrest'
+    page.goto(f"{node.url}/ui#/keys")
+    click(page, "New key…")
+    page.locator("#key-field").fill("consul/kv/50%off")
+    page.locator("#key-text").fill(text)
+    save(page)
+    assert node.request("GET", "/v1/kv/50%25off?raw").body == text.encode()
+
+
+def test_conflict_keeps_the_text_and_shows_the_current_value(page: Any, node: Node, audit: Audit) -> None:
+    node.request("PUT", "kv/shared", b"workers = 4\n")
+    edit_key(page, node, "shared", "mine")
+    node.request("PUT", "kv/shared", b"theirs")
+    page.locator("#keys .key", has_text="6 bytes").wait_for()  # the list was refreshed
+    for _ in range(3):
+        page.keyboard.press("Escape")
+    page.locator("#key-dialog .close").click()
+    page.locator("#key-error", has_text="unsaved changes").wait_for()
+    click(page, "Save")
+    page.locator("#key-conflict", has_text="has changed in the meantime").wait_for()
+    assert page.locator("#key-value").inner_text() == "theirs"
+    assert page.locator("#key-text").input_value() == "workers = 4\nmine"
+    page.locator("#key-save").dispatch_event("click", {"detail": 2})  # the second half of a double click
+    audit("key-conflict")
+    assert value(node, "shared") == b"theirs"
+    node.request("PUT", "kv/shared", b"again")
+    click(page, "Overwrite")
+    page.locator("#key-value", has_text="again").wait_for()
+    save(page, "Overwrite")
+    assert value(node, "shared") == b"workers = 4\nmine"
+
+
+def test_create_and_delete_do_not_affect_an_unseen_value(page: Any, node: Node) -> None:
+    node.request("PUT", "kv/taken", b"first")
+    open_key(page, node, "taken")
+    click(page, "Delete…")
+    node.request("PUT", "kv/taken", b"second")
+    click(page, "Delete")
+    page.locator("#key-conflict", has_text="was not deleted").wait_for()
+    assert page.locator("#key-value").inner_text() == "second"
+    page.keyboard.press("Escape")
+    click(page, "New key…")
+    page.locator("#key-text").fill("mine")
+    click(page, "Save")
+    page.locator("#key-conflict", has_text="already exists").wait_for()
+    page.locator("#key-field").fill("taken2")
+    save(page)
+    assert (value(node, "taken"), value(node, "taken2")) == (b"second", b"mine")
+
+
+# Tokens
+
+
+def test_token_is_created_shown_once_and_revoked_through_an_edge(
+    page: Any, node: Node, edge: Edge, audit: Audit
+) -> None:
+    page.goto(f"{edge.url}/ui#/tokens")
+    click(page, "New token…")
+    page.locator("#create-name").fill("deploy")
+    page.locator("#create-rules").fill("write")
+    page.locator("#create-ttl").select_option(label="In 30 days")
+    click(page, "Create")
+    page.locator("#create-error", has_text="Rule 1 must be read, register or operate").wait_for()
+    audit("token-new")
+    page.locator("#create-rules").fill(f" register:default/web\n\nread:key:{MARKUP}\n")
+    click(page, "Create")
+    page.locator("#secret-dialog").wait_for()
+    secret = page.locator("#secret").inner_text()
+    page.keyboard.press("Escape")
+    page.keyboard.press("Escape")
+    audit("token-secret")
+    page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    click(page, "Copy")
+    page.locator("#secret-note", has_text="Copied").wait_for()
+    assert page.evaluate("navigator.clipboard.readText()") == secret
+    click(page, "Done")
+    assert secret not in page.content() + page.url
+    assert page.evaluate("localStorage.length + sessionStorage.length + document.cookie.length") == 0
+    row = page.locator("#tokens .token", has_text=f"register:default/web · read:key:{MARKUP}")
+    row.get_by_text("in 30 d").wait_for()
+    audit("tokens")
+    row.press("Enter")
+    audit("token")
+    click(page, "Revoke…")
+    click(page, "Revoke")
+    row.wait_for(state="detached")
+    assert node.request("GET", "tokens").json()["tokens"] == []
+    forgive(page, 400)
+
+
+def test_pages_name_the_missing_permission(page: Any, tmp_path: Path, audit: Audit) -> None:
+    node = Node("n1", tmp_path, options=["--http-anonymous", "none"])
+
+    def use(token: str) -> None:
+        page.locator("#token-field").fill(token)
+        page.keyboard.press("Enter")
+
+    try:
+        node.start().wait_ready(60)
+        operator = (node.data / "operator-token").read_text().strip()
+        headers = {"Authorization": f"Bearer {operator}"}
+        node.request("PUT", "kv/app/a", b"1", headers=headers)
+        reader = node.request("POST", "tokens", {"name": "app", "allow": ["read:key:app/*"]}, headers=headers).json()
+        page.goto(f"{node.url}/ui#/tokens")
+        page.locator("#tokens-summary", has_text="needs a token with the rule “operate”").wait_for()
+        assert page.locator("#tokens-new").is_hidden()
+        audit("tokens-denied")
+        page.locator("#tokens-summary").get_by_role("button").click()
+        use(reader["token"])
+        edit_key(page, node, "app/a", "2")
+        node.request("PUT", "kv/app/ab", b"", headers=headers)
+        page.locator("#keys .key", has_text="app/ab").wait_for()  # the list is live although the watch is refused
+        click(page, "Save")
+        page.locator("#key-error", has_text="does not have permission").get_by_role("button").click()
+        use(operator)
+        save(page)
+        assert node.request("GET", "kv/app/a", headers=headers).body == b"12"
+        page.get_by_role("link", name="Tokens").click()
+        page.locator("#tokens .token", has_text="read:key:app/*").wait_for()
+        click(page, "New token…")
+        page.locator("#create-name").fill("viewer")
+        page.locator("#create-rules").fill("read")
+        click(page, "Create")
+        page.locator("#secret-dialog").wait_for()
+        bearer = {"Authorization": f"Bearer {page.locator('#secret').inner_text()}"}
+        assert node.request("GET", "kv/app/a", headers=bearer).status == 200
+        click(page, "Done")
+        page.locator("#tokens .token", has_text="viewer").click()
+        click(page, "Revoke…")
+        click(page, "Revoke")
+        page.locator("#toast", has_text="viewer is revoked").wait_for()
+        assert node.request("GET", "kv/app/a", headers=bearer).status == 401
+        page.goto("about:blank")
+    finally:
+        node.close()
+    forgive(page, 401, 403)
+
+
+# Checks and hosts
+
+
+def test_consul_name_and_check_output_are_shown_through_an_edge(
+    page: Any, node: Node, edge: Edge, audit: Audit
+) -> None:
+    checks = [{"CheckID": id, "Name": id, "TTL": "1h", "Status": "passing"} for id in ("disk", "queue")]
+    service = {"Name": "My_Service", "ID": "my-1", "Address": "127.0.0.9", "Port": 80, "Checks": checks}
+    assert node.request("PUT", "/v1/agent/service/register", service).status == 200
+    node.request("PUT", "/v1/agent/check/update/queue", {"Status": "critical", "Output": f"full {HOSTILE}\nline 2"})
+    page.goto(f"{edge.url}/ui")
+    page.locator("#find").fill("my_service")
+    page.locator("#table .service", has_text="My_Service").wait_for()
+    assert page.locator("#table .instance .about", has_text="queue: full").inner_text() == f"queue: full {ESCAPED}"
+    page.locator("#table .instance").click()
+    first = page.locator("#instance-checks .check").first
+    assert first.locator("b, .status, pre").all_inner_texts() == ["queue", "critical", f"full {ESCAPED}\nline 2"]
+    audit("instance")
+    node.request("PUT", "/v1/agent/check/update/queue", {"Status": "critical", "Output": "still full"})
+    first.get_by_text("still full").wait_for()
+    node.request("PUT", "/v1/agent/check/pass/queue")
+    page.locator("#instance-checks [data-status=critical]").wait_for(state="detached")
+    page.locator("#table .explained").wait_for(state="detached")
+
+
+def test_native_check_and_failure_are_under_their_headings(page: Any, node: Node, audit: Audit) -> None:
+    check = {"type": "http", "path": "/missing", "interval": "1s"}
+    node.register("web", "web-0", "127.0.0.1", ports={"http": node.http_port}, checks=[check])
+    node.register("web", "web-1", "127.0.0.1", ttl=None)
+    node.request("DELETE", "namespaces/default/services/web/instances/web-1?reason=container_died&detail=exit%20137")
+    page.goto(f"{node.url}/ui")
+    page.locator("#table .instance .about", has_text="http check: status 404").wait_for()
+    headings, cells = page.locator("#table .head > *"), page.locator("#table .dead > *")
+    texts = dict(zip(headings.all_inner_texts(), cells.all_inner_texts(), strict=True))
+    assert (texts["Address"], texts["Status"]) == ("", "died")
+    assert texts["Details"].endswith("ago: exit 137")
+    lefts = "(all) => all.map((each) => Math.round(each.getBoundingClientRect().left))"
+    assert cells.evaluate_all(lefts) == headings.evaluate_all(lefts)
+    audit("services")
+    page.locator("#table .instance", has_text="web-0").click()
+    page.locator("#instance-checks [data-status=critical] pre", has_text="404").wait_for()
+
+
+def test_failed_host_is_removed_through_an_edge(page: Any, node: Node, edge: Edge, audit: Audit) -> None:
+    page.goto(f"{edge.url}/ui#/hosts")
+    page.locator("#hosts .host[data-state=bad]", has_text="web-7").wait_for()
+    headings = page.locator("#hosts").get_by_role("columnheader").all_inner_texts()
+    assert headings == ["Host", "Role", "Address", "State", "Version", "Metadata"]
+    audit("hosts")
+    page.locator("#hosts .host[data-key=e1]").click()
+    page.locator("#host-checks [data-status=passing]", has_text="Agent alive").wait_for()
+    assert page.locator("#host-remove").is_hidden()
+    page.keyboard.press("Escape")
+    page.locator("#hosts .host", has_text="web-7").press("Enter")
+    page.locator("#host-checks [data-status=critical]", has_text="Agent not live").wait_for()
+    assert MARKUP in page.locator("#host-facts").inner_text()
+    click(page, "Remove…")
+    click(page, "Cancel")
+    assert b"web-7" in node.request("GET", "agents").body
+    click(page, "Remove…")
+    click(page, "Remove")
+    page.locator("#hosts .host", has_text="web-7").wait_for(state="detached")
+    assert b"web-7" not in node.request("GET", "agents").body
+
+
+@pytest.mark.long
+def test_instance_of_a_failed_host_names_the_host(page: Any, node: Node, tmp_path: Path, audit: Audit) -> None:
+    with running_edge(tmp_path, [node.url], "e2") as edge:
+        eventually(lambda: b'"e2"' in node.request("GET", "agents").body, 30, "the agent's registration")
+        assert edge.request("PUT", "/v1/agent/service/register", {"Name": "mail", "Port": 25}).status == 200
+    page.goto(f"{node.url}/ui#default/mail")
+    page.locator("#table .instance .about", has_text="host e2 failed").wait_for()
+    page.get_by_role("link", name="Hosts").click()
+    page.locator("#hosts .host[data-key=e2]").click()
+    page.locator("#host-checks [data-status=critical]").wait_for()
+    audit("host")
+    page.locator("#host-instances li", has_text="not ready").get_by_role("button", name="mail").click()
+    page.locator("#instance-checks [data-status=critical]", has_text="check of the host").wait_for()
