@@ -1,23 +1,30 @@
-"""An asyncio client of the HTTP API, with keep-alive connections and failover. Used by the container agent.
+"""An asyncio client of the HTTP API, with keep-alive connections and failover.
 
-A request moves to the next server after a connection error, a timeout, or status 429, 502, 503 or 504. This is also
-safe for the agent's writes. Each write is conditional on the agent's lease or on the id being free, so repeating one
-that was applied changes nothing. The agent retries each write until its outcome is known.
+A request moves to the next server after a connection error, a timeout, or status 429, 502, 503 or 504. Callers must
+make their writes safe to repeat. The client library uses idempotency keys. The container agent makes each write
+conditional on its lease or on the id being free, and retries it until its outcome is known.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import json
-from collections.abc import Mapping, Sequence
+import ssl
+from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
 from types import TracebackType
 from typing import Any, Final, Self
-from urllib.parse import quote, urlencode
+from urllib.parse import urlencode
 
 import aiohttp
 import msgspec
 from yarl import URL
 
+from discovery.client import protocol
+from discovery.client.protocol import Request, Stream
+from discovery.client.protocol import Unreachable as Unreachable
+from discovery.client.protocol import instance_path as instance_path
 from discovery.client.servers import server_url
 from discovery.security import client_tls
 
@@ -27,10 +34,6 @@ FAILOVER_TIMEOUT_S: Final = 3.0  # with several servers; the next one is tried w
 FAILOVER_STATUSES: Final = frozenset({429, 502, 503, 504})
 PAGE_SIZE: Final = 1000
 API: Final = "/api/v1"
-
-
-class Unreachable(Exception):
-    """No server could serve the request. The message gives the reason for each server."""
 
 
 class Response(msgspec.Struct, frozen=True):
@@ -69,10 +72,24 @@ def _origin(location: str) -> str:
         raise aiohttp.ClientPayloadError(f"invalid redirect to {location!r}: {error}") from None
 
 
-def instance_path(key: tuple[str, str, str]) -> str:
-    """Return the API path of an instance, given its namespace, service and id."""
-    namespace, service, id = (quote(part, safe="") for part in key)
-    return f"{API}/namespaces/{namespace}/services/{service}/instances/{id}"
+def _decode(response: protocol.Response) -> Response:
+    try:
+        value = response.json() if response.body else None
+    except ValueError:
+        value = None
+    return Response(response.status, value, response.server)
+
+
+async def _read_lines(response: aiohttp.ClientResponse, stream: Stream) -> None:
+    """Pass on the lines of a response until the reader stops, or the stream ends, fails or is quiet for too long."""
+    rest = b""
+    with contextlib.suppress(aiohttp.ClientError, OSError):
+        while len(rest) <= protocol.LINE_BYTES_MAX:
+            async with asyncio.timeout(stream.quiet_s):
+                data = await response.content.readany()
+            *lines, rest = (rest + data).split(b"\n")
+            if not data or not all(stream.on_line(line + b"\n") for line in lines):
+                return
 
 
 class AsyncClient:
@@ -82,24 +99,37 @@ class AsyncClient:
         servers: the server URLs.
         token: a bearer token, or empty.
         token_file: a token file that is read for every request, or empty.
+        tls_context: returns the TLS context, once.
     """
 
-    def __init__(self, servers: Sequence[str], token: str = "", token_file: str = "") -> None:
+    def __init__(
+        self, servers: Sequence[str], token: str = "", token_file: str = "",
+        tls_context: Callable[[], ssl.SSLContext] = client_tls.context,
+    ) -> None:  # fmt: skip
         self._servers = [server_url(url) for url in servers]
         self._token, self._token_file = token, token_file
+        self._tls_context = tls_context
         self._session: aiohttp.ClientSession | None = None
         self.reachable = False
 
     async def __aenter__(self) -> Self:
-        connector = aiohttp.TCPConnector(limit=64, ssl=client_tls.context())
-        self._session = aiohttp.ClientSession(connector=connector)
+        self._open()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        assert self._session is not None
-        await self._session.close()
+        await self.close()
+
+    def _open(self) -> aiohttp.ClientSession:
+        if self._session is None:
+            self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=64, ssl=self._tls_context()))
+        return self._session
+
+    async def close(self) -> None:
+        """Close all connections."""
+        if self._session is not None:
+            await self._session.close()
 
     async def send(
         self,
@@ -120,14 +150,25 @@ class AsyncClient:
         Raises:
             Unreachable: no server could serve it.
         """
-        timeout_s = timeout_s or (FAILOVER_TIMEOUT_S if len(self._servers) > 1 else TIMEOUT_S)
         parameters = {name: str(value) for name, value in (query or {}).items() if value is not None}
         target = f"{path}?{urlencode(parameters)}" if parameters else path
         data = None if body is None else json.dumps(body).encode()
+        return _decode(await self.perform(Request(method, target, data, timeout_s=timeout_s), expect_json=True))
+
+    async def perform(self, request: Request | Stream, *, expect_json: bool = False) -> protocol.Response:
+        """Perform a request at the first server that can serve it. Raises :class:`Unreachable`.
+
+        Args:
+            expect_json: also fail over if a successful response has a body that is not a JSON object.
+        """
+        if isinstance(request, Stream) and request.next_server:
+            self._demote(self._servers[0])
         reasons = []
         for url in tuple(self._servers):
             try:
-                response = await self._exchange(method, url, target, data, timeout_s)
+                response = await self._exchange(url, request)
+                if expect_json and response.ok and response.body and not isinstance(_decode(response).value, dict):
+                    raise aiohttp.ClientPayloadError("the response is not a JSON object; is this a discovery server?")
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
                 reasons.append(f"{url}: {describe_error(error)}")
                 self._demote(url)
@@ -136,7 +177,7 @@ class AsyncClient:
                 self._prefer(url)
                 self.reachable = True
                 return response
-            reasons.append(f"{url}: {response.error_text()}")
+            reasons.append(f"{url}: {_decode(response).error_text()}")
         self.reachable = False
         raise Unreachable("; ".join(reasons))
 
@@ -145,33 +186,32 @@ class AsyncClient:
             self._token = client_tls.read_token(self._token_file, self._token)
         return {"Authorization": f"Bearer {self._token}"} if self._token else {}
 
-    async def _exchange(self, method: str, url: str, target: str, data: bytes | None, timeout_s: float) -> Response:
+    async def _exchange(self, url: str, request: Request | Stream) -> protocol.Response:
         """Send a request to one server.
 
         If an edge (a read-only replica) redirects it to a node with 307, repeat it there, with the token.
         """
-        status, text, location = await self._request(method, url, target, data, timeout_s)
-        if status == HTTPStatus.TEMPORARY_REDIRECT:
-            status, text, _ = await self._request(method, _origin(location), target, data, timeout_s)
-        try:
-            value = json.loads(text) if text else None
-        except ValueError:
-            value = None
-        if 200 <= status < 300 and text and not isinstance(value, dict):
-            raise aiohttp.ClientPayloadError("the response is not a JSON object; is this a discovery server?")
-        return Response(status, value, url)
+        response = await self._request(url, url, request)
+        if response.status == HTTPStatus.TEMPORARY_REDIRECT:
+            return await self._request(url, _origin(response.headers.get("location", "")), request)
+        return response
 
-    async def _request(
-        self, method: str, url: str, target: str, data: bytes | None, timeout_s: float
-    ) -> tuple[int, bytes, str]:
-        """Return the status, body and Location header. Redirects are not followed: aiohttp would drop the token."""
-        assert self._session is not None
-        timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=min(CONNECT_TIMEOUT_S, timeout_s))
-        async with self._session.request(
-            method, URL(url + target, encoded=True), data=data, timeout=timeout, headers=self._headers(),
-            allow_redirects=False,
+    async def _request(self, server: str, url: str, request: Request | Stream) -> protocol.Response:
+        """Send a request to ``url`` on behalf of ``server``. aiohttp follows no redirect: it would drop the token."""
+        timeout_s = request.timeout_s or (FAILOVER_TIMEOUT_S if len(self._servers) > 1 else TIMEOUT_S)
+        plain = request if isinstance(request, Request) else Request("GET", request.path)
+        async with asyncio.timeout(timeout_s) as timeout, self._open().request(
+            plain.method, URL(url + plain.path, encoded=True), data=plain.body, allow_redirects=False,
+            headers={**plain.headers, **self._headers()},
+            timeout=aiohttp.ClientTimeout(sock_connect=min(CONNECT_TIMEOUT_S, timeout_s)),
         ) as response:  # fmt: skip
-            return response.status, await response.read(), response.headers.get("Location", "")
+            headers = {name.lower(): value for name, value in response.headers.items()}
+            if isinstance(request, Request) or response.status != HTTPStatus.OK:
+                return protocol.Response(response.status, headers, await response.read(), server)
+            timeout.reschedule(None)
+            if request.on_headers(headers):
+                await _read_lines(response, request)
+            return protocol.Response(response.status, headers, b"", server)
 
     def _prefer(self, url: str) -> None:
         index = self._servers.index(url)

@@ -7,16 +7,25 @@ A request moves to the next server after a connection error or status 502, 503 o
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import json
+import socket
 import ssl
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, BinaryIO, Final, Self
-from urllib.parse import quote, urlencode, urlsplit
+from typing import BinaryIO, Final, Self
+from urllib.parse import urlsplit
 
+from discovery.client.protocol import API as API
+from discovery.client.protocol import ENCODING_ERRORS as ENCODING_ERRORS
+from discovery.client.protocol import Response as Response
+from discovery.client.protocol import Unreachable as Unreachable
+from discovery.client.protocol import content_type
+from discovery.client.protocol import path as path
+from discovery.client.protocol import with_query as with_query
 from discovery.client.servers import DEFAULT_SERVER as DEFAULT_SERVER
 from discovery.client.servers import InvalidServer as InvalidServer
 from discovery.client.servers import server_url
@@ -25,47 +34,10 @@ from discovery.security import client_tls
 CONNECT_TIMEOUT_S: Final = 2.0
 TIMEOUT_S: Final = 15.0  # longer than the server's 10 s write timeout
 FAILOVER_STATUSES: Final = frozenset({502, 503, 504})
-API: Final = "/api/v1/"
-ENCODING_ERRORS: Final = "surrogateescape"  # send non-UTF-8 arguments unchanged, and let the server validate them
-_BINARY_PATHS: Final = (f"{API}kv/", f"{API}snapshot")
 
 Body = bytes | BinaryIO | None
 BodyReader = Callable[[http.client.HTTPResponse], bytes]
 ContextFactory = Callable[[], ssl.SSLContext]
-
-
-class Unreachable(Exception):
-    """No server responded. The message has one line per server with the reason."""
-
-
-@dataclass(frozen=True)
-class Response:
-    """A complete HTTP response. Header names are lower case."""
-
-    status: int
-    headers: Mapping[str, str]
-    body: bytes
-    server: str
-
-    @property
-    def ok(self) -> bool:
-        """Whether the request succeeded."""
-        return 200 <= self.status < 300
-
-    def json(self) -> Any:
-        """Parse the body as JSON. Raises :class:`ValueError` if it is invalid."""
-        return json.loads(self.body)
-
-
-def path(*segments: str) -> str:
-    """Return a path under ``/api/v1/``, with each segment percent-encoded."""
-    return API + "/".join(quote(segment, safe="", errors=ENCODING_ERRORS) for segment in segments)
-
-
-def with_query(path: str, query: Mapping[str, object]) -> str:
-    """Append the parameters of ``query`` that are not ``None`` to ``path``. A list repeats its parameter."""
-    parameters = {name: value for name, value in query.items() if value is not None and value != ()}
-    return f"{path}?{urlencode(parameters, doseq=True, errors=ENCODING_ERRORS)}" if parameters else path
 
 
 class Connection:
@@ -76,17 +48,32 @@ class Connection:
         self._tls_context = tls_context
         self._parts = urlsplit(self.url)
         self._http: http.client.HTTPConnection | None = None
+        self._socket: socket.socket | None = None  # http.client forgets it if a response ends with the connection
+        self._aborted = False
+
+    def abort(self) -> None:
+        """Make the current request and all later ones fail. Any thread may call this."""
+        self._aborted = True
+        if (sock := self._socket) is not None:
+            with contextlib.suppress(OSError):
+                socket.socket.shutdown(sock, socket.SHUT_RDWR)  # SSLSocket.shutdown would also switch TLS off
+
+    def set_read_timeout(self, timeout_s: float) -> None:
+        """Change the timeout for the rest of the current response."""
+        if self._socket is not None:
+            self._socket.settimeout(timeout_s)
 
     def close(self) -> None:
         """Close the connection. The next request reopens it."""
         if self._http is not None:
             self._http.close()
-            self._http = None
+            self._http = self._socket = None
 
     def https_hint(self, error: Exception) -> str:
         """Return a hint if a plain HTTP request failed because the server expects HTTPS, otherwise an empty string."""
         parts = self._parts
-        if parts.scheme != "http" or not isinstance(error, ConnectionResetError | http.client.BadStatusLine):
+        was_reset = isinstance(error, ConnectionResetError | http.client.BadStatusLine)
+        if parts.scheme != "http" or self._aborted or not was_reset:
             return ""
         if not client_tls.speaks_tls(parts.hostname or "", parts.port or 80, CONNECT_TIMEOUT_S):
             return ""
@@ -152,7 +139,7 @@ class Connection:
                 raise
 
     def _open(self, timeout_s: float) -> http.client.HTTPConnection:
-        if self._http is None:
+        if self._http is None and not self._aborted:
             host, port = self._parts.hostname or "", self._parts.port
             connect_s = min(timeout_s, CONNECT_TIMEOUT_S)
             if self._parts.scheme == "https":
@@ -161,6 +148,9 @@ class Connection:
             else:
                 self._http = http.client.HTTPConnection(host, port or 80, timeout=connect_s)
             self._http.connect()
+            self._socket = self._http.sock
+        if self._http is None or self._aborted:
+            raise ConnectionAbortedError("the request was aborted")
         self._http.sock.settimeout(timeout_s)
         return self._http
 
@@ -179,12 +169,13 @@ class Client:
     """
 
     servers: Sequence[str]
-    token: str = ""
+    token: str = field(default="", repr=False)
     timeout_s: float = TIMEOUT_S
     token_file: Path | None = None
     tls_context: ContextFactory = client_tls.context
     _connections: list[Connection] = field(init=False)
     _redirect_targets: dict[str, Connection] = field(init=False, default_factory=dict)
+    _aborted: bool = field(init=False, default=False)
 
     def __post_init__(self) -> None:
         self._connections = [Connection(url, self.tls_context) for url in self.servers or (DEFAULT_SERVER,)]
@@ -226,9 +217,7 @@ class Client:
         """
         request_headers = dict(headers or {})
         if body is not None:
-            request_headers["Content-Type"] = (
-                "application/octet-stream" if path.startswith(_BINARY_PATHS) else "application/json"
-            )
+            request_headers["Content-Type"] = content_type(path)
         if self.token_file is not None:
             self.token = client_tls.read_token(self.token_file, self.token)
         if self.token:
@@ -257,9 +246,27 @@ class Client:
     def _redirect_target(self, location: str) -> Connection:
         """Return the connection to the node that an edge redirects to."""
         parts = urlsplit(location)
-        return self._redirect_targets.setdefault(
+        connection = self._redirect_targets.setdefault(
             parts.netloc, Connection(f"{parts.scheme}://{parts.netloc}", self.tls_context)
         )
+        if self._aborted:
+            connection.abort()
+        return connection
+
+    def rotate(self) -> None:
+        """Move the first server to the end of the list."""
+        self._connections[:] = self._connections[1:] + self._connections[:1]
+
+    def abort(self) -> None:
+        """Make the current request and all later ones fail. Any thread may call this."""
+        self._aborted = True
+        for connection in (*self._connections, *self._redirect_targets.values()):
+            connection.abort()
+
+    def set_read_timeout(self, timeout_s: float) -> None:
+        """Change the timeout for the rest of the current response. For use in ``read_body``."""
+        for connection in (*self._connections, *self._redirect_targets.values()):
+            connection.set_read_timeout(timeout_s)
 
     def _prefer(self, connection: Connection) -> None:
         """Rotate the list so that ``connection`` is tried first."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from discovery.client.http import Response
+from discovery.client.protocol import Response
 
 
 def printable(value: object) -> str:

@@ -9,14 +9,14 @@ from __future__ import annotations
 import json
 import os
 import tempfile
-import tomllib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from discovery.client.servers import DEFAULT_SERVER, server_url, split_servers
 from discovery.security import client_tls
+from discovery.system import user_files
 
 VARIABLE: Final = "DISCOVERY_PROFILE"
 SERVER_VARIABLE: Final = "DISCOVERY_SERVER"
@@ -69,16 +69,18 @@ def find(environ: Mapping[str, str] = os.environ) -> Path | None:
 def read(path: Path) -> Profile:
     """Read a profile. Relative paths in it are relative to its directory. Raises :class:`InvalidProfile`."""
     try:
-        return _parse(tomllib.loads(path.read_text("utf-8-sig")), path.parent)
-    except (OSError, ValueError) as error:
-        raise InvalidProfile(f"cannot read the client profile {path}: {error}") from error
+        return _parse(user_files.read_toml(path), path.parent)
+    except user_files.InvalidFile as error:
+        raise InvalidProfile(f"invalid client profile {error}") from error
+    except ValueError as error:
+        raise InvalidProfile(f"invalid client profile {path}: {error}") from error
 
 
 def _parse(document: Mapping[str, object], directory: Path) -> Profile:
     if unknown := [key for key in document if key not in _KEYS]:
         raise ValueError(f"unknown key {unknown[0]!r}; the keys are {', '.join(_KEYS)}")
     servers = document.get("servers", [])
-    texts = servers if isinstance(servers, list) else [servers]
+    texts: list[Any] = servers if isinstance(servers, list) else [servers]
     if not all(isinstance(text, str) for text in texts):
         raise ValueError("servers must be a URL or a list of URLs")
     files = []

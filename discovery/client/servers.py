@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import Final
 from urllib.parse import urlsplit
 
+from discovery.core import inputs
+
 DEFAULT_PORT: Final = 8500
 DEFAULT_SERVER: Final = f"http://127.0.0.1:{DEFAULT_PORT}"
 _SCHEME_PORTS: Final = {"http": 80, "https": 443}
+_PLAIN: Final = re.compile(r"[^\x00-\x20\x7f]+")
 
 
 class InvalidServer(ValueError):
@@ -21,24 +25,15 @@ def server_url(text: str) -> str:
     ``HOST``, ``HOST:PORT`` and ``:PORT`` mean HTTP, port 8500 and 127.0.0.1 by default. A URL with a scheme and no
     port has the standard port of the scheme. Raises :class:`InvalidServer`.
     """
-    url = text.strip()
-    has_scheme = "://" in url
-    if not has_scheme:
-        url = url.removeprefix("//")
-        if url.count(":") > 1 and not url.startswith("["):
-            url = f"[{url}]"
-        url = f"http://127.0.0.1{url}" if url.startswith(":") else f"http://{url}"
     try:
-        parts = urlsplit(url)
-        valid = parts.scheme in _SCHEME_PORTS and parts.port != 0 and (parts.hostname or "").encode("idna")
+        parts = urlsplit(inputs.server_url(text, DEFAULT_PORT))
+        (parts.hostname or "").encode("idna")
+        port = "" if parts.port else f":{_SCHEME_PORTS[parts.scheme]}"
     except ValueError:
-        valid = False
-    if not valid or " " in url or not url.isprintable():
+        parts = None
+    if parts is None or not text.strip("/ ") or text.rstrip().endswith("://") or not _PLAIN.fullmatch(text.strip()):
         raise InvalidServer(f"{text!r} is not a server URL: use http://HOST:PORT")
-    netloc = parts.netloc if "@" in parts.netloc else parts.netloc.lower()
-    if parts.port is None:
-        netloc = f"{netloc.removesuffix(':')}:{_SCHEME_PORTS[parts.scheme] if has_scheme else DEFAULT_PORT}"
-    return f"{parts.scheme}://{netloc}{parts.path.rstrip('/')}"
+    return f"{parts.scheme}://{parts.netloc.lower()}{port}{parts.path}"
 
 
 def split_servers(servers: str | Iterable[str]) -> list[str]:

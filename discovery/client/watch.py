@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import http.client
-import json
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
-from discovery.client.http import API, DEFAULT_SERVER, FAILOVER_STATUSES, Connection, Response, Unreachable, with_query
+from discovery.client.http import DEFAULT_SERVER, FAILOVER_STATUSES, Connection, Response, Unreachable
+from discovery.client.watch_cursor import Group, GroupHandler, WatchCursor
 from discovery.security import client_tls
 
 READ_TIMEOUT_S: Final = 40.0  # a node sends a progress message every 15 s
 RETRY_S_MIN: Final = 0.2
 RETRY_S_MAX: Final = 5.0
-
-GroupHandler = Callable[[Sequence[tuple[bytes, Mapping[str, Any]]]], object]
 
 
 class WatchRejected(Exception):
@@ -43,9 +41,6 @@ class Watch:
         on_group: receives each complete group as pairs of raw line and parsed object. Messages of the kinds ``synced``
             and ``progress`` are included.
         sleep: waits for a number of seconds.
-
-    Attributes:
-        since: the revision of the last complete group.
     """
 
     def __init__(
@@ -57,14 +52,17 @@ class Watch:
         on_group: GroupHandler,
         sleep: Callable[[float], object] = time.sleep,
     ) -> None:
-        self.since = since
+        self._cursor = WatchCursor(query, since, self._deliver)
         self._connections = [Connection(url) for url in servers or (DEFAULT_SERVER,)]
         self._headers = {"Authorization": f"Bearer {token}"} if token else {}
-        self._query = dict(query)
-        self._history: str | None = None
         self._on_group = on_group
         self._sleep = sleep
         self._received = False
+
+    @property
+    def since(self) -> int | None:
+        """The revision of the last complete group."""
+        return self._cursor.since
 
     def run(self) -> None:
         """Watch until an exception is raised.
@@ -92,7 +90,7 @@ class Watch:
 
     def _attempt(self, connection: Connection) -> str:
         """Watch one server until the stream ends, and return the reason."""
-        path = with_query(f"{API}watch", {**self._query, "since": self.since, "history": self._history})
+        path = self._cursor.path
         try:
             response = connection.request("GET", path, None, self._headers, READ_TIMEOUT_S, self._read_stream)
         except (OSError, http.client.HTTPException) as error:
@@ -107,24 +105,14 @@ class Watch:
 
     def _read_stream(self, response: http.client.HTTPResponse) -> bytes:
         """Read the stream and deliver each group once it is complete."""
-        history = response.headers.get("X-Registry-History")
-        group: list[tuple[bytes, Mapping[str, Any]]] = []
+        self._cursor.start(response.headers.get("X-Registry-History"))
         for line in response:
-            if not line.endswith(b"\n"):
+            if not self._cursor.feed(line):
                 break
-            message = json.loads(line)
-            if message["kind"] == "end":
-                break
-            group.append((line, message))
-            if not message.get("more"):
-                self._received = True
-                self._history = history
-                self.since = message["revision"]
-                self._deliver(group)
-                group = []
         return b""
 
-    def _deliver(self, group: Sequence[tuple[bytes, Mapping[str, Any]]]) -> None:
+    def _deliver(self, group: Group) -> None:
+        self._received = True
         try:
             self._on_group(group)
         except OSError as error:

@@ -48,18 +48,20 @@ class DesiredState(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
 
 
-def desired_state(cluster: str, mode: AnswerMode, service: Service, slices: Iterable[EndpointSlice]) -> DesiredState:
-    """Return the desired state of ``service``."""
+def desired_state(
+    cluster: str, mode: AnswerMode, service: Service, slices: Iterable[EndpointSlice], long_port_names: bool = False
+) -> DesiredState:
+    """Return the desired state of ``service``. ``long_port_names`` needs a registry at feature level 9."""
     spec = service.spec
     if spec.type == "ExternalName":
         return _external(spec.external_name or "")
     warnings: list[str] = []
-    ports = _ports(((port.name, port.port, port.protocol) for port in spec.ports or ()), warnings)
+    ports = _ports(((port.name, port.port, port.protocol) for port in spec.ports or ()), long_port_names, warnings)
     if addresses := _virtual_ips(mode, service):
         return DesiredState({"type": "virtual", "virtual_ips": addresses, "ports": ports}, {}, tuple(warnings))
     if mode == "load-balancer" and (name := _balancer_hostname(service)):
         return _external(name)
-    instances = _instances(cluster, sorted(slices, key=lambda item: item.key), warnings)
+    instances = _instances(cluster, sorted(slices, key=lambda item: item.key), long_port_names, warnings)
     settings = {"type": "headless", "publish_not_ready": True} if spec.publish_not_ready_addresses else None
     return DesiredState(settings, instances, tuple(dict.fromkeys(warnings)))
 
@@ -89,22 +91,27 @@ def _balancer_hostname(service: Service) -> str:
     return next((ingress.hostname for ingress in _ingresses(service) if ingress.hostname), "")
 
 
-def _ports(ports: Iterable[tuple[str | None, int | None, str | None]], warnings: list[str]) -> list[Body]:
-    """Convert ports to the API's form. A port whose name is not an RFC 6335 service name loses only the name."""
+def _ports(
+    ports: Iterable[tuple[str | None, int | None, str | None]], long_names: bool, warnings: list[str]
+) -> list[Body]:
+    """Convert ports to the API's form. A port whose name the registry would reject loses only the name."""
     bodies: dict[tuple[str | None, str, int], Body] = {}
     for name, port, protocol in ports:
         if port is None:
             continue  # means "all ports", which DNS cannot express
         kind = (protocol or "TCP").lower()
-        if name and not model.is_port_name(name):
-            warnings.append(f"port name {name!r} is not an RFC 6335 service name; the port has no SRV record")
+        if name and not (model.is_port_label if long_names else model.is_port_name)(name):
+            rule = "a valid port name" if long_names else "an RFC 6335 service name"
+            warnings.append(f"port name {name!r} is not {rule}; the port is registered without a name")
             name = None
         named = {"name": name} if name else {}
         bodies[name or None, kind, port] = {**named, "port": port, "protocol": kind}
     return list(bodies.values())[: limits.PORTS_PER_INSTANCE_MAX]
 
 
-def _instances(cluster: str, slices: Sequence[EndpointSlice], warnings: list[str]) -> dict[str, Body]:
+def _instances(
+    cluster: str, slices: Sequence[EndpointSlice], long_port_names: bool, warnings: list[str]
+) -> dict[str, Body]:
     """Return one body per endpoint. A pod that appears in an IPv4 and an IPv6 slice gets both addresses."""
     bodies: dict[str, Body] = {}
     for endpoint_slice in slices:
@@ -115,7 +122,7 @@ def _instances(cluster: str, slices: Sequence[EndpointSlice], warnings: list[str
         for endpoint in endpoint_slice.endpoints or ():
             if endpoint.addresses:
                 name = instance_id(cluster, endpoint)
-                body = _body(cluster, endpoint, endpoint_slice.ports or (), warnings)
+                body = _body(cluster, endpoint, endpoint_slice.ports or (), long_port_names, warnings)
                 bodies[name] = _merge(bodies[name], body) if name in bodies else body
     return bodies
 
@@ -140,7 +147,9 @@ def status(endpoint: Endpoint) -> model.Status:
     return "draining" if conditions.terminating and conditions.serving is not False else "not_ready"
 
 
-def _body(cluster: str, endpoint: Endpoint, ports: Sequence[EndpointPort], warnings: list[str]) -> Body:
+def _body(
+    cluster: str, endpoint: Endpoint, ports: Sequence[EndpointPort], long_port_names: bool, warnings: list[str]
+) -> Body:
     target = endpoint.target_ref
     meta = {
         CLUSTER_META_KEY: cluster,
@@ -150,7 +159,7 @@ def _body(cluster: str, endpoint: Endpoint, ports: Sequence[EndpointPort], warni
     }
     return {
         "addresses": [validation.canonical_address(endpoint.addresses[0])],
-        "ports": _ports(((port.name, port.port, port.protocol) for port in ports), warnings),
+        "ports": _ports(((port.name, port.port, port.protocol) for port in ports), long_port_names, warnings),
         "status": status(endpoint),
         "meta": {key: value for key, value in meta.items() if value},
         "hostname": endpoint.hostname.lower() if endpoint.hostname else None,

@@ -15,10 +15,13 @@ import json
 import time
 import zlib
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final, Protocol
+from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 from discovery import limits
+from discovery.client.protocol import API, HEARTBEATS_PER_TTL, Response, retry_delay_s
+from discovery.client.runner import Sender
+from discovery.core import feature_levels
 from discovery.kubernetes.cache import Key, ObjectCache
 from discovery.kubernetes.convert import (
     CLUSTER_META_KEY,
@@ -30,48 +33,11 @@ from discovery.kubernetes.convert import (
 )
 
 LEASES: Final = 16  # Services are sharded over leases, because one holds at most limits.LEASE_ATTACHMENTS_MAX instances
-RENEWALS_PER_TTL: Final = 3
 REQUEST_S_MAX: Final = 5.0  # timeout per server, after which the next one is tried
-RETRY_S_MIN: Final = 0.1
 RETRY_S_MAX: Final = 5.0
 RESYNC_INTERVAL_S: Final = 300.0  # time between full comparisons with the registry
-_API: Final = "/api/v1/"
 # The request itself is valid, and may succeed with a new token or after a pause.
 _RETRYABLE_STATUSES: Final = frozenset({401, 429})
-
-
-class Response(Protocol):
-    """An HTTP response."""
-
-    @property
-    def status(self) -> int:
-        """The status code."""
-
-    @property
-    def ok(self) -> bool:
-        """Whether the status indicates success."""
-
-    @property
-    def body(self) -> bytes:
-        """The body."""
-
-    def json(self) -> Any:
-        """Decode the body as JSON."""
-
-
-class RegistryClient(Protocol):
-    """The part of the HTTP client that the sync uses. It fails over between servers."""
-
-    def send(
-        self,
-        method: str,
-        path: str,
-        body: bytes | None = None,
-        headers: Mapping[str, str] | None = None,
-        *,
-        timeout_s: float | None = None,
-    ) -> Response:
-        """Send a request to the first server that can handle it."""
 
 
 class TemporaryError(Exception):
@@ -94,7 +60,7 @@ class Sync:
 
     def __init__(
         self,
-        client: RegistryClient,
+        client: Sender,
         cache: ObjectCache,
         cluster: str,
         answer_mode: AnswerMode,
@@ -117,6 +83,7 @@ class Sync:
         self._registered: dict[Key, dict[str, Body]] = {}
         self._settings: dict[Key, Body] = {}
         self._rejected: dict[Key, DesiredState] = {}
+        self._long_port_names = False  # whether the registry accepts them
         self._failures = 0
         self._last_messages: dict[Key | None, str] = {}
         self._renew_at = self._resync_at = clock()
@@ -130,8 +97,8 @@ class Sync:
                 self._last_messages.pop(None, None)
             except (TemporaryError, PermanentError, self._unreachable) as error:
                 self._report_once(None, f"{error}; retrying")
-                self._failures = min(self._failures + 1, 10)
-                time.sleep(min(RETRY_S_MIN * 2.0 ** (self._failures - 1), RETRY_S_MAX))
+                self._failures += 1
+                time.sleep(retry_delay_s(self._failures, RETRY_S_MAX))
 
     def step(self, wait_s: float = 1.0) -> bool:
         """Renew the leases if due, then reconcile one Service. Return whether one was queued.
@@ -163,7 +130,7 @@ class Sync:
         """Renew the leases if due. Long operations call this too, since a thousand requests can outlast a lease."""
         now = self._clock()
         if now >= self._renew_at:
-            self._renew_at = now + self._renew() / RENEWALS_PER_TTL
+            self._renew_at = now + self._renew() / HEARTBEATS_PER_TTL
 
     def _renew(self) -> float:
         """Renew all leases, including those of other processes.
@@ -216,6 +183,8 @@ class Sync:
 
     def resync(self) -> None:
         """Read everything that the registry holds for this cluster, and queue all Services for reconciliation."""
+        cluster = self._request("GET", "cluster", allow=(403,))
+        self._long_port_names = cluster.ok and cluster.json().get("level", 0) >= feature_levels.NAMES
         self._registered.clear()
         for view in self._pages("instances", "instances"):
             if view["meta"].get(CLUSTER_META_KEY) == self._cluster:
@@ -248,9 +217,9 @@ class Sync:
 
     def _reconcile(self, key: Key) -> None:
         service, slices = self._cache.get(key)
-        desired = (
-            DesiredState() if service is None else desired_state(self._cluster, self._answer_mode, service, slices)
-        )
+        desired = DesiredState()
+        if service is not None:
+            desired = desired_state(self._cluster, self._answer_mode, service, slices, self._long_port_names)
         if self._rejected.get(key) == desired:
             return
         try:
@@ -325,7 +294,7 @@ class Sync:
     def _request(self, method: str, path: str, body: object = None, *, allow: tuple[int, ...] = ()) -> Response:
         """Send a request. Raises TemporaryError or PermanentError unless it succeeds or its status is in ``allow``."""
         data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
-        response = self._client.send(method, _API + path, data, timeout_s=REQUEST_S_MAX)
+        response = self._client.send(method, API + path, data, timeout_s=REQUEST_S_MAX)
         if response.ok or response.status in allow:
             return response
         text = f"{method} {path.partition('?')[0]}: {response.status} {_detail(response)}"

@@ -14,7 +14,8 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from discovery import limits
-from discovery.client.async_http import API, AsyncClient, Response, Unreachable, instance_path
+from discovery.client.async_http import API, AsyncClient, Response, Unreachable
+from discovery.client.protocol import HEARTBEATS_PER_TTL, instance_path, retry_delay_s
 from discovery.containers.agent.plan import (
     DIED,
     NO_CAUSE,
@@ -32,12 +33,9 @@ from discovery.containers.model.desired import META_ENGINE, META_HOST, META_ID, 
 
 logger: Final = logging.getLogger(__name__)
 
-HEARTBEATS_PER_TTL: Final = 3
 HEARTBEAT_BATCH_MAX: Final = 5_000
 BATCH_WINDOW_FRACTION: Final = 0.2  # of the heartbeat interval; leases that are due within this window join the batch
 HEARTBEAT_TIMEOUT_S_MAX: Final = 2.5  # per server; a node itself times out after 2 s
-RETRY_S_MIN: Final = 0.1
-RETRY_S_MAX: Final = 2.0
 ID_TAKEN_RETRY_S: Final = 1.0
 REJECTED_RETRY_S: Final = 30.0
 CONCURRENT_REQUESTS_MAX: Final = 64
@@ -52,8 +50,7 @@ def describe_error(error: Exception) -> str:
 
 def backoff_s(failures: int) -> float:
     """Return the delay after ``failures`` consecutive failures: 0.1, 0.2, 0.4 … 2 s, times a jitter of 0.5 to 1."""
-    delay_s = min(RETRY_S_MIN * 2.0 ** min(failures - 1, 10), RETRY_S_MAX)
-    return delay_s * random.uniform(0.5, 1.0)  # noqa: S311 -- not used for security
+    return retry_delay_s(failures) * random.uniform(0.5, 1.0)  # noqa: S311 -- not used for security
 
 
 class Reconciler:

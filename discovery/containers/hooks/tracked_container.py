@@ -11,7 +11,8 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from discovery.client.http import DEFAULT_SERVER, Client, Response, Unreachable, path
-from discovery.client.registration import HEARTBEATS_PER_TTL, Registration
+from discovery.client.protocol import HEARTBEATS_PER_TTL
+from discovery.client.registration import Registration
 from discovery.containers.hooks.records import Record, RecordDirectory
 from discovery.containers.linux import liveness, netns
 from discovery.containers.model import labels, services

@@ -43,6 +43,7 @@ class Registry:
 
     def __init__(self) -> None:
         self.now = 0.0
+        self.level = 8
         self.failures: dict[str, int] = {}
         self.write_s = self.read_s = 0.0
         self.settings: dict[str, dict[str, Any]] = {}
@@ -82,6 +83,9 @@ class Registry:
             unquote(name), dict(parse_qsl(parts.query)), body
         )
         return response
+
+    def get_cluster(self, name: str, query: Any, body: Any) -> Response:
+        return Response(200, {"level": self.level})
 
     def post_leases(self, name: str, query: Any, body: bytes) -> Response:
         self._lease_count += 1
@@ -270,3 +274,19 @@ def test_settings_ownership_survives_slow_paginated_resync(
     assert run_syncs(registry, new_sync(registry, cache), until=400)[-1] == ["a"]
     assert {settings["external_name"] for settings in registry.settings.values()} == {"new.example.com"}
     assert list(registry.leases) == ["L1"]
+
+
+@pytest.mark.parametrize(("level", "name"), [(8, None), (9, "http-legacy-discovery")])
+def test_long_port_name_is_kept_from_feature_level_9(registry: Registry, level: int, name: str | None) -> None:
+    registry.level = level
+    cache = cluster()
+    endpoint_slice = {
+        "metadata": {"name": "web-1", "namespace": "default", "labels": {SERVICE_NAME_LABEL: "web"}},
+        "addressType": "IPv4",
+        "endpoints": [pod("a", "10.1.0.1")],
+        "ports": [{"name": "http-legacy-discovery", "port": 80}],
+    }
+    cache.replace("endpointslices", "", [msgspec.convert(endpoint_slice, EndpointSlice)])
+    run_syncs(registry, new_sync(registry, cache), until=1)
+    [(instance, _)] = registry.instances.values()
+    assert [port.get("name") for port in instance["ports"]] == [name]

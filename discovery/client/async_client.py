@@ -1,0 +1,260 @@
+"""The asyncio client. Each registration, cache and lock has its own tasks and connections."""
+
+from __future__ import annotations
+
+import abc
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
+from typing import Any, Self, Unpack
+
+from discovery.client import async_http, base
+from discovery.client.async_runner import AsyncRunner
+from discovery.client.base import Duration, RegisterOptions
+from discovery.client.cache_state import CacheState
+from discovery.client.instance import Instance, Status
+from discovery.client.lock_state import LockState
+from discovery.client.operations import Fence, KeyValue, Operations
+from discovery.client.registration_state import RegistrationState
+
+
+class AsyncClient(base.BaseClient):
+    """A client for one event loop. Leaving its ``async with`` block deregisters its instances and releases its locks.
+
+    It has the arguments and methods of :class:`discovery.client.Client`.
+
+    Attributes:
+        kv: the key-value store.
+    """
+
+    def _setup(self) -> None:
+        self._requests = self._runner()
+        self._closers: list[Callable[[], Awaitable[None]]] = []
+        self.kv = AsyncKV(self._operations, self._requests)
+
+    def register(self, service: str, **options: Unpack[RegisterOptions]) -> AsyncServiceRegistration:
+        """Return a registration, which starts with ``async with`` or ``await``."""
+        return AsyncServiceRegistration(self, base.plan_registration(service, self.namespace, options))
+
+    async def instances(
+        self, service: str, *, namespace: str | None = None, status: Status | None = "ready",
+        tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None, strong: bool = False,
+    ) -> list[Instance]:  # fmt: skip
+        """Return the instances that have the status (any if ``None``), the tags and the metadata."""
+        operation = self._operations.instances(namespace or self.namespace, base.valid_name("service", service), strong)
+        return base.matching(await self._requests.run(operation), status, tags, meta)
+
+    async def pick(
+        self, service: str, *, namespace: str | None = None, tags: str | Iterable[str] = (),
+        meta: Mapping[str, str] | None = None,
+    ) -> Instance:  # fmt: skip
+        """Choose a ready instance by priority and weight. Raises :class:`NoInstances`."""
+        return base.pick(await self.instances(service, namespace=namespace, tags=tags, meta=meta), service)
+
+    def watch(self, service: str, *, namespace: str | None = None, wait: bool = True) -> AsyncInstanceCache:
+        """Return a cache of the instances of a service, which starts with ``async with`` or ``await``."""
+        return AsyncInstanceCache(self, namespace or self.namespace, base.valid_name("service", service), wait)
+
+    def lock(
+        self, name: str, *, ttl: Duration = base.LOCK_TTL_S, timeout: Duration | None = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> AsyncLock:  # fmt: skip
+        """Return a lock, to be acquired by ``async with`` or :meth:`AsyncLock.acquire`. ``on_lost`` is not awaited."""
+        return AsyncLock(self, name, ttl, timeout, on_lost)
+
+    async def close(self) -> None:
+        """Deregister, release all locks and end all tasks. Calls in other tasks raise :class:`ClientClosed`."""
+        self._closed = True
+        async with contextlib.AsyncExitStack() as stack:
+            for closer in (*self._closers, self._requests.stop):
+                stack.push_async_callback(closer)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def _runner(self) -> AsyncRunner:
+        token_file = str(self._token_file or "")
+        transport = async_http.AsyncClient(self._server_order(), self._token, token_file, self._tls_context)
+        return AsyncRunner(transport, self._on_response)
+
+    def _adopt(self, closer: Callable[[], Awaitable[None]]) -> None:
+        self._require_open()
+        self._closers.append(closer)
+
+    def _forget(self, closer: Callable[[], Awaitable[None]]) -> None:
+        self._closers = [other for other in self._closers if other != closer]
+
+
+class AsyncKV:
+    """The key-value store, as in :class:`discovery.client.KV`."""
+
+    def __init__(self, operations: Operations, runner: AsyncRunner) -> None:
+        self._operations = operations
+        self._run = runner.run
+
+    async def get(self, key: str, *, strong: bool = True) -> KeyValue | None:
+        """Return a key, or ``None`` if it does not exist."""
+        return await self._run(self._operations.get(key, strong))
+
+    async def items(self, prefix: str = "", *, strong: bool = True) -> list[KeyValue]:
+        """Return the keys with a prefix, in order."""
+        return await self._run(self._operations.items(prefix, strong))
+
+    async def put(
+        self, key: str, value: bytes | str, *, if_revision: int | None = None, lock: Fence | None = None
+    ) -> int:
+        """Set a key and return its new revision. Raises :class:`RevisionMismatch` or :class:`LockLost`."""
+        return await self._run(self._operations.put(key, value, if_revision, lock))
+
+    async def delete(self, key: str, *, if_revision: int | None = None) -> bool:
+        """Delete a key and return whether it existed. Raises :class:`RevisionMismatch`."""
+        return await self._run(self._operations.delete(key, if_revision))
+
+
+class _Background(abc.ABC):
+    """Background work that starts once, with ``await`` or ``async with``."""
+
+    _client: AsyncClient
+    _started = False
+
+    @abc.abstractmethod
+    async def _start(self) -> None: ...
+
+    @abc.abstractmethod
+    async def close(self) -> None: ...
+
+    async def __aenter__(self) -> Self:
+        if not self._started:
+            self._client._adopt(self.close)
+            self._started = True
+            try:
+                await self._start()
+            except BaseException:
+                await self.close()
+                raise
+        return self
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self.__aenter__().__await__()
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+
+class AsyncServiceRegistration(base.BaseRegistration, _Background):
+    """An instance that a task keeps registered."""
+
+    def __init__(self, client: AsyncClient, plan: base.RegistrationPlan) -> None:
+        super().__init__(plan, RegistrationState(plan.path, plan.body, plan.ttl_s, plan.log))
+        self._client = client
+        self._runner = client._runner()
+        self._task: asyncio.Task[None] | None = None
+
+    async def _start(self) -> None:
+        if self._plan.wait:
+            await self._runner.run(self._state.register_first(self._client._operations))
+        self._task = self._runner.start("discovery-registration", self._state.keep(base.clock, self._plan.drain_s))
+
+    def set_status(self, status: Status) -> None:
+        """Report a status in the background. It does not end an operator's drain."""
+        self._state.set_status(base.valid_status(status))
+        self._runner.wake()
+
+    async def close(self) -> None:
+        """Drain if that was requested, and deregister. If no server responds, the instance expires after its TTL."""
+        self._state.leave()
+        self._runner.wake()
+        try:
+            if self._task is not None:
+                await asyncio.wait([self._task])
+        finally:
+            await self._runner.stop()
+            self._client._forget(self.close)
+
+
+class AsyncInstanceCache(base.BaseCache, _Background):
+    """The instances of a service, kept current by a task. It keeps the last known ones through an outage."""
+
+    def __init__(self, client: AsyncClient, namespace: str, service: str, wait: bool) -> None:
+        self._settled = asyncio.Event()
+        super().__init__(CacheState(client._operations, namespace, service, self._settled.set))
+        self._client = client
+        self._runner = client._runner()
+        self._wait = wait
+
+    async def _start(self) -> None:
+        self._runner.start("discovery-watch", self._state.follow(), self._settled.set)
+        if self._wait:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._client._operations.timeout_s):
+                    await self._settled.wait()
+            self._client._require_open()
+            self._require_loaded()
+
+    async def close(self) -> None:
+        """Stop following the service."""
+        await self._runner.stop()
+        self._state.connected = False
+        self._client._forget(self.close)
+
+
+class AsyncLock(base.BaseLock):
+    """A distributed lock for one contender. It is not reentrant, and can be acquired again after a release.
+
+    Attributes:
+        lost: set when the lock may have been lost, before another client can acquire it.
+    """
+
+    def __init__(
+        self, client: AsyncClient, name: str, ttl: Duration, timeout: Duration | None,
+        on_lost: Callable[[], object] | None,
+    ) -> None:  # fmt: skip
+        super().__init__(name, ttl, timeout, on_lost)
+        self.lost = asyncio.Event()
+        self._client = client
+        self._runner: AsyncRunner | None = None
+
+    async def acquire(self) -> Self:
+        """Wait for the lock. Contenders get it in the order of their arrival. Raises :class:`LockTimeout`."""
+        if self._runner is not None:
+            raise self._in_use()
+        self._client._adopt(self.release)
+        self.lost.clear()
+        state = self._state = self._client._lock_state(self.name, self._ttl_s)
+        runner = self._runner = self._client._runner()
+        try:
+            runner.start("discovery-lock", state.keep(), runner.wake)
+            await runner.run(state.acquire(self._timeout_s))
+            runner.start("discovery-lock-monitor", state.monitor(), lambda: self._report_loss(state, self.lost.set))
+        except BaseException:
+            await self._release(state)
+            raise
+        return self
+
+    async def release(self) -> None:
+        """Release the lock, if it was acquired. If no server responds, it is passed on after its TTL."""
+        if self._state is not None:
+            await self._release(self._state)
+
+    async def _release(self, state: LockState) -> None:
+        if self._state is not state or self._runner is None:
+            return
+        runner, self._runner = self._runner, None
+        state.stop()
+        self._client._forget(self.release)
+        await runner.stop()
+        revoker = self._client._runner()
+        try:
+            await revoker.run(state.revoke())
+        finally:
+            await revoker.stop()
+
+    async def __aenter__(self) -> Self:
+        return await self.acquire()
+
+    async def __aexit__(self, kind: object, *_: object) -> None:
+        await self.release()
+        self._raise_if_lost(kind)

@@ -1,0 +1,87 @@
+"""Run operations with asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import cast
+
+from discovery.client.async_http import AsyncClient
+from discovery.client.errors import ClientClosed
+from discovery.client.protocol import Operation, Request, Response, Sleep, Stream, T, Unreachable
+
+
+class AsyncRunner:
+    """A runner of operations that share one pool of connections.
+
+    Args:
+        on_response: receives each response.
+    """
+
+    def __init__(self, transport: AsyncClient, on_response: Callable[[Response], object]) -> None:
+        self._transport = transport
+        self._on_response = on_response
+        self._wakeup = asyncio.Event()
+        self._stopped = False
+        self._tasks: set[asyncio.Task[object]] = set()
+
+    def start(self, name: str, operation: Operation[T], then: Callable[[], object] = lambda: None) -> asyncio.Task[T]:
+        """Run an operation in a new task, and call ``then`` when it ends or is stopped."""
+        if self._stopped:
+            raise ClientClosed("the client is closed")
+        task = asyncio.create_task(self._drive(operation), name=name)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: then())
+        return task
+
+    async def run(self, operation: Operation[T]) -> T:
+        """Run an operation and return its result. Raises :class:`ClientClosed` if the runner is stopped."""
+        try:
+            return await self.start("discovery-request", operation)
+        except asyncio.CancelledError:
+            caller = asyncio.current_task()
+            if self._stopped and caller is not None and not caller.cancelling():
+                raise ClientClosed("the client was closed during the call") from None
+            raise
+
+    def wake(self) -> None:
+        """End the current or the next pause."""
+        self._wakeup.set()
+
+    async def stop(self) -> None:
+        """Cancel the operations, wait for them, and close the connections."""
+        self._stopped = True
+        for task in self._tasks:
+            task.cancel()
+        try:
+            if self._tasks:
+                await asyncio.wait(self._tasks)
+        finally:
+            await self._transport.close()
+
+    async def _drive(self, operation: Operation[T]) -> T:
+        with contextlib.closing(operation):
+            try:
+                step = next(operation)
+                while True:
+                    try:
+                        response = await self._perform(step)
+                    except Unreachable as error:
+                        step = operation.throw(error)
+                    else:
+                        step = operation.send(response)
+            except StopIteration as end:
+                return cast(T, end.value)
+
+    async def _perform(self, step: Request | Stream | Sleep) -> Response | None:
+        if isinstance(step, Sleep):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(max(0.0, step.seconds)):
+                    await self._wakeup.wait()
+                self._wakeup.clear()
+            return None
+        response = await self._transport.perform(step)
+        self._on_response(response)
+        return response

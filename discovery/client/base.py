@@ -1,0 +1,345 @@
+"""The parts of the client library that do not depend on whether it blocks: settings, arguments and readable state."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+import logging
+import os
+import random
+import socket
+import ssl
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Final, TypeAlias, TypedDict, get_args
+
+from discovery import limits
+from discovery.client import errors, profile
+from discovery.client.cache_state import CacheState
+from discovery.client.instance import Instance, Status, choose, select, unique_id
+from discovery.client.lock_state import LockState
+from discovery.client.operations import SERVER_TIMEOUT_S, Operations
+from discovery.client.protocol import Response, instance_path
+from discovery.client.registration_state import Phase, RegistrationState
+from discovery.core import inputs
+from discovery.security import client_tls
+from discovery.system import user_files
+
+logger: Final = logging.getLogger("discovery.client")
+
+Duration: TypeAlias = float | str | timedelta
+TIMEOUT_S: Final = 10.0
+TIMEOUT_S_MAX: Final = 300.0  # retries must end well before the servers forget an idempotency key
+LOCK_TTL_S: Final = 15.0
+_BOOT_CLOCK: Final[int | None] = getattr(time, "CLOCK_BOOTTIME", None)
+
+
+def clock() -> float:
+    """Return monotonic seconds. On Linux they include the time that the machine was suspended."""
+    return time.monotonic() if _BOOT_CLOCK is None else time.clock_gettime(_BOOT_CLOCK)
+
+
+@contextlib.contextmanager
+def _argument(name: str) -> Iterator[None]:
+    try:
+        yield
+    except inputs.InvalidValue as error:
+        raise errors.InvalidArgument(f"{name} {error}") from None
+
+
+def seconds(name: str, value: Duration) -> float:
+    """Return the argument ``name`` in seconds. Raises :class:`InvalidArgument`."""
+    with _argument(name):
+        return inputs.duration_s(value.total_seconds() if isinstance(value, timedelta) else value)
+
+
+def valid_status(status: str) -> Status:
+    """Return the status that ``status`` spells. Raises :class:`InvalidArgument`."""
+    with _argument("status"):
+        return inputs.choice(status, get_args(Status))  # type: ignore[return-value]
+
+
+def valid_name(name: str, value: str) -> str:
+    """Return ``value`` if it is text and not empty. The server checks the rest. Raises :class:`InvalidArgument`."""
+    if not isinstance(value, str) or not value:
+        raise errors.InvalidArgument(f"{name} must be a string that is not empty")
+    return value
+
+
+def matching(
+    instances: Iterable[Instance], status: Status | None, tags: str | Iterable[str], meta: Mapping[str, str] | None
+) -> list[Instance]:
+    """Return the instances that pass a caller's filter."""
+    return select(instances, None if status is None else valid_status(status), tags, meta)
+
+
+def pick(instances: Iterable[Instance], service: str) -> Instance:
+    """Choose an instance at random, by priority and weight. Raises :class:`NoInstances`."""
+    return choose(instances, random.random(), service)  # noqa: S311 -- not used for security
+
+
+class RegisterOptions(TypedDict, total=False):
+    """The keyword arguments of ``register``. All are optional, and ``None`` means the default."""
+
+    port: int | None
+    ports: Mapping[str, int] | None
+    address: str | Sequence[str] | None
+    id: str | None
+    namespace: str | None
+    ttl: Duration | None
+    status: Status | None
+    tags: str | Sequence[str] | None
+    meta: Mapping[str, str] | None
+    weight: int | None
+    priority: int | None
+    checks: Sequence[Mapping[str, object]] | None
+    drain: Duration | None
+    wait: bool
+
+
+@dataclass(frozen=True)
+class RegistrationPlan:
+    """The validated arguments of ``register``."""
+
+    id: str
+    path: str
+    body: Mapping[str, object]
+    ttl_s: float | None
+    status: Status | None
+    drain_s: float | None
+    wait: bool
+
+    def log(self, text: str) -> None:
+        """Log a change in the state of the registration."""
+        level = logging.INFO if text.startswith("registered as") else logging.WARNING
+        logger.log(level, "instance %s: %s", self.id, text)
+
+
+def plan_registration(service: str, namespace: str, options: RegisterOptions) -> RegistrationPlan:
+    """Validate the arguments of ``register``. Raises :class:`InvalidArgument`."""
+    if unknown := options.keys() - RegisterOptions.__optional_keys__:
+        raise TypeError(f"register() got an unexpected keyword argument {min(unknown)!r}")
+    port, ttl, status, drain = options.get("port"), options.get("ttl"), options.get("status"), options.get("drain")
+    named = [*([] if port is None else [(None, port)]), *(options.get("ports") or {}).items()]
+    with _argument("port"):
+        numbers = [inputs.port(number) for _, number in named]
+    addresses = [str(address) for address in inputs.one_or_many(options.get("address") or None)]
+    fields: dict[str, object] = {
+        "addresses": addresses or None,
+        "ports": [{"port": n} | ({"name": name} if name else {}) for (name, _), n in zip(named, numbers, strict=True)],
+        "tags": inputs.one_or_many(options.get("tags")) or None,
+        "meta": dict(options.get("meta") or {}) or None,
+        "weight": options.get("weight"),
+        "priority": options.get("priority"),
+        "checks": options.get("checks"),
+    }
+    body = {name: value for name, value in fields.items() if value is not None}
+    try:
+        json.dumps(body)
+    except TypeError as error:
+        raise errors.InvalidArgument(f"cannot encode the registration as JSON: {error}") from None
+    id = options.get("id") or unique_id(addresses[0] if addresses else socket.gethostname(), next(iter(numbers), None))
+    if ttl is None and "checks" in body:  # without a TTL, an instance with checks would get no lease
+        ttl = limits.LEASE_TTL_MS_DEFAULT / 1000
+    return RegistrationPlan(
+        id=id,
+        path=instance_path((options.get("namespace") or namespace, valid_name("service", service), id)),
+        body=body,
+        ttl_s=None if ttl is None else seconds("ttl", ttl),
+        status=None if status is None else valid_status(status),
+        drain_s=None if drain is None else seconds("drain", drain),
+        wait=options.get("wait", True),
+    )
+
+
+class BaseClient:
+    """The settings of a client. Each comes from its argument, or else the environment, or else the profile.
+
+    Args:
+        servers: one or more server URLs.
+        token: an API token.
+        token_file: a file with the token. It is read for every request, so the token can be rotated.
+        ca_file: the CA certificates that HTTPS servers are verified with, instead of the system's.
+        namespace: the namespace of calls that name none.
+        timeout: how long a call keeps retrying while no server can serve it.
+
+    Raises:
+        InvalidArgument: an argument, a file or the profile is invalid.
+    """
+
+    def __init__(
+        self,
+        servers: str | Iterable[str] = (),
+        *,
+        token: str = "",
+        token_file: str | os.PathLike[str] | None = None,
+        ca_file: str | os.PathLike[str] | None = None,
+        namespace: str = "default",
+        timeout: Duration = TIMEOUT_S,
+    ) -> None:
+        timeout_s = seconds("timeout", timeout)
+        if not 0 < timeout_s <= TIMEOUT_S_MAX:
+            raise errors.InvalidArgument(f"timeout must be more than 0 and at most {TIMEOUT_S_MAX:g} seconds")
+        try:
+            settings = profile.resolve(servers, token=token, token_file=token_file, ca_file=ca_file)
+            self._token = user_files.read_token(settings.token_file) if settings.token_file else settings.token
+            self._tls_context: Callable[[], ssl.SSLContext] = functools.cache(
+                functools.partial(client_tls.context, settings.ca_file)
+            )
+            if settings.ca_file or any(url.startswith("https:") for url in settings.servers):
+                self._tls_context()
+        except (ValueError, OSError) as error:
+            raise errors.InvalidArgument(str(error)) from error
+        if not self._token.isascii() or not self._token.isprintable():
+            raise errors.InvalidArgument("the token must contain only printable ASCII characters")
+        self.servers = settings.servers
+        self.namespace = valid_name("namespace", namespace)
+        self._token_file = settings.token_file
+        self._last_server = self.servers[0]
+        server_timeout_s = SERVER_TIMEOUT_S if len(self.servers) > 1 else timeout_s
+        self._operations = Operations(clock, timeout_s, server_timeout_s, settings.token_note)
+        self._closed = False
+        self._setup()
+
+    def _setup(self) -> None:
+        """Create the state of a subclass."""
+
+    def _require_open(self) -> None:
+        if self._closed:
+            raise errors.ClientClosed("the client is closed")
+
+    def _on_response(self, response: Response) -> None:
+        if response.server in self.servers and not errors.is_temporary(response):
+            self._last_server = response.server
+
+    def _server_order(self) -> tuple[str, ...]:
+        """Return the servers for a new transport, starting with the one that responded last."""
+        index = self.servers.index(self._last_server)
+        return self.servers[index:] + self.servers[:index]
+
+    def _lock_state(self, name: str, ttl_s: float) -> LockState:
+        return LockState(self._operations, name, ttl_s, f"{socket.gethostname()} pid {os.getpid()}")
+
+
+class BaseRegistration:
+    """The readable state of a registration. ``id`` is the id of the instance."""
+
+    def __init__(self, plan: RegistrationPlan, state: RegistrationState) -> None:
+        self.id = plan.id
+        self._plan = plan
+        self._state = state
+        if plan.status is not None:
+            state.set_status(plan.status)
+
+    @property
+    def state(self) -> Phase:
+        """``registering``, ``registered``, ``retrying``, ``superseded`` or ``closed``."""
+        return self._state.phase
+
+    @property
+    def error(self) -> str | None:
+        """The reason why the state is ``retrying`` or ``superseded``."""
+        return self._state.error or None
+
+    @property
+    def instance(self) -> Instance | None:
+        """The instance as the server stored it at the last registration, with its address."""
+        return self._state.instance
+
+
+class BaseCache:
+    """The readable state of a cache. Reading it sends no request."""
+
+    def __init__(self, state: CacheState) -> None:
+        self._state = state
+
+    def instances(
+        self, *, status: Status | None = "ready", tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None
+    ) -> list[Instance]:
+        """Return the last known instances that have the status (any if ``None``), the tags and the metadata."""
+        return matching(self._state.instances, status, tags, meta)
+
+    def pick(self, *, tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None) -> Instance:
+        """Choose a ready instance by priority and weight. Raises :class:`NoInstances`."""
+        return pick(self.instances(tags=tags, meta=meta), self._state.service)
+
+    @property
+    def connected(self) -> bool:
+        """Whether the cache follows a node that is in contact with the leader."""
+        return self._state.connected
+
+    @property
+    def staleness(self) -> float:
+        """Seconds since the instances were last known to be current; infinite before the first load."""
+        return self._state.staleness_s
+
+    @property
+    def error(self) -> errors.DiscoveryError | None:
+        """The reason why the cache is not connected."""
+        return self._state.error
+
+    def _require_loaded(self) -> None:
+        if not self._state.loaded:
+            raise self._state.error or errors.Unavailable(f"timed out loading the instances of {self._state.service}")
+
+
+class BaseLock:
+    """The readable state of a lock. It describes the last acquisition."""
+
+    def __init__(
+        self, name: str, ttl: Duration, timeout: Duration | None, on_lost: Callable[[], object] | None
+    ) -> None:
+        self.name = valid_name("name", name)
+        self._ttl_s = seconds("ttl", ttl)
+        if not limits.LEASE_TTL_MS_MIN <= self._ttl_s * 1000 <= limits.LEASE_TTL_MS_MAX:
+            raise errors.InvalidArgument("ttl must be between 1 second and 24 hours")
+        self._timeout_s = None if timeout is None else seconds("timeout", timeout)
+        self._on_lost = on_lost
+        self._state: LockState | None = None
+
+    @property
+    def held(self) -> bool:
+        """Whether the lock is held. It is computed from the clock, so it is also right after a pause of the process."""
+        return self._state is not None and self._state.held
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which is greater than that of every earlier holder. Raises :class:`LockLost`."""
+        return self._acquired().token
+
+    @property
+    def key(self) -> str:
+        """The key that represents the holder. Raises :class:`LockLost`."""
+        return self._acquired().key
+
+    def _acquired(self) -> LockState:
+        if self._state is None or not self._state.token:
+            raise errors.LockLost(f"lock {self.name!r} has not been acquired")
+        return self._state
+
+    def check(self) -> None:
+        """Raise :class:`LockLost` unless the lock is held."""
+        if not self._acquired().held:
+            raise errors.LockLost(f"lock {self.name!r} is not held: {self._acquired().loss or 'it was released'}")
+
+    def _raise_if_lost(self, error: object) -> None:
+        """Report at the end of a ``with`` block that the lock was not held throughout, unless the block failed."""
+        if error is None and self._acquired().loss:
+            self.check()
+
+    def _in_use(self) -> errors.InvalidArgument:
+        return errors.InvalidArgument(f"this object for lock {self.name!r} is in use; call lock() for each contender")
+
+    def _report_loss(self, state: LockState, signal: Callable[[], object]) -> None:
+        if not state.loss:
+            return
+        signal()
+        try:
+            if self._on_lost is not None:
+                self._on_lost()
+        except Exception:
+            logger.exception("the on_lost callback of lock %r failed", self.name)
+        logger.warning("lock %r may have been lost: %s", self.name, state.loss)

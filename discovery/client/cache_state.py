@@ -1,0 +1,128 @@
+"""The logic of a cache that follows one service with a watch. Free of I/O.
+
+A watch does not report that its node has lost the leader, but the headers of a new watch do. The cache therefore
+resumes a quiet watch every few seconds. That also detects a server that hangs.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from discovery.client import errors
+from discovery.client.instance import Instance
+from discovery.client.operations import SERVER_TIMEOUT_S, Operations
+from discovery.client.protocol import Operation, Response, Sleep, Stream, Unreachable, retry_delay_s
+from discovery.client.watch_cursor import Group, WatchCursor
+
+QUIET_S: Final = 10.0
+NODE_STALENESS_S_MAX: Final = 2.0  # a node without contact to a leader for longer is avoided
+
+
+class CacheState:
+    """The instances of one service. Only :meth:`follow` changes the state; any thread may read it.
+
+    Args:
+        on_loaded: called when the first state has arrived, or when the first watch is rejected.
+
+    Attributes:
+        instances: the last complete state, sorted by id.
+        loaded: whether a complete state has arrived.
+        connected: whether the cache follows a node that is in contact with the leader.
+        error: the reason why it does not.
+    """
+
+    def __init__(self, operations: Operations, namespace: str, service: str, on_loaded: Callable[[], object]) -> None:
+        self.service = service
+        self.instances: tuple[Instance, ...] = ()
+        self.loaded = False
+        self.connected = False
+        self.error: errors.DiscoveryError | None = None
+        self._operations = operations
+        self._on_loaded = on_loaded
+        self._query = {"namespace": namespace, "service": service}
+        self._confirmed_at = -math.inf
+        self._node_staleness_s = 0.0
+        self._synced = False  # the current stream has caught up
+        self._restart()
+
+    def _restart(self) -> None:
+        """Load the state from the start. ``instances`` is kept until the new state is complete."""
+        self._by_id: dict[str, Instance] = {}
+        self._cursor = WatchCursor(self._query, None, self._on_group)
+
+    @property
+    def staleness_s(self) -> float:
+        """Seconds since the instances were last known to be current."""
+        return self._operations.clock() - self._confirmed_at
+
+    @property
+    def _node_is_current(self) -> bool:
+        return self._node_staleness_s <= NODE_STALENESS_S_MAX
+
+    def follow(self) -> Operation[None]:
+        """Follow the service forever."""
+        failures = 0
+        while True:
+            error = yield from self._watch(next_server=failures > 0)
+            if error is None:
+                failures = 0
+            else:
+                failures += 1
+                self.connected, self.error = False, error
+                if isinstance(error, errors.RequestRejected) and not self.loaded:
+                    self._on_loaded()
+            yield Sleep(retry_delay_s(max(failures, 1)))
+
+    def _watch(self, next_server: bool) -> Operation[errors.DiscoveryError | None]:
+        """Read one stream. Return the error if it did not bring the cache up to date."""
+        self._synced = False
+        try:
+            response: Response = yield Stream(
+                self._cursor.path, self._on_headers, self._on_line, SERVER_TIMEOUT_S, QUIET_S, next_server
+            )
+        except Unreachable as error:
+            return errors.Unavailable(str(error))
+        if response.ok and not self._node_is_current:
+            return errors.Unavailable(f"{response.server} has no contact with a leader")
+        if response.ok:
+            return None if self._synced else errors.Unavailable(f"the watch at {response.server} ended early")
+        rejection = errors.rejection(response, self._operations.token_note)
+        if response.status == 410:  # compacted, or a restore has started a new history
+            self._restart()
+        elif not errors.is_temporary(response):
+            return rejection
+        return errors.Unavailable(str(rejection))
+
+    def _on_headers(self, headers: Mapping[str, str]) -> bool:
+        staleness_ms = headers.get("x-registry-staleness-ms", "0")
+        self._node_staleness_s = int(staleness_ms) / 1000 if staleness_ms.isdecimal() else math.inf
+        self._cursor.start(headers.get("x-registry-history"))
+        return self._node_is_current or not self.loaded  # an old state is better than none
+
+    def _on_line(self, line: bytes) -> bool:
+        try:
+            return self._cursor.feed(line) and (self._node_is_current or not self._synced)
+        except (ValueError, LookupError, TypeError, AttributeError):  # the cursor may have passed a change
+            self._synced = False
+            self._restart()
+            return False
+
+    def _on_group(self, group: Group) -> None:
+        for _, message in group:
+            if message["kind"] == "synced":
+                self._synced = True
+            elif message.get("resource") == "instance" and message["kind"] == "put":
+                self._by_id[message["id"]] = Instance.from_json(message["instance"])
+            elif message.get("resource") == "instance":
+                self._by_id.pop(message["id"], None)
+        if not self._synced or group[-1][1]["kind"] == "progress":
+            return
+        self.instances = tuple(self._by_id[id] for id in sorted(self._by_id))
+        self._confirmed_at = max(self._confirmed_at, self._operations.clock() - self._node_staleness_s)
+        if self._node_is_current:
+            self.connected, self.error = True, None
+        if not self.loaded:
+            self.loaded = True
+            self._on_loaded()

@@ -1,0 +1,117 @@
+"""Instances as the client library returns them, and the choice of one by priority and weight. Free of I/O."""
+
+from __future__ import annotations
+
+import bisect
+import hashlib
+import itertools
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from types import MappingProxyType
+from typing import Any, Literal, Self, TypeAlias
+
+from discovery import limits
+from discovery.client.errors import InvalidArgument, NoInstances
+
+Status: TypeAlias = Literal["ready", "not_ready", "draining", "maintenance"]
+
+
+@dataclass(frozen=True)
+class Instance:
+    """A registered instance of a service.
+
+    Attributes:
+        port: the unnamed port, or else the first one, or ``None`` if the instance has no port.
+        ports: the named ports.
+    """
+
+    namespace: str
+    service: str
+    id: str
+    addresses: tuple[str, ...]
+    port: int | None = None
+    ports: Mapping[str, int] = field(default_factory=dict, hash=False)
+    status: Status = "ready"
+    tags: tuple[str, ...] = ()
+    meta: Mapping[str, str] = field(default_factory=dict, hash=False)
+    weight: int = 1
+    priority: int = 0
+
+    @classmethod
+    def from_json(cls, view: Mapping[str, Any]) -> Self:
+        """Convert an instance from the API. Its mappings are read-only, because a cache shares it between callers."""
+        ports = sorted(view["ports"], key=lambda port: bool(port.get("name")))
+        return cls(
+            namespace=view["namespace"],
+            service=view["service"],
+            id=view["id"],
+            addresses=tuple(view["addresses"]),
+            port=ports[0]["port"] if ports else None,
+            ports=MappingProxyType({port["name"]: port["port"] for port in reversed(ports) if port.get("name")}),
+            status=view["status"],
+            tags=tuple(view["tags"]),
+            meta=MappingProxyType(dict(view["meta"])),
+            weight=view["weight"],
+            priority=view["priority"],
+        )
+
+    @property
+    def address(self) -> str:
+        """The first address: an IP address or a host name."""
+        return self.addresses[0] if self.addresses else ""
+
+    def endpoint(self, port_name: str | None = None) -> str:
+        """Return ``HOST:PORT`` for a URL, with an IPv6 address in brackets. Raises :class:`InvalidArgument`."""
+        port = self.port if port_name is None else self.ports.get(port_name.lower())
+        if port is None:
+            named = f" named {port_name!r}" if port_name else ""
+            raise InvalidArgument(f"instance {self.id} of {self.service} has no port{named}")
+        return f"[{self.address}]:{port}" if ":" in self.address else f"{self.address}:{port}"
+
+
+def select(
+    instances: Iterable[Instance], status: Status | None, tags: str | Iterable[str], meta: Mapping[str, str] | None
+) -> list[Instance]:
+    """Return the instances that have the status (any if ``None``), all the tags and all the metadata pairs."""
+    required = {tags} if isinstance(tags, str) else set(tags)
+    pairs = (meta or {}).items()
+    return [
+        instance
+        for instance in instances
+        if status in (None, instance.status) and required.issubset(instance.tags) and pairs <= instance.meta.items()
+    ]
+
+
+def choose(instances: Iterable[Instance], fraction: float, service: str) -> Instance:
+    """Choose among the instances with the lowest priority, in proportion to their weights (RFC 2782).
+
+    An instance with weight 0 is chosen only if all of that priority have weight 0.
+
+    Args:
+        fraction: a random number, at least 0 and less than 1.
+        service: the name to use in the error.
+
+    Raises:
+        NoInstances: ``instances`` is empty.
+    """
+    candidates = list(instances)
+    if not candidates:
+        raise NoInstances(f"no ready instance of {service} matches; run `discovery explain {service}` to see why")
+    priority = min(instance.priority for instance in candidates)
+    candidates = [instance for instance in candidates if instance.priority == priority]
+    candidates = [instance for instance in candidates if instance.weight] or candidates
+    bounds = list(itertools.accumulate(instance.weight or 1 for instance in candidates))
+    return candidates[bisect.bisect(bounds, fraction * bounds[-1], hi=len(bounds) - 1)]
+
+
+def unique_id(host: str, port: int | None) -> str:
+    """Return an instance id for a host name or address and a port. It is a DNS label, and stable across restarts.
+
+    A digest replaces whatever part of the host does not fit, so that similar hosts get different ids.
+    """
+    name = re.sub(r"[^a-z0-9-]", "-", host.lower()).strip("-")
+    suffix = "" if port is None else f"-{port}"
+    if not name or not host.isascii() or len(name + suffix) > limits.LABEL_CHARS_MAX:
+        suffix = f"-{hashlib.sha256(host.encode(errors='replace')).hexdigest()[:8]}{suffix}"
+    return (name[: limits.LABEL_CHARS_MAX - len(suffix)] or "host") + suffix

@@ -1,0 +1,178 @@
+"""The client library's requests, as operations with retries and typed errors. Free of I/O."""
+
+from __future__ import annotations
+
+import base64
+import json
+import uuid
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, Final, Protocol
+
+from discovery.client import errors
+from discovery.client.instance import Instance
+from discovery.client.problem import format_problem
+from discovery.client.protocol import (
+    Clock,
+    Operation,
+    Request,
+    Response,
+    Sleep,
+    T,
+    Unreachable,
+    path,
+    retry_delay_s,
+    with_query,
+)
+
+SERVER_TIMEOUT_S: Final = 3.0  # with several servers, the next one is tried after this time
+RETRY_S_MAX: Final = 0.5  # a caller is waiting, and an election takes less than a second
+
+
+@dataclass(frozen=True)
+class KeyValue:
+    """A key with its value. ``revision`` is that of its last change, and is the value for ``if_revision``."""
+
+    key: str
+    value: bytes
+    revision: int
+    create_revision: int
+    version: int
+
+    @property
+    def text(self) -> str:
+        """The value, decoded as UTF-8."""
+        return self.value.decode()
+
+
+class Fence(Protocol):
+    """A lock that guards a write."""
+
+    @property
+    def key(self) -> str:
+        """The key that exists while the lock is held."""
+
+    @property
+    def token(self) -> int:
+        """The revision at which that key was created."""
+
+
+@dataclass(frozen=True)
+class Operations:
+    """A factory of operations.
+
+    Attributes:
+        timeout_s: a request is retried for this long.
+        server_timeout_s: the time that each server has to respond.
+        token_note: added to errors that the token may have caused.
+    """
+
+    clock: Clock
+    timeout_s: float
+    server_timeout_s: float = SERVER_TIMEOUT_S
+    token_note: str = ""
+
+    def call(
+        self, method: str, target: str, body: bytes | None = None, allow: tuple[int, ...] = ()
+    ) -> Operation[Response]:
+        """Send a request until a server handles it. All attempts at a write have the same idempotency key.
+
+        Raises:
+            RequestRejected: the status is an error that is not in ``allow``.
+            Unavailable: the timeout has passed.
+        """
+        headers = {} if method == "GET" else {"Idempotency-Key": uuid.uuid4().hex}
+        request = Request(method, target, body, headers, min(self.server_timeout_s, self.timeout_s))
+        deadline, failures = self.clock() + self.timeout_s, 0
+        while True:
+            try:
+                response: Response = yield request
+            except Unreachable as error:
+                reason = str(error)
+            else:
+                if response.ok or response.status in allow:
+                    return response
+                if not errors.is_temporary(response):
+                    raise errors.rejection(response, self.token_note)
+                reason = format_problem(response)
+            failures += 1
+            delay_s = retry_delay_s(failures, RETRY_S_MAX)
+            if self.clock() + delay_s >= deadline:
+                if method == "GET":
+                    raise errors.Unavailable(reason)
+                raise errors.OutcomeUnknown(f"the write was not confirmed and may have been applied: {reason}")
+            yield Sleep(delay_s)
+
+    def _pages(
+        self, target: str, query: Mapping[str, object], name: str, convert: Callable[[Any], T]
+    ) -> Operation[list[T]]:
+        items: list[T] = []
+        after = None
+        while True:
+            response = yield from self.call("GET", with_query(target, {**query, "after": after}))
+            with errors.parsing(response):
+                page = response.json()
+                items += map(convert, page[name])
+                after = page.get("next")
+            if after is None:
+                return items
+
+    def instances(self, namespace: str, service: str, strong: bool) -> Operation[list[Instance]]:
+        """List all instances of a service."""
+        target = path("namespaces", namespace, "services", service, "instances")
+        return self._pages(target, _consistency(strong), "instances", Instance.from_json)
+
+    def get(self, key: str, strong: bool) -> Operation[KeyValue | None]:
+        """Get a key, or ``None`` if it does not exist."""
+        response = yield from self.call("GET", with_query(path("kv", key), _consistency(strong)), allow=(404,))
+        if not response.ok:
+            return None
+        with errors.parsing(response):
+            numbers = [int(response.headers[f"x-key-{name}"]) for name in ("revision", "create-revision", "version")]
+        return KeyValue(key, response.body, *numbers)
+
+    def items(self, prefix: str, strong: bool) -> Operation[list[KeyValue]]:
+        """List the keys with a prefix."""
+        return self._pages(path("kv", prefix), {"prefix": "true", **_consistency(strong)}, "items", _key_value)
+
+    def put(self, key: str, value: bytes | str, if_revision: int | None, lock: Fence | None = None) -> Operation[int]:
+        """Set a key and return its new revision."""
+        if not isinstance(value, bytes | str):
+            raise errors.InvalidArgument(f"the value must be bytes or str, not {type(value).__name__}")
+        data = value.encode() if isinstance(value, str) else value
+        if lock is not None:
+            return (yield from self._fenced_put(key, data, if_revision, lock))
+        response = yield from self.call("PUT", with_query(path("kv", key), {"if_revision": if_revision}), data)
+        with errors.parsing(response):
+            return int(response.json()["revision"])
+
+    def _fenced_put(self, key: str, data: bytes, if_revision: int | None, lock: Fence) -> Operation[int]:
+        compare = [{"key": lock.key, "target": "create_revision", "op": "==", "value": lock.token}]
+        if if_revision is not None:
+            compare.append({"key": key, "target": "revision", "op": "==", "value": if_revision})
+        put = {"key": key, "value_base64": base64.b64encode(data).decode()}
+        body = {"compare": compare, "then": [{"put": put}], "else": [{"get": {"key": lock.key}}]}
+        response = yield from self.call("POST", path("txn"), json.dumps(body).encode())
+        with errors.parsing(response):
+            result = response.json()
+            if result["succeeded"]:
+                return int(result["revision"])
+            held = any(item["create_revision"] == lock.token for item in result["results"][0]["get"]["items"])
+        if held:
+            raise errors.RevisionMismatch(f"key {key!r} does not have revision {if_revision}; read it again", 412)
+        raise errors.LockLost(f"key {key!r} was not written, because the lock is not held")
+
+    def delete(self, key: str, if_revision: int | None) -> Operation[bool]:
+        """Delete a key and return whether it existed."""
+        response = yield from self.call("DELETE", with_query(path("kv", key), {"if_revision": if_revision}))
+        with errors.parsing(response):
+            return bool(response.json()["deleted"])
+
+
+def _consistency(strong: bool) -> dict[str, object]:
+    return {"consistency": "strong"} if strong else {}
+
+
+def _key_value(item: Mapping[str, Any]) -> KeyValue:
+    value = base64.b64decode(item["value_base64"])
+    return KeyValue(item["key"], value, item["revision"], item["create_revision"], item["version"])

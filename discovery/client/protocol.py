@@ -1,0 +1,113 @@
+"""Requests, responses and operations, shared by the blocking and the asyncio client. Free of I/O.
+
+An *operation* is a generator that yields what it needs (a :class:`Request`, :class:`Stream` or :class:`Sleep`) and
+returns its result. A runner performs each of these and sends back the response, or throws :class:`Unreachable`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Generator, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeAlias, TypeVar
+from urllib.parse import quote, urlencode
+
+API: Final = "/api/v1/"
+ENCODING_ERRORS: Final = "surrogateescape"  # send non-UTF-8 arguments unchanged, and let the server validate them
+HEARTBEATS_PER_TTL: Final = 3
+RETRY_S_MIN: Final = 0.1
+RETRY_S_MAX: Final = 2.0
+LINE_BYTES_MAX: Final = 4 * 1024 * 1024  # of one line in a stream; a value of 512 KiB takes about 700 KiB
+
+T = TypeVar("T")
+Clock: TypeAlias = Callable[[], float]
+
+
+class Unreachable(Exception):
+    """No server could serve the request. The message gives the reason for each server."""
+
+
+@dataclass(frozen=True)
+class Response:
+    """A complete HTTP response. Header names are lower case."""
+
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+    server: str
+
+    @property
+    def ok(self) -> bool:
+        """Whether the request succeeded."""
+        return 200 <= self.status < 300
+
+    def json(self) -> Any:
+        """Parse the body as JSON. Raises :class:`ValueError` if it is invalid."""
+        return json.loads(self.body)
+
+
+@dataclass(frozen=True)
+class Request:
+    """A request for the first server that can serve it. ``timeout_s`` applies to each server."""
+
+    method: str
+    path: str
+    body: bytes | None = None
+    headers: Mapping[str, str] = field(default_factory=dict)
+    timeout_s: float | None = None
+
+
+@dataclass(frozen=True)
+class Stream:
+    """A GET request whose successful response is read line by line, until it ends or the connection fails.
+
+    Attributes:
+        on_headers: receives the headers of a successful response, and returns whether to read its body.
+        on_line: receives each line, and returns whether to continue.
+        timeout_s: the time that each server has to start its response.
+        quiet_s: the stream ends after this time without data.
+        next_server: start with the server after the one that responded last.
+    """
+
+    path: str
+    on_headers: Callable[[Mapping[str, str]], bool]
+    on_line: Callable[[bytes], bool]
+    timeout_s: float
+    quiet_s: float
+    next_server: bool = False
+
+
+@dataclass(frozen=True)
+class Sleep:
+    """A pause. It ends early if the runner is woken."""
+
+    seconds: float
+
+
+Operation: TypeAlias = Generator[Request | Stream | Sleep, Any, T]
+
+
+def path(*segments: str) -> str:
+    """Return a path under ``/api/v1/``, with each segment percent-encoded."""
+    return API + "/".join(quote(segment, safe="", errors=ENCODING_ERRORS) for segment in segments)
+
+
+def instance_path(key: tuple[str, str, str]) -> str:
+    """Return the API path of an instance, given its namespace, service and id."""
+    return path("namespaces", key[0], "services", key[1], "instances", key[2])
+
+
+def with_query(path: str, query: Mapping[str, object]) -> str:
+    """Append the parameters of ``query`` that are not ``None`` to ``path``. A list repeats its parameter."""
+    parameters = {name: value for name, value in query.items() if value is not None and value != ()}
+    return f"{path}?{urlencode(parameters, doseq=True, errors=ENCODING_ERRORS)}" if parameters else path
+
+
+def content_type(path: str) -> str:
+    """Return the media type of a request body for ``path``."""
+    return "application/octet-stream" if path.startswith((f"{API}kv/", f"{API}snapshot")) else "application/json"
+
+
+def retry_delay_s(failures: int, max_s: float = RETRY_S_MAX) -> float:
+    """Return the delay after ``failures`` consecutive failures: 0.1, 0.2, 0.4 … seconds, at most ``max_s``."""
+    return min(RETRY_S_MIN * 2.0 ** min(failures - 1, 10), max_s)

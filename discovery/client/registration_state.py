@@ -1,0 +1,313 @@
+"""The logic that keeps one instance registered. Free of I/O.
+
+The states are unregistered, registered under a lease, and deregistered. If a heartbeat returns 404, the client
+registers again at once. A 409 means that another lease holds the id. The client does not take the id back, but
+registers again once the other holder is gone and a heartbeat returns 404.
+
+To *drain* an instance is to give it the status ``draining`` or ``maintenance``: it stays registered but leaves DNS.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import uuid
+from collections.abc import Callable, Mapping
+from typing import Final, Literal, TypeAlias
+
+from discovery import limits
+from discovery.client import errors
+from discovery.client.instance import Instance
+from discovery.client.operations import Operations
+from discovery.client.problem import format_problem
+from discovery.client.protocol import (
+    HEARTBEATS_PER_TTL,
+    RETRY_S_MAX,
+    Clock,
+    Operation,
+    Request,
+    Response,
+    Sleep,
+    Unreachable,
+    retry_delay_s,
+    with_query,
+)
+
+Phase: TypeAlias = Literal["registering", "registered", "retrying", "superseded", "closed"]
+
+HEARTBEAT_TIMEOUT_S_MAX: Final = 5.0  # per server, before failing over to the next
+HEARTBEAT_TIMEOUT_S_MIN: Final = 0.25
+REGISTER_TIMEOUT_S_MAX: Final = 10.0
+CHECK_STATUSES: Final = ("ready", "not_ready")  # the statuses that check results may change
+DRAINING: Final = "draining"
+GONE_STATUSES: Final = (204, 200, 404, 409)  # responses to a DELETE which mean that this lease no longer holds the id
+LEAVE_TIMEOUT_S: Final = 1.0  # per server, for each of the drain and deregister requests
+
+
+def heartbeat_timeout_s(interval_s: float) -> float:
+    """Return the time to wait for one server, which leaves time to try several others before the lease expires."""
+    return min(max(interval_s / 2, HEARTBEAT_TIMEOUT_S_MIN), HEARTBEAT_TIMEOUT_S_MAX)
+
+
+def with_lease(path: str, lease: str | None) -> str:
+    """Add the ``lease`` query parameter to ``path``."""
+    query = with_query("", {"lease": lease})
+    return path + (query.replace("?", "&", 1) if "?" in path else query)
+
+
+class RegistrationState:
+    """The registration of one instance and its lease.
+
+    Args:
+        path: the API path of the instance.
+        body: the body of the registration request.
+        ttl_s: the requested TTL, or ``None`` for the default of the service or the registry.
+        log: receives a message for each change of state.
+        only_new: wait for an existing registration with this id to end, instead of replacing it.
+
+    Attributes:
+        phase: the result of the last step.
+        error: the reason why the last step failed, or an empty string.
+    """
+
+    def __init__(
+        self, path: str, body: Mapping[str, object], ttl_s: float | None, log: Callable[[str], None],
+        *, only_new: bool = False,
+    ) -> None:  # fmt: skip
+        self.path = path
+        self._body = dict(body if ttl_s is None else {**body, "ttl": ttl_s})
+        self._ttl_s = ttl_s or limits.LEASE_TTL_MS_DEFAULT / 1000
+        self._log = log
+        self._last_message = ""
+        self._failures = 0
+        self._condition = {"if_revision": 0} if only_new else {}
+        self._attempt_key = ""  # reused while the outcome is unknown, so that a retry does not conflict with itself
+        self._status: str | None = None  # None: use the status in the body, or leave it to the server
+        self._reported_status: str | None = None
+        self.lease: str | None = None
+        self._lost_lease: str | None = None
+        self._conflict: Response | None = None  # the last response, if it said that the id is taken
+        self._sent_status: str | None = None  # the last status that may have reached a server
+        self._leaving = self._skip_drain = self._draining = False
+        self.phase: Phase = "registering"
+        self.error = ""
+        self._last_response: Response | None = None  # to a request to register
+        self._registered: Response | None = None  # the last one that was successful
+
+    @property
+    def instance(self) -> Instance | None:
+        """The instance as the server stored it at the last registration."""
+        if self._registered is None:
+            return None
+        with errors.parsing(self._registered):
+            return Instance.from_json(self._registered.json())
+
+    @property
+    def interval_s(self) -> float:
+        """Seconds from one heartbeat to the next."""
+        return self._ttl_s / HEARTBEATS_PER_TTL
+
+    def set_status(self, status: str) -> None:
+        """Set the status to report from the next step on. Thread-safe."""
+        if not self._leaving:
+            self._status = status
+
+    def leave(self, *, skip_drain: bool = False) -> None:
+        """Make :meth:`keep` drain and deregister. ``skip_drain`` removes the delay between the two. Thread-safe."""
+        self._skip_drain |= skip_drain
+        self._leaving = True
+
+    def register_first(self, operations: Operations) -> Operation[None]:
+        """Register for the first time. Raises RequestRejected, or Unavailable after the client's timeout."""
+        clock = operations.clock
+        deadline = clock() + operations.timeout_s
+        while True:
+            delay_s = yield from self.advance()
+            if self.lease is not None:
+                return
+            response = self._last_response
+            if response is not None and not response.ok and not errors.is_temporary(response):
+                raise errors.rejection(response, operations.token_note)
+            if clock() >= deadline:
+                raise errors.Unavailable(f"cannot register: {self.error.removeprefix('cannot register: ')}")
+            yield Sleep(min(delay_s, deadline - clock()))
+
+    def keep(self, clock: Clock, drain_s: float | None) -> Operation[None]:
+        """Keep the instance registered until :meth:`leave` is called, then deregister it.
+
+        Args:
+            drain_s: how long the instance is ``draining`` before it is deregistered; ``None`` skips that status.
+        """
+        try:
+            yield from self._advance_until(lambda: self._leaving, clock, math.inf)
+            if drain_s is not None:
+                yield from self.start_drain()
+                yield from self._advance_until(lambda: self._skip_drain, clock, clock() + drain_s)
+            yield from self.remove()
+        finally:
+            self.phase = "closed"
+
+    def _advance_until(self, done: Callable[[], bool], clock: Clock, deadline: float) -> Operation[None]:
+        while (now := clock()) < deadline and not done():
+            due = now + (yield from self.advance())
+            yield Sleep(min(due, deadline) - clock())
+
+    def advance(self) -> Operation[float]:
+        """Register, report a new status, or send a heartbeat.
+
+        Return the seconds from the start of this step until the next one is due.
+        """
+        status = self._status
+        try:
+            if self.lease is None:
+                return (yield from self._register(status))
+            if status != self._reported_status and (due := (yield from self._report_status(status))) is not None:
+                return due
+            return self._on_renew_response(
+                (yield self._request("PUT", "/heartbeat", timeout_s=self._heartbeat_timeout_s))
+            )
+        except Unreachable as error:
+            return self._back_off(str(error))
+        except (ValueError, KeyError, TypeError) as error:  # for example, an error page from a proxy
+            return self._back_off(f"unexpected response: {type(error).__name__}: {error}")
+
+    @property
+    def _heartbeat_timeout_s(self) -> float:
+        return heartbeat_timeout_s(self.interval_s)
+
+    def _register(self, status: str | None) -> Operation[float]:
+        if self._draining:  # the registration was lost during shutdown; do not restore it
+            return self.interval_s
+        # Poll a taken id with reads, because the cluster would store the result of each write under its
+        # Idempotency-Key.
+        if self._conflict is not None and (yield self._read()).ok:
+            return self._on_register_response(self._conflict)
+        self._conflict = None
+        body = json.dumps(self._body if status is None else {**self._body, "status": status}).encode()
+        self._attempt_key = self._attempt_key or uuid.uuid4().hex
+        timeout_s = min(max(self.interval_s, 2.0), REGISTER_TIMEOUT_S_MAX)
+        headers = {"Idempotency-Key": f"{self._attempt_key}-{status}"}
+        # Name the lost lease, so that the server recognizes the previous holder and keeps a status that an operator
+        # set.
+        path = with_lease(with_query(self.path, self._condition), self._lost_lease)
+        self._sent_status = status
+        response: Response = yield Request("PUT", path, body, headers, timeout_s)
+        self._last_response = response
+        self._reported_status = status
+        if response.status == 412:
+            self._conflict = response
+        return self._on_register_response(response)
+
+    def _read(self) -> Request:
+        return Request("GET", with_query(self.path, {"consistency": "strong"}), timeout_s=self._heartbeat_timeout_s)
+
+    def _report_status(self, status: str | None) -> Operation[float | None]:
+        """Report a new status, unless an operator has drained the instance.
+
+        Return the delay until the next step, or ``None`` if the report is postponed and a heartbeat is due instead.
+        """
+        response: Response = yield self._read()
+        if response.ok and response.json()["status"] not in (*CHECK_STATUSES, self._sent_status):
+            self._log_once(f"another client set the status to {response.json()['status']}; leaving it unchanged")
+            self._reported_status = None  # the last report was overwritten, so report again after the drain
+            return None
+        if response.ok:
+            self._sent_status, self._reported_status = status, None  # unknown until the response arrives
+            response = yield self._request(
+                "PUT", "/status", json.dumps({"status": status}).encode(), timeout_s=self._heartbeat_timeout_s
+            )
+        if not response.ok:
+            return self._on_renew_response(response)
+        self._reported_status = status
+        return 0.0  # a status change does not renew the lease, so send a heartbeat now
+
+    def _request(self, method: str, suffix: str, body: bytes | None = None, *, timeout_s: float) -> Request:
+        """Return a request that names the lease, so that it cannot affect a successor's registration."""
+        return Request(method, with_lease(self.path + suffix, self.lease), body, timeout_s=timeout_s)
+
+    def _on_register_response(self, response: Response) -> float:
+        if response.status < 500:
+            self._attempt_key = ""
+        if not response.ok:
+            return self._on_error_response("cannot register", response)
+        lease = response.json()["lease"]
+        self.lease, self._ttl_s, self._failures = lease["id"], float(lease["ttl"]), 0
+        self.phase, self.error, self._registered = "registered", "", response
+        self._log_once(f"registered as {self.path.rsplit('/', 1)[1]} via {response.server}, lease {self.lease}")
+        if (status := response.json().get("status")) in (DRAINING, "maintenance"):
+            self._log_once(f"the status is {status}: the instance stays out of DNS until it is set to ready")
+        return self.interval_s
+
+    def _on_renew_response(self, response: Response) -> float:
+        if response.ok:
+            self.phase, self.error, self._failures = "registered", "", 0
+            self._last_message = ""
+            return self.interval_s
+        if response.status == 404:
+            self._log_once(f"the registration is gone ({response.server}); registering again")
+            self._lost_lease, self.lease = self.lease, None
+            self.phase = "registering"
+            return 0.0
+        return self._on_error_response("cannot renew", response)
+
+    def _on_error_response(self, action: str, response: Response) -> float:
+        """Retry soon after a 5xx or while the id is taken (412), and otherwise at the usual interval."""
+        if response.status >= 500 or response.status == 412:
+            return self._back_off(f"{action}: {format_problem(response)}")
+        self.phase = "superseded" if response.status == 409 else "retrying"
+        self.error = f"{action}: {format_problem(response)}"
+        self._log_once(self.error)
+        return self.interval_s
+
+    def _back_off(self, text: str) -> float:
+        """Log a failure and return the retry delay: 0.1, 0.2, 0.4 … 2 s, but at most the heartbeat interval."""
+        self._log_once(f"retrying: {text}")
+        self.phase, self.error = "retrying", text
+        self._failures += 1
+        return retry_delay_s(self._failures, min(RETRY_S_MAX, self.interval_s))
+
+    def _log_once(self, text: str) -> None:
+        """Log a message unless it repeats the previous one."""
+        if text != self._last_message:
+            self._log(text)
+        self._last_message = text
+
+    def start_drain(self) -> Operation[None]:
+        """Remove the instance from DNS, but keep it registered while it finishes its requests."""
+        self._status = self._reported_status = DRAINING
+        self._draining = True
+        yield from self._send_best_effort("PUT", "/status", b'{"status":"draining"}')
+
+    def remove(self, reason: str = "", detail: str = "") -> Operation[bool]:
+        """Deregister the instance if this lease holds it.
+
+        Return whether it is known to be gone; if not, keep the lease.
+
+        Args:
+            reason: the event kind to record, one of those that the API accepts.
+            detail: a description to record with the event.
+        """
+        cause = with_query("", {"reason": reason or None, "detail": detail or None})
+        status = yield from self._send_best_effort("DELETE", cause)
+        if cause and status in (400, 409):  # older clusters reject these parameters
+            status = yield from self._send_best_effort("DELETE", "")
+        gone = status in GONE_STATUSES
+        if gone:
+            self.lease = None
+        return gone
+
+    def _send_best_effort(self, method: str, suffix: str, body: bytes | None = None) -> Operation[int]:
+        """Send a request once and return its status, or 0 if no server responded.
+
+        Lease expiry cleans up after a failure.
+        """
+        if self.lease is None:
+            return GONE_STATUSES[0]
+        try:
+            response: Response = yield self._request(method, suffix, body, timeout_s=LEAVE_TIMEOUT_S)
+        except Unreachable as error:
+            self._log_once(f"{error}\nthe registration remains until its lease expires")
+            return 0
+        if response.status not in GONE_STATUSES:
+            self._log_once(f"{format_problem(response)}\nthe registration remains until its lease expires")
+        return response.status

@@ -1,0 +1,133 @@
+"""Run operations with blocking I/O."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import threading
+from collections.abc import Callable, Mapping
+from typing import Protocol, cast
+
+from discovery.client.errors import ClientClosed
+from discovery.client.http import Client
+from discovery.client.protocol import LINE_BYTES_MAX, Operation, Request, Response, Sleep, Stream, T, Unreachable
+
+
+class Sender(Protocol):
+    """The part of :class:`discovery.client.http.Client` that performs a :class:`Request`."""
+
+    def send(
+        self,
+        method: str,
+        path: str,
+        body: bytes | None = None,
+        headers: Mapping[str, str] | None = None,
+        *,
+        timeout_s: float | None = None,
+    ) -> Response:
+        """Send a request to the first server that can serve it. Raises Unreachable."""
+
+
+def drive(operation: Operation[T], perform: Callable[[Request | Stream | Sleep], Response | None]) -> T:
+    """Run an operation to its end and return its result."""
+    with contextlib.closing(operation):
+        try:
+            step = next(operation)
+            while True:
+                try:
+                    response = perform(step)
+                except Unreachable as error:
+                    step = operation.throw(error)
+                else:
+                    step = operation.send(response)
+        except StopIteration as end:
+            return cast(T, end.value)
+
+
+def perform(sender: Sender, wakeup: threading.Event, step: Request | Stream | Sleep) -> Response | None:
+    """Perform a request, or a pause that ``wakeup`` ends early."""
+    if isinstance(step, Request):
+        return sender.send(step.method, step.path, step.body, step.headers, timeout_s=step.timeout_s)
+    assert isinstance(step, Sleep)
+    if wakeup.wait(max(0.0, step.seconds)):
+        wakeup.clear()  # the operation reads its state after this, so no wake-up is lost
+    return None
+
+
+class Runner:
+    """A runner of one operation at a time, on its own connections. Any thread may stop it.
+
+    Args:
+        on_response: receives each response.
+    """
+
+    def __init__(self, transport: Client, on_response: Callable[[Response], object]) -> None:
+        self._transport = transport
+        self._on_response = on_response
+        self._wakeup = threading.Event()
+        self._stopped = False
+        self._thread: threading.Thread | None = None
+
+    def run(self, operation: Operation[T]) -> T:
+        """Run an operation in the calling thread. Raises :class:`ClientClosed` if the runner is stopped."""
+        return drive(operation, self._perform)
+
+    def start(self, name: str, operation: Operation[None], then: Callable[[], object] = lambda: None) -> None:
+        """Run an operation in a new thread. When it ends or is stopped, close the connections and call ``then``."""
+
+        def work() -> None:
+            try:
+                with contextlib.suppress(ClientClosed), self._transport:
+                    self.run(operation)
+            finally:
+                then()
+
+        self._thread = threading.Thread(target=work, name=name, daemon=True)
+        self._thread.start()
+
+    def wake(self) -> None:
+        """End the current or the next pause."""
+        self._wakeup.set()
+
+    def stop(self) -> None:
+        """Interrupt the operation, and wait for the thread if there is one."""
+        self._stopped = True
+        self._wakeup.set()
+        self._transport.abort()
+        if self._thread is not None and self._thread is not threading.current_thread():
+            self._thread.join()
+
+    def close(self) -> None:
+        """Close the connections. No operation may be running."""
+        self._transport.close()
+
+    def _perform(self, step: Request | Stream | Sleep) -> Response | None:
+        self._require_running()
+        try:
+            response = self._stream(step) if isinstance(step, Stream) else perform(self._transport, self._wakeup, step)
+        except Unreachable:
+            self._require_running()
+            raise
+        if response is not None:
+            self._on_response(response)
+        return response
+
+    def _require_running(self) -> None:
+        if self._stopped:
+            raise ClientClosed("the client was closed during the call")
+
+    def _stream(self, stream: Stream) -> Response:
+        def read(response: http.client.HTTPResponse) -> bytes:
+            with response, contextlib.suppress(OSError, http.client.HTTPException):
+                if stream.on_headers({name.lower(): value for name, value in response.getheaders()}):
+                    self._transport.set_read_timeout(stream.quiet_s)
+                    while stream.on_line(response.readline(LINE_BYTES_MAX)):
+                        pass
+            return b""
+
+        if stream.next_server:
+            self._transport.rotate()
+        try:
+            return self._transport.send("GET", stream.path, timeout_s=stream.timeout_s, read_body=read)
+        finally:
+            self._transport.close()

@@ -1,0 +1,308 @@
+"""The blocking client. Each registration, cache and lock has its own threads and connections."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final, Self, Unpack
+
+from discovery.client import base, errors, http
+from discovery.client.base import Duration, RegisterOptions
+from discovery.client.cache_state import CacheState
+from discovery.client.instance import Instance, Status
+from discovery.client.lock_state import LockState
+from discovery.client.operations import Fence, KeyValue, Operations
+from discovery.client.protocol import Operation, T
+from discovery.client.registration import KeepAlive, Registration
+from discovery.client.runner import Runner
+
+IDLE_RUNNERS_MAX: Final = 8
+
+
+class Client(base.BaseClient):
+    """A thread-safe client. Leaving its ``with`` block deregisters its instances and releases its locks.
+
+    See :class:`discovery.client.base.BaseClient` for the arguments.
+
+    Attributes:
+        kv: the key-value store.
+    """
+
+    def _setup(self) -> None:
+        self.kv = KV(self._operations, self)
+        self._mutex = threading.RLock()
+        self._idle: list[Runner] = []
+        self._busy: set[Runner] = set()
+        self._closers: list[Callable[[], None]] = []
+        self._pid = os.getpid()
+
+    def register(self, service: str, **options: Unpack[RegisterOptions]) -> ServiceRegistration:
+        """Register an instance and keep it registered until the result or the client is closed.
+
+        Raises:
+            RequestRejected: the server rejected the instance.
+            Unavailable: no server could register it within the timeout, and ``wait`` is not false.
+        """
+        self._require_open()
+        return ServiceRegistration(self, base.plan_registration(service, self.namespace, options))
+
+    def instances(
+        self, service: str, *, namespace: str | None = None, status: Status | None = "ready",
+        tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None, strong: bool = False,
+    ) -> list[Instance]:  # fmt: skip
+        """Return the instances that have the status (any if ``None``), the tags and the metadata."""
+        operation = self._operations.instances(namespace or self.namespace, base.valid_name("service", service), strong)
+        return base.matching(self._run(operation), status, tags, meta)
+
+    def pick(
+        self, service: str, *, namespace: str | None = None, tags: str | Iterable[str] = (),
+        meta: Mapping[str, str] | None = None,
+    ) -> Instance:  # fmt: skip
+        """Choose a ready instance by priority and weight. Raises :class:`NoInstances`."""
+        return base.pick(self.instances(service, namespace=namespace, tags=tags, meta=meta), service)
+
+    def watch(self, service: str, *, namespace: str | None = None, wait: bool = True) -> InstanceCache:
+        """Return a cache that follows the instances of a service. With ``wait``, it is loaded when this returns."""
+        return InstanceCache(self, namespace or self.namespace, base.valid_name("service", service), wait)
+
+    def lock(
+        self, name: str, *, ttl: Duration = base.LOCK_TTL_S, timeout: Duration | None = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> Lock:  # fmt: skip
+        """Return a lock, to be acquired by ``with`` or :meth:`Lock.acquire`.
+
+        Args:
+            ttl: how long the lock outlasts a holder that has died.
+            timeout: how long to wait for the lock; ``None`` waits forever.
+            on_lost: called in a background thread when the lock may have been lost.
+        """
+        return Lock(self, name, ttl, timeout, on_lost)
+
+    def close(self) -> None:
+        """Deregister, release all locks and stop all threads. Calls in other threads raise :class:`ClientClosed`."""
+        if os.getpid() != self._pid:  # the registrations and locks belong to the parent of this process
+            return
+        with self._mutex:
+            self._closed = True
+            closers, idle, self._idle = self._closers[::-1], self._idle, []
+            for runner in self._busy:
+                runner.stop()
+        for runner in idle:
+            runner.close()
+        for closer in closers:
+            closer()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _transport(self) -> http.Client:
+        return http.Client(
+            self._server_order(), self._token, token_file=self._token_file, tls_context=self._tls_context
+        )
+
+    def _runner(self) -> Runner:
+        return Runner(self._transport(), self._on_response)
+
+    def _run(self, operation: Operation[T]) -> T:
+        with self._mutex:
+            self._require_open()
+            runner = self._idle.pop() if self._idle else self._runner()
+            self._busy.add(runner)
+        try:
+            return runner.run(operation)
+        finally:
+            with self._mutex:
+                self._busy.remove(runner)
+                if self._closed or len(self._idle) >= IDLE_RUNNERS_MAX:
+                    runner.close()
+                else:
+                    self._idle.append(runner)
+
+    def _adopt(self, start: Callable[[], object], closer: Callable[[], None]) -> None:
+        """Start background work, and have ``closer`` called when the client is closed or the interpreter exits."""
+        with self._mutex:
+            self._require_open()
+            start()
+            if not self._closers:
+                atexit.register(self.close)
+            self._closers.append(closer)
+
+    def _forget(self, closer: Callable[[], None]) -> None:
+        with self._mutex:
+            self._closers = [other for other in self._closers if other != closer]
+            if not self._closers:
+                atexit.unregister(self.close)
+
+
+class KV:
+    """The key-value store. Reads are linearizable unless ``strong`` is false."""
+
+    def __init__(self, operations: Operations, client: Client) -> None:
+        self._operations = operations
+        self._run = client._run
+
+    def get(self, key: str, *, strong: bool = True) -> KeyValue | None:
+        """Return a key, or ``None`` if it does not exist."""
+        return self._run(self._operations.get(key, strong))
+
+    def items(self, prefix: str = "", *, strong: bool = True) -> list[KeyValue]:
+        """Return the keys with a prefix, in order."""
+        return self._run(self._operations.items(prefix, strong))
+
+    def put(self, key: str, value: bytes | str, *, if_revision: int | None = None, lock: Fence | None = None) -> int:
+        """Set a key and return its new revision.
+
+        Raises:
+            RevisionMismatch: the key's revision is not ``if_revision``; 0 means that it must not exist.
+            LockLost: the cluster does not consider ``lock`` held.
+        """
+        return self._run(self._operations.put(key, value, if_revision, lock))
+
+    def delete(self, key: str, *, if_revision: int | None = None) -> bool:
+        """Delete a key and return whether it existed. Raises :class:`RevisionMismatch`."""
+        return self._run(self._operations.delete(key, if_revision))
+
+
+class ServiceRegistration(base.BaseRegistration):
+    """An instance that a thread keeps registered."""
+
+    def __init__(self, client: Client, plan: base.RegistrationPlan) -> None:
+        self._client = client
+        self._transport = client._transport()
+        registration = Registration(self._transport, plan.path, plan.body, plan.ttl_s, plan.log)
+        super().__init__(plan, registration)
+        self._thread = KeepAlive(registration, plan.drain_s)
+        try:
+            if plan.wait:
+                client._run(registration.register_first(client._operations))
+            client._adopt(self._thread.start, self.close)
+        except BaseException:
+            with self._transport:
+                registration.deregister()
+            raise
+
+    def set_status(self, status: Status) -> None:
+        """Report a status in the background. It does not end an operator's drain."""
+        self._thread.set_status(base.valid_status(status))
+
+    def close(self) -> None:
+        """Drain if that was requested, and deregister. If no server responds, the instance expires after its TTL."""
+        self._thread.leave()
+        self._thread.join()
+        self._transport.close()
+        self._client._forget(self.close)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class InstanceCache(base.BaseCache):
+    """The instances of a service, kept current by a thread. It keeps the last known ones through an outage."""
+
+    def __init__(self, client: Client, namespace: str, service: str, wait: bool) -> None:
+        settled = threading.Event()
+        super().__init__(CacheState(client._operations, namespace, service, settled.set))
+        self._client = client
+        self._runner = client._runner()
+        client._adopt(lambda: self._runner.start("discovery-watch", self._state.follow(), settled.set), self.close)
+        try:
+            if wait:
+                settled.wait(client._operations.timeout_s)
+                client._require_open()
+                self._require_loaded()
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """Stop following the service."""
+        self._runner.stop()
+        self._state.connected = False
+        self._client._forget(self.close)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Lock(base.BaseLock):
+    """A distributed lock for one contender. It is not reentrant, and can be acquired again after a release.
+
+    Attributes:
+        lost: set when the lock may have been lost, before another client can acquire it.
+    """
+
+    def __init__(
+        self, client: Client, name: str, ttl: Duration, timeout: Duration | None, on_lost: Callable[[], object] | None
+    ) -> None:
+        super().__init__(name, ttl, timeout, on_lost)
+        self.lost = threading.Event()
+        self._client = client
+        self._runners: tuple[Runner, ...] = ()
+
+    def acquire(self) -> Self:
+        """Wait for the lock. Contenders get it in the order of their arrival. Raises :class:`LockTimeout`."""
+        client = self._client
+        state = client._lock_state(self.name, self._ttl_s)
+        waiter, keeper, monitor = runners = client._runner(), client._runner(), client._runner()
+
+        def start() -> None:
+            if self._runners:
+                raise self._in_use()
+            self.lost.clear()
+            self._state, self._runners = state, runners
+            keeper.start("discovery-lock", state.keep(), monitor.wake)
+
+        client._adopt(start, self.release)
+        try:
+            waiter.run(state.acquire(self._timeout_s))
+            with client._mutex:
+                if self._runners is not runners:
+                    raise errors.ClientClosed(f"lock {self.name!r} was released while it was being acquired")
+                monitor.start(
+                    "discovery-lock-monitor", state.monitor(), lambda: self._report_loss(state, self.lost.set)
+                )
+        except BaseException:
+            self._release(state)
+            self._revoke(state)  # a lease that was granted while another thread released the lock
+            raise
+        finally:
+            waiter.close()
+        return self
+
+    def release(self) -> None:
+        """Release the lock, if it was acquired. If no server responds, it is passed on after its TTL."""
+        if self._state is not None:
+            self._release(self._state)
+
+    def _release(self, state: LockState) -> None:
+        with self._client._mutex:
+            if self._state is not state or not self._runners:
+                return
+            runners, self._runners = self._runners, ()
+            state.stop()
+            self._client._forget(self.release)
+        for runner in runners:
+            runner.stop()
+        self._revoke(state)
+
+    def _revoke(self, state: LockState) -> None:
+        with self._client._transport() as transport:
+            Runner(transport, self._client._on_response).run(state.revoke())
+
+    def __enter__(self) -> Self:
+        return self.acquire()
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        self.release()
+        self._raise_if_lost(kind)
