@@ -128,17 +128,18 @@ def section(page: Path, title: str) -> str:
     return page.read_text().partition(f"\n## {title}\n")[2].partition("\n## ")[0]
 
 
-def test_security_guide_secures_three_hosts(tmp_path: Path, require_tool) -> None:
+def test_own_certificates_guide_secures_three_hosts(tmp_path: Path, require_tool) -> None:
     """Each host is a directory and a loopback address. ``scp`` copies between the directories."""
     require_tool("dig", "bind9-dnsutils")
     require_tool("curl", "curl")
-    text = section(ROOT / "docs/security.md", "Three hosts in ten minutes")
+    text = section(ROOT / "docs/security.md", "Use your own certificates")
     ports = {name: str(free_port()) for name in ("8300", "8500", "8600")}
     text = re.sub(r"\b(8300|8500|8600)\b", lambda match: ports[match[1]], text.replace("10.0.0.", "127.77.0."))
     certificates, serving, first, service = re.findall(r"^```console\n(.*?)^```$", text, re.M | re.S)
     hosts = re.findall(r"ID=(n\d)\s+IP=([\d.]+)", text)
     assert sorted(hosts) == [(f"n{number}", f"127.77.0.{number}") for number in (1, 2, 3)]
     environment = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HOME": str(tmp_path)}
+    environment["DISCOVERY_PROFILE"] = ""
     for _, address in hosts:
         (tmp_path / address).mkdir()
     shells = [Shell(environment, tmp_path / address) for _, address in sorted(hosts)]

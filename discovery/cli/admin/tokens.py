@@ -16,13 +16,16 @@ from click.core import ParameterSource
 
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
+from discovery.cli.setup import join_tokens
 from discovery.client import http
 from discovery.client.http import Client, Response, Unreachable
-from discovery.errors import RegistryError
+from discovery.core import join_token
+from discovery.errors import InvalidInput, RegistryError
 from discovery.supervisor import upgrade_status
 
 PATH: Final = http.API + "tokens"
 FILE: Final = "operator-token"
+NAME_CHARS_MAX: Final = 63
 _DEFAULT_DATA_DIRS: Final = ("discovery-data", "/var/lib/discovery")
 NOT_APPLIED: Final = frozenset({HTTPStatus.SERVICE_UNAVAILABLE})  # the write had no effect
 NO_TOKEN_FILE_HINT: Final = (
@@ -49,11 +52,12 @@ Examples:
   discovery tokens bootstrap > operator.token   # on a node's host
   export DISCOVERY_TOKEN_FILE=$PWD/operator.token
   discovery tokens create web --allow register:default/web > web.token
-  discovery tokens create prometheus --allow read --ttl 8760h > prometheus.token
+  discovery tokens create prometheus --allow read --ttl 365d > prometheus.token
+  discovery tokens join --edge --ttl 1h         # prints the command that adds a host
   discovery tokens revoke web""",
 )
 def tokens() -> None:
-    """Create, list and revoke API tokens."""
+    """Create, list and revoke API tokens and join tokens."""
 
 
 @tokens.command()
@@ -149,6 +153,35 @@ def create(name: str, allow: Sequence[str], ttl: float | None, as_json: bool, **
     _print_token(response, as_json)
 
 
+@tokens.command()
+@click.option("--edge", is_flag=True, help="Create a token for edges, which cannot add a node")
+@click.option("--ttl", type=options.Duration(), metavar="TIME", help="Lifetime of the token  [default: 24h]")
+@options.client
+def join(edge: bool, ttl: float | None, as_json: bool, **connection: Any) -> None:
+    """Print the command that adds a host to the cluster.
+
+    The join token in it works for any number of hosts until it expires or is revoked. A node's token gives full
+    control of the cluster.
+    """
+    with Client(**connection) as node:
+        try:
+            token = join_tokens.create(
+                node, "edge" if edge else "node", join_tokens.DEFAULT_TTL_S if ttl is None else ttl
+            )
+        except Unreachable as error:
+            output.fail(str(error))
+    command, expires = join_tokens.command(token), output.timestamp(token.expires)
+    if as_json:
+        text = join_token.encode(token)
+        output.print_json(
+            {"name": token.name, "role": token.role, "token": text, "command": command, "expires": expires}
+        )
+    else:
+        click.echo(command)
+        click.echo(f"valid until {expires}; to end it sooner, run `discovery tokens revoke {token.name}`", err=True)
+    _warn_if_world_readable()
+
+
 def _post(node: Client, body: object, failover_on: frozenset[int]) -> Response:
     """Request a new token.
 
@@ -164,6 +197,10 @@ def _post(node: Client, body: object, failover_on: frozenset[int]) -> Response:
 def _print_token(response: Response, as_json: bool) -> None:
     body = output.require_success(response).json()
     output.print_json(body) if as_json else click.echo(body["token"])
+    _warn_if_world_readable()
+
+
+def _warn_if_world_readable() -> None:
     if _is_world_readable(sys.stdout):
         click.echo("warning: the token file is readable by all users of this host; run chmod 600 on it", err=True)
 
@@ -195,7 +232,15 @@ def show(as_json: bool, **connection: Any) -> None:
 @click.argument("name")
 @options.client
 def revoke(name: str, as_json: bool, **connection: Any) -> None:
-    """Revoke a token."""
+    """Revoke a token.
+
+    NAME is a name from `discovery tokens list`, or a join token. Hosts that have already joined are not affected.
+    """
+    if name.strip().startswith(("discovery-node-", "discovery-edge-", "discovery join")) and len(name) > NAME_CHARS_MAX:
+        try:
+            name = join_tokens.parse(name).name
+        except InvalidInput as error:
+            output.fail(error.detail, code=2)
     options.request("DELETE", http.path("tokens", name), **connection)
     if as_json:
         output.print_json({"revoked": name})

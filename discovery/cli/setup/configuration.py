@@ -1,0 +1,115 @@
+"""The configuration file of a new node or edge. No I/O."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from ipaddress import ip_address
+from typing import Final
+
+from discovery.cli.setup.layout import Layout
+from discovery.core.inputs import join_host_port
+
+LOOPBACK: Final = "127.0.0.1"
+HEADER: Final = (
+    "# Written by discovery init or discovery join. You may edit it; see discovery manual --configuration.\n"
+)
+Value = str | int | list[str]
+
+
+@dataclass(frozen=True)
+class Host:
+    """The identity and the ports of this host."""
+
+    id: str
+    address: str
+    http_port: int
+    dns_port: int
+    raft_port: int
+    dns_names: tuple[str, ...] = ()
+
+    @property
+    def raft(self) -> str:
+        return join_host_port(self.address, self.raft_port)
+
+    @property
+    def url(self) -> str:
+        return f"https://{join_host_port(self.address, self.http_port)}"
+
+    def listen_addresses(self, is_edge: bool) -> tuple[str, ...]:
+        """Return the IP addresses for HTTP and DNS. They always include one on loopback, for local applications."""
+        if ip_address(self.address).is_loopback:
+            return (self.address,)
+        return (LOOPBACK,) if is_edge else (self.address, LOOPBACK)
+
+
+@dataclass(frozen=True)
+class Member:
+    """A node of the cluster."""
+
+    id: str
+    raft: str
+    http: str = ""
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """The settings that all hosts share. ``members`` excludes this host, and an edge gets no ``ca_key``."""
+
+    ca: str
+    zone: str
+    datacenter: str
+    members: tuple[Member, ...] = ()
+    ca_key: str = ""
+    cert_lifetime: float = 0.0
+    anonymous: str = "none"
+    token: str = ""
+
+    def __repr__(self) -> str:
+        return f"Cluster({self.zone}, {self.members})"
+
+
+def for_node(host: Host, cluster: Cluster, layout: Layout) -> str:
+    """Return a node's configuration. Without members it bootstraps a cluster; with members it waits to be added."""
+    peers = {member.id: member.raft for member in cluster.members}
+    certificate = {"cert": str(layout.cert), "key": str(layout.key)}
+    renewal: dict[str, Value] = {"ca_key": str(layout.ca_key), "cert_lifetime": f"{cluster.cert_lifetime:.0f}s"}
+    http: dict[str, Value] = {"advertise": host.url, "anonymous": cluster.anonymous}
+    if host.dns_names:
+        http["hosts"] = list(host.dns_names)
+    sections: dict[str, Mapping[str, Value]] = {
+        "peers": {**peers, host.id: host.raft} if peers else {},
+        "raft": {"listen": host.raft},
+        "tls": {**certificate, "ca": str(layout.ca), **renewal},
+        "http": {"listen": _listen(host, host.http_port, is_edge=False), **http, **certificate},
+        "dns": {"listen": _listen(host, host.dns_port, is_edge=False)},
+    }
+    return _document(host, cluster, layout, sections)
+
+
+def for_edge(host: Host, cluster: Cluster, layout: Layout, fixed_address: bool) -> str:
+    """Return an edge's configuration. Without ``fixed_address``, the edge finds its address at each start."""
+    follow = [member.http for member in cluster.members if member.http]
+    sections: dict[str, Mapping[str, Value]] = {
+        "edge": {"follow": follow, "token_file": str(layout.edge_token)},
+        "agent": {"address": host.address} if fixed_address else {},
+        "http": {"listen": _listen(host, host.http_port, is_edge=True)},
+        "dns": {"listen": _listen(host, host.dns_port, is_edge=True)},
+    }
+    return _document(host, cluster, layout, sections)
+
+
+def _listen(host: Host, port: int, is_edge: bool) -> list[str]:
+    return [join_host_port(address, port) for address in host.listen_addresses(is_edge)]
+
+
+def _document(host: Host, cluster: Cluster, layout: Layout, sections: Mapping[str, Mapping[str, Value]]) -> str:
+    top = {"id": host.id, "data_dir": str(layout.data_dir), "zone": cluster.zone, "datacenter": cluster.datacenter}
+    tables = [f"\n[{name}]\n{_pairs(values)}" for name, values in sections.items() if values]
+    return HEADER + _pairs(top) + "".join(tables)
+
+
+def _pairs(values: Mapping[str, Value]) -> str:
+    """Format TOML lines. The keys are option names and node ids, which need no quotes."""
+    return "".join(f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in values.items())

@@ -1,0 +1,15 @@
+"""The error of a setup step."""
+
+from __future__ import annotations
+
+
+class SetupError(Exception):
+    """A step failed. The message says what failed and why, and ``hint`` says what to do."""
+
+    def __init__(self, message: str, hint: str = "") -> None:
+        super().__init__(message)
+        self.hint = hint
+
+
+class Refused(SetupError):
+    """The cluster refused a request, so the request had no effect."""

@@ -1,0 +1,147 @@
+"""The files of a host that ``discovery init`` or ``discovery join`` set up, and how they are written."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import tempfile
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from discovery.client import profile
+
+SYSTEM_DATA_DIR: Final = Path("/var/lib/discovery")
+PUBLIC: Final = 0o644
+PRIVATE: Final = 0o600
+
+
+@dataclass(frozen=True)
+class Layout:
+    """The paths of a host's files. A node's certificate is in the data directory, because the node renews it."""
+
+    config_dir: Path
+    data_dir: Path
+
+    @property
+    def config(self) -> Path:
+        return self.config_dir / "discovery.toml"
+
+    @property
+    def client_ca(self) -> Path:
+        """The CA certificate for clients, which cannot enter the data directory."""
+        return self.config_dir / "ca.pem"
+
+    @property
+    def operator_token(self) -> Path:
+        return self.config_dir / "operator.token"
+
+    @property
+    def edge_token(self) -> Path:
+        return self.config_dir / "edge.token"
+
+    @property
+    def tls_dir(self) -> Path:
+        return self.data_dir / "tls"
+
+    @property
+    def ca(self) -> Path:
+        return self.tls_dir / "ca.pem"
+
+    @property
+    def ca_key(self) -> Path:
+        return self.tls_dir / "ca-key.pem"
+
+    @property
+    def cert(self) -> Path:
+        return self.tls_dir / "node.pem"
+
+    @property
+    def key(self) -> Path:
+        return self.tls_dir / "node-key.pem"
+
+    @property
+    def log(self) -> Path:
+        return self.data_dir / "discovery.log"
+
+
+def default_layout(is_root: bool, environ: Mapping[str, str]) -> Layout:
+    """Return the system's directories for root, and the XDG directories for any other user."""
+    if is_root:
+        return Layout(profile.SYSTEM_PATH.parent, SYSTEM_DATA_DIR)
+    state = environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
+    return Layout(profile.user_path(environ).parent.absolute(), Path(state, "discovery").absolute())
+
+
+def write(path: Path, text: str, mode: int) -> None:
+    """Replace a file atomically and durably. No other user can read it before it has its mode."""
+    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
+    try:
+        with open(descriptor, "w", encoding="utf-8") as file:
+            file.write(text)
+            file.flush()
+            os.fchmod(descriptor, mode)
+            os.fsync(descriptor)
+        os.replace(temporary, path)
+    except BaseException:
+        Path(temporary).unlink(missing_ok=True)
+        raise
+    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)
+
+
+class NewFiles:
+    """The files and directories of a first setup, which can be removed again if it fails."""
+
+    def __init__(self, layout: Layout) -> None:
+        self._layout = layout
+        self._directories: list[Path] = []
+        self._files: list[tuple[Path, Path | None]] = []
+        self._data_entries: set[Path] | None = None
+
+    def create_directories(self) -> None:
+        """Create the configuration directory and the data directory."""
+        self._create_directory(self._layout.config_dir, 0o755)
+        self._create_directory(self._layout.data_dir, 0o700)
+        self._data_entries = set(self._layout.data_dir.iterdir())
+
+    def _create_directory(self, path: Path, mode: int) -> None:
+        if not path.is_dir():
+            self._create_directory(path.parent, 0o755)
+            path.mkdir(mode)
+            self._directories.append(path)
+            path.chmod(mode)  # whatever the umask
+
+    def write(self, path: Path, text: str, mode: int) -> None:
+        """Write a file. A different file at that path is kept under another name."""
+        self._create_directory(path.parent, 0o700)
+        self._files.append((path, set_aside(path, text)))
+        write(path, text, mode)
+
+    def remove(self) -> None:
+        """Remove what was written, and what the stopped daemon added to the data directory."""
+        for file, previous in reversed(self._files):
+            file.unlink(missing_ok=True) if previous is None else previous.replace(file)
+        if self._data_entries is not None:
+            for entry in set(self._layout.data_dir.iterdir()) - self._data_entries:
+                shutil.rmtree(entry) if entry.is_dir() and not entry.is_symlink() else entry.unlink()
+        for directory in reversed(self._directories):
+            with contextlib.suppress(OSError):  # already removed, or holds another program's files
+                directory.rmdir()
+
+
+def set_aside(path: Path, replacement: str | None = None) -> Path | None:
+    """Rename a file to ``NAME.old.N`` unless it equals its replacement. Return where it is, or ``None`` if missing."""
+    if not path.exists():
+        return None
+    if path.read_text("utf-8", "replace") == replacement:
+        return path
+    number = 1
+    while (backup := path.with_name(f"{path.name}.old.{number}")).exists():
+        number += 1
+    return path.rename(backup)

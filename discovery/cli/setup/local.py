@@ -1,0 +1,120 @@
+"""The daemon on this host: wait for it, and give the host's user a client profile for it."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from discovery.cli.setup import remote
+from discovery.cli.setup.errors import SetupError
+from discovery.cli.setup.layout import PRIVATE, Layout, set_aside, write
+from discovery.cli.setup.runners import Runner
+from discovery.client import profile
+from discovery.client.http import API, Client, Unreachable, path
+from discovery.client.problem import format_problem
+from discovery.config.schema import Config
+from discovery.security import client_tls
+from discovery.supervisor.sockets import dialable
+from discovery.system import user_files
+
+POLL_INTERVAL_S: Final = 0.2
+PROBE_TIMEOUT_S: Final = 3.0
+LABEL_CHARS_MAX: Final = 63
+
+
+class LocalDaemon:
+    """A node or an edge that was set up on this host.
+
+    Args:
+        timeout_s: the longest time for each wait.
+    """
+
+    def __init__(self, layout: Layout, config: Config, runner: Runner, timeout_s: float) -> None:
+        self.layout = layout
+        self.config = config
+        self.runner = runner
+        self.timeout_s = timeout_s
+        self.is_edge = bool(config.edge.follow)
+        self.token_file = Path(config.edge.token_file) if self.is_edge else layout.operator_token
+        self.url = f"{'https' if config.http.cert else 'http'}://{dialable(config.http.listen[-1])}"
+        self._context = remote.trusting(user_files.read_pem(layout.client_ca))
+
+    def client(self, token_file: Path | None = None) -> Client:
+        """Return a client of this daemon. By default it uses the daemon's own token, which needs no quorum."""
+        own = self.token_file if self.is_edge else self.layout.data_dir / "operator-token"
+        token = client_tls.read_token(token_file or own, "")
+        return Client([self.url], token, tls_context=lambda: self._context)
+
+    def wait(self, condition: Callable[[], object], timeout_s: float | None = None) -> bool:
+        """Return whether a condition became true in time. Raises SetupError if the daemon exits."""
+        deadline = time.monotonic() + (timeout_s or self.timeout_s)
+        while not condition():
+            self.runner.check()
+            if time.monotonic() >= deadline:
+                return False
+            time.sleep(POLL_INTERVAL_S)
+        return True
+
+    def wait_until_listening(self) -> None:
+        """Wait until the API responds."""
+        if not self.wait(lambda: self._get("/healthz") is not None):
+            raise self._timed_out("did not respond")
+
+    def wait_until_ready(self) -> None:
+        """Wait until the daemon serves DNS, reads and writes, and the cluster knows its host."""
+        if not self.wait(lambda: self._get("/readyz") is not None):
+            raise self._timed_out("did not become ready")
+        if self.is_edge and not self.wait(lambda: b"\ndiscovery_edge_is_agent 1" in (self._get("/metrics") or b"")):
+            raise self._timed_out("did not register as its host's agent")
+
+    def _timed_out(self, what: str) -> SetupError:
+        return self.runner.failure(f"{self.config.id} {what} within {self.timeout_s:g} s")
+
+    def votes(self) -> bool:
+        """Return whether the node is a voter and knows a leader."""
+        cluster = json.loads(self._get(f"{API}cluster") or "{}")
+        roles = {member["id"]: member["role"] for member in cluster.get("members", ())}
+        return bool(cluster.get("leader")) and roles.get(self.config.id, "learner") != "learner"
+
+    def members(self) -> list[dict[str, Any]]:
+        """Return the members that the daemon knows."""
+        return list(json.loads(self._get(f"{API}cluster") or "{}").get("members", ()))
+
+    def _get(self, target: str, token_file: Path | None = None) -> bytes | None:
+        with self.client(token_file) as client, contextlib.suppress(Unreachable):
+            response = client.send("GET", target, timeout_s=PROBE_TIMEOUT_S)
+            return response.body if response.ok else None
+        return None
+
+    def ensure_operator_token(self) -> None:
+        """Create this host's admin token, unless the token file holds a valid one."""
+        if self.token_file.exists() and self._get(f"{API}tokens?limit=1", self.token_file) is not None:
+            return
+        name = f"operator-{self.config.id}"[:LABEL_CHARS_MAX].rstrip("-")
+        with self.client() as client:
+            client.write("DELETE", path("tokens", name))  # an interrupted run may have created it and lost the secret
+            response = client.send("POST", f"{API}tokens", json.dumps({"name": name, "allow": ["operate"]}).encode())
+        if not response.ok:
+            raise SetupError(f"cannot create the token {name}: {format_problem(response)}", "run this command again")
+        token = response.json()["token"] + "\n"
+        set_aside(self.token_file)
+        write(self.token_file, token, PRIVATE)
+
+    def write_profile(self) -> Path:
+        """Write the client profile and return its path. A profile for another cluster is kept under another name."""
+        chosen = os.environ.get(profile.VARIABLE, "").strip()
+        file = user_files.expand(chosen) if chosen else self.layout.config_dir / profile.SYSTEM_PATH.name
+        servers = dict.fromkeys([self.url, *(member["http"] for member in self.members() if member["http"])])
+        try:
+            is_ours = profile.read(file).ca_file == self.layout.client_ca
+        except profile.InvalidProfile:
+            is_ours = False
+        if not is_ours:
+            set_aside(file)
+        profile.write(file, profile.Profile(tuple(servers), self.layout.client_ca, self.token_file))
+        return file

@@ -1,0 +1,129 @@
+"""The requests of a joining host. The secret is sent only to a server that the pinned CA vouches for."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import json
+import ssl
+import time
+from collections.abc import Mapping
+from http import HTTPStatus
+from typing import Final
+from urllib.parse import urlsplit
+
+import msgspec
+
+from discovery.cli.common import output
+from discovery.cli.setup.configuration import Cluster, Host
+from discovery.cli.setup.errors import Refused, SetupError
+from discovery.client.http import API, Client, Response, Unreachable
+from discovery.client.problem import format_problem, printable
+from discovery.core import join_token
+from discovery.core.join_token import JoinToken
+from discovery.errors import InvalidInput
+from discovery.security import client_tls
+
+CA_PATH: Final = f"{API}join/ca"
+CA_TIMEOUT_S: Final = 5.0
+CA_BYTES_MAX: Final = 262_144
+
+
+def trusting(ca: str) -> ssl.SSLContext:
+    """Return a context that trusts only the CA certificates in a PEM text, and checks the host name."""
+    context = ssl.create_default_context(cadata=ca)
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    return context
+
+
+def fetch_pinned_ca(token: JoinToken) -> tuple[str, str]:
+    """Return the CA certificate that the token pins, and the server that provided it. No secret is sent."""
+    reasons = []
+    for server in token.servers:
+        try:
+            ca = join_token.pinned_authority(_download_ca(server, client_tls.unverified_context()), token.fingerprint)
+            _download_ca(server, trusting(ca))  # anyone can send the CA certificate, because it is public
+            return ca, server
+        except InvalidInput as error:
+            reason = error.detail
+        except ssl.SSLCertVerificationError as error:
+            reason = f"its certificate is invalid or not signed by the CA in the join token ({error.verify_message})"
+        except (OSError, http.client.HTTPException) as error:
+            reason = client_tls.describe_error(error)
+        except (ValueError, KeyError, TypeError, RecursionError):
+            reason = "the response is not from a node that accepts join tokens"
+        reasons.append(f"  {printable(server)}: {printable(reason)}")
+    raise SetupError(
+        "\n".join(["cannot verify any server in the join token", *reasons]),
+        "check that the nodes run and that this host reaches their HTTP port; "
+        "`discovery tokens join` on a node prints a token with the current addresses and CA",
+    )
+
+
+def _download_ca(server: str, context: ssl.SSLContext) -> str:
+    """Read a bounded response from a server that may not be verified yet, and follow no redirect."""
+    url = urlsplit(server)
+    connection = http.client.HTTPSConnection(url.hostname or "", url.port, timeout=CA_TIMEOUT_S, context=context)
+    with contextlib.closing(connection):
+        connection.request("GET", CA_PATH)
+        with connection.getresponse() as response:
+            body = json.loads(response.read(CA_BYTES_MAX))
+    if response.status == HTTPStatus.CONFLICT:
+        raise InvalidInput(str(body["detail"]))
+    return str(body["ca"])
+
+
+class Remote:
+    """The cluster that a join token names.
+
+    Args:
+        ca: the pinned CA certificate.
+        first: the server to try first.
+    """
+
+    def __init__(self, token: JoinToken, ca: str, first: str = "") -> None:
+        self._token = token
+        self._context = trusting(ca)
+        self._servers = sorted(token.servers, key=lambda server: server != first)
+
+    def enroll(self, host: Host) -> Cluster:
+        """Return the cluster's settings and this host's credentials. The membership does not change."""
+        body = {"id": host.id} if self._token.role == "edge" else _member(host.id, host.raft, host.url)
+        response = self._post(self._token.role, body)
+        try:
+            return msgspec.json.decode(response.body, type=Cluster)
+        except msgspec.MsgspecError as error:
+            raise SetupError(f"cannot decode the response of {response.server}: {error}") from error
+
+    def add_member(self, id: str, raft: str, url: str) -> str:
+        """Add a running node as a learner unless it is a member, and return its role."""
+        return str(self._post("member", _member(id, raft, url)).json()["role"])
+
+    def _post(self, route: str, body: Mapping[str, str]) -> Response:
+        with Client(self._servers, self._token.secret, tls_context=lambda: self._context) as client:
+            try:
+                response = client.send("POST", f"{API}join/{route}", json.dumps(body).encode())
+            except Unreachable as error:
+                raise SetupError(str(error), "check the nodes, then run this command again") from error
+        if response.ok:
+            return response
+        if response.status == HTTPStatus.UNAUTHORIZED:
+            raise self._invalid_token()
+        if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            raise SetupError(format_problem(response), "run `discovery status` on a node, then this command again")
+        raise Refused(format_problem(response))
+
+    def _invalid_token(self) -> Refused:
+        """Explain a 401. The cluster deletes expired tokens, so only the token itself shows that it has expired."""
+        token = self._token
+        if 0 < token.expires <= time.time():
+            reason = f"expired at {output.timestamp(token.expires)}"
+        else:
+            reason = "was revoked, or its secret is wrong"
+        flag = " --edge" if token.role == "edge" else ""
+        hint = f"run `discovery tokens join{flag}` on a node for a new one"
+        return Refused(f"the join token {printable(token.name)} {reason}", hint)
+
+
+def _member(id: str, raft: str, url: str) -> dict[str, str]:
+    return {"id": id, "raft": raft, "http": url}

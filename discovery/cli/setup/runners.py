@@ -1,0 +1,233 @@
+"""The two ways to run the daemon: as a detached process, or as a systemd unit."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pwd
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import sysconfig
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final, Protocol
+
+import discovery
+from discovery.cli.setup.errors import SetupError
+from discovery.cli.setup.layout import PRIVATE, PUBLIC, SYSTEM_DATA_DIR, Layout, set_aside, write
+from discovery.client.problem import printable
+from discovery.errors import NotFound
+from discovery.supervisor import upgrade_status
+
+UNIT: Final = Path("/etc/systemd/system/discovery.service")
+UNIT_TEMPLATE: Final = Path(__file__).with_name(UNIT.name)
+USER: Final = "discovery"
+HIDDEN_FROM_UNIT: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S108 -- ProtectHome, PrivateTmp
+STOP_TIMEOUT_S: Final = 45.0
+LOG_TAIL_BYTES: Final = 4096
+LOG_TAIL_LINES: Final = 5
+
+
+class Runner(Protocol):
+    """A way to run the daemon."""
+
+    def start(self) -> None:
+        """Start the daemon unless it is running. Do not wait until it is ready."""
+
+    def check(self) -> None:
+        """Raise SetupError if the daemon has exited."""
+
+    def failure(self, message: str) -> SetupError:
+        """Return an error that quotes the log, or says where it is."""
+
+    def undo(self) -> None:
+        """Stop the daemon that :meth:`start` started."""
+
+    def log_hint(self) -> str:
+        """Return the command that shows the log."""
+
+    def instructions(self) -> list[tuple[str, str]]:
+        """Return the commands that operate the daemon, with their labels."""
+
+
+def program() -> list[str]:
+    """Return the command that runs this installation, whatever is in PATH."""
+    script = Path(sysconfig.get_path("scripts"), "discovery")
+    return [str(script)] if os.access(script, os.X_OK) else [sys.executable, "-P", "-m", "discovery"]
+
+
+def command(layout: Layout, is_edge: bool) -> list[str]:
+    """Return the daemon's command line."""
+    arguments = ["edge", "--ca-file", str(layout.client_ca)] if is_edge else ["serve"]
+    return [*program(), *arguments, "--config", str(layout.config)]
+
+
+def running_pid(layout: Layout) -> int | None:
+    """Return the process id of the supervisor that uses the data directory, if there is one."""
+    try:
+        return upgrade_status.find(layout.data_dir).supervisor
+    except NotFound:
+        return None
+
+
+class Detached:
+    """A daemon in its own session that appends to a log file."""
+
+    def __init__(self, layout: Layout, is_edge: bool) -> None:
+        self._layout = layout
+        self._command = command(layout, is_edge)
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def start(self) -> None:
+        layout = self._layout
+        if running_pid(layout):
+            return
+        if layout.data_dir.stat().st_uid != os.geteuid():
+            raise SetupError(f"{layout.data_dir} belongs to another user", "run this as that user, or add --systemd")
+        # A variable would override the configuration file, and one of them may hold the join token.
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("DISCOVERY_")}
+        with open(os.open(layout.log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, PRIVATE), "ab") as log:
+            self._process = subprocess.Popen(  # noqa: S603
+                self._command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd="/", env=environment,
+                start_new_session=True,
+            )  # fmt: skip
+
+    def check(self) -> None:
+        if self._process is not None and self._process.poll() is not None:
+            raise self.failure(f"the daemon exited with code {self._process.returncode}")
+
+    def failure(self, message: str) -> SetupError:
+        with contextlib.suppress(OSError), self._layout.log.open("rb") as log:
+            log.seek(max(0, log.seek(0, os.SEEK_END) - LOG_TAIL_BYTES))
+            lines = log.read().decode(errors="replace").splitlines()[-LOG_TAIL_LINES:]
+            message = "\n  ".join([f"{message}; its log ends with", *map(printable, lines)])
+        return SetupError(message, "fix the cause, then run this command again")
+
+    def undo(self) -> None:
+        if self._process is not None:
+            self._process.terminate()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._process.wait(STOP_TIMEOUT_S)
+            self._process.kill()
+            self._process.wait()
+
+    def log_hint(self) -> str:
+        return f"tail {shlex.quote(str(self._layout.log))}"
+
+    def instructions(self) -> list[tuple[str, str]]:
+        pid = self._process.pid if self._process else running_pid(self._layout)
+        start = f"setsid {shlex.join(self._command)} </dev/null >>{shlex.quote(str(self._layout.log))} 2>&1 &"
+        return [("log", str(self._layout.log)), ("stop", f"kill {pid}"), ("start", start)]
+
+
+class Systemd:
+    """A daemon that runs as ``discovery.service`` under its own user."""
+
+    def __init__(self, layout: Layout, is_edge: bool) -> None:
+        self._layout = layout
+        self._is_edge = is_edge
+        self._installed = False
+
+    def start(self) -> None:
+        layout = self._layout
+        active = _systemctl("show", "--value", "--property=ActiveState") in ("active", "activating", "reloading")
+        if active and str(layout.config) not in _systemctl("show", "--value", "--property=ExecStart"):
+            raise SetupError(f"{UNIT.name} is running with another configuration", "stop it first")
+        if active:
+            return
+        if pid := running_pid(layout):
+            raise SetupError("the daemon is running outside systemd", f"run `kill {pid}`, then this command again")
+        self._give_files_to(_service_user())
+        text = unit_text(UNIT_TEMPLATE.read_text("utf-8"), command(layout, self._is_edge), layout.data_dir)
+        set_aside(UNIT, text)
+        write(UNIT, text, PUBLIC)
+        self._installed = True
+        _run("systemctl", "daemon-reload")
+        _systemctl("enable")
+        _systemctl("start", "--no-block")  # a joining node is not ready until it has been added
+
+    def _give_files_to(self, user: pwd.struct_passwd) -> None:
+        layout = self._layout
+        os.chown(layout.data_dir, user.pw_uid, user.pw_gid)
+        for _, directories, files, descriptor in os.fwalk(layout.data_dir.resolve()):
+            for name in (*directories, *files):
+                os.chown(name, user.pw_uid, user.pw_gid, dir_fd=descriptor, follow_symlinks=False)
+        if self._is_edge:
+            os.chown(layout.edge_token, user.pw_uid, user.pw_gid)
+
+    def check(self) -> None:
+        if self._installed and _systemctl("show", "--value", "--property=NRestarts") not in ("", "0"):
+            raise self.failure("the daemon exited after its start")
+
+    def failure(self, message: str) -> SetupError:
+        return SetupError(message, f"`{self.log_hint()}` shows the cause; fix it, then run this command again")
+
+    def undo(self) -> None:
+        if self._installed:
+            with contextlib.suppress(SetupError):
+                _systemctl("disable", "--now")
+            UNIT.unlink(missing_ok=True)
+            with contextlib.suppress(SetupError):
+                _run("systemctl", "daemon-reload")
+
+    def log_hint(self) -> str:
+        return "journalctl -u discovery"
+
+    def instructions(self) -> list[tuple[str, str]]:
+        return [("log", self.log_hint()), ("stop", "systemctl stop discovery"), ("start", "systemctl start discovery")]
+
+
+def check_systemd(layout: Layout) -> None:
+    """Check that the unit can be installed, and that it can see the program and the directories."""
+    if os.geteuid() != 0:
+        raise SetupError("--systemd needs root", "run this with sudo, or omit --systemd to run as this user")
+    if shutil.which("systemctl") is None:
+        raise SetupError("--systemd needs systemctl, which is not installed", "omit --systemd")
+    code = (Path(program()[0]), Path(sys.executable), Path(discovery.__file__).parent)
+    for path in (*code, layout.config_dir, layout.data_dir):
+        for hidden in HIDDEN_FROM_UNIT:
+            if path.is_relative_to(hidden) or path.resolve().is_relative_to(hidden):
+                hint = "install the program in /opt/discovery with the system's Python, or omit --systemd"
+                message = f"the unit cannot use {path}, because systemd hides {hidden} from it"
+                raise SetupError(message, hint if path in code else "omit --config-dir and --data-dir")
+
+
+def unit_text(template: str, arguments: Sequence[str], data_dir: Path) -> str:
+    """Return the unit with a command line, and with write access to the data directory."""
+    lines = "ExecStart=" + " ".join(_quote(argument).replace("$", "$$") for argument in arguments)
+    if data_dir != SYSTEM_DATA_DIR:
+        lines += f"\nReadWritePaths={_quote(str(data_dir))}"
+    return re.sub(r"(?m)^ExecStart=.*$", lambda _: lines, template)
+
+
+def _quote(word: str) -> str:
+    """Quote a word as in systemd.syntax(7)."""
+    if re.fullmatch(r"[\w/.-]+", word):
+        return word
+    return '"' + word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%") + '"'
+
+
+def _service_user() -> pwd.struct_passwd:
+    """Return the unit's user, creating it if necessary."""
+    with contextlib.suppress(KeyError):
+        return pwd.getpwnam(USER)
+    _run("systemd-sysusers", "--inline", f'u {USER} - "Service discovery" {SYSTEM_DATA_DIR}')
+    return pwd.getpwnam(USER)
+
+
+def _systemctl(*arguments: str) -> str:
+    return _run("systemctl", *arguments, UNIT.name)
+
+
+def _run(*arguments: str) -> str:
+    try:
+        result = subprocess.run(arguments, capture_output=True, text=True, timeout=2 * STOP_TIMEOUT_S, check=False)  # noqa: S603
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise SetupError(f"cannot run {arguments[0]}: {error}") from error
+    if result.returncode:
+        message = f"`{shlex.join(arguments)}` failed: {printable(result.stderr.strip())}"
+        raise SetupError(message, "omit --systemd if this host does not run systemd")
+    return result.stdout.strip()

@@ -1,0 +1,264 @@
+"""The steps of ``discovery init`` and ``discovery join``.
+
+The configuration file is written last, so a host that has it has all its files, and a repeated command resumes from
+there. A first run that fails is undone, but only while the cluster cannot count on this host: a node that may be a
+voter must keep running.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import socket
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from discovery import model
+from discovery.cli.common.progress import Progress
+from discovery.cli.setup import configuration, preflight, remote, runners
+from discovery.cli.setup.configuration import Cluster, Host
+from discovery.cli.setup.errors import Refused, SetupError
+from discovery.cli.setup.layout import PRIVATE, PUBLIC, Layout, NewFiles
+from discovery.cli.setup.local import LocalDaemon
+from discovery.config.loader import load
+from discovery.config.schema import Config
+from discovery.core import inputs, join_token
+from discovery.core.join_token import JoinToken
+from discovery.security import ca
+from discovery.system import host as this_host
+from discovery.system import user_files
+
+CA_DAYS: Final = 3650
+ELECTION_WAIT_S: Final = 15.0
+
+
+@dataclass(frozen=True)
+class Options:
+    """The command line. ``None`` means that the option was not given."""
+
+    layout: Layout
+    systemd: bool
+    timeout_s: float
+    data_dir: Path | None = None
+    id: str | None = None
+    address: str | None = None
+    http_port: int | None = None
+    dns_port: int | None = None
+    raft_port: int | None = None
+    dns_names: tuple[str, ...] = ()
+    zone: str | None = None
+    datacenter: str | None = None
+    cert_lifetime_s: float | None = None
+
+
+def init(options: Options, progress: Progress) -> LocalDaemon:
+    """Set up and start the first node of a cluster."""
+    if options.layout.config.exists():
+        daemon = _resume(options, is_edge=False)
+        _start(daemon, progress)
+    else:
+        host = _choose_host(options, options.address or this_host.default_address())
+        _check_host(options, host, is_edge=False)
+        authority = ca.new_authority(f"discovery cluster of {host.id}"[:64], CA_DAYS, time.time())
+        defaults = Config()
+        cluster = Cluster(
+            authority.cert.decode(), options.zone or defaults.zone, options.datacenter or defaults.datacenter,
+            ca_key=authority.key.decode(), cert_lifetime=options.cert_lifetime_s or defaults.tls.cert_lifetime,
+        )  # fmt: skip
+        with _first_setup(options, host, cluster, is_edge=False) as daemon:
+            _start(daemon, progress)
+    return _finish(daemon, progress)
+
+
+def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
+    """Set up and start a node or an edge of the cluster that a token names."""
+    is_edge = token.role == "edge"
+    if options.layout.config.exists():
+        return _finish(_resume_join(options, token, progress), progress)
+    progress.label = "verifying the cluster"
+    pinned, server = remote.fetch_pinned_ca(token)
+    url = urlsplit(server)
+    host = _choose_host(options, options.address or this_host.route_source(url.hostname or "", url.port or 443))
+    _check_host(options, host, is_edge)
+    nodes = remote.Remote(token, pinned, server)
+    cluster = nodes.enroll(host)
+    if not is_edge:
+        preflight.check_raft_ports(cluster.members)
+    with _first_setup(options, host, cluster, is_edge) as daemon:
+        _start(daemon, progress)
+        if not is_edge:
+            # Only a refusal proves that the node was not added. After any other outcome it has to keep running.
+            try:
+                nodes.add_member(host.id, host.raft, host.url)
+            except Refused:
+                raise
+            except SetupError:
+                pass
+    if not is_edge:
+        _wait_for_vote(daemon, nodes, progress)
+    return _finish(daemon, progress)
+
+
+def _resume_join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
+    daemon = _resume(options, is_edge=token.role == "edge")
+    trusted = join_token.certificates(user_files.read_pem(daemon.layout.client_ca))
+    pinned = next((pem for pem in trusted if join_token.fingerprint(pem) == token.fingerprint), None)
+    if pinned is None:
+        raise SetupError("this host belongs to another cluster than the join token", _start_over(daemon.layout))
+    _start(daemon, progress)
+    if not daemon.is_edge and not daemon.votes():
+        try:
+            _wait_for_vote(daemon, remote.Remote(token, pinned), progress)
+        except Refused:  # a voter that has just restarted needs no valid token
+            if not daemon.wait(daemon.votes, min(daemon.timeout_s, ELECTION_WAIT_S)):
+                raise
+    return daemon
+
+
+def _choose_host(options: Options, address: str | None) -> Host:
+    id = options.id or this_host.label(socket.gethostname())
+    if not model.is_label(id) or id == "localhost":
+        rule = "a unique name of at most 63 letters, digits and hyphens"
+        raise SetupError(f"cannot use {id!r} as this host's id", f"pass --id with {rule}")
+    if address is None:
+        raise SetupError("cannot choose an address, because this host has no default route", "pass --address")
+    ports = (options.http_port or 8500, options.dns_port or 8600, options.raft_port or 8300)
+    return Host(id, address, *ports, options.dns_names)
+
+
+def _check_host(options: Options, host: Host, is_edge: bool) -> None:
+    if options.systemd:
+        runners.check_systemd(options.layout)
+    preflight.check_directories(options.layout)
+    preflight.check_ports(host, is_edge)
+
+
+@contextlib.contextmanager
+def _first_setup(options: Options, host: Host, cluster: Cluster, is_edge: bool) -> Iterator[LocalDaemon]:
+    """Write the host's files. If that or the block fails, stop the daemon and remove them, but not on Ctrl-C."""
+    layout = options.layout
+    files, runner = NewFiles(layout), _runner(options, layout, is_edge)
+    try:
+        files.create_directories()
+        files.write(layout.client_ca, cluster.ca, PUBLIC)
+        if is_edge:
+            files.write(layout.edge_token, cluster.token + "\n", PRIVATE)
+            text = configuration.for_edge(host, cluster, layout, fixed_address=options.address is not None)
+        else:
+            _write_certificates(files, layout, host, cluster)
+            text = configuration.for_node(host, cluster, layout)
+        files.write(layout.config, text, PUBLIC)
+        yield LocalDaemon(layout, load(layout.config, {}, {}), runner, options.timeout_s)
+    except Exception:
+        runner.undo()
+        files.remove()
+        raise
+
+
+def _write_certificates(files: NewFiles, layout: Layout, host: Host, cluster: Cluster) -> None:
+    authority = ca.find_authority(cluster.ca.encode(), cluster.ca_key.encode())
+    subject = ca.Subject(host.id, ("localhost", *host.dns_names), host.listen_addresses(is_edge=False))
+    pair = ca.issue(authority, subject, cluster.cert_lifetime / ca.DAY_S, time.time())
+    files.write(layout.ca, cluster.ca, PUBLIC)
+    files.write(layout.ca_key, cluster.ca_key, PRIVATE)
+    files.write(layout.key, pair.key.decode(), PRIVATE)
+    files.write(layout.cert, pair.cert.decode(), PUBLIC)
+
+
+def _runner(options: Options, layout: Layout, is_edge: bool) -> runners.Runner:
+    return runners.Systemd(layout, is_edge) if options.systemd else runners.Detached(layout, is_edge)
+
+
+def _resume(options: Options, is_edge: bool) -> LocalDaemon:
+    """Return the daemon of an earlier run, after checking that the command line agrees with its configuration."""
+    file = options.layout.config
+    document = user_files.read_toml(file)
+    layout = dataclasses.replace(options.layout, data_dir=Path(str(document.get("data_dir", ""))))
+    if not layout.client_ca.exists() or not layout.data_dir.is_absolute():
+        hint = "move it aside, or pass another --config-dir"
+        raise SetupError(f"{file} exists and was not written by discovery init or discovery join", hint)
+    if not layout.data_dir.exists():
+        raise SetupError(f"{file} exists, but its data directory {layout.data_dir} does not", _start_over(layout))
+    config = load(file, {}, {})
+    if bool(config.edge.follow) != is_edge:
+        role = "an edge" if config.edge.follow else "a node"
+        raise SetupError(f"this host is already set up as {role}", _start_over(layout))
+    if not is_edge and not config.tls.ca_key:
+        raise SetupError(f"{file} describes a node with your own certificates", "start it with `discovery serve`")
+    for flag, given, current in _comparisons(options, config):
+        if given is not None and given != current:
+            raise SetupError(f"this host is already set up with another {flag}", f"omit {flag}, or edit {file}")
+    if options.systemd:
+        runners.check_systemd(layout)
+    return LocalDaemon(layout, config, _runner(options, layout, is_edge), options.timeout_s)
+
+
+def _comparisons(options: Options, config: Config) -> list[tuple[str, object, object]]:
+    """Return each option with its value on the command line and in the configuration."""
+    address, raft_port = inputs.host_port(config.raft.listen)
+    return [
+        ("--data-dir", options.data_dir, Path(config.data_dir)),
+        ("--id", options.id, config.id),
+        ("--address", options.address, config.agent.address if config.edge.follow else address),
+        ("--http-port", options.http_port, inputs.host_port(config.http.listen[0])[1]),
+        ("--dns-port", options.dns_port, inputs.host_port(config.dns.listen[0])[1]),
+        ("--raft-port", options.raft_port, raft_port),
+        ("--dns-name", options.dns_names or None, tuple(config.http.hosts)),
+        ("--zone", options.zone, config.zone),
+        ("--datacenter", options.datacenter, config.datacenter),
+        ("--cert-lifetime", options.cert_lifetime_s, config.tls.cert_lifetime),
+    ]
+
+
+def _start_over(layout: Layout) -> str:
+    return (
+        "to start over, stop the daemon, run `discovery members remove ID` on another node, and move "
+        f"{layout.config} and {layout.data_dir} aside"
+    )
+
+
+def _start(daemon: LocalDaemon, progress: Progress) -> None:
+    progress.label = f"starting {daemon.config.id}"
+    daemon.runner.start()
+    daemon.wait_until_listening()
+
+
+def _wait_for_vote(daemon: LocalDaemon, nodes: remote.Remote, progress: Progress) -> None:
+    """Add the node, retrying while the cluster is unavailable, and wait until it has caught up and votes."""
+    config = daemon.config
+    raft = config.raft.advertise or config.raft.listen
+    progress.label = f"waiting for {config.id} to catch up and become a voter"
+    is_added, reason = False, ""
+
+    def votes() -> bool:
+        nonlocal is_added, reason
+        if daemon.votes():
+            return True
+        if not is_added:
+            try:
+                nodes.add_member(config.id, raft, config.http.advertise)
+                is_added, reason = True, ""
+            except Refused:
+                raise
+            except SetupError as error:
+                reason = f": {error}"
+        return False
+
+    if not daemon.wait(votes):
+        raise SetupError(
+            f"{config.id} is running, but did not become a voter within {daemon.timeout_s:g} s{reason}",
+            f"check that the nodes reach {raft} and see `{daemon.runner.log_hint()}`, then run this command again. "
+            f"To give up, run `discovery members remove {config.id}` on a node before you stop it",
+        )
+
+
+def _finish(daemon: LocalDaemon, progress: Progress) -> LocalDaemon:
+    progress.label = f"waiting for {daemon.config.id} to become ready"
+    daemon.wait_until_ready()
+    if not daemon.is_edge:
+        daemon.ensure_operator_token()
+    return daemon

@@ -1,0 +1,94 @@
+"""Empty machines for ``discovery init`` and ``discovery join``.
+
+Each has its own network, host name, processes, ``/etc``, ``/var/lib`` and home directory, so the commands run with
+their defaults and change nothing outside. Needs root, iproute2, nftables and util-linux.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from harness.cluster.hosts import NETWORK, Hosts, hosts, run
+from harness.cluster.nodes import eventually
+from harness.cluster.processes import children
+from harness.cluster.requirements import require_root, require_tool
+
+TIMEOUT_S: Final = 200.0
+_BOOT: Final = """
+hostname "$1"
+cp -a /etc "$2/etc"
+rm -rf "$2/etc/discovery" "$2/etc/resolv.conf"
+mount --bind "$2/etc" /etc
+mount --bind "$2/lib" /var/lib
+touch "$2/booted"
+sleep infinity & wait
+"""
+
+
+class Machine:
+    """A running machine. Its ``/etc``, ``/var/lib`` and home are ``etc``, ``lib`` and ``home`` in ``folder``."""
+
+    def __init__(self, network: Hosts, number: int, name: str, folder: Path) -> None:
+        self.network, self.number, self.name, self.folder = network, number, name, folder
+        self.address = network.address(number)
+        for directory in ("lib", "home"):
+            (folder / directory).mkdir(parents=True)
+        run(*network.prefix(number), "ip", "route", "add", "default", "via", f"{NETWORK}.254")
+        unshare = ("unshare", "--uts", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
+        boot = [*network.prefix(number), *unshare, "bash", "-ec", _BOOT, "boot", name, str(folder)]
+        self._process = subprocess.Popen(boot, stdin=subprocess.DEVNULL)  # noqa: S603
+
+    def shell(self, command: str, *, as_user: bool = False) -> subprocess.CompletedProcess[str]:
+        """Run a shell command as root, or with ``as_user`` as user 1000 without capabilities."""
+        eventually((self.folder / "booted").exists, TIMEOUT_S, f"the start of {self.name}")
+        enter = ["nsenter", f"--target={children(self._process.pid)[0]}", "--mount", "--pid", "--net", "--uts"]
+        user = ["unshare", "--map-user=1000", "--map-group=1000"] if as_user else []
+        environment = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "HOME": str(self.folder / "home")}
+        return subprocess.run(  # noqa: S603
+            [*enter, *user, "bash", "-c", f"cd; {command}"], env=environment, stdin=subprocess.DEVNULL,
+            capture_output=True, text=True, timeout=TIMEOUT_S, check=False,
+        )  # fmt: skip
+
+    def output(self, command: str, *, as_user: bool = False) -> str:
+        """Run a shell command and return its stdout. Raises :class:`OSError` if it fails."""
+        result = self.shell(command, as_user=as_user)
+        if result.returncode:
+            raise OSError(f"{self.name}: {command}: exit code {result.returncode}\n{result.stdout}{result.stderr}")
+        return result.stdout
+
+    def files(self) -> list[Path]:
+        """Return everything in the places that a setup writes to."""
+        patterns = ("etc/discovery", "etc/discovery/**/*", "lib/**/*", "home/**/*")
+        return sorted(path for pattern in patterns for path in self.folder.glob(pattern))
+
+    def power_off(self) -> None:
+        """Kill all processes of the machine."""
+        self._process.kill()
+        self._process.wait()
+
+
+def join_commands(output: str) -> list[str]:
+    """Return the ``discovery join`` commands in the output of ``discovery init``: for a node, then for an edge."""
+    return [line.strip() for line in output.splitlines() if line.strip().startswith("discovery join ")]
+
+
+@contextlib.contextmanager
+def machines(folder: Path, names: Sequence[str]) -> Iterator[list[Machine]]:
+    """Run one machine for each host name during the block."""
+    require_root()
+    for tool, package in (("ip", "iproute2"), ("nft", "nftables"), ("unshare", "util-linux")):
+        require_tool(tool, package)
+    with hosts(len(names)) as network, contextlib.ExitStack() as stack:
+        running = []
+        for number, name in enumerate(names):
+            stack.callback(shutil.rmtree, folder / str(number) / "etc", ignore_errors=True)
+            running.append(Machine(network, number, name, folder / str(number)))
+            stack.callback(running[-1].power_off)
+        yield running

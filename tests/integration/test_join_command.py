@@ -1,0 +1,180 @@
+"""``discovery init`` and ``discovery join`` on loopback: refusals, failures and repeats."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from datetime import datetime
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from discovery.cli.setup import runners
+from discovery.cli.setup.layout import Layout
+from discovery.core import join_token
+from discovery.security import ca
+from harness.cluster.nodes import eventually, free_port
+from harness.cluster.setup_hosts import join_commands
+
+PROGRAM = str(Path(sys.executable).with_name("discovery"))
+
+
+class Host:
+    """A pair of directories and a set of ports."""
+
+    def __init__(self, folder: Path, id: str) -> None:
+        self.folder = folder / "host"
+        self.layout = Layout(self.folder / "config", self.folder / "data")
+        self.http_port = free_port()
+        self.flags = ["--id", id, "--address", "127.0.0.1", "--http-port", str(self.http_port)]
+        self.flags += ["--dns-port", str(free_port()), "--wait", "60"]
+        self.flags += ["--config-dir", str(self.layout.config_dir), "--data-dir", str(self.layout.data_dir)]
+        self.raft_flags = ["--raft-port", str(free_port())]
+
+    def run(self, *arguments: str, stdin: str = "", **variables: str) -> subprocess.CompletedProcess[str]:
+        environment = {**os.environ, "DISCOVERY_PROFILE": str(self.layout.config_dir / "client.toml"), **variables}
+        return subprocess.run(
+            [PROGRAM, *arguments], env=environment, input=stdin, capture_output=True, text=True, timeout=200
+        )
+
+    def output(self, *arguments: str) -> str:
+        return succeeded(self.run(*arguments))
+
+    def set_up(self, command: str, *arguments: str, stdin: str = "", **variables: str):
+        raft = [] if "--edge" in arguments else self.raft_flags
+        return self.run(command, *self.flags, *raft, *arguments, stdin=stdin, **variables)
+
+    def token(self, *flags: str) -> str:
+        return str(json.loads(self.output("tokens", "join", "--json", *flags))["token"])
+
+    def members(self) -> list[str]:
+        return sorted(member["id"] for member in json.loads(self.output("members", "--json"))["members"])
+
+    def kill(self) -> None:
+        if pid := runners.running_pid(self.layout):
+            os.kill(pid, signal.SIGKILL)
+            eventually(lambda: not runners.running_pid(self.layout), what="the daemon's exit")
+
+
+def succeeded(result: subprocess.CompletedProcess[str]) -> str:
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+@pytest.fixture(scope="module")
+def first(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
+    host = Host(tmp_path_factory.mktemp("first"), "first")
+    try:
+        succeeded(host.set_up("init", "--zone", "Example.Test"))
+        yield host
+    finally:
+        host.kill()
+
+
+@pytest.fixture
+def new(tmp_path: Path) -> Iterator[Host]:
+    host = Host(tmp_path, "new")
+    yield host
+    host.kill()
+
+
+def assert_refused(host: Host, message: str, *arguments: str) -> None:
+    result = host.set_up("join", *arguments)
+    assert result.returncode in (1, 2)
+    assert message in result.stderr
+    assert "Traceback" not in result.stderr
+    assert arguments[0] not in result.stderr
+    assert not host.folder.exists()
+
+
+def altered(token: str, **fields: object) -> str:
+    return join_token.encode(msgspec.structs.replace(join_token.decode(token), **fields))
+
+
+def test_bad_tokens_are_refused_and_leave_no_files(first: Host, new: Host) -> None:
+    expired, node, edge = first.token("--ttl", "1s"), first.token(), first.token("--edge")
+    parsed = join_token.decode(node)
+    other_ca = join_token.fingerprint(ca.new_authority("other", 1, time.time()).cert.decode())
+    assert_refused(new, "not a join token", parsed.secret)
+    assert_refused(new, "incomplete or was altered", node[:-9])
+    assert_refused(new, "is for an edge", edge)
+    assert_refused(new, "is for a node", node, "--edge")
+    assert_refused(new, "edge", altered(edge, role="node"))
+    assert_refused(new, "secret is wrong", altered(node, secret=parsed.secret[:-6] + "AAAAAA"))
+    assert_refused(new, "CA is not the one in the join token", altered(node, fingerprint=other_ca))
+    assert_refused(new, "expired at", expired)
+    assert parsed.name in first.output("tokens", "list")
+    first.output("tokens", "revoke", node)
+    assert_refused(new, "was revoked", node)
+    assert first.members() == ["first"]
+
+
+def test_failed_join_says_what_to_do_and_changes_nothing(first: Host, new: Host) -> None:
+    token = first.token()
+    assert_refused(new, "first", token, "--id", "first")
+    with socket.create_server(("127.0.0.1", new.http_port)):
+        assert_refused(new, "or pass --http-port", token)
+    assert first.members() == ["first"]
+    assert "healthy" in first.output("status")
+
+
+def test_invalid_setting_undoes_init(new: Host) -> None:
+    result = new.set_up("init", "--zone", "not a zone")
+    assert (result.returncode, "zone" in result.stderr, new.folder.exists()) == (1, True, False)
+
+
+def test_token_lifetime_accepts_days(first: Host) -> None:
+    first.output("tokens", "create", "month", "--allow", "read", "--ttl", "30d")
+    (token,) = (row for row in json.loads(first.output("tokens", "list", "--json"))["tokens"] if row["name"] == "month")
+    lifetime = datetime.fromisoformat(token["expires"]) - datetime.fromisoformat(token["created"])
+    assert round(lifetime.total_seconds() / 3600) == 30 * 24
+
+
+def test_repeated_init_keeps_everything_and_its_printed_commands_restart_the_node(first: Host) -> None:
+    files = (first.layout.config, first.layout.ca_key, first.layout.key, first.layout.operator_token)
+    before = [file.read_bytes() for file in files], runners.running_pid(first.layout)
+    printed = succeeded(first.set_up("init"))
+    assert ([file.read_bytes() for file in files], runners.running_pid(first.layout)) == before
+    assert len(join_commands(printed)) == 2
+    assert "already set up with another --id" in first.set_up("init", "--id", "other").stderr
+    commands = dict(re.findall(r"^(stop|start) +(.*)$", printed, re.M))
+    subprocess.run(["sh", "-c", commands["stop"]], check=True)
+    eventually(lambda: not runners.running_pid(first.layout), what="the node's exit")
+    subprocess.run(["sh", "-c", commands["start"]], check=True)
+    eventually(lambda: first.run("status").returncode == 0, what="the restarted node")
+
+
+def test_edge_joins_from_a_pasted_command_and_resumes_from_a_variable(first: Host, new: Host) -> None:
+    command = first.output("tokens", "join", "--edge")
+    assert "ready as an edge" in succeeded(new.set_up("join", "-", "--edge", stdin=f"\ufeff  {command}\r\n"))
+    assert 'zone = "example.test"' in new.layout.config.read_text()
+    new.kill()
+    succeeded(new.set_up("join", "--edge", DISCOVERY_JOIN_TOKEN=command.split()[2]))
+    assert b"DISCOVERY_JOIN_TOKEN" not in Path(f"/proc/{runners.running_pid(new.layout)}/environ").read_bytes()
+    assert "already set up as an edge" in new.set_up("join", first.token()).stderr
+    new.kill()
+    first.output("members", "remove", "new")
+
+
+def test_interrupted_join_resumes_and_a_voter_needs_no_valid_token(first: Host, new: Host, tmp_path: Path) -> None:
+    token, file = first.token(), tmp_path / "join.token"
+    file.write_text(token)
+    environment = {**os.environ, "DISCOVERY_PROFILE": ""}
+    with subprocess.Popen([PROGRAM, "join", token, *new.flags, *new.raft_flags], env=environment) as process:
+        eventually(lambda: runners.running_pid(new.layout), 60, "the new node")
+        process.kill()
+    assert "ready as a voting node" in succeeded(new.set_up("join", "--token-file", str(file)))
+    first.output("tokens", "revoke", token)
+    new.kill()
+    succeeded(new.set_up("join", token))
+    assert new.members() == ["first", "new"]
+    assert "another cluster" in new.set_up("join", altered(token, fingerprint="0" * 64)).stderr
+    first.output("members", "remove", "new")

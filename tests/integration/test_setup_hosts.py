@@ -1,0 +1,116 @@
+"""``discovery init`` and ``discovery join`` with their defaults, on machines in namespaces."""
+
+from __future__ import annotations
+
+import json
+import re
+import stat
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from harness.cluster.hosts import NETWORK, RAFT_PORT
+from harness.cluster.nodes import eventually
+from harness.cluster.setup_hosts import Machine, join_commands, machines
+from harness.cluster.systemd import running_systemd
+
+pytestmark = pytest.mark.system
+GUIDE = Path(__file__).parents[2] / "docs/security.md"
+
+
+def guide_steps() -> list[tuple[str, str, str]]:
+    """Return the host, the command and a pattern for the output of each step. ``…`` matches anything."""
+    text = GUIDE.read_text().partition("\n## Secure a cluster with one command per host\n")[2].partition("\n## ")[0]
+    console = "".join(re.findall(r"^```console\n(.*?)^```$", text, re.M | re.S)).replace("10.0.0.", f"{NETWORK}.")
+    parts = re.split(r"^(\w+)\$ (.*)\n", console, flags=re.M)[1:]
+    return [
+        (host, command, re.escape(output).replace("…", ".*"))
+        for host, command, output in zip(parts[::3], parts[1::3], parts[2::3], strict=True)
+    ]
+
+
+def roles(machine: Machine) -> dict[str, str]:
+    return {
+        member["id"]: member["role"] for member in json.loads(machine.output("discovery members --json"))["members"]
+    }
+
+
+def test_guide_secures_three_nodes_and_an_edge_with_four_commands(
+    tmp_path: Path, require_tool: Callable[[str, str], str]
+) -> None:
+    require_tool("dig", "bind9-dnsutils")
+    require_tool("curl", "curl")
+    steps = guide_steps()
+    assert [host for host, _, _ in steps[:4]] == ["n1", "n2", "n3", "worker"]
+    with machines(tmp_path, ["n1", "n2", "n3", "worker"]) as hosts:
+        by_name = {host.name: host for host in hosts}
+        printed: list[str] = []
+        for name, command, pattern in steps:
+            if "…" in command:
+                (command,) = (line for line in printed if re.fullmatch(command.replace("…", r"\S+"), line))
+            if command.startswith("dig"):
+                eventually(lambda n=name, c=command: by_name[n].output(c), what="the name on the edge")  # type: ignore[misc]
+            output = by_name[name].output(command)
+            assert re.fullmatch(pattern, output.rstrip("\n") + "\n" * bool(output), re.S), f"{command}\n{output}"
+            printed += join_commands(output)
+
+        *nodes, worker = hosts
+        assert sorted(roles(worker).values()) == ["follower", "follower", "leader"]
+        for host in hosts:
+            assert "healthy" in host.output("discovery status")
+            for file in host.files():
+                if file.name.endswith(("-key.pem", ".token")):
+                    assert stat.S_IMODE(file.stat().st_mode) == 0o600, file
+        assert len({(node.folder / "lib/discovery/tls/node-key.pem").read_text() for node in nodes}) == 3
+        assert not [file for file in worker.files() if file.is_file() and b"PRIVATE KEY" in file.read_bytes()]
+        edge_config = (worker.folder / "etc/discovery/discovery.toml").read_text()
+        assert all(f"https://{node.address}:8500" in edge_config for node in nodes)
+        assert worker.shell("discovery tokens join").returncode == 1
+
+
+def test_unreachable_raft_port_changes_nothing_and_the_same_command_works_later(tmp_path: Path) -> None:
+    with machines(tmp_path, ["First.example.net", "second"]) as (first, second):
+        command = join_commands(first.output("discovery init"))[0]
+        for blocked in (first, second):
+            first.network.reset_connections(blocked.number, RAFT_PORT)
+            result = second.shell(command, as_user=True)
+            assert result.returncode == 1
+            assert "cannot reach the Raft port" in result.stderr
+            assert second.files() == []
+            assert roles(first) == {"first": "leader"}
+            first.output("discovery status")
+            first.network.stop_resets(blocked.number)
+        assert "second is ready as a voting node" in second.output(command, as_user=True)
+        assert (second.folder / "home/.config/discovery/client.toml").exists()
+        assert not (second.folder / "etc/discovery").exists()
+        assert "healthy" in second.output("discovery status", as_user=True)
+        assert "--systemd needs root" in second.shell(f"{command} --systemd", as_user=True).stderr
+
+
+def test_systemd_runs_a_node_and_an_edge_as_the_service_user(tmp_path: Path) -> None:
+    discovery = ("env", "-u", "DISCOVERY_PROFILE", f"XDG_CONFIG_HOME={tmp_path}", "PYTHONPATH=/opt/tree:/opt/packages")
+    discovery += ("LD_LIBRARY_PATH=/opt/python/lib", "/opt/discovery/bin/discovery")  # type: ignore[assignment]
+    with running_systemd(tmp_path, {}) as systemd:
+        systemd.run("sh", "-ec", "userdel discovery; rm -r /etc/discovery /etc/systemd/system/discovery.service")
+        init = (*discovery, "init", "--address", "127.0.0.1", "--systemd")
+        assert all(line.endswith(" --systemd") for line in join_commands(systemd.run(*init)))
+        eventually(lambda: systemd.show("ActiveState") == "active", what="an active unit")
+        pid = systemd.show("MainPID")
+        assert systemd.run("stat", "-c", "%U", f"/proc/{pid}", "/var/lib/discovery/tls/ca-key.pem").split() == [
+            "discovery", "discovery",
+        ]  # fmt: skip
+        assert systemd.show("UnitFileState") == "enabled"
+        assert "healthy" in systemd.run(*discovery, "status")
+        systemd.run(*init)
+        assert systemd.show("MainPID") == pid
+
+        # Replace the unit by an edge's, and let it follow a detached node.
+        systemd.run("systemctl", "stop", "discovery")
+        with pytest.raises(OSError, match="belongs to another user"):
+            systemd.run(*init[:-1])
+        other = ("--address", "127.0.0.2", "--id", "other", "--config-dir", "/opt/c", "--data-dir", "/opt/d")
+        edge = join_commands(systemd.run(*discovery, "init", *other))[1].split()[1:]
+        directories = ("--config-dir", "/etc/an edge", "--data-dir", "/var/lib/100% edge")
+        assert "ready as an edge" in systemd.run(*discovery, *edge, "--id", "worker", *directories, "--systemd")
+        eventually(lambda: systemd.show("ActiveState") == "active", what="an active unit")
