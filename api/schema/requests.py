@@ -318,7 +318,8 @@ def _parse_strict(
     can_complete: bool = False,
 ) -> Registration:
     fields = INSTANCE.read(body)
-    _check_path(fields, namespace=namespace, service=service, id=instance_id)
+    if "id" in fields or "service" in fields or "namespace" in fields:
+        _check_path(fields, namespace=namespace, service=service, id=instance_id)
     ttl_ms, ttl_given, join = _lease(fields)
     addresses, networks = _addresses(fields, caller)
     ports = _ports_of(fields)
@@ -418,7 +419,9 @@ def _ports_of(fields: dict[str, Any]) -> tuple[Port, ...]:
             reject("ports", "cannot be combined with port; use one of them")
         value = [fields["port"]]
     if isinstance(value, dict):
-        value = [{**port, "name": codec.ascii_lower(name)} for name, port in value.items()]
+        return tuple(
+            [Port(codec.ascii_lower(name), item["port"], item.get("protocol", "tcp")) for name, item in value.items()]
+        )
     return tuple([Port(item.get("name"), item["port"], item.get("protocol", "tcp")) for item in value])
 
 

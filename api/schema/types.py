@@ -7,7 +7,7 @@ value. A :class:`Body` parses a JSON object with named fields.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final
 
 import msgspec
@@ -39,7 +39,7 @@ class Field(msgspec.Struct, frozen=True):
     required: bool = False
 
 
-class Body(msgspec.Struct, frozen=True):
+class Body(msgspec.Struct, frozen=True, dict=True):
     """A JSON object with a fixed set of fields.
 
     Args:
@@ -51,24 +51,28 @@ class Body(msgspec.Struct, frozen=True):
     reserved: Mapping[str, str] = {}
     extra_schema: Schema = {}
 
+    @cached_property
+    def _names(self) -> frozenset[str]:
+        return frozenset(self.fields)
+
+    @cached_property
+    def _required(self) -> tuple[str, ...]:
+        return tuple(name for name, field in self.fields.items() if field.required)
+
     def read(self, body: bytes) -> dict[str, Any]:
         """Parse a request body and return the fields that are present. Raises InvalidInput."""
-        return self.read_object("", codec.decode_object(body, frozenset(self.fields), self.reserved))
+        return self.read_object("", codec.decode_object(body, self._names, self.reserved))
 
     def read_value(self, field: str, value: object) -> dict[str, Any]:
         """Parse an object that is nested in a body."""
-        return self.read_object(field, codec.check_object(value, field, frozenset(self.fields), self.reserved))
+        return self.read_object(field, codec.check_object(value, field, self._names, self.reserved))
 
     def read_object(self, field: str, values: Mapping[str, Any]) -> dict[str, Any]:
         """Parse the fields of an object whose names were already checked. A ``null`` without a meaning is absent."""
         prefix = f"{field}." if field else ""
         fields = self.fields
-        for name, definition in fields.items():
-            if (
-                definition.required
-                and values.get(name) is None
-                and (name not in values or not _accepts_null(definition.kind))
-            ):
+        for name in self._required:
+            if values.get(name) is None and (name not in values or not _accepts_null(fields[name].kind)):
                 codec.reject(f"{prefix}{name}", "is required")
         return {
             name: fields[name].kind.read(f"{prefix}{name}", value)
@@ -84,8 +88,8 @@ class Body(msgspec.Struct, frozen=True):
             "properties": {name: _field_schema(field) for name, field in self.fields.items()},
             "additionalProperties": False,
         }
-        if required := [name for name, field in self.fields.items() if field.required]:
-            schema["required"] = required
+        if self._required:
+            schema["required"] = list(self._required)
         return {**schema, **self.extra_schema}
 
     @property
@@ -134,7 +138,7 @@ def choice(*values: str) -> Kind:
     parser = partial(inputs.choice, choices=values)
 
     def read(field: str, value: object) -> str:
-        return codec.parse(field, parser, value)
+        return value if isinstance(value, str) and value in values else codec.parse(field, parser, value)
 
     return Kind(read, {"type": "string", "enum": list(values)})
 

@@ -11,6 +11,7 @@ import codecs
 import ipaddress
 import re
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from typing import Any, Final
 
 BOM: Final = "\ufeff"
@@ -61,6 +62,7 @@ def duration_ms(value: object, bare_unit: str | None = "s") -> int:
     return round(milliseconds) or int(milliseconds > 0)
 
 
+@lru_cache(256)  # registrations repeat a few TTLs; only valid, short texts are cached
 def _text_ms(text: str, bare_unit: str | None) -> float:
     if len(text) > _DURATION_CHARS_MAX:
         raise InvalidValue(DURATION_RULE)
@@ -250,6 +252,8 @@ def name(text: str) -> str:
 
 def without_bom(data: bytes) -> bytes:
     """Return UTF-8 data without its byte order mark. Reject UTF-16 and UTF-32, with or without a mark."""
+    if data[:2] == b'{"':  # most request bodies
+        return data
     if data.startswith(_WIDE_MARKS) or (len(data) >= 4 and b"\0\0" in (data[0:4:2], data[1:4:2]) and any(data[:4])):
         raise InvalidValue("is encoded as UTF-16 or UTF-32; save it as UTF-8")
     return data.removeprefix(codecs.BOM_UTF8)

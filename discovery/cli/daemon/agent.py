@@ -108,7 +108,7 @@ def agent(
     settings = Settings(
         engines=urls, servers=tuple(servers) or (DEFAULT_SERVER,), host=host or default_host(),
         host_address=host_address, network=network, namespace=namespace, ttl_s=ttl_s, listen=listen,
-        token_file=str(token_file or ""), log_format=log_format, log_level=log_level,
+        token=options.fixed_token(), token_file=str(token_file or ""), log_format=log_format, log_level=log_level,
     )  # fmt: skip
     if errors := validate_settings(settings):
         raise click.UsageError("; ".join(errors))

@@ -143,7 +143,7 @@ def kubernetes(
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stopped.set())
     _log(f"following {api_access.url} as cluster {cluster}")
-    with Client(servers, token_file=token_file) as client:
+    with Client(servers, options.fixed_token(), token_file=token_file) as client:
         Sync(client, cache, cluster, answer, ttl_s, _log, unreachable=Unreachable).run(stopped.is_set)
     sys.exit(0)
 

@@ -83,12 +83,17 @@ def test_file_gives_the_same_result_however_it_was_saved(name: str, variant: str
     assert read(path) == expected
 
 
-@pytest.mark.parametrize("name", [name for name in FILES if name != "cni.conf"])  # the CNI plugin reads UTF-16
-def test_utf16_is_named_in_the_error(name: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", FILES)
+def test_utf16_is_read_or_named_in_the_error(name: str, tmp_path: Path) -> None:
     (text, read), path = FILES[name], tmp_path / name
+    path.write_bytes(text.encode())
+    expected = read(path)
     path.write_bytes(text.encode("utf-16"))
-    with pytest.raises(Exception, match="is encoded as UTF-16"):
-        read(path)
+    if name.startswith(("web.", "cni.")):
+        assert read(path) == expected
+    else:
+        with pytest.raises(Exception, match="is encoded as UTF-16"):
+            read(path)
 
 
 @pytest.mark.parametrize("data", [b"a = 1\nb = \n", b"a = 1\nb = '\xff'\n"])

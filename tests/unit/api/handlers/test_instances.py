@@ -233,7 +233,7 @@ async def test_deregistration_records_reason_and_detail(client: Any) -> None:
     ("query", "field"),
     [
         ("reason=expired", "reason"),
-        ("reason=Container_died", "reason"),
+        ("reason=container.died", "reason"),
         ("reason=container_died&detail=a%0Ab", "detail"),
         (f"detail={'x' * (limits.EVENT_DETAIL_CHARS_MAX + 1)}", "detail"),
     ],

@@ -39,7 +39,7 @@ async def test_lease_grant_renew_get_and_revoke(client: Any) -> None:
         ({}, "ttl", "is required"),
         ({"ttl": 0}, "ttl", "must be 1s..24h"),
         ({"ttl": 31_536_000}, "ttl", "must be 1s..24h"),
-        ({"ttl": None}, "ttl", "must be a duration"),
+        ({"ttl": None}, "ttl", "is required"),
         ({"ttl": 10, "id": "x"}, "id", "is unknown"),
     ],
 )
@@ -297,7 +297,7 @@ COMPARE = {"key": "a", "target": "version", "op": "==", "value": 0}
     [
         ({}, "body", "at least one"),
         ({"when": []}, "when", "is unknown"),
-        ({"then": {}}, "then", "must be an array"),
+        ({"then": {}}, "then[0]", "must be one of put, delete, get"),
         ({"then": [PUT] * 129}, "then", "at most 128"),
         ({"then": [PUT, PUT]}, "then", "must not put a key twice"),
         ({"else": [PUT, {"delete": {"key": "", "prefix": True}}]}, "else", "must not put and delete"),

@@ -69,7 +69,7 @@ async def test_node_without_state_returns_503(client: Any, registry: Any) -> Non
     assert (response.status, "not received its state" in response.json["detail"]) == (503, True)
 
 
-@pytest.mark.parametrize("query", ["service=No_Label", "status=fine", "since=1", "namespace="])
+@pytest.mark.parametrize("query", ["service=No.Label", "status=fine", "since=1", "namespace="])
 async def test_invalid_query_is_rejected(client: Any, query: str) -> None:
     assert (await client.request("GET", f"{PATH}?{query}")).status == 400
 

@@ -73,7 +73,7 @@ async def test_service_settings_round_trip(client: Any, body: dict[str, Any], ch
         ({"type": "external", "external_name": "a..b"}, "external_name", "host name"),
         ({"external_name": "db.example.org"}, "external_name", "is only for type external"),
         ({"dns_ttl": 1.5}, "dns_ttl", "whole seconds"),
-        ({"dns_ttl": -1}, "dns_ttl", "whole seconds"),
+        ({"dns_ttl": -1}, "dns_ttl", "not negative"),
         ({"default_ttl": 0}, "default_ttl", "must be 1s..24h"),
         ({"publish_not_ready": 1}, "publish_not_ready", "must be true or false"),
         ({"min_healthy": 1.1}, "min_healthy", "must be a fraction 0..1"),

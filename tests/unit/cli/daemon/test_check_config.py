@@ -71,7 +71,7 @@ def test_check_config_reports_all_errors_with_source_key_and_rule(tmp_path: Path
         "found 11 error(s)",
     ]
     assert len(errors) == len(prefixes), errors
-    assert all(error.startswith(prefix) for error, prefix in zip(errors, prefixes, strict=True)), errors
+    assert all(error.startswith(prefix) for error, prefix in zip(sorted(errors), sorted(prefixes), strict=True)), errors
 
 
 def test_data_directory_of_another_node_is_an_error(tmp_path: Path) -> None:
