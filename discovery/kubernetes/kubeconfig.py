@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import contextlib
 import json
 import os
 import ssl
@@ -17,6 +18,9 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Any, Final
 from urllib.parse import urlsplit
+
+from discovery.security.pem_files import normalized
+from discovery.system import user_files
 
 SERVICE_ACCOUNT_DIR: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 """The directory with a pod's token and the cluster's CA (Kubernetes: "Accessing the API from a Pod")."""
@@ -51,7 +55,10 @@ class ApiConfig:
 
     def headers(self) -> dict[str, str]:
         """Return the request headers. Raises OSError, without the token's text, if it is unreadable or invalid."""
-        token = self.token_file.read_text("ascii", "replace").strip() if self.token_file else self.token
+        try:
+            token = user_files.read_text(self.token_file, errors="replace").strip() if self.token_file else self.token
+        except user_files.InvalidFile as error:
+            raise OSError(str(error)) from error
         if not (token.isascii() and token.isprintable()):
             raise OSError(f"{self.token_file or 'the kubeconfig'} does not contain a valid token")
         return {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
@@ -87,7 +94,8 @@ def _tls_context(url: str, ca_file: Path | None) -> ssl.SSLContext | None:
     if not url.startswith("https"):
         return None
     try:
-        return ssl.create_default_context(cafile=ca_file)
+        with normalized(ca_file) if ca_file else contextlib.nullcontext() as path:
+            return ssl.create_default_context(cafile=path)
     except (OSError, ssl.SSLError) as error:
         raise KubeconfigError(f"cannot load the API server's CA certificate from {ca_file}: {error}") from error
 
@@ -99,7 +107,7 @@ def from_kubeconfig(file: Path) -> ApiConfig:
         KubeconfigError: if the file cannot be read or uses an unsupported feature.
     """
     try:
-        config = json.loads(file.read_text("utf-8"))
+        config = json.loads(user_files.read_text(file))
         context = _find_named(config, "context", config["current-context"])
         cluster = _find_named(config, "cluster", context["cluster"])
         user = _find_named(config, "user", context["user"])
@@ -149,7 +157,8 @@ def _load_client_certificate(tls: ssl.SSLContext | None, user: Mapping[str, Any]
             file.flush()
             tls.load_cert_chain(file.name)
     elif "client-certificate" in user:
-        tls.load_cert_chain(user["client-certificate"], user["client-key"])
+        with normalized(user["client-certificate"]) as certificate, normalized(user["client-key"]) as key:
+            tls.load_cert_chain(certificate, key)
 
 
 def _decode_base64(text: str) -> bytes:

@@ -76,7 +76,7 @@ def test_add_without_service_or_address_writes_no_record(plugin: Plugin) -> None
         ({"cniVersion": "0.2.0"}, cni_config.ERR_INCOMPATIBLE_VERSION),
         ({"prevResult": None}, cni_config.ERR_INVALID_CONFIG),
         ({"service": "not a name"}, cni_config.ERR_INVALID_CONFIG),
-        ({"required": 1}, cni_config.ERR_INVALID_CONFIG),
+        ({"required": "maybe"}, cni_config.ERR_INVALID_CONFIG),
     ],
 )
 @pytest.mark.parametrize("command", ["ADD", "CHECK"])

@@ -11,6 +11,7 @@ import pytest
 
 from discovery.client.http import Response, Unreachable
 from discovery.client.registration import KeepAlive, Registration
+from harness.cluster.nodes import eventually
 
 PATH = "/api/v1/namespaces/default/services/web/instances/web-0"
 TTL_S = 9.0
@@ -168,15 +169,13 @@ def test_keep_alive_runs_until_leave() -> None:
 
 
 def test_keep_alive_stays_registered_during_the_drain() -> None:
-    drained = threading.Event()
     client = FakeClient(CREATED, RENEWED)
     state = registration(client)
     state.step()
-    state.drain = drained.set  # type: ignore[method-assign]
     keep_alive = KeepAlive(state, drain_s=60)
     keep_alive.start()
     keep_alive.leave()
-    assert drained.wait(5)
+    eventually(lambda: ("PUT", "/status?lease=00aa") in client.requests[:-1])  # and a heartbeat after it
     assert not keep_alive.finished.is_set()
     keep_alive.leave(skip_drain=True)
     assert keep_alive.finished.wait(5)
@@ -297,3 +296,21 @@ def test_registration_waits_for_a_taken_id_with_reads() -> None:
         state.step()
     assert [method for method, _ in client.requests] == ["PUT", "GET", "GET", "GET", "PUT"]
     assert (state.lease, len(messages)) == ("00aa", 2)
+
+
+def test_status_with_an_unknown_outcome_is_overwritten() -> None:
+    client = FakeClient(CREATED, READY, None, (200, {"status": "draining"}), READY)
+    state = registration(client)
+    state.set_status("ready")
+    state.step()
+    state.set_status("draining")
+    state.step()
+    state.set_status("ready")
+    state.step()
+    assert (client.requests[-1], client.bodies[-1]) == (("PUT", "/status?lease=00aa"), b'{"status": "ready"}')
+
+
+def test_phase_follows_the_responses() -> None:
+    state = registration(FakeClient(None, CREATED, TAKEN, GONE, CREATED, NO_LEADER, RENEWED))
+    phases = [(state.step(), state.phase)[1] for _ in range(7)]
+    assert phases == ["retrying", "registered", "superseded", "registering", "registered", "retrying", "registered"]

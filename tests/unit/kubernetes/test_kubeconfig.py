@@ -87,3 +87,15 @@ def test_missing_context_error_names_it(tmp_path: Path) -> None:
     file.write_text('{"current-context": "c", "contexts": []}')
     with pytest.raises(KubeconfigError, match="no context is named 'c'"):
         kubeconfig.from_kubeconfig(file)
+
+
+def test_files_may_have_a_byte_order_mark(tmp_path: Path) -> None:
+    (tmp_path / "token").write_text("secret\r\n", "utf-8-sig")
+    config = {
+        "current-context": "a",
+        "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
+        "clusters": [{"name": "a", "cluster": {"server": "http://127.0.0.1:8001"}}],
+        "users": [{"name": "a", "user": {"tokenFile": str(tmp_path / "token")}}],
+    }
+    (tmp_path / "config").write_text(json.dumps(config), "utf-8-sig")
+    assert kubeconfig.find(None, tmp_path / "config", None, None).headers()["Authorization"] == "Bearer secret"

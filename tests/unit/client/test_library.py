@@ -1,0 +1,237 @@
+"""Both public clients against stub servers: settings, errors, retries, caches and imports."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import json
+import socket
+import ssl
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import discovery.client as library
+from discovery.client import AsyncClient, Client, InvalidArgument, cache_state, operations, profile
+from harness.cluster.certificates import Authority
+from harness.cluster.nodes import eventually, free_port
+from harness.fakes import http_server
+
+EMPTY = (200, {"instances": []})
+
+
+async def done(result: Any) -> Any:
+    """Return the result of a call to either client."""
+    return await result if inspect.isawaitable(result) else result
+
+
+@pytest.fixture(params=[Client, AsyncClient])
+async def connect(request: pytest.FixtureRequest) -> AsyncIterator[Callable[..., Any]]:
+    clients = []
+
+    def create(*arguments: Any, **options: Any) -> Any:
+        clients.append(request.param(*arguments, **options))
+        return clients[-1]
+
+    yield create
+    for client in clients:
+        await done(client.close())
+
+
+def stream(*ids: str, synced: bool = True, staleness_ms: int = 0) -> tuple[int, bytes, dict[str, str]]:
+    view = {"namespace": "default", "service": "web", "addresses": ["10.0.0.1"], "ports": [], "status": "ready"}
+    view |= {"tags": [], "meta": {}, "weight": 1, "priority": 0}
+    lines = [{"kind": "put", "resource": "instance", "id": id, "instance": {**view, "id": id}} for id in ids]
+    lines += [{"kind": "synced"}] * synced
+    body = "".join(json.dumps({**line, "revision": 5}) + "\n" for line in lines)
+    return 200, body.encode(), {"X-Registry-Staleness-Ms": str(staleness_ms)}
+
+
+@pytest.mark.parametrize(
+    ("status", "error"),
+    [
+        (400, library.InvalidRequest),
+        (401, library.Unauthorized),
+        (403, library.Forbidden),
+        (409, library.Conflict),
+        (503, library.Unavailable),
+    ],
+)
+async def test_error_response_raises_its_type(connect: Any, server: Any, status: int, error: type[Exception]) -> None:
+    server.respond_with((status, {"detail": "the cause"}))
+    client = connect(server.url, timeout=1 if status == 503 else 60)
+    for call in (client.instances, client.register, client.watch):
+        with pytest.raises(error, match=None if status == 503 else "the cause"):
+            await done(call("web"))
+
+
+async def test_page_from_another_program_is_reported(connect: Any, server: Any) -> None:
+    server.respond_with((200, b"<html>"))
+    with pytest.raises(library.UnexpectedResponse, match="is it a discovery server"):
+        await done(connect(server.url).instances("web"))
+
+
+async def test_unconfirmed_write_names_the_port(connect: Any) -> None:
+    port = free_port()
+    with pytest.raises(library.OutcomeUnknown, match=f"http://127.0.0.1:{port}"):
+        await done(connect(f":{port}", timeout=0.1).kv.put("a", "1"))
+
+
+async def test_retried_write_keeps_its_idempotency_key(connect: Any, server: Any) -> None:
+    server.respond_with((504, {}), (429, {}), (200, {"revision": 7}))
+    assert await done(connect(server.url).kv.put("a", "1")) == 7
+    assert [request.headers["Idempotency-Key"] for request in server.requests[1:]] == [
+        server.requests[0].headers["Idempotency-Key"]
+    ] * 2
+
+
+async def test_retried_registration_keeps_its_idempotency_key(connect: Any, server: Any) -> None:
+    """Otherwise an attempt that is applied late would replace the lease of the one that succeeded."""
+    server.respond_with((504, {}), (200, {"lease": {"id": "1", "ttl": 60}}))
+    await done(connect(server.url).register("web"))
+    assert server.requests[0].headers["Idempotency-Key"] == server.requests[1].headers["Idempotency-Key"]
+
+
+async def test_registration_can_start_during_an_outage(connect: Any, server: Any) -> None:
+    server.respond_with((503, {}))
+    registration = await done(connect(server.url).register("web", wait=False, drain=0))
+    await asyncio.to_thread(eventually, lambda: registration.state == "retrying" and "503" in registration.error)
+    server.respond_with((200, {"lease": {"id": "1", "ttl": 60}}))
+    await asyncio.to_thread(eventually, lambda: registration.state == "registered")
+    await done(registration.close())
+    assert [(request.method, request.body) for request in server.requests[-2:]] == [
+        ("PUT", b'{"status":"draining"}'),
+        ("DELETE", b""),
+    ]
+
+
+async def test_server_that_hangs_is_skipped(connect: Any, server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("discovery.client.base.SERVER_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(cache_state, "SERVER_TIMEOUT_S", 0.2)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        servers = [f":{silent.getsockname()[1]}", server.url]
+        server.respond_with(EMPTY)
+        assert await done(connect(servers).instances("web")) == []
+        server.respond_with(stream("a"))
+        assert (await done(connect(servers).watch("web"))).pick().id == "a"
+
+
+async def test_profile_supplies_servers_ca_and_a_rotating_token(
+    connect: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    authority = Authority(tmp_path)
+    files = authority.files("n1")
+    authority.install(files, authority.issue("n1", "127.0.0.1"))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(files.cert, files.key)
+    token = tmp_path / "token"
+    token.write_bytes(b"\xef\xbb\xbffirst\r\n")
+    monkeypatch.setenv(profile.VARIABLE, str(tmp_path / "client.toml"))
+    with http_server.server(context) as server:
+        profile.write(tmp_path / "client.toml", profile.Profile((server.url,), files.ca, token))
+        server.respond_with(EMPTY)
+        client = connect()
+        await done(client.instances("web"))
+        token.write_text("second")
+        await done(client.instances("web"))
+        await done(client.close())
+    assert [request.headers["Authorization"] for request in server.requests] == ["Bearer first", "Bearer second"]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"servers": "ftp://a"}, {"token": "a\nsecret"}, {"token_file": "/none"}, {"ca_file": "/none"}, {"timeout": 0}],
+)
+async def test_invalid_setting_is_rejected(connect: Any, options: dict[str, Any]) -> None:
+    with pytest.raises(InvalidArgument) as caught:
+        connect(**options)
+    assert "secret" not in str(caught.value)
+
+
+@pytest.mark.parametrize("options", [{"ttl": "soon"}, {"port": 70000}, {"status": "up"}, {"meta": {"a": object()}}])
+async def test_invalid_registration_is_not_sent(connect: Any, server: Any, options: dict[str, Any]) -> None:
+    with pytest.raises(InvalidArgument):
+        connect(server.url).register("web", **options)
+    assert server.requests == []
+
+
+async def test_cache_keeps_its_state_until_a_reload_is_complete(connect: Any, server: Any) -> None:
+    server.respond_with(stream("a"), (410, {}), stream("b", synced=False), (503, {}))
+    cache = await done(connect(server.url).watch("web"))
+    await asyncio.to_thread(eventually, lambda: len(server.requests) >= 4)
+    assert ([instance.id for instance in cache.instances()], cache.connected) == (["a"], False)
+    server.respond_with(stream("c"))
+    await asyncio.to_thread(eventually, lambda: [instance.id for instance in cache.instances()] == ["b", "c"])
+
+
+async def test_cache_leaves_a_node_without_a_leader(connect: Any, server: Any, second_server: Any) -> None:
+    server.respond_with(stream("a", staleness_ms=90_000))
+    second_server.respond_with((503, {}))
+    cache = await done(connect([server.url, second_server.url]).watch("web"))
+    assert (cache.pick().id, cache.connected, cache.staleness >= 90) == ("a", False, True)
+    second_server.respond_with(stream("b"))
+    await asyncio.to_thread(eventually, lambda: cache.connected)
+    assert cache.staleness < 90
+
+
+def test_lists_are_read_to_their_last_page(server: Any) -> None:
+    item = {"value_base64": "MQ==", "revision": 1, "create_revision": 1, "version": 1}
+    server.respond_with((200, {"items": [{**item, "key": "a"}], "next": "a"}), (200, {"items": [{**item, "key": "b"}]}))
+    with Client(server.url) as client:
+        assert client.kv.items() == [operations.KeyValue(key, b"1", 1, 1, 1) for key in "ab"]
+    assert server.requests[1].path.endswith("after=a")
+
+
+def test_both_clients_have_the_same_parameters() -> None:
+    for blocking, other in ((Client, AsyncClient), (library.KV, library.AsyncKV), (library.Lock, library.AsyncLock)):
+        for name, method in inspect.getmembers(blocking, inspect.isfunction):
+            if not name.startswith("_"):
+                assert inspect.signature(method).parameters == inspect.signature(getattr(other, name)).parameters
+
+
+WITHOUT_UNIX = """
+import os, signal, socket, sys, time
+for name in ("fcntl", "grp", "pwd", "resource", "termios", "uvloop"):
+    sys.modules[name] = None
+for module, names in {
+    os: "fork register_at_fork getuid geteuid memfd_create O_CLOEXEC fchmod", signal: "SIGKILL SIGHUP",
+    socket: "AF_UNIX AF_NETLINK", time: "CLOCK_BOOTTIME clock_gettime",
+}.items():
+    for name in names.split():
+        vars(module).pop(name, None)
+from discovery.client import Client
+Client(sys.argv[1]).register("web")
+print(*[name for name, module in sys.modules.items() if module])
+"""
+
+
+def test_client_needs_no_unix_or_server_module_and_deregisters_at_exit(server: Any) -> None:
+    server.respond_with((200, {"lease": {"id": "1", "ttl": 60}}))
+    modules = subprocess.check_output([sys.executable, "-c", WITHOUT_UNIX, server.url], text=True).split()
+    assert {name for name in modules if name.startswith("discovery.") and not name.startswith("discovery.client")} == {
+        f"discovery.{name}"
+        for name in (
+            "core",
+            "core.inputs",
+            "limits",
+            "security",
+            "security.client_tls",
+            "security.pem_files",
+            "system",
+            "system.user_files",
+        )
+    }
+    assert not {"aiohttp", "asyncio", "click", "cryptography", "msgspec", "pysyncobj"} & set(modules)
+    assert server.requests[-1].method == "DELETE"
+
+
+def test_async_client_loads_no_server_module() -> None:
+    script = "import sys; from discovery.client import *; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", script], text=True).split()
+    packages = {name.split(".")[1] for name in modules if name.startswith("discovery.")}
+    assert packages == {"client", "core", "limits", "security", "system"}
+    assert not {"aiohttp.web", "uvloop"} & set(modules)

@@ -1,0 +1,102 @@
+"""The client profile, and the precedence of connection settings."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from discovery.client import profile
+from discovery.client.profile import InvalidProfile, Profile
+from discovery.client.servers import DEFAULT_SERVER, InvalidServer, server_url
+
+SERVERS = ("https://10.0.0.1:8500", "https://10.0.0.2:8500")
+
+
+@pytest.fixture
+def environ(tmp_path: Path) -> dict[str, str]:
+    (tmp_path / "token").write_text("secret\n")
+    profile.write(tmp_path / "client.toml", Profile(SERVERS, tmp_path / "ca.pem", tmp_path / "token"))
+    return {profile.VARIABLE: str(tmp_path / "client.toml")}
+
+
+@pytest.mark.parametrize(
+    ("text", "url"),
+    [
+        ("localhost", "http://localhost:8500"),
+        (" 10.0.0.1:9000 ", "http://10.0.0.1:9000"),
+        (":9000", "http://127.0.0.1:9000"),
+        ("::1", "http://[::1]:8500"),
+        ("HTTPS://Node/", "https://node:443"),
+        ("http://proxy/Registry/", "http://proxy:80/Registry"),
+    ],
+)
+def test_server_url_gets_a_scheme_and_a_port(text: str, url: str) -> None:
+    assert server_url(text) == server_url(url) == url
+
+
+@pytest.mark.parametrize("text", ["", "a..b", "a b", "http://a/\n/b", "host:0", "host:port"])
+def test_invalid_server_is_rejected(text: str) -> None:
+    with pytest.raises(InvalidServer):
+        server_url(text)
+
+
+def test_written_profile_is_read_back(tmp_path: Path) -> None:
+    written = Profile(SERVERS, tmp_path / 'c"a\\ü😀.pem', tmp_path / "token")
+    profile.write(tmp_path / "new" / "client.toml", written)
+    assert profile.read(tmp_path / "new" / "client.toml") == written
+    assert [file.name for file in (tmp_path / "new").iterdir()] == ["client.toml"]
+
+
+def test_typed_profile_may_have_a_byte_order_mark_and_relative_paths(tmp_path: Path) -> None:
+    (tmp_path / "p").write_bytes(b'\xef\xbb\xbf servers = " a, b:1 "\r\nca_file = "ca.pem"\r\ntoken_file = "~/t"\r\n')
+    assert profile.read(tmp_path / "p") == Profile(
+        ("http://a:8500", "http://b:1"), tmp_path / "ca.pem", Path.home() / "t"
+    )
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [('server = "a"', "unknown key 'server'"), ("servers = 1", "URL"), ("ca_file = 1", "path"), ("\n=\n", "p:2")],
+)
+def test_invalid_profile_is_reported_with_its_name(tmp_path: Path, text: str, message: str) -> None:
+    (tmp_path / "p").write_text(text)
+    with pytest.raises(InvalidProfile, match=message) as caught:
+        profile.read(tmp_path / "p")
+    assert str(tmp_path) in str(caught.value)
+
+
+def test_user_profile_precedes_the_system_profile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(profile, "SYSTEM_PATH", tmp_path / "system.toml")
+    environ = {"XDG_CONFIG_HOME": str(tmp_path)}
+    assert profile.resolve(environ=environ).servers == (DEFAULT_SERVER,)
+    for path in (profile.SYSTEM_PATH, profile.user_path(environ)):
+        profile.write(path, Profile(SERVERS))
+        assert profile.find(environ) == path
+    assert profile.find({**environ, profile.VARIABLE: ""}) is None
+
+
+@pytest.mark.parametrize(
+    ("servers", "sent"),
+    [("", True), (SERVERS[1], True), ("10.0.0.2", True), ("http://10.0.0.1:8500", False), (f"{SERVERS[0]},x", False)],
+)
+def test_profile_token_goes_only_to_the_profile_servers(environ: dict[str, str], servers: str, sent: bool) -> None:
+    for settings in (
+        profile.resolve(servers, environ=environ),
+        profile.resolve(environ={**environ, "DISCOVERY_SERVER": servers}),
+    ):
+        assert (settings.token_file is not None, "not in the profile" in settings.token_note) == (sent, not sent)
+
+
+def test_arguments_precede_variables_which_precede_the_profile(environ: dict[str, str]) -> None:
+    environ |= {"DISCOVERY_SERVER": "b", "DISCOVERY_TOKEN_FILE": "/b", "DISCOVERY_CA_FILE": "/b.pem"}
+    assert profile.resolve(environ=environ) == profile.Settings(("http://b:8500",), Path("/b.pem"), Path("/b"))
+    settings = profile.resolve("a", token="secret", ca_file="/a.pem", environ=environ)
+    assert settings == profile.Settings(("http://a:8500",), Path("/a.pem"), None, "secret")
+    assert "secret" not in repr(settings)
+
+
+def test_unreadable_profile_token_is_skipped_with_a_note(environ: dict[str, str], tmp_path: Path) -> None:
+    (tmp_path / "token").unlink()
+    settings = profile.resolve(environ=environ)
+    assert (settings.token_file, "cannot read" in settings.token_note) == (None, True)
