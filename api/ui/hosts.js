@@ -32,8 +32,11 @@ function factsOf(agent) {
   ];
 }
 
-/** An instance without a Consul node is on the host that has its address. */
-const isOnHost = (instance, agent) => (instance.node ? instance.node === agent.name : instance.addresses.includes(agent.address));
+/** An instance without a Consul node is on the host that has its address. Several nodes may share one address. */
+function isOnHost(instance, agent) {
+  if (instance.namespace === "system" && instance.service === "discovery") return instance.id === agent.name;
+  return instance.node ? instance.node === agent.name : instance.addresses.includes(agent.address);
+}
 
 export class Hosts {
   table = new Table($("hosts"), {

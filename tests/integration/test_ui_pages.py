@@ -413,6 +413,7 @@ def test_instance_of_a_failed_host_names_the_host(page: Any, node: Node, tmp_pat
     page.get_by_role("link", name="Hosts").click()
     page.locator("#hosts .host[data-key=e2]").click()
     page.locator("#host-checks [data-status=critical]").wait_for()
+    assert "system/discovery" not in page.locator("#host-instances").inner_text()
     audit("host")
     page.locator("#host-instances li", has_text="not ready").get_by_role("button", name="mail").click()
     page.locator("#instance-checks [data-status=critical]", has_text="check of the host").wait_for()

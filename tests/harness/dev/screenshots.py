@@ -55,12 +55,12 @@ class Scene:
             self._node.request("POST", "heartbeats", {"instances": batch})
 
     def play(self) -> None:
-        """Drain one instance, kill one, and wait for another to expire."""
+        """Fail a check, drain one instance, kill one, and wait for another to expire."""
         base = "namespaces/default/services"
         check = {"Name": "queue", "TTL": "1h"}
-        billing = {"Name": "Billing_API", "ID": "billing-0", "Address": "10.0.2.40", "Port": 8080, "Check": check}
-        self._node.request("PUT", "/v1/agent/service/register", billing)
-        self._node.request("PUT", "/v1/agent/check/fail/service:billing-0?note=1,204%20jobs%20are%20waiting")
+        accounts = {"Name": "Accounts_API", "ID": "accounts-0", "Address": "10.0.2.40", "Port": 8080, "Check": check}
+        self._node.request("PUT", "/v1/agent/service/register", accounts)
+        self._node.request("PUT", "/v1/agent/check/fail/service:accounts-0?note=1,204%20jobs%20are%20waiting")
         self._node.request("PUT", f"{base}/api/instances/api-3/status", {"status": "draining"})
         reason = "reason=container_died&detail=out%20of%20memory,%20exit%20code%20137"
         self._node.request("DELETE", f"{base}/search/instances/search-2?{reason}")
@@ -76,6 +76,8 @@ def take_screenshots(url: str, folder: Path) -> None:
             page = browser.new_context(**settings, reduced_motion="reduce").new_page()
             page.goto(f"{url}/ui")
             page.locator("#table .lease[data-state=good]").first.wait_for()
+            page.locator("#table .service", has_text="Accounts_API").wait_for(state="attached")
+            page.locator("#table .explained").wait_for(state="attached")
             file = folder / f"{name}.png"
             page.screenshot(path=file)
             subprocess.run([pngquant, "--force", "--strip", "--speed", "1", "--output", file, "64", file], check=True)  # noqa: S603
