@@ -11,7 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from discovery.client import profile
 from discovery.config.loader import load
+from discovery.definitions import toml_format
 from discovery.drill import plan
 from harness.cluster.certificates import Authority
 from harness.cluster.nodes import Cluster, eventually, free_port, running_cluster
@@ -117,7 +119,14 @@ def test_toml_examples_are_valid_configurations(page: Path, tmp_path: Path) -> N
         if block.startswith("# drill.toml"):
             assert plan.parse(block).actions("n1")
             continue
+        if "[[services]]" in block:
+            assert toml_format.convert(block)["services"]
+            continue
         file = tmp_path / f"{number}.toml"
+        if re.search(r"^servers = ", block, re.M):
+            file.write_text(block)
+            assert profile.read(file).servers
+            continue
         text = re.sub(r"/etc/discovery/(secret|cluster-secret|\w+\.key)\b", str(secret), block)
         file.write_text(re.sub(r"/etc/discovery/(?=[\w-]+\.pem\b)", f"{tmp_path}/", text))
         assert load(file, {}, {"id": "n1"}).id == "n1"

@@ -178,3 +178,22 @@ def test_interrupted_join_resumes_and_a_voter_needs_no_valid_token(first: Host, 
     assert new.members() == ["first", "new"]
     assert "another cluster" in new.set_up("join", altered(token, fingerprint="0" * 64)).stderr
     first.output("members", "remove", "new")
+
+
+def test_ca_can_be_replaced_as_documented(new: Host, tmp_path: Path) -> None:
+    succeeded(new.set_up("init"))
+    layout, certs = new.layout, tmp_path / "certs"
+    new.output("certs", "init", "--dir", str(certs))
+    new.output("certs", "issue", "new", "--address", "127.0.0.1", "--dns-name", "localhost", "--dir", str(certs))
+    authority = (certs / "ca.pem").read_text()
+    for file in (layout.ca, layout.client_ca):
+        file.write_text(file.read_text() + authority)
+    for name, file in (("ca-key.pem", layout.ca_key), ("new.pem", layout.cert), ("new-key.pem", layout.key)):
+        (certs / name).replace(file)
+    pid = runners.running_pid(layout)
+    assert pid
+    os.kill(pid, signal.SIGHUP)
+    for file in (layout.ca, layout.client_ca):
+        file.write_text(authority)
+    eventually(lambda: new.run("tokens", "join").returncode == 0, what="a join token for the new CA")
+    assert join_token.decode(new.token()).fingerprint == join_token.fingerprint(authority)

@@ -18,7 +18,9 @@ import msgspec
 
 from discovery.cli.common import output
 from discovery.cli.common.command import Group
+from discovery.cli.common.options import UserPath
 from discovery.errors import InvalidInput
+from discovery.system import user_files
 
 if TYPE_CHECKING:
     from discovery.security.ca import Description, Pair, Subject
@@ -29,7 +31,7 @@ _DAY_S: Final = 24 * 3600
 
 def _dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
     return click.option(
-        "--dir", "directory", type=click.Path(path_type=Path, file_okay=False), default=DEFAULT_DIRECTORY,
+        "--dir", "directory", type=UserPath(path_type=Path, file_okay=False), default=DEFAULT_DIRECTORY,
         show_default=True, metavar="DIR", help="Directory of the CA and the certificates",
     )(command)  # fmt: skip
 
@@ -52,7 +54,8 @@ json_option = click.option("--json", "as_json", is_flag=True, help="Print the re
 @click.group(
     cls=Group,
     epilog="""\b
-Create the CA once, then a certificate for each node. Keep ca-key.pem off the nodes:
+`discovery init` and `discovery join` need none of this. To manage certificates yourself,
+create the CA once, then a certificate for each node. Keep ca-key.pem off the nodes:
   discovery certs init
   discovery certs issue n1 --address 10.0.0.1
   discovery certs issue n2 --address 10.0.0.2 --dns-name host2.example.net
@@ -83,7 +86,7 @@ class PairFiles:
         """Read the certificate and the key. Raises OSError."""
         from discovery.security.ca import Pair
 
-        return Pair(self.cert.read_bytes(), self.key.read_bytes())
+        return Pair(_read_pem(self.cert), _read_pem(self.key))
 
 
 @certs.command()
@@ -141,7 +144,7 @@ def renew(node: str, directory: Path, names: tuple[str, ...], addresses: tuple[s
 
     with _exit_on_error():
         files = PairFiles(directory, node)
-        old_pem = files.cert.read_bytes()
+        old_pem = _read_pem(files.cert)
         with _prefix_errors(files.cert):
             old_subject = ca.subject_of(old_pem, node)
             serial = ca.describe(old_pem)[0].serial
@@ -154,7 +157,7 @@ def renew(node: str, directory: Path, names: tuple[str, ...], addresses: tuple[s
 
 
 @certs.command()
-@click.argument("files", nargs=-1, required=True, type=click.Path(path_type=Path, dir_okay=False))
+@click.argument("files", nargs=-1, required=True, type=UserPath(path_type=Path, dir_okay=False))
 @json_option
 def show(files: tuple[Path, ...], as_json: bool) -> None:
     """Show the subject, issuer and validity of certificates."""
@@ -162,8 +165,10 @@ def show(files: tuple[Path, ...], as_json: bool) -> None:
 
     descriptions: list[tuple[Path, Description]] = []
     for file in files:
-        with _exit_on_error(), _prefix_errors(file):
-            descriptions += [(file, description) for description in ca.describe(file.read_bytes())]
+        with _exit_on_error():
+            pem = _read_pem(file)
+            with _prefix_errors(file):
+                descriptions += [(file, description) for description in ca.describe(pem)]
     if as_json:
         output.print_json(
             [{"file": str(file), **msgspec.to_builtins(description)} for file, description in descriptions]
@@ -175,9 +180,9 @@ def show(files: tuple[Path, ...], as_json: bool) -> None:
 @certs.command()
 @click.argument("node")
 @_dir_option
-@click.option("--cert", type=click.Path(path_type=Path), metavar="FILE", help="Certificate  [default: DIR/NODE.pem]")
-@click.option("--key", type=click.Path(path_type=Path), metavar="FILE", help="Private key  [default: DIR/NODE-key.pem]")
-@click.option("--ca", type=click.Path(path_type=Path), metavar="FILE", help="CA bundle  [default: DIR/ca.pem]")
+@click.option("--cert", type=UserPath(path_type=Path), metavar="FILE", help="Certificate  [default: DIR/NODE.pem]")
+@click.option("--key", type=UserPath(path_type=Path), metavar="FILE", help="Private key  [default: DIR/NODE-key.pem]")
+@click.option("--ca", type=UserPath(path_type=Path), metavar="FILE", help="CA bundle  [default: DIR/ca.pem]")
 @click.option(
     "--within", "within_days", type=int, default=0, metavar="N", help="Fail if the certificate expires within N days"
 )
@@ -203,6 +208,16 @@ def verify(node: str, directory: Path, cert: Path | None, key: Path | None, ca: 
     click.echo(
         f"{paths.cert} is valid for node {node} for {days} days, until {server_tls.format_time(credentials.expires)}"
     )
+
+
+def _read_pem(path: Path) -> bytes:
+    """Read a PEM file that an editor may have changed. Raises OSError or InvalidInput."""
+    try:
+        return user_files.read_pem(path).encode()
+    except user_files.InvalidFile as error:
+        if isinstance(error.__cause__, OSError):
+            raise error.__cause__ from None
+        raise InvalidInput(str(error)) from error
 
 
 def _issue(directory: Path, subject: Subject, days: int) -> Pair:

@@ -17,6 +17,7 @@ from click.core import ParameterSource
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Group
 from discovery.cli.setup import join_tokens
+from discovery.cli.setup.layout import default_layout
 from discovery.client import http
 from discovery.client.http import Client, Response, Unreachable
 from discovery.core import join_token
@@ -64,9 +65,10 @@ def tokens() -> None:
 @click.option("--name", default="operator", show_default=True, help="Name of the new token")
 @click.option(
     "--data-dir",
-    type=click.Path(path_type=Path),
+    type=options.UserPath(path_type=Path),
     metavar="DIR",
-    help="Data directory of the node  [default: $STATE_DIRECTORY, ./discovery-data or /var/lib/discovery]",
+    help="Data directory of the node  [default: $STATE_DIRECTORY, ./discovery-data, ~/.local/state/discovery or "
+    "/var/lib/discovery]",
 )
 @options.client
 @click.pass_context
@@ -100,6 +102,8 @@ def bootstrap(
 def _read_local_token(data_dir: Path | None) -> tuple[Path, str]:
     """Return the data directory of the node on this host, and the local token in it."""
     defaults = [Path(path) for path in (os.environ.get("STATE_DIRECTORY"), *_DEFAULT_DATA_DIRS) if path]
+    if (own := default_layout(os.geteuid() == 0, os.environ).data_dir) not in defaults and own.exists():
+        defaults.insert(-1, own)
     directories = [data_dir] if data_dir else defaults
     for directory in directories:
         try:

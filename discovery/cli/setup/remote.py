@@ -97,7 +97,11 @@ class Remote:
 
     def add_member(self, id: str, raft: str, url: str) -> str:
         """Add a running node as a learner unless it is a member, and return its role."""
-        return str(self._post("member", _member(id, raft, url)).json()["role"])
+        response = self._post("member", _member(id, raft, url))
+        try:
+            return str(response.json()["role"])
+        except (ValueError, KeyError, TypeError) as error:
+            raise SetupError(f"cannot decode the response of {response.server}") from error
 
     def _post(self, route: str, body: Mapping[str, str]) -> Response:
         with Client(self._servers, self._token.secret, tls_context=lambda: self._context) as client:

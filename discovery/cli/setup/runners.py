@@ -130,23 +130,28 @@ class Systemd:
         self._layout = layout
         self._is_edge = is_edge
         self._installed = False
+        self._previous_unit: Path | None = None
 
     def start(self) -> None:
         layout = self._layout
         active = _systemctl("show", "--value", "--property=ActiveState") in ("active", "activating", "reloading")
         if active and str(layout.config) not in _systemctl("show", "--value", "--property=ExecStart"):
             raise SetupError(f"{UNIT.name} is running with another configuration", "stop it first")
-        if active:
+        if active and running_pid(layout):
             return
+        if active:  # it may be failing over and over, or be the unit of another role
+            _systemctl("stop")
         if pid := running_pid(layout):
             raise SetupError("the daemon is running outside systemd", f"run `kill {pid}`, then this command again")
         self._give_files_to(_service_user())
         text = unit_text(UNIT_TEMPLATE.read_text("utf-8"), command(layout, self._is_edge), layout.data_dir)
-        set_aside(UNIT, text)
+        self._previous_unit = set_aside(UNIT, text)
         write(UNIT, text, PUBLIC)
         self._installed = True
         _run("systemctl", "daemon-reload")
         _systemctl("enable")
+        with contextlib.suppress(SetupError):  # fails if the unit is not loaded
+            _systemctl("reset-failed")  # resets NRestarts
         _systemctl("start", "--no-block")  # a joining node is not ready until it has been added
 
     def _give_files_to(self, user: pwd.struct_passwd) -> None:
@@ -169,7 +174,7 @@ class Systemd:
         if self._installed:
             with contextlib.suppress(SetupError):
                 _systemctl("disable", "--now")
-            UNIT.unlink(missing_ok=True)
+            self._previous_unit.replace(UNIT) if self._previous_unit else UNIT.unlink(missing_ok=True)
             with contextlib.suppress(SetupError):
                 _run("systemctl", "daemon-reload")
 

@@ -17,6 +17,8 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
+import msgspec
+
 from discovery import model
 from discovery.cli.common.progress import Progress
 from discovery.cli.setup import configuration, preflight, remote, runners
@@ -91,16 +93,20 @@ def join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:
     with _first_setup(options, host, cluster, is_edge) as daemon:
         _start(daemon, progress)
         if not is_edge:
-            # Only a refusal proves that the node was not added. After any other outcome it has to keep running.
-            try:
-                nodes.add_member(host.id, host.raft, host.url)
-            except Refused:
-                raise
-            except SetupError:
-                pass
+            _try_to_add(host, remote.Remote(msgspec.structs.replace(token, servers=(server,)), pinned))
     if not is_edge:
         _wait_for_vote(daemon, nodes, progress)
     return _finish(daemon, progress)
+
+
+def _try_to_add(host: Host, node: remote.Remote) -> None:
+    """Ask one node, once, to add this host. Raise only a refusal, which then proves that the host was not added."""
+    try:
+        node.add_member(host.id, host.raft, host.url)
+    except Refused:
+        raise
+    except SetupError:
+        return
 
 
 def _resume_join(options: Options, token: JoinToken, progress: Progress) -> LocalDaemon:

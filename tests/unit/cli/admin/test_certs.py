@@ -162,3 +162,12 @@ def help_of(*words: str) -> Any:
 def test_every_certs_command_has_help(command: str) -> None:
     assert command in help_of().output
     assert help_of(command).exit_code == 0
+
+
+def test_files_with_a_byte_order_mark_crlf_and_indentation_work(issued: Path) -> None:
+    shown = run(issued, "show", str(issued / "n1.pem"))
+    for file in issued.iterdir():
+        file.write_bytes(b"\xef\xbb\xbf" + b"".join(b"  %s \r\n" % line for line in file.read_bytes().splitlines()))
+    assert run(issued, "show", str(issued / "n1.pem")) == shown
+    run(issued, "renew", "n1")
+    assert "is valid for node n1" in run(issued, "verify", "n1")
