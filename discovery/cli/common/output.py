@@ -106,6 +106,12 @@ def warn(message: str) -> None:
     note(f"warning: {message}")
 
 
+def print_notes(view: Mapping[str, Any]) -> None:
+    """Print the server's notes on a write that has less effect than it asked for, such as a capped DNS TTL."""
+    for text in view.get("notes", ()):
+        note(f"note: {text}")
+
+
 def note(message: str) -> None:
     """Print a line on stderr, with control characters escaped."""
     progress.stop()

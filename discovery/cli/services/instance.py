@@ -13,7 +13,7 @@ import click
 
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import CONNECTION_SECTION, Command
-from discovery.cli.services import agent_checks, dns_ttl, instance_ids
+from discovery.cli.services import agent_checks, instance_ids
 from discovery.cli.services.default_address import RegisteringClient
 from discovery.client import http
 from discovery.model import STATUSES
@@ -136,7 +136,7 @@ def register(
         instance = output.require_success(response).json()
         output.print_json(instance) if as_json else click.echo(describe(instance))
         instance_ids.report(slot, instance)
-        dns_ttl.warn_if_capped(client, instance, fields["dns_ttl"])
+        output.print_notes(instance)
 
 
 def describe(instance: Mapping[str, Any]) -> str:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import re
+import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any
 
+from discovery import limits
 from discovery.cli.common import options, output, targets
 from discovery.cli.services.default_address import is_local
-from discovery.client import http, instance
+from discovery.client import http
 from discovery.core import validation
 
 Instance = Mapping[str, Any]
@@ -34,7 +36,9 @@ class Slot:
 
 def default_id(ports: Sequence[Mapping[str, Any]], host: str = "") -> str:
     """Return the default instance id: the host name and the first port, which stay the same across restarts."""
-    return instance.default_id(ports[0]["port"] if ports else None, host)
+    name = re.sub(r"[^A-Za-z0-9-]", "-", (host or socket.gethostname() or "host").split(".")[0]).strip("-").lower()
+    suffix = f"-{ports[0]['port']}" if ports else ""
+    return (name[: limits.LABEL_CHARS_MAX - len(suffix)] or "host") + suffix
 
 
 def choose(

@@ -10,7 +10,6 @@ import click
 
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Group
-from discovery.cli.services import dns_ttl
 from discovery.client import http
 
 ATTEMPTS_MAX: Final = 10
@@ -110,7 +109,7 @@ def set_(
                 break
         view = output.require_success(response).json()
         _print(view, as_json)
-        dns_ttl.warn_if_capped(client, view, values["dns_ttl"])
+        output.print_notes(view)
 
 
 @service.command()
@@ -157,4 +156,4 @@ def _print(view: Mapping[str, Any], as_json: bool) -> None:
         ("revision", view["revision"]),
         ("dns", " ".join(view["dns"])),
     ]
-    click.echo(output.fields([*pairs, *(("note", text) for text in view.get("notes", ()))]))
+    click.echo(output.fields(pairs))
