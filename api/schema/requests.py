@@ -159,7 +159,12 @@ INSTANCE: Final = Body(
         "node": Field(TEXT, "Must be the Consul node that the instance is on"),
         **_read_only("created_revision", "revision", "dns", "warning", "notes"),
     },
-    extra_schema={"not": {"required": ["address", "addresses"]}},
+    extra_schema={
+        "not": {
+            "required": ["address", "addresses"],
+            "properties": dict.fromkeys(("address", "addresses"), {"not": {"type": "null"}}),
+        }
+    },
 )
 SET_STATUS: Final = Body({"status": Field(STATUS, required=True)})
 SERVICE: Final = Body(

@@ -107,7 +107,14 @@ def _accepts_null(kind: Kind) -> bool:
 
 
 def _field_schema(field: Field) -> dict[str, Any]:
-    return {**field.kind.schema, "description": field.description} if field.description else dict(field.kind.schema)
+    schema = dict(field.kind.schema) if field.required or _accepts_null(field.kind) else _or_null(field.kind.schema)
+    return {**schema, "description": field.description} if field.description else schema
+
+
+def _or_null(schema: Schema) -> dict[str, Any]:
+    if "anyOf" in schema and "type" not in schema:
+        return {**schema, "anyOf": [*schema["anyOf"], {"type": "null"}]}
+    return {"anyOf": [dict(schema), {"type": "null"}]}
 
 
 TEXT: Final = Kind(codec.text, {"type": "string"})
@@ -156,7 +163,8 @@ def list_of(kind: Kind, max_items: int) -> Kind:
         items = codec.array(field, value, max_items)
         return tuple([kind.read(f"{field}[{position}]", item) for position, item in enumerate(items)])
 
-    return Kind(read, {"type": "array", "items": dict(kind.schema), "maxItems": max_items})
+    array = {"type": "array", "items": dict(kind.schema), "maxItems": max_items}
+    return Kind(read, array if kind.schema.get("type") == "array" else {"anyOf": [array, dict(kind.schema)]})
 
 
 def map_of(kind: Kind, max_items: int) -> Kind:
@@ -171,7 +179,7 @@ def map_of(kind: Kind, max_items: int) -> Kind:
             name: kind.read(f"{field}.{codec.excerpt(name)}", item) for name, item in value.items() if item is not None
         }
 
-    return Kind(read, {"type": "object", "additionalProperties": dict(kind.schema), "maxProperties": max_items})
+    return Kind(read, {"type": "object", "additionalProperties": _or_null(kind.schema), "maxProperties": max_items})
 
 
 def object_or(obj: Kind, other: Kind) -> Kind:

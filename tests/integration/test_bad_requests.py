@@ -46,14 +46,14 @@ TARGETS: list[tuple[str, str]] = [
 ]  # fmt: skip
 
 NATIVE_FIELDS: dict[str, list[Any]] = {
-    "address": [5, "", "a name", "10.0.0.256", "0.0.0.0", "10.0.0.1%eth0", "10.0.0.07", None, ["10.0.0.7"]],
-    "ports": [5, [5], [{"port": 0}], [{"port": 65536}], {"http": "80"}, [{"port": 1, "name": "a" * 16}], [{"x": 1}]],
+    "address": [5, "", "a name", "10.0.0.256", "0.0.0.0", "10.0.0.1%eth0", "10.0.0.07", True, ["10.0.0.7"]],
+    "ports": [0, [0], [{"port": 0}], [{"port": 65536}], {"http": "8o"}, [{"port": 1, "name": "a" * 63}], [{"x": 1}]],
     "ttl": [0, -1, "soon", True, 10**400, "1y", [], {}],
-    "weight": [-1, 65536, 1.5, "1", None, True],
+    "weight": [-1, 65536, 1.5, "1", [], True],
     "priority": [-1, 10**30],
-    "tags": ["v1", [1], [""], ["x" * 256], ["x"] * 65],
+    "tags": ["v1,v2", [1], [""], ["x" * 256], ["x"] * 65],
     "meta": [5, {"a": 1}, {"": ""}, {"a": "x" * 2000}],
-    "status": ["up", 5, None],
+    "status": ["up", 5, []],
     "hostname": ["a.b", "-a", 5],
     "unknown_field": [1],
 }
@@ -61,7 +61,7 @@ CONSUL_FIELDS: dict[str, list[Any]] = {
     "ID": [5, "x" * 513, "a\u0000", "\u202e"],
     "Address": [5, "name..example.org", "0.0.0.0", "10.0.0.1%eth0", {}],
     "Port": [-1, 65536, "80", 1.5, True, [], 10**30],
-    "Tags": ["v1", [5], ["x" * 16_385], ["x"] * 1_025, {}],
+    "Tags": ["v1,v2", [5], ["x" * 16_385], ["x"] * 1_025, {"a": 1}],
     "Meta": [5, {"a": 1}, [1], {"": "x"}],
     "Weights": [5, {"Passing": "1"}, {"Passing": -1}, {"Warning": 10**6}],
     "EnableTagOverride": ["true", 1],

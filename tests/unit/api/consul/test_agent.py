@@ -329,7 +329,7 @@ async def test_agent_health_endpoints_report_status_in_http_code(client: Any) ->
         (b'{"Name": [' + b"{}," * 200_000 + b"{}]}", 400, "more than 50000 values"),
         ({"Name": "web", "Port": 70000}, 400, "Port: must be an integer from 0 to 65535"),
         ({"Name": "web", "Port": "80"}, 400, "Port: must be an integer"),
-        ({"Name": "web", "Tags": "v1"}, 400, "Tags must be a list"),
+        ({"Name": "web", "Tags": 5}, 400, "Tags must be a list"),
         ({"Name": "web", "Tags": [1]}, 400, "Tags: must contain strings"),
         ({"Name": "web", "Meta": {"a": 1}}, 400, "Meta must contain strings"),
         ({"Name": "web", "Meta": {"a": "x" * 2000}}, 400, "Meta: must be at most 1024"),
