@@ -99,8 +99,8 @@ def test_register_keeps_a_concurrent_registration(cli: Cli, url: str, monkeypatc
 
 
 def test_capped_dns_ttl_is_reported(cli: Cli) -> None:
-    assert "capped at 5 s" in cli("register capped --dns-ttl 1m").stderr
-    assert "capped at 5 s" in cli("service set capped --dns-ttl 60").stderr
+    assert "maximum of 5 s" in cli("register capped --dns-ttl 1m").stderr
+    assert "maximum of 5 s" in cli("service set capped --dns-ttl 60").stderr
     assert cli("register capped --dns-ttl 5").stderr == ""
 
 
