@@ -162,7 +162,7 @@ INSTANCE: Final = Body(
     extra_schema={
         "not": {
             "required": ["address", "addresses"],
-            "properties": dict.fromkeys(("address", "addresses"), {"not": {"type": "null"}}),
+            "properties": {name: {"not": {"type": "null"}} for name in ("address", "addresses")},
         }
     },
 )
