@@ -211,7 +211,7 @@ async def test_hung_engine_is_reported_and_containers_stay_registered(
 ) -> None:
     monkeypatch.setattr(watcher, "PING_INTERVAL_S", 0.05)
     monkeypatch.setattr(engine, "REQUEST_TIMEOUT_S", 0.3)
-    monkeypatch.setattr(reconciler, "RETRY_S_MAX", 0.1)
+    monkeypatch.setattr(reconciler, "retry_delay_s", lambda failures: 0.1)
     env.add_container()
     await env.start()
     env.engine.responsive.clear()
