@@ -86,9 +86,9 @@ def test_engine_url_must_be_a_unix_socket(url: str) -> None:
         (["--engine", "tcp://127.0.0.1:2375"], "invalid engine URL 'tcp://127.0.0.1:2375': use unix:///path/to/socket"),
         (["--engine", "unix:///d", "--host-address", "0.0.0.0"], "must not be the unspecified address"),
         (["--engine", "unix:///d", "--host-address", "host"], "must be an IPv4 or IPv6 address"),
-        (["--engine", "unix:///d", "--listen", "9100"], "must be an IP address and a port"),
+        (["--engine", "unix:///d", "--listen", "9100"], "give a host too"),
         (["--engine", "unix:///d", "--ttl", "0.1"], "ttl must be 1 s to 24 h"),
-        (["--engine", "unix:///d", "--namespace", "a_b"], "namespace must be"),
+        (["--engine", "unix:///d", "--namespace", "a b"], "namespace must be"),
         (["--engine", "unix:///d", "--server", "ftp://x"], "is not a server URL"),
     ],
 )

@@ -126,8 +126,7 @@ class FakeRegistry:
 
 @pytest.fixture(autouse=True)
 def fast_retries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reconciler_module, "RETRY_S_MIN", 0.001)
-    monkeypatch.setattr(reconciler_module, "RETRY_S_MAX", 0.01)
+    monkeypatch.setattr(reconciler_module, "retry_delay_s", lambda failures: min(0.001 * 2 ** (failures - 1), 0.01))
     monkeypatch.setattr(reconciler_module, "ID_TAKEN_RETRY_S", 0.01)
 
 

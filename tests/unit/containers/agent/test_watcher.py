@@ -364,7 +364,7 @@ async def test_invalid_labels_are_reported_once_and_affect_no_other_container(en
     await env.wait_for_state("ready", other)
     [refused] = env.events("refused")
     assert refused["container"] == "web-1"
-    assert refused["detail"] == "discovery.weight must be a non-negative integer (got 'heavy')"
+    assert refused["detail"] == "discovery.weight must be an integer (got 'heavy')"
 
 
 async def test_failed_inspection_affects_no_other_container(env: WatcherEnv) -> None:
