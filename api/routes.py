@@ -6,10 +6,10 @@ from typing import Final
 
 from discovery import limits
 from discovery.api import pages
+from discovery.api.agents import instance_checks
 from discovery.api.agents import routes as agents
 from discovery.api.edge import renewals
 from discovery.api.handlers import (
-    checks,
     envoy,
     feed,
     instances,
@@ -115,11 +115,11 @@ _API_ROUTES: Final = (
         _SERVICE + "/checks",
         {
             "GET": Endpoint(
-                checks.list_results,
+                instance_checks.list_results,
                 "read",
-                checks.QUERY,
+                instance_checks.QUERY,
                 topic=checks.topic,
-                responses={200: checks.CheckResults},
+                responses={200: instance_checks.CheckResults},
                 permission="read",
             )
         },
