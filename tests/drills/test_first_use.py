@@ -45,8 +45,9 @@ def install(source, home):
     requirement = next((home / "dist").glob("*.whl")) if source == "wheel" else f"git+{ROOT.as_uri()}"
     venv.create(home / "env")
     pip = [sys.executable, "-m", "pip", "--python", home / "env/bin/python", "--disable-pip-version-check", "install"]
-    options = ["--quiet", "--no-index", "--find-links", WHEELS]
-    subprocess.run(["env", "-u", "PYTHONSAFEPATH", *pip, *options, requirement], check=True, cwd=home)
+    pip += ["--quiet", "--no-index", "--find-links", WHEELS, "--no-build-isolation", "--use-pep517"]
+    for packages in (["setuptools", "hatchling"], [requirement]):
+        subprocess.run(["env", "-u", "PYTHONSAFEPATH", *pip, *packages], check=True, cwd=home)
 
 
 @pytest.mark.timeout(600)

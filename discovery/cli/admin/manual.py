@@ -70,6 +70,8 @@ Client commands do not read the configuration file. An edge also uses the last t
 | --- | --- | --- | --- |
 | `DISCOVERY_SERVER` | `--server` | `http://127.0.0.1:8500` | Server URLs, separated by commas and tried in order |
 | `DISCOVERY_TOKEN_FILE` | `--token-file` | none | File with an API token |
+| `DISCOVERY_TOKEN` | | none | The token itself. A token file takes precedence |
+| `DISCOVERY_PROFILE` | | `~/.config/discovery/client.toml`, then `/etc/discovery/client.toml` | Profile; empty: none |
 | `DISCOVERY_CA_FILE` | `--ca-file` | the system's CAs | CA certificate file used to verify HTTPS servers |
 | `DISCOVERY_CERT_FILE` | | none | Client certificate, for servers that set `http.client_ca` |
 | `DISCOVERY_KEY_FILE` | | the certificate file | Private key of the client certificate |"""
@@ -102,7 +104,7 @@ def _configuration_page() -> Iterator[str]:
 def _option_row(option: Option) -> str:
     cells = (
         f"`{option.key}`",
-        "table of lists" if option.kind == "lists" else option.kind,
+        "table of lists" if option.kind == "lists" else "duration" if option.metavar == "TIME" else option.kind,
         ", ".join(f"`{f'{flag} {option.metavar}'.strip()}`" for flag in option.flags),
         ", ".join(f"`{variable}`" for variable in option.variables),
         re.sub(r"[$.][\w/-]+", r"`\g<0>`", option.default_note)
