@@ -118,7 +118,7 @@ _API_ROUTES: Final = (
                 instance_checks.list_results,
                 "read",
                 instance_checks.QUERY,
-                topic=checks.topic,
+                topic=instance_checks.topic,
                 responses={200: instance_checks.CheckResults},
                 permission="read",
             )
