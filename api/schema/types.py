@@ -112,6 +112,10 @@ def _field_schema(field: Field) -> dict[str, Any]:
 
 
 def _or_null(schema: Schema) -> dict[str, Any]:
+    """Return a schema that also accepts ``null``. The bounds of a number stay at the top level."""
+    if schema.get("type") in ("integer", "number"):
+        bounds = {name: value for name, value in schema.items() if name != "type"}
+        return {**bounds, "anyOf": [{"type": schema["type"]}, {"type": "null"}]}
     if "anyOf" in schema and "type" not in schema:
         return {**schema, "anyOf": [*schema["anyOf"], {"type": "null"}]}
     return {"anyOf": [dict(schema), {"type": "null"}]}
