@@ -153,6 +153,7 @@ def test_repeated_init_keeps_everything_and_its_printed_commands_restart_the_nod
 
 
 def test_edge_joins_from_a_pasted_command_and_resumes_from_a_variable(first: Host, new: Host) -> None:
+    new.flags += ["--id", "worker"]
     command = first.output("tokens", "join", "--edge")
     assert "ready as an edge" in succeeded(new.set_up("join", "-", "--edge", stdin=f"\ufeff  {command}\r\n"))
     assert 'zone = "example.test"' in new.layout.config.read_text()
@@ -160,8 +161,6 @@ def test_edge_joins_from_a_pasted_command_and_resumes_from_a_variable(first: Hos
     succeeded(new.set_up("join", "--edge", DISCOVERY_JOIN_TOKEN=command.split()[2]))
     assert b"DISCOVERY_JOIN_TOKEN" not in Path(f"/proc/{runners.running_pid(new.layout)}/environ").read_bytes()
     assert "already set up as an edge" in new.set_up("join", first.token()).stderr
-    new.kill()
-    first.output("members", "remove", "new")
 
 
 def test_interrupted_join_resumes_and_a_voter_needs_no_valid_token(first: Host, new: Host, tmp_path: Path) -> None:
@@ -180,6 +179,7 @@ def test_interrupted_join_resumes_and_a_voter_needs_no_valid_token(first: Host, 
     first.output("members", "remove", "new")
 
 
+@pytest.mark.system
 def test_ca_can_be_replaced_as_documented(new: Host, tmp_path: Path) -> None:
     succeeded(new.set_up("init"))
     layout, certs = new.layout, tmp_path / "certs"
