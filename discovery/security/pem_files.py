@@ -14,12 +14,17 @@ def normalized(path: user_files.UserPath) -> Iterator[str]:
     """Yield the path of a file with the same PEM blocks in standard form. A copy exists only in memory.
 
     An unreadable file yields its own path, so that OpenSSL reports the error. So does any file outside Linux.
+
+    Raises:
+        OSError: the file has another encoding or is too large.
     """
     try:
         path = user_files.expand(path)
         content = user_files.read_pem(path).encode()
         needs_copy = content != user_files.read_bytes(path)
-    except user_files.InvalidFile:
+    except user_files.InvalidFile as error:
+        if not isinstance(error.__cause__, OSError):
+            raise OSError(error.reason) from error
         needs_copy = False
     if not needs_copy or not hasattr(os, "memfd_create") or not os.path.isdir("/proc/self/fd"):
         yield os.fspath(path)

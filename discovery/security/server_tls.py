@@ -18,6 +18,7 @@ from typing import Any, Final, Literal, NoReturn
 import msgspec
 
 from discovery.security.pem_files import normalized
+from discovery.system import user_files
 
 Part = Literal["cert", "key", "ca"]
 
@@ -185,10 +186,9 @@ def _no_password() -> NoReturn:
 
 def _require_readable(part: Part, path: str) -> None:
     try:
-        with open(path, "rb"):
-            pass
-    except OSError as error:
-        raise InvalidCertificate(part, f"{path} cannot be read: {error.strerror}") from error
+        user_files.read_pem(path)
+    except user_files.InvalidFile as error:
+        raise InvalidCertificate(part, f"{path} {error.reason}") from error
 
 
 def _raise_pair_error(files: TlsFiles, error: OSError) -> NoReturn:
