@@ -17,6 +17,7 @@ import pytest
 
 from discovery.core import join_token
 from discovery.security import ca, client_tls
+from harness.cluster.edges import Edge
 from harness.cluster.nodes import Node, eventually, free_port
 
 INSTANCE = "/api/v1/namespaces/default/services/web/instances/web-0"
@@ -236,8 +237,10 @@ def test_leases_do_not_expire_while_the_https_certificate_is_expired(hosts: Host
     hosts.issue(n1, 60, age_s=600)
     eventually(lambda: hosts.metric(n1, "lease_expiry_paused", **unverified), 60, "the pause")
     assert hosts.call(n1, "PUT", INSTANCE, {"address": "127.0.0.1", "ttl": 1}, **unverified)[0] == 201
-    time.sleep(3)  # three TTLs without a heartbeat
-    assert hosts.call(n1, "GET", INSTANCE, **unverified)[0] == 200
+    end = time.monotonic() + 3  # three TTLs without a heartbeat
+    while time.monotonic() < end:
+        time.sleep(0.1)
+        assert hosts.call(n1, "GET", INSTANCE, **unverified)[0] == 200
     assert "lease expiry is paused" in n1.log()
 
 
@@ -276,3 +279,16 @@ def test_join_is_refused_over_plain_http(hosts: Hosts) -> None:
     response = node.start().wait_ready().request("POST", "/api/v1/join/node", absent("n2"))
     assert response.status == 403
     assert "plain HTTP" in response.json()["detail"]
+
+
+def test_edge_runs_with_its_token_and_refuses_joins(shared: Hosts) -> None:
+    n1 = shared.nodes[0]
+    grant = shared.call(n1, "POST", "/api/v1/join/edge", {"id": "e2"})[1]
+    for name in ("ca", "token"):
+        (shared.folder / name).write_text(grant[name])
+    options = [f"--ca-file={shared.folder}/ca", f"--token-file={shared.folder}/token"]
+    edge = Edge("e2", shared.folder, options=options, follow=[member["http"] for member in grant["members"]])
+    shared.nodes.append(edge)
+    response = edge.start().wait_ready().request("POST", "/api/v1/join/node", absent("n2"))
+    assert response.status == 403
+    assert "through an edge" in response.json()["detail"]
