@@ -115,7 +115,7 @@ class RegistrationPlan:
     def log(self, text: str) -> None:
         """Log a change in the state of the registration."""
         level = logging.INFO if text.startswith("registered as") else logging.WARNING
-        logger.log(level, "instance %s: %s", self.id, text)
+        logger.log(level, "registration of instance %s: %s", self.id, text)
 
 
 def plan_registration(service: str, namespace: str, options: RegisterOptions) -> RegistrationPlan:

@@ -69,7 +69,8 @@ class Runner:
     def print_line(self, name: str, text: str) -> None:
         """Print one line for a process. Lines from different threads never mix, and a closed terminal is ignored."""
         with self._lock, contextlib.suppress(OSError):
-            print(f"{name.ljust(self._width)} | {text}", file=self._out, flush=True)
+            self._out.write(f"{name.ljust(self._width)} | {text}\n")
+            self._out.flush()
 
     def start(self) -> None:
         """Start every process that is not running. A failure to start one is reported and does not stop the others."""

@@ -78,7 +78,7 @@ def test_dev_cluster_serves_the_client_and_passes_a_drill(home, source, scenario
             assert run("python", "-c", SNIPPET) == "127.0.0.1 8080\n127.0.0.1 8088\n"
             assert json.loads(run("discovery", "instances", "web", "--json"))["instances"] == []
             report = json.loads(run("discovery", "drill", *scenarios, "--short", "--yes", "--json"))
-            assert report["ok"]
+            assert report["verdict"] == "passed"
         finally:
             dev.send_signal(signal.SIGINT)
             code = dev.wait(60)

@@ -57,7 +57,7 @@ def watch_renewals(nodes: Sequence[Machine], worker: Machine, count: int) -> Non
             assert resolves(host) == list(SERVICES), host.name
         for node in nodes:
             serials[node.name].add(serial(node))
-        time.sleep(1)
+        time.sleep(0.2)
 
 
 def registrations(node: Machine) -> list[object]:

@@ -15,6 +15,8 @@ from discovery.config.schema import GROUPS, OPTIONS, Config, Option
 from discovery.errors import ConfigError
 from discovery.system import log
 
+logger = logging.getLogger(__name__)
+
 EPILOG: Final = """\b
 A single node on loopback (HTTP 8500, DNS 8600, Raft 8300):
   discovery serve
@@ -66,7 +68,7 @@ def load_at_start(file: Path | None, flags: dict[str, Any]) -> Config:
     if warnings:
         log.setup(config.log.format, config.log.level, process="supervisor")
     for warning in warnings:
-        logging.getLogger(__name__).warning("check the configuration", extra={"reason": warning})
+        logger.warning("check the configuration", extra={"reason": warning})
     return config
 
 

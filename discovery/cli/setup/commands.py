@@ -34,6 +34,7 @@ TOKEN_VARIABLE: Final = "DISCOVERY_JOIN_TOKEN"  # noqa: S105
 INIT_EPILOG: Final = """\b
 On the first host:
   discovery init
+
 \b
 On the others, paste one of the commands that it prints:
   discovery join discovery-node-...

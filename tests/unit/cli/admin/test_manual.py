@@ -36,7 +36,7 @@ def test_configuration_page_is_current() -> None:
 def test_configuration_page_has_one_row_per_option() -> None:
     page = CONFIGURATION_PAGE.read_text()
     assert [option.key for option in OPTIONS if page.count(f"\n| `{option.key}` |") != 1] == []
-    assert "| `dns.ttl` | integer | `--dns-ttl SECONDS` | `DISCOVERY_DNS_TTL` | `5` | yes |" in page
+    assert "| `dns.ttl` | duration | `--dns-ttl TIME` | `DISCOVERY_DNS_TTL` | `5` | yes |" in page
     assert "| `zone` | text | `--zone ZONE` | `DISCOVERY_ZONE` | `cluster.local` | no |" in page
 
 
