@@ -255,7 +255,7 @@ class RefusesDuringTransfer(HeartbeatService):
 class CountsStalls(LeaseClock):
     """Lets TTLs run while the process is stalled."""
 
-    def now(self, monotonic: float) -> float:
+    def now(self, monotonic: float, paused: bool = False) -> float:
         """Count every second."""
         return monotonic
 

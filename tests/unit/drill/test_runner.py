@@ -79,7 +79,7 @@ def test_node_faults_without_plan_need_make_run_cluster() -> None:
         (["all", "--config", "{bad}"], "unknown field `comands`"),
         (["all", "--html", "{none}/page.html"], "the directory does not exist"),
         (["all", "--rounds", "0"], "rounds"),
-        (["all", "--write-gap", "soon"], "is not a duration"),
+        (["all", "--write-gap", "soon"], "must be a duration"),
     ],
 )
 def test_usage_error_exits_with_2(tmp_path: Path, arguments: list[str], message: str) -> None:

@@ -77,7 +77,7 @@ class Naive:
     def register(self, command):
         spec = command.instance
         key = (spec.namespace, spec.service, spec.id)
-        if "bad" in spec.addresses or (spec.networks and len(spec.networks) != len(spec.addresses)):
+        if "10.0.0.256" in spec.addresses or (spec.networks and len(spec.networks) != len(spec.addresses)):
             raise Refused("invalid_input")
         if (spec.networks and not any(spec.networks)) or (command.join and command.ttl_ms is not None):
             raise Refused("invalid_input")
