@@ -66,5 +66,5 @@ class Certificates:
     def samples(self) -> Iterator[Sample]:
         """Yield the metrics of the renewal and the pause."""
         yield Sample("lease_expiry_paused", (), int(self._is_pausing))
-        if self.renewer is not None:
-            yield Sample("tls_certificate_renewal_failing", (), int(bool(self.renewer.report.error)))
+        is_failing = self.renewer is not None and bool(self.renewer.report.error)
+        yield Sample("tls_certificate_renewal_failing", (), int(is_failing))

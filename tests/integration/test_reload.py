@@ -73,10 +73,8 @@ def test_reload_applies_options_without_losing_a_query(node: Node, file: Path) -
 def test_reload_of_an_invalid_file_logs_the_error_and_changes_nothing(node: Node, file: Path) -> None:
     processes = {*node.worker_processes(), node.node_process()}
     file.write_text("[dns]\nttl = -1\n")
-    send_sighup(
-        node,
-        f"SIGHUP: reload failed, keeping the current configuration: {file}: dns.ttl: must be 0..2147483647 (got -1)",
-    )
+    error = "dns.ttl: must be a duration that is not negative (got -1)"
+    send_sighup(node, f"SIGHUP: reload failed, keeping the current configuration: {file}: {error}")
     file.write_text("[dns]\nttl = 5\n")
     send_sighup(node, "SIGHUP: no option changed; reloading TLS certificates, if configured")
     assert {*node.worker_processes(), node.node_process()} == processes
