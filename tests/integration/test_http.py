@@ -124,7 +124,7 @@ def invalid_requests(node: Node) -> list[tuple[str, HttpResponse, int, str]]:
     return [
         ("malformed JSON", put(b'{"address": '), 400, "body"),
         ("wrong type", put({**GOOD, "tags": [2]}), 400, "tags[0]"),
-        ("a name that is no label", put(GOOD, "namespaces/de_fault/services/web/instances/0"), 400, "namespace"),
+        ("a name that is no label", put(GOOD, "namespaces/de%20fault/services/web/instances/0"), 400, "namespace"),
         ("a port out of range", put({**GOOD, "ports": {"http": 70000}}), 400, "ports.http"),
         ("a TTL of 0", put({**GOOD, "ttl": 0}), 400, "ttl"),
         ("a TTL of a year", put({**GOOD, "ttl": 365 * 86_400}), 400, "ttl"),
