@@ -77,6 +77,8 @@ def _run_default(data_dir: Path | None, port_offset: int) -> int:
         except OSError as error:
             output.fail(f"cannot write to {directory}: {error.strerror}; choose another --data-dir")
         fate = f"is kept in {directory}" if data_dir else "is then deleted; pass --data-dir to keep it"
+        # A node that a drill kills leaves its socket directory behind.
+        env["RUNTIME_DIRECTORY"] = stack.enter_context(tempfile.TemporaryDirectory(prefix="discovery-"))
         return _run(cluster.commands(directory, port_offset), env, f"Press Ctrl-C to stop. The data {fate}.")
 
 
