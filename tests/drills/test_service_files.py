@@ -186,5 +186,5 @@ def test_check_config_validates_the_directory(files: Path) -> None:
     result = subprocess.run(command, capture_output=True, check=False, cwd=files, env={})  # variables add notes
     report = json.loads(result.stdout)
     assert result.returncode == 2
-    assert report["faults"] == [f'{files}/b.json: service \'web\': unknown field "prot": did you mean "Port"?']
+    assert report["faults"] == [f'{files}/b.json: line 1: service \'web\': unknown field "prot": did you mean "Port"?']
     assert ["server" in report["notes"][0], "--checks-scripts" in report["notes"][1]] == [True, True]

@@ -141,7 +141,7 @@ def test_invalid_annotation_is_reported_and_container_keeps_running(hook_host: H
     web, _ = start(hook_host, runc, "odd", weight="heavy")
     assert web.state()["status"] == "running"
     eventually(
-        lambda: "discovery.weight must be a non-negative integer" in hook_host.last_message(f"oci-{web.id}"), TIMEOUT_S
+        lambda: "discovery.weight must be an integer" in hook_host.last_message(f"oci-{web.id}"), TIMEOUT_S
     )
     web.delete(force=True)
     eventually(lambda: hook_host.records.read(f"oci-{web.id}") is None, TIMEOUT_S)
