@@ -167,7 +167,7 @@ $(CLIENTS_STAMP): | packages
 	fi
 	@rm -f $(CLIENTS)/.installed-* && touch $@
 
-# Programs that were written for Consul, and Consul itself. Only the long tests use the slow builds.
+# Programs from conda-forge, and programs that were written for Consul. Only the long tests use the slow builds.
 programs: $(CLIENTS)/bin/consul $(CLIENTS)/bin/consul-go-client
 slow-programs: $(CLIENTS)/bin/consul-template $(CLIENTS)/bin/orders.jar
 
