@@ -1,7 +1,8 @@
 """DNS over TCP (RFC 7766): length-prefixed messages, pipelined on a connection.
 
-Every wait has a timeout and every buffer has a limit (``limits.DNS_TCP_*``). A client that reaches its connection limit
-has further connections closed. At the total limit, the connection that has been idle longest is closed.
+Every wait has a timeout and every buffer has a limit (``limits.DNS_TCP_*``). At the connection limit of an address, a
+new connection replaces the one from that address that has been idle longest, because hosts behind NAT share an address.
+If none is idle, the new one is closed. At the total limit, the connection that has been idle longest is closed.
 
 A *deferred* response is one that is sent later: that of a forwarded query, a dynamic update or a zone transfer.
 """
@@ -72,7 +73,7 @@ class TcpServer:
         self.errors = 0
         self._listeners: list[socket.socket] = []
         self._connections: dict[int, Connection] = {}  # by descriptor, least recently active first
-        self._clients: dict[str, int] = {}
+        self._clients: dict[str, dict[int, Connection]] = {}  # the same for each address
 
     def __len__(self) -> int:
         return len(self._connections)
@@ -101,19 +102,29 @@ class TcpServer:
                 if error.errno in _NO_FILES_LEFT:
                     self._evict_idlest()
                 return
-            if self._clients.get(address[0], 0) >= limits.DNS_TCP_CONNECTIONS_PER_CLIENT_MAX:
-                self.refused += 1
+            if not self._make_room_for(address[0]):
                 sock.close()
                 continue
             if len(self._connections) >= limits.DNS_TCP_CONNECTIONS_MAX:
                 self._evict_idlest()
             try:
-                self._connections[sock.fileno()] = factory(self, sock, address[0])
+                connection = factory(self, sock, address[0])
             except Exception:
                 self.log_internal_error(address[0])
                 sock.close()
                 continue
-            self._clients[address[0]] = self._clients.get(address[0], 0) + 1
+            self._connections[sock.fileno()] = self._clients.setdefault(address[0], {})[sock.fileno()] = connection
+
+    def _make_room_for(self, client: str) -> bool:
+        """Close the longest-idle connection of an address that is at its limit. Return whether it may connect."""
+        connections = self._clients.get(client, {})
+        if len(connections) < limits.DNS_TCP_CONNECTIONS_PER_CLIENT_MAX:
+            return True
+        self.refused += 1
+        idlest = next((connection for connection in connections.values() if connection.is_idle()), None)
+        if idlest is not None:
+            idlest.close()
+        return idlest is not None
 
     def log_internal_error(self, client: str) -> None:
         """Count and log the exception being handled. It closes one connection and must not stop the worker."""
@@ -130,15 +141,15 @@ class TcpServer:
     def touch(self, connection: Connection) -> None:
         """Mark a connection as the most recently active."""
         fd = connection.sock.fileno()
-        self._connections[fd] = self._connections.pop(fd)
+        for connections in (self._connections, self._clients[connection.client]):
+            connections[fd] = connections.pop(fd)
 
     def forget(self, connection: Connection) -> None:
         """Unregister a connection that is about to close."""
         self._connections.pop(connection.sock.fileno(), None)
-        remaining = self._clients.get(connection.client, 1) - 1
-        if remaining:
-            self._clients[connection.client] = remaining
-        else:
+        remaining = self._clients.get(connection.client, {})
+        remaining.pop(connection.sock.fileno(), None)
+        if not remaining:
             self._clients.pop(connection.client, None)
 
     def tick(self) -> None:
@@ -182,6 +193,10 @@ class Connection:
         self.deferred = 0  # deferred responses that are still outstanding
         self._events = READ
         self._loop.add(sock.fileno(), READ, self._on_event)
+
+    def is_idle(self) -> bool:
+        """Return whether every query that has been read is answered."""
+        return not self._out and not self.deferred
 
     def close(self) -> None:
         """Close now and discard unsent output."""

@@ -114,23 +114,30 @@ def test_garbage_closes_only_its_connection(worker: DnsWorker) -> None:
         assert ids(good, 1) == [9]
 
 
-def test_connections_per_client_are_limited(worker: DnsWorker) -> None:
-    count, source = limits.DNS_TCP_CONNECTIONS_PER_CLIENT_MAX + 10, ("127.0.0.8", 0)  # no other test uses this address
-    socks = [socket.create_connection((worker.host, worker.port), 30, source) for _ in range(count)]
-    refused = 0
-    for sock in socks:
+def test_client_at_its_limit_loses_its_longest_idle_connection(worker: DnsWorker) -> None:
+    """Many hosts behind NAT share one address, so a new connection must be served."""
+    limit = limits.DNS_TCP_CONNECTIONS_PER_CLIENT_MAX
+
+    def is_served(sock: socket.socket) -> bool:
         try:
             sock.sendall(framed(query_packet(WEB, ident=1)))
-            ids(sock, 1)
+            return ids(sock, 1) == [1]
         except (OSError, EOFError):
-            refused += 1
-    assert refused == 10
-    other = socket.create_connection((worker.host, worker.port), 5, source_address=("127.0.0.9", 0))
-    with other:
-        other.sendall(framed(query_packet(WEB, ident=2)))
-        assert ids(other, 1) == [2], "the limit is per client"
-    for sock in socks:
-        sock.close()
+            return False
+
+    with contextlib.ExitStack() as stack:
+
+        def connect(source: str) -> socket.socket:  # no other test uses these addresses
+            sock = stack.enter_context(socket.create_connection((worker.host, worker.port), 30, (source, 0)))
+            assert is_served(sock)
+            return sock
+
+        other = connect("127.0.0.9")
+        socks = [connect("127.0.0.8") for _ in range(limit)]
+        assert is_served(socks[0])
+        socks += [connect("127.0.0.8") for _ in range(40)]
+        assert [n for n, sock in enumerate(socks) if not is_served(sock)] == list(range(1, 41))
+        assert is_served(other), "the limit is per client"
 
 
 def test_incomplete_query_times_out(worker: DnsWorker) -> None:
@@ -279,7 +286,7 @@ def test_internal_error_closes_only_its_connection(rig: Rig, monkeypatch: pytest
     other.sendall(framed(b"whole"))
     rig.poll()
     assert read_framed(other) == b"whole"
-    assert rig.server._clients == {"127.0.0.1": 1}
+    assert {client: len(open_) for client, open_ in rig.server._clients.items()} == {"127.0.0.1": 1}
     other.close()
 
 
@@ -299,3 +306,32 @@ def test_buffers_of_non_reading_client_are_bounded(rig: Rig) -> None:
     rig.poll()
     assert len(rig.server) == 0
     assert rig.server._clients == {}
+
+
+def test_client_limit_spares_connections_that_await_a_response() -> None:
+    loop, channels = Loop(), []
+    server = TcpServer(loop, lambda *_: None, time.monotonic)
+    server.defer = lambda _, channel: channels.append(channel) is None
+    with socket.create_server(("127.0.0.1", 0)) as listener, contextlib.ExitStack() as stack:
+        server.listen(listener.dup().detach())
+        stack.callback(server.close)
+
+        def connect_and_query() -> socket.socket:
+            sock = stack.enter_context(socket.create_connection(listener.getsockname(), 30))
+            sock.sendall(framed(b"query"))
+            before = len(channels) + server.refused
+            while len(channels) + server.refused == before:
+                loop.poll(1)
+            return sock
+
+        socks = [connect_and_query() for _ in range(limits.DNS_TCP_CONNECTIONS_PER_CLIENT_MAX)]
+        channels[5].send_deferred(b"early")
+        assert read_framed(socks[5]) == b"early"
+        connect_and_query()
+        assert socks[5].recv(1) == b"", "the only idle connection makes room"
+        while len(channels) <= len(socks):
+            loop.poll(1)
+        connect_and_query()
+        assert len(channels) == len(socks) + 1, "with no idle connection, the new one is refused"
+        channels[0].send_deferred(b"late")
+        assert read_framed(socks[0]) == b"late"
