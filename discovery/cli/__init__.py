@@ -17,6 +17,9 @@ def main() -> None:
         version = ".".join(map(str, sys.version_info[:2]))
         sys.stderr.write(f"error: discovery needs Python 3.11 or newer; this is {version}\n")
         sys.exit(2)
+    if os.name != "posix":  # the commands import modules that only Unix has
+        sys.stderr.write("error: the discovery command does not run on Windows; use WSL 2 or a Linux container\n")
+        sys.exit(2)
     if sys.argv[1:2] == ["oci-hook"]:  # fast path: the container's start is blocked until the hook returns
         from discovery.cli import oci_hook
 

@@ -6,6 +6,7 @@ Exit codes: 0 success, 1 failure, 2 usage or configuration error. Click reports 
 
 from __future__ import annotations
 
+import sys
 from typing import Final
 
 import click
@@ -64,6 +65,20 @@ COMMANDS: Final[dict[str, tuple[click.Command, ...]]] = {
     "Security": (certs.certs, tokens.tokens),
     "Other": (completion.completion, manual.manual, about.version, about.help_),
 }  # fmt: skip
+# The other commands only send requests or read files, and also work on other Unix systems.
+LINUX_COMMANDS: Final = frozenset(
+    command.name
+    for command in (
+        *COMMANDS["Setup"],
+        *COMMANDS["Server"],
+        run.run,
+        agent.agent,
+        attend.hook,
+        attend.attend,
+        recover.recover,
+        drill.drill,
+    )
+)
 
 
 @click.group(
@@ -74,5 +89,13 @@ COMMANDS: Final[dict[str, tuple[click.Command, ...]]] = {
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
 @click.version_option(__version__, prog_name="discovery", message="%(prog)s %(version)s")
-def group() -> None:
+@click.pass_context
+def group(ctx: click.Context) -> None:
     """Service discovery: register services over HTTP and find them through DNS."""
+    if ctx.invoked_subcommand in LINUX_COMMANDS and not sys.platform.startswith("linux"):
+        click.echo(
+            f"error: `discovery {ctx.invoked_subcommand}` runs only on Linux, not on {sys.platform}; "
+            "run it in a Linux container or virtual machine",
+            err=True,
+        )
+        ctx.exit(2)

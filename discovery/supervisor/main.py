@@ -59,7 +59,7 @@ def serve(config: Config, reread: Callable[[], Config] | None = None) -> int:
         return _run_preflight(config)
     handover = upgrade.take_handover()
     try:
-        process.check_platform()
+        process.check_kernel()
         sockets = open_sockets(config) if handover is None else adopt(handover.listeners(), config)
     except ConfigError as error:
         logger.error("cannot start the daemon: %s", error.detail)

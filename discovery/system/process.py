@@ -12,7 +12,6 @@ import resource
 import shutil
 import signal
 import socket
-import sys
 import tempfile
 import time
 from collections.abc import Collection, Iterator
@@ -29,18 +28,15 @@ _PR_SET_PDEATHSIG: Final = 1  # linux/prctl.h
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
-def check_platform(system: str = sys.platform, release: str = "") -> None:
-    """Require Linux 5.4 or newer. :mod:`discovery.cli` checks the Python version.
+def check_kernel(release: str = "") -> None:
+    """Require Linux 5.4 or newer. :mod:`discovery.cli` checks the operating system and the Python version.
 
     Args:
-        system: a value of :data:`sys.platform`.
         release: the kernel release as printed by ``uname -r``; empty for the running kernel.
 
     Raises:
-        ConfigError: the platform is not supported.
+        ConfigError: the kernel is too old.
     """
-    if system != "linux":
-        raise ConfigError(f"discovery serve runs on Linux {_dotted(KERNEL_MIN)} or newer, not on {system}")
     release = release or platform.release()
     numbers = re.match(r"(\d+)\.(\d+)", release)
     if numbers and (int(numbers[1]), int(numbers[2])) < KERNEL_MIN:
