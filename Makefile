@@ -168,7 +168,7 @@ $(CLIENTS_STAMP): | packages
 	@rm -f $(CLIENTS)/.installed-* && touch $@
 
 # Programs from conda-forge, and programs that were written for Consul. Only the long tests use the slow builds.
-programs: $(CLIENTS)/bin/consul $(CLIENTS)/bin/consul-go-client
+programs: $(CLIENTS)/bin/consul $(CLIENTS)/bin/consul-go-client $(CLIENTS)/newest
 slow-programs: $(CLIENTS)/bin/consul-template $(CLIENTS)/bin/orders.jar
 
 $(CLIENTS)/bin/consul: requirements/conda.txt
@@ -177,6 +177,13 @@ $(CLIENTS)/bin/consul-template: $(wildcard requirements/consul-template/*)
 $(CLIENTS)/bin/orders.jar: $(shell find tests/drills/programs/spring -type f 2>/dev/null)
 $(addprefix $(CLIENTS)/bin/,consul consul-go-client consul-template orders.jar): | packages
 	@tests/install-programs $(@F)
+
+# A virtual environment of the newest Python with the runtime packages.
+$(CLIENTS)/newest: requirements/run.txt $(CLIENTS)/bin/consul
+	@rm -rf $@
+	@if [ -x $(CLIENTS)/bin/python-newest ]; then \
+		$(CLIENTS)/bin/python-newest -m venv $@ && $(call install,$@) --require-hashes -r $< || { rm -rf $@; exit 1; }; \
+	fi
 
 # The packages from which the tests build the container image without network access.
 wheels: $(WHEELS_STAMP)

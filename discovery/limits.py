@@ -289,6 +289,8 @@ AGENT_EVENTS_MAX: Final = 500
 # containers that the hook agent (`discovery attend`) keeps registered on one host
 CONTAINERS_ATTENDED_MAX: Final = 4_096
 CONTAINERS_CREWS_MAX: Final = 32  # distinct server lists that get their own threads
-CONTAINER_STATE_BYTES_MAX: Final = 1024 * 1024  # input from a runtime to a hook or plugin
+CONTAINER_STATE_BYTES_MAX: Final = 1024 * 1024  # input from a runtime to the OCI hook
 CONTAINER_HOOK_S_MAX: Final = 1.0  # a hook always exits within this time
 CNI_WAIT_S_MAX: Final = 10.0  # the longest "wait" that a network may set
+CNI_CONFIG_BYTES_MAX: Final = 16 * 1024 * 1024  # input from a runtime to the CNI plugin
+CNI_COMMAND_S_MAX: Final = 15.0  # the CNI plugin abandons a command after this time

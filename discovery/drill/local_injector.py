@@ -23,6 +23,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from discovery.drill.fault_injector import InjectionError
+from discovery.system import syscalls
 
 ACTIONS: Final = frozenset({"kill", "start", "stop", "pause", "resume"})
 TCP_LISTEN: Final = "0A"  # include/net/tcp_states.h
@@ -226,12 +227,12 @@ class LocalInjector:
     def _signal(self, process: Process, number: signal.Signals) -> None:
         """Signal a process, unless it has exited or its pid has been reused."""
         try:
-            pidfd = os.pidfd_open(process.pid)
+            pidfd = syscalls.pidfd_open(process.pid)
         except ProcessLookupError:
             return
         try:
             if self._is_alive(process):
-                signal.pidfd_send_signal(pidfd, number)
+                syscalls.pidfd_send_signal(pidfd, number)
         except ProcessLookupError:
             return
         except PermissionError as error:

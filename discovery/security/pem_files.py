@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 from collections.abc import Iterator
 
-from discovery.system import user_files
+from discovery.system import syscalls, user_files
 
 
 @contextlib.contextmanager
@@ -26,10 +27,10 @@ def normalized(path: user_files.UserPath) -> Iterator[str]:
         if not isinstance(error.__cause__, OSError):
             raise OSError(error.reason) from error
         needs_copy = False
-    if not needs_copy or not hasattr(os, "memfd_create") or not os.path.isdir("/proc/self/fd"):
+    if not needs_copy or sys.platform != "linux" or not os.path.isdir("/proc/self/fd"):
         yield os.fspath(path)
         return
-    with open(os.memfd_create("pem"), "wb") as copy:
+    with open(syscalls.memfd_create("pem"), "wb") as copy:
         copy.write(content)
         copy.flush()
         yield f"/proc/self/fd/{copy.fileno()}"

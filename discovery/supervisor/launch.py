@@ -27,7 +27,7 @@ from discovery.containers.model.settings import Settings as AgentSettings
 from discovery.model import is_host_name
 from discovery.security import tokens
 from discovery.supervisor.sockets import Sockets, bound_address, preferred_address
-from discovery.system import host, liveness, process
+from discovery.system import host, liveness, process, syscalls
 
 CommandLine = tuple[Sequence[str], Sequence[int]]
 """The module and arguments of a process, and the file descriptors that it inherits."""
@@ -131,7 +131,7 @@ def _memfd(data: bytes) -> int:
 
     Unlike a command line, it is hidden from other users.
     """
-    fd = os.memfd_create("dns-cookies")
+    fd = syscalls.memfd_create("dns-cookies")
     os.write(fd, data)
     return fd
 

@@ -13,6 +13,8 @@ import struct
 import time
 from typing import Final
 
+from discovery.system import syscalls
+
 INTERVAL_S: Final = 1.0  # how often a child updates its slot
 _SLOT: Final = struct.Struct("=d")
 SLOTS: Final = mmap.PAGESIZE // _SLOT.size
@@ -22,7 +24,7 @@ class LivenessTable:
     """The parent's view of the page. Children inherit ``fd``."""
 
     def __init__(self) -> None:
-        self.fd = os.memfd_create("pulses")
+        self.fd = syscalls.memfd_create("pulses")
         os.ftruncate(self.fd, mmap.PAGESIZE)
         self._page = mmap.mmap(self.fd, mmap.PAGESIZE)
 

@@ -8,7 +8,7 @@ from typing import Final
 
 READ: Final = select.EPOLLIN
 WRITE: Final = select.EPOLLOUT
-EXCLUSIVE: Final = select.EPOLLEXCLUSIVE  # wake only one of the processes that share a listener
+EXCLUSIVE: Final = 1 << 28  # EPOLLEXCLUSIVE, which some Python builds lack: wake only one process of a listener
 SLICE_S: Final = 0.001
 
 Handler = Callable[[int], None]

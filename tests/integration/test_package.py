@@ -131,3 +131,17 @@ def test_installed_wheel_serves_and_resolves_with_oldest_aiohttp(installed: Path
     version = run(Path("env"), variable, str(installed / "bin/python"), "-c", code, folder=tmp_path).strip()
     assert f"aiohttp=={version} " in (ROOT / "requirements/oldest.txt").read_text()
     assert_serves_and_resolves(installed, tmp_path, variable)
+
+
+@pytest.mark.system
+@pytest.mark.timeout(600)
+def test_installed_wheel_serves_and_resolves_on_newest_python(wheel: Path, tmp_path: Path) -> None:
+    """This Python is from conda-forge, whose builds lack some system calls."""
+    python, folder = CLIENTS / "newest/bin/python", tmp_path / "env"
+    require(python.exists(), "the newest Python: make programs")
+    subprocess.run([python, "-m", "venv", "--without-pip", folder], check=True)
+    pip = [python, "-m", "pip", "--python", folder / "bin/python", "install", "--quiet", "--no-index", "--no-deps"]
+    subprocess.run([*pip, wheel], check=True, timeout=TIMEOUT_S)
+    (packages,) = folder.glob("lib/python3.??/site-packages")
+    (packages / "dependencies.pth").write_text(f"{CLIENTS / 'newest' / packages.relative_to(folder)}\n")
+    assert_serves_and_resolves(folder, tmp_path)

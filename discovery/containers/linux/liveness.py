@@ -11,6 +11,8 @@ import errno
 import os
 from contextlib import suppress
 
+from discovery.system import syscalls
+
 NamespaceId = tuple[int, int]  # st_dev and st_ino of a namespace
 _RESOURCE_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)  # these do not imply that the process is gone
 
@@ -36,7 +38,7 @@ def open_pidfd(pid: int, expected_start: int | None = None) -> int | None:
     Raises :class:`OSError` if file descriptors or memory are exhausted.
     """
     try:
-        fd = os.pidfd_open(pid)
+        fd = syscalls.pidfd_open(pid)
     except OSError as error:  # includes EINVAL: the pid now belongs to a thread
         if error.errno in _RESOURCE_ERRORS:
             raise

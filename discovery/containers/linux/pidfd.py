@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from discovery.containers.linux import oom
+from discovery.system import syscalls
 
 _GET_INFO: Final = 0xC040FF0B  # _IOWR(0xFF, 11, struct pidfd_info), limited to the first 64 bytes
 _INFO: Final = struct.Struct("<QQ11Ii")  # mask, cgroup id, eleven process and user ids, exit code
@@ -146,7 +147,7 @@ class ProcessWatch:
 
     def __init__(self, pid: int, on_exit: Callable[[], None]) -> None:
         try:
-            self.fd = os.pidfd_open(pid)
+            self.fd = syscalls.pidfd_open(pid)
         except ProcessLookupError:
             raise ProcessGone from None
         if _has_exited(self.fd):  # a zombie; it can remain one for long if the engine's shim was killed

@@ -13,25 +13,18 @@ from pathlib import Path
 import pytest
 
 from discovery.errors import ConfigError
-from discovery.system import process
+from discovery.system import process, syscalls
 
 
-@pytest.mark.parametrize(
-    ("system", "release", "message"),
-    [
-        ("darwin", "23.1.0", "not on darwin"),
-        ("linux", "5.3.18-generic", "this kernel is 5.3.18-generic"),
-        ("linux", "4.19.0", "this kernel is 4.19.0"),
-    ],
-)
-def test_unsupported_platform_is_rejected(system: str, release: str, message: str) -> None:
-    with pytest.raises(ConfigError, match=message):
-        process.check_platform(system, release)
+@pytest.mark.parametrize("release", ["5.3.18-generic", "4.19.0"])
+def test_old_kernel_is_rejected(release: str) -> None:
+    with pytest.raises(ConfigError, match=f"this kernel is {release}"):
+        process.check_kernel(release)
 
 
 @pytest.mark.parametrize("release", ["5.4", "5.10.0-28-amd64", "6.18.44", "unreadable"])
 def test_linux_5_4_or_newer_is_accepted(release: str) -> None:
-    process.check_platform("linux", release)
+    process.check_kernel(release)
 
 
 PARENT = """
@@ -50,7 +43,7 @@ def test_child_dies_when_its_parent_is_killed() -> None:
     ) as parent:
         assert parent.stdout is not None
         child = int(parent.stdout.readline())
-        watch = os.pidfd_open(child)
+        watch = syscalls.pidfd_open(child)
         parent.kill()
     assert select.select([watch], [], [], 5.0)[0] == [watch]  # readable once the process has ended
     os.close(watch)

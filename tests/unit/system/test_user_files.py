@@ -11,9 +11,9 @@ import pytest
 
 from discovery.api.consul.protocol import request as consul_request
 from discovery.api.schema import codec
-from discovery.cli.cni import _decode_config
 from discovery.client import profile
 from discovery.config import cluster_secret, loader, upstreams
+from discovery.containers.hooks.cni_protocol import decode_config
 from discovery.definitions import loader as definitions
 from discovery.drill import plan
 from discovery.security import ca, client_tls, server_tls, tsig_keyfile
@@ -68,7 +68,7 @@ FILES: dict[str, tuple[str, Callable[[Path], Any]]] = {
     "client-ca.pem": (AUTHORITY.cert.decode(), lambda path: client_tls.context(path).get_ca_certs()),
     "native-body": (JSON, lambda path: codec.decode_json(path.read_bytes())),
     "consul-body": (JSON, lambda path: consul_request.decode_json(path.read_bytes())),
-    "cni.conf": (JSON, lambda path: _decode_config(path.read_bytes())),
+    "cni.conf": (JSON, lambda path: decode_config(path.read_bytes())),
 }
 
 

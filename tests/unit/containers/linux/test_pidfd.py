@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from discovery.containers.linux import oom, pidfd
+from discovery.system import syscalls
 from harness.cluster.requirements import require_root
 
 
@@ -62,7 +63,7 @@ async def test_watch_of_zombie_raises() -> None:
 )
 def test_exit_code_is_available_before_and_after_reaping(code: str, expected: int) -> None:
     child = process(code)
-    fd = os.pidfd_open(child.pid)
+    fd = syscalls.pidfd_open(child.pid)
     os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
     assert pidfd.exit_code(fd) == expected
     child.wait()
@@ -74,7 +75,7 @@ def test_exit_code_is_available_before_and_after_reaping(code: str, expected: in
 def test_exit_code_is_unknown_without_permission() -> None:
     require_root()
     child = process("raise SystemExit(3)")
-    fd = os.pidfd_open(child.pid)
+    fd = syscalls.pidfd_open(child.pid)
     os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
     code = f"import os; from discovery.containers.linux import pidfd; os.setuid(65534); print(pidfd.exit_code({fd}))"
     output = subprocess.check_output([sys.executable, "-P", "-c", code], pass_fds=[fd], text=True)
@@ -84,7 +85,7 @@ def test_exit_code_is_unknown_without_permission() -> None:
 
 
 def test_exit_code_is_none_for_running_process_or_closed_pidfd() -> None:
-    fd = os.pidfd_open(os.getpid())
+    fd = syscalls.pidfd_open(os.getpid())
     assert pidfd.exit_code(fd) is None
     assert pidfd.exit_code(-1) is None
     os.close(fd)

@@ -1,0 +1,52 @@
+"""Linux system calls that some Python builds lack.
+
+Python offers them only if the C library's headers had them at build time. Portable builds, such as conda-forge's, use
+old headers. The functions here then call the running system's C library.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import signal
+from typing import Final
+
+_MFD_CLOEXEC: Final = 1  # linux/memfd.h
+# glibc has wrappers for these only since 2.36. The numbers are the same on all architectures except Alpha and MIPS.
+_SYS_PIDFD_SEND_SIGNAL: Final = 424
+_SYS_PIDFD_OPEN: Final = 434
+
+
+def memfd_create(name: str) -> int:
+    """Return a close-on-exec descriptor of a new file in memory (memfd_create(2))."""
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name)
+    return _call("memfd_create", os.fsencode(name), ctypes.c_uint(_MFD_CLOEXEC))
+
+
+def pidfd_open(pid: int) -> int:
+    """Return a descriptor that refers to a process (pidfd_open(2))."""
+    if hasattr(os, "pidfd_open"):
+        return os.pidfd_open(pid)
+    return _call("syscall", *map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0)))
+
+
+def pidfd_send_signal(pidfd: int, number: int) -> None:
+    """Send a signal to the process that ``pidfd`` refers to (pidfd_send_signal(2))."""
+    if hasattr(signal, "pidfd_send_signal"):
+        signal.pidfd_send_signal(pidfd, number)
+    else:
+        _call("syscall", *map(ctypes.c_long, (_SYS_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)))
+
+
+def _call(name: str, *arguments: object) -> int:
+    """Call a function of the C library. Raises the subclass of :class:`OSError` that matches ``errno``."""
+    function = getattr(ctypes.CDLL(None, use_errno=True), name, None)
+    if function is None:
+        raise OSError(errno.ENOSYS, f"the C library has no {name}(); use glibc 2.27 or newer")
+    result: int = function(*arguments)
+    if result < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return result
