@@ -162,3 +162,26 @@ class Failure(_Object, frozen=True):
     code: int = 0
     message: str = ""
     reason: str = ""
+
+
+class ReflectorStatus(msgspec.Struct, frozen=True):
+    """The state of the mirror of one resource in one namespace.
+
+    Attributes:
+        namespace: ``""`` for all.
+        connected: the objects were listed, and no request has failed since.
+        last_success: Unix time of the last list, event or completed watch, or ``None`` before the first list.
+        error: the reason why it is not connected, without secrets; ``""`` before the first failure.
+        errors: the number of failed requests.
+        lists: the number of complete lists.
+        skipped: the number of times that an object could not be decoded.
+    """
+
+    resource: Resource
+    namespace: str
+    connected: bool = False
+    last_success: float | None = None
+    error: str = ""
+    errors: int = 0
+    lists: int = 0
+    skipped: int = 0
