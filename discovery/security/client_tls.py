@@ -80,6 +80,7 @@ def context(ca_file: user_files.UserPath | None = None) -> ssl.SSLContext:
     except OSError as error:
         raise OSError(f"{origin}{ca_file}: {error.strerror or error}") from error
     ssl_context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    ssl_context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # set from Python 3.13; rejects CAs without key identifiers
     if cert:
         try:
             with normalized(cert) as cert_path, normalized(os.environ.get(KEY_VARIABLE) or cert) as key_path:

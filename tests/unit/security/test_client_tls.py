@@ -86,3 +86,18 @@ async def test_edge_warning_explains_the_error(tmp_path, monkeypatch, caplog, ca
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
     assert_explained(caplog.text, case)
+
+
+def test_verification_is_the_same_on_every_python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """From 3.13, the default context rejects certificates without key identifiers, which the nodes accept."""
+    create = ssl.create_default_context
+
+    def create_strict(**options: object) -> ssl.SSLContext:
+        strict = create(**options)
+        strict.verify_flags |= ssl.VERIFY_X509_STRICT
+        return strict
+
+    monkeypatch.setattr(ssl, "create_default_context", create_strict)
+    context = client_tls.context(Authority(tmp_path).ca)
+    assert not context.verify_flags & ssl.VERIFY_X509_STRICT
+    assert (context.verify_mode, context.check_hostname) == (ssl.CERT_REQUIRED, True)
