@@ -153,7 +153,7 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("dns.consul_zone", "text", DNS, "ZONE",
            "Zone with Consul-style names: a name, off, or auto to serve consul if the cluster settings enable it"),
     Option("containers.engines", "list", CONTAINERS, "URL",
-           "Socket of a Docker or Podman engine whose containers are registered, as unix:///PATH",
+           "Docker or Podman engine whose containers are registered, as unix:///PATH or tcp://HOST:PORT",
            short="containers.engine"),
     Option("containers.host", "text", CONTAINERS, "NAME",
            "Name of this host in container registrations. Must be unique in the cluster", default_note="the node id"),
@@ -161,6 +161,12 @@ OPTIONS: Final[tuple[Option, ...]] = (
            "Address registered for published ports and for containers on the host network",
            default_note="the advertised address"),
     Option("containers.network", "text", CONTAINERS, "NAME", "Network to prefer if a container has several"),
+    Option("containers.compose", "boolean", CONTAINERS, "",
+           "Register each Compose service by its name, with the project as its namespace"),
+    Option("containers.registrator", "boolean", CONTAINERS, "",
+           "Register each published port as Registrator does, using SERVICE_* variables and labels"),
+    Option("containers.registrator_internal", "boolean", CONTAINERS, "",
+           "Register each exposed port at the container's address, as Registrator does with -internal"),
     Option("containers.listen", "text", CONTAINERS, "IP:PORT",
            "Address of the container agent's /metrics, /healthz and /events"),
     Option("checks.allow", "list", INTEGRATIONS, "CIDR",
@@ -260,6 +266,9 @@ class Containers(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     host_address: str = ""
     network: str = ""
     listen: str = ""
+    compose: bool = False
+    registrator: bool = False
+    registrator_internal: bool = False
 
 
 class Checks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

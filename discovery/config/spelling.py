@@ -117,9 +117,24 @@ def _node_url(text: str) -> str:
 
 
 def engine_url(text: str) -> str:
-    """Return the URL of a container engine's socket, given as a URL or as a path. Raises InvalidFile."""
+    """Return the URL of a container engine, given as a URL or as the path of its socket. Raises InvalidFile."""
     path = text.strip().removeprefix("unix://")
-    return f"unix://{user_files.expand(path)}" if path.startswith(("/", "./", "../", "~")) else text.strip()
+    return (
+        f"unix://{user_files.expand(path)}"
+        if path.startswith(("/", "./", "../", "~"))
+        else text.strip().removesuffix("/")
+    )
+
+
+def is_engine_url(url: str) -> bool:
+    """Return whether a URL is ``unix:///PATH`` or ``tcp://HOST:PORT``."""
+    scheme, _, rest = url.partition("://")
+    if scheme == "unix":
+        return rest.startswith("/") and rest != "/"
+    try:
+        return scheme == "tcp" and all(inputs.host_port(rest)) and rest == rest.strip()
+    except inputs.InvalidValue:
+        return False
 
 
 _TEXT_PARSERS: Final[Mapping[str, Callable[[str], str]]] = {

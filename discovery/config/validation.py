@@ -22,6 +22,7 @@ import msgspec
 from discovery import limits, model
 from discovery.config import cluster_secret, upstreams
 from discovery.config.schema import AUTO, OPTIONS, Config, RawConfig, value_of, with_value
+from discovery.config.spelling import is_engine_url
 from discovery.core.acl import INHERIT
 from discovery.core.validation import canonical_host, host_rule
 from discovery.errors import ConfigError
@@ -580,8 +581,8 @@ def _check_node_only_options(config: Config, raw: RawConfig) -> None:
 def _check_containers(config: Config, raw: RawConfig) -> None:
     containers = config.containers
     for url in containers.engines:
-        if not url.startswith("unix:///") or not url.removeprefix("unix:///"):
-            raw.reject("containers.engines", "must be unix:///PATH", url)
+        if not is_engine_url(url):
+            raw.reject("containers.engines", "must be unix:///PATH or tcp://HOST:PORT", url)
     if containers.host_address and (_parse_ip(containers.host_address) is None or containers.host_address in WILDCARDS):
         raw.reject(
             "containers.host_address", "must be an IP address that other hosts can reach", containers.host_address

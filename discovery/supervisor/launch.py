@@ -242,6 +242,9 @@ class Launcher:
             host_address=containers.host_address or self._external_address(),
             network=containers.network,
             listen=containers.listen,
+            compose=containers.compose,
+            registrator=containers.registrator,
+            registrator_internal=containers.registrator_internal,
             log_format=self.config.log.format,
             log_level=self.config.log.level,
         )

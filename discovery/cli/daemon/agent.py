@@ -13,6 +13,7 @@ import click
 from discovery.cli.common import options
 from discovery.cli.common.command import CONNECTION_SECTION, Command
 from discovery.client.http import DEFAULT_SERVER
+from discovery.config.schema import BY_KEY
 from discovery.config.spelling import engine_url
 from discovery.containers.model.settings import Settings, validate_settings
 from discovery.core import inputs
@@ -50,6 +51,7 @@ The agent does not need a node on this host. In the engine's PID namespace (in a
 container exits directly from the kernel. SIGTERM stops the agent and leaves the registrations in place: the next agent
 takes them over, or their leases expire.""",
     option_sections={
+        "Containers without labels": ("--compose", "--registrator", "--registrator-internal"),
         "Registration": ("--host", "--host-address", "--network", "--namespace", "--ttl"),
         "Monitoring": ("--listen", "--log-format", "--log-level"),
         **CONNECTION_SECTION,
@@ -57,8 +59,11 @@ takes them over, or their leases expire.""",
 )
 @click.option(
     "--engine", "engines", multiple=True, required=True, metavar="URL", envvar="DISCOVERY_ENGINE",
-    help="Docker or Podman socket, as unix:///PATH (repeatable)  [default: $DISCOVERY_ENGINE]",
+    help="Docker or Podman API, as unix:///PATH or tcp://HOST:PORT (repeatable)  [default: $DISCOVERY_ENGINE]",
 )  # fmt: skip
+@click.option("--compose", is_flag=True, help=BY_KEY["containers.compose"].help)
+@click.option("--registrator", is_flag=True, help=BY_KEY["containers.registrator"].help)
+@click.option("--registrator-internal", is_flag=True, help=BY_KEY["containers.registrator_internal"].help)
 @click.option(
     "--host",
     metavar="NAME",
@@ -95,10 +100,11 @@ takes them over, or their leases expire.""",
 def agent(
     engines: Sequence[str], host: str | None, host_address: str, network: str, namespace: str, ttl_s: float | None,
     listen: str, log_format: str, log_level: str, servers: Sequence[str], token_file: Path | None,
+    compose: bool, registrator: bool, registrator_internal: bool,
 ) -> None:  # fmt: skip
     """Register Docker and Podman containers by their labels.
 
-    Containers are deregistered as soon as they exit.
+    Containers are deregistered as soon as they exit. With --compose or --registrator, they need no labels.
     """
     from discovery.containers.agent import main  # imported late, so that other commands start without aiohttp
 
@@ -109,6 +115,7 @@ def agent(
         engines=urls, servers=tuple(servers) or (DEFAULT_SERVER,), host=host or default_host(),
         host_address=host_address, network=network, namespace=namespace, ttl_s=ttl_s, listen=listen,
         token=options.fixed_token(), token_file=str(token_file or ""), log_format=log_format, log_level=log_level,
+        compose=compose, registrator=registrator, registrator_internal=registrator_internal,
     )  # fmt: skip
     if errors := validate_settings(settings):
         raise click.UsageError("; ".join(errors))

@@ -1,4 +1,4 @@
-"""Client for the API of a container engine (Docker or Podman) on a Unix socket.
+"""Client for the API of a container engine (Docker or Podman) on a Unix socket or behind a TCP proxy.
 
 aiodocker provides the connection and negotiates the API version. Its event subscription is not used, because it reports
 neither when the stream is established (which must happen before the first list request) nor why it ended.
@@ -6,9 +6,11 @@ neither when the stream is established (which must happen before the first list 
 
 from __future__ import annotations
 
-import asyncio
+import errno
 import json
-from collections.abc import AsyncIterator
+import os
+import stat
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from types import TracebackType
 from typing import Any, Final, Self
@@ -18,14 +20,14 @@ import msgspec
 from aiodocker import Docker
 from aiodocker.exceptions import DockerError
 
-from discovery.containers.model import container, services
+from discovery.containers.model import compose, container
 from discovery.containers.model.container import Container
 
 REQUEST_TIMEOUT_S: Final = 5.0
 LINE_BYTES_MAX: Final = 1024 * 1024  # per event; an event's attributes include the container's labels
 CONNECTIONS_MAX: Final = 12
 SHARED_NETWORK_DEPTH_MAX: Final = 4  # a container can share the network of a container that itself shares another's
-SCHEME: Final = "unix://"
+_UNIX, _TCP = "unix://", "tcp://"
 _NOT_RUNNING_STATES: Final = frozenset({"created", "exited", "dead", "configured", "initialized"})
 _MALFORMED_RESPONSE_ERRORS: Final = (TypeError, LookupError, AttributeError, OverflowError)
 """Exceptions caused by a response with an unexpected structure.
@@ -44,16 +46,25 @@ class Event(msgspec.Struct, frozen=True):
     Args:
         action: the engine's name for the event, such as ``start`` or ``health_status: unhealthy``.
         id: the container id.
-        has_labels: whether the container has a ``discovery.`` label; ``None`` if the event does not include labels.
+        attributes: the container's labels and its ``name``; ``None`` if the event does not include them.
         signal: the signal number of a ``kill`` event, otherwise 0.
         at: the event's Unix timestamp on the engine's clock; 0 if it is missing.
     """
 
     action: str
     id: str
-    has_labels: bool | None
+    attributes: Mapping[str, str] | None
     signal: int = 0
     at: float = 0.0
+
+
+class Summary(msgspec.Struct, frozen=True):
+    """An entry of the container list. ``active`` means that the container may be running."""
+
+    id: str
+    name: str
+    labels: Mapping[str, str]
+    active: bool
 
 
 def parse_event(line: bytes) -> Event | None:
@@ -72,29 +83,39 @@ def parse_event(line: bytes) -> Event | None:
         return Event(f"network {action}", id, None) if id else None
     if kind != "container" or not id:
         return None
-    return Event(
-        action, id, services.has_discovery_labels(attributes), container.signal_number(attributes.get("signal", "")), at
-    )
+    return Event(action, id, attributes, container.signal_number(attributes.get("signal", "")), at)
 
 
 class Engine:
     """A client for one engine. Use it as an async context manager.
 
+    Attributes:
+        path: the engine's name in logs, metrics and registrations: the path of its socket, or its TCP URL.
+
     Args:
-        url: ``unix:///path/to/socket``.
+        url: ``unix:///path/to/socket`` or ``tcp://HOST:PORT``.
+        variables: whether inspections include Registrator's variables.
     """
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, *, variables: bool = False) -> None:
         self.url = url
-        self.path = url.removeprefix(SCHEME)
+        self.path = url.removeprefix(_UNIX)
+        self.is_socket = url.startswith(_UNIX)
+        self._variables = variables
         self._docker: Docker | None = None
+        self._ingress_networks: frozenset[str] | None = None  # cached until the next container list
 
     async def __aenter__(self) -> Self:
         timeout = aiohttp.ClientTimeout(total=REQUEST_TIMEOUT_S)
-        connector = aiohttp.UnixConnector(self.path, limit=CONNECTIONS_MAX)
+        connector = (
+            aiohttp.UnixConnector(self.path, limit=CONNECTIONS_MAX)
+            if self.is_socket
+            else aiohttp.TCPConnector(limit=CONNECTIONS_MAX)
+        )
         session = aiohttp.ClientSession(connector=connector, timeout=timeout, read_bufsize=LINE_BYTES_MAX)
         self._docker = Docker(url=self.url, connector=connector, session=session, timeout=timeout)
-        self._docker.docker_host = SCHEME + "localhost"  # the URL prefix to use with a custom connector
+        # The URL prefix to use with a custom connector.
+        self._docker.docker_host = f"{_UNIX}localhost" if self.is_socket else f"http://{self.url.removeprefix(_TCP)}"
         return self
 
     async def __aexit__(
@@ -115,6 +136,8 @@ class Engine:
 
     async def version(self) -> str:
         """Return the engine's name and version, and negotiate the API version. Raises :class:`EngineUnavailable`."""
+        if self.is_socket and (problem := _permission_problem(self.path)):
+            raise EngineUnavailable(problem)
         async with _translate_errors():
             info = await self._client.version()
             components = info.get("Components") or [{}]
@@ -124,6 +147,8 @@ class Engine:
     async def events(self) -> AsyncIterator[AsyncIterator[Event]]:
         """Subscribe to events. The stream is established on entry and lasts until the engine closes it.
 
+        Entering has no timeout, because some Podman versions send the response headers only with the first event.
+
         Raises:
             EngineUnavailable: the subscription failed.
         """
@@ -131,8 +156,7 @@ class Engine:
         url = f"{docker.docker_host}/{docker.api_version}/events"
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=REQUEST_TIMEOUT_S, sock_read=None)
         async with _translate_errors():
-            async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                response = await docker.session.get(url, params={"stream": "true"}, timeout=timeout)
+            response = await docker.session.get(url, params={"stream": "true"}, timeout=timeout)
         try:
             if response.status != 200:
                 raise EngineUnavailable(f"event subscription failed with status {response.status}")
@@ -158,7 +182,26 @@ class Engine:
             if owner is not None and (owner.networks or owner.network_mode == "host"):
                 mode = owner.network_mode if owner.network_mode == "host" else result.network_mode
                 result = msgspec.structs.replace(result, networks=owner.networks, network_mode=mode)
-        return result
+        return result and await self._mark_ingress(result)
+
+    async def _mark_ingress(self, task: Container) -> Container:
+        """Mark the ingress network of a Swarm task if it does not have the default name."""
+        if compose.SWARM_SERVICE not in task.labels or any(network.ingress for network in task.networks):
+            return task
+        if (names := self._ingress_networks) is None:
+            names = self._ingress_networks = await self._list_ingress_networks()
+        networks = (msgspec.structs.replace(network, ingress=network.name in names) for network in task.networks)
+        return msgspec.structs.replace(task, networks=tuple(networks))
+
+    async def _list_ingress_networks(self) -> frozenset[str]:
+        async with _translate_errors():
+            try:
+                networks = await self._client.networks.list()
+            except DockerError as error:
+                if error.status in (401, 403, 404):  # a socket proxy may allow only containers and events
+                    return frozenset()
+                raise
+            return frozenset(str(network["Name"]) for network in networks if network.get("Ingress") is True)
 
     async def _inspect(self, id: str) -> Container | None:
         async with _translate_errors():
@@ -168,23 +211,37 @@ class Engine:
                 if error.status == 404:
                     return None
                 raise
-            return container.parse_inspection(self.path, inspection._container)
+            return container.parse_inspection(self.path, inspection._container, variables=self._variables)
 
-    async def list_ids(self) -> list[str]:
-        """Return the ids of containers with a ``discovery.`` label that may be running.
-
-        Raises:
-            EngineUnavailable: the request failed.
-        """
+    async def list_containers(self) -> list[Summary]:
+        """Return all containers, including stopped ones. Raises :class:`EngineUnavailable`."""
+        self._ingress_networks = None
         async with _translate_errors():
-            entries = await self._client.containers.list(all=True)
-            return [str(entry._container["Id"]) for entry in entries if _is_candidate(entry._container)]
+            return [_summary(entry._container) for entry in await self._client.containers.list(all=True)]
 
 
-def _is_candidate(entry: dict[str, Any]) -> bool:
+def _summary(entry: dict[str, Any]) -> Summary:
+    id = str(entry["Id"])
+    name = str((entry.get("Names") or [id[: container.SHORT_ID_CHARS]])[0]).removeprefix("/")
+    active = str(entry.get("State", "")).lower() not in _NOT_RUNNING_STATES
+    return Summary(id, name, container.parse_labels(entry.get("Labels")), active)
+
+
+def _permission_problem(path: str) -> str:
+    """Return why this process may not connect to a socket and what to do, or an empty string."""
+    denied = f"permission denied for user {os.geteuid()}"
+    try:
+        status = os.stat(path)
+    except OSError as error:
+        return f"{denied} on a directory of {path}; run the agent as its owner" if error.errno == errno.EACCES else ""
+    if os.access(path, os.W_OK, effective_ids=True):
+        return ""
+    if not status.st_mode & stat.S_IWGRP:
+        return f"{denied}: only user {status.st_uid} may use {path}; run the agent as that user"
+    group = status.st_gid
     return (
-        services.has_discovery_labels(container.parse_labels(entry.get("Labels")))
-        and str(entry.get("State", "")).lower() not in _NOT_RUNNING_STATES
+        f"{denied}: {path} belongs to group {group}; add the agent to that group "
+        f'(Compose: group_add: ["{group}"], docker run: --group-add {group}, systemd: SupplementaryGroups={group})'
     )
 
 

@@ -22,6 +22,7 @@ from discovery.containers.agent.tasks import BackgroundTasks
 from discovery.containers.agent.telemetry import Telemetry
 from discovery.containers.agent.watcher import EngineWatcher
 from discovery.containers.model import address, desired
+from discovery.containers.model.selection import Sources
 from discovery.containers.model.settings import Settings
 from discovery.system import process
 
@@ -53,6 +54,9 @@ class Agent:
             address.Options(settings.host_address, settings.network),
             settings.namespace,
             None if settings.ttl_s is None else round(settings.ttl_s * 1000),
+            Sources(
+                settings.compose, settings.registrator or settings.registrator_internal, settings.registrator_internal
+            ),
         )
         self.listen_address: tuple[str, int] | None = None
         self._resynced = asyncio.Event()
@@ -83,7 +87,7 @@ class Agent:
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(watcher.run()) for watcher in self._watchers]
             tasks += [group.create_task(self._reconciler.run_heartbeats()), group.create_task(self._sweep())]
-            tasks.append(group.create_task(self._tasks.wait_for_failure()))
+            tasks += [group.create_task(self._sweep_predecessors()), group.create_task(self._tasks.wait_for_failure())]
             await stop.wait()
             for task in tasks:
                 task.cancel()
@@ -117,6 +121,21 @@ class Agent:
                 failures += 1
                 self._telemetry.registry_unreachable(describe_error(error))
                 await asyncio.sleep(backoff_s(failures))
+
+    async def _sweep_predecessors(self) -> None:
+        """Deregister exited containers that a previous agent registered under another host name."""
+        watchers = {watcher.engine.path: watcher for watcher in self._watchers}
+        failures = 0
+        while True:
+            previous = await self._reconciler.predecessors.get()
+            try:
+                await self._reconciler.sweep_predecessor(previous, watchers[previous.own_engine].is_running)
+                failures = 0
+            except REGISTRY_ERRORS as error:
+                failures += 1
+                self._telemetry.registry_unreachable(describe_error(error))
+                await asyncio.sleep(backoff_s(failures))
+                self._reconciler.predecessors.put_nowait(previous)
 
     async def _wait_for_next_sweep(self, swept: set[str]) -> None:
         """Wait until another engine is synced or, if all have been swept, until the next periodic sweep."""

@@ -10,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Sequence
-from typing import Any, Final
+import re
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, NamedTuple
 
 from discovery import limits
 from discovery.client.async_http import API, AsyncClient, Response, Unreachable
@@ -39,6 +40,9 @@ HEARTBEAT_TIMEOUT_S_MAX: Final = 2.5  # per server; a node itself times out afte
 ID_TAKEN_RETRY_S: Final = 1.0
 REJECTED_RETRY_S: Final = 30.0
 CONCURRENT_REQUESTS_MAX: Final = 64
+PREDECESSORS_MAX: Final = 16
+_SHORT_ID: Final = re.compile(r"[0-9a-f]{12}")
+_CONTAINER_HOST: Final = re.compile(r"[0-9a-f]{12}(-[0-9a-f]{8})?")  # the default host name of an agent in a container
 REGISTRY_ERRORS: Final = (Unreachable, KeyError, TypeError)
 """Exceptions raised when no server responds, or when the response (from a proxy, for example) is malformed."""
 
@@ -53,8 +57,25 @@ def backoff_s(failures: int) -> float:
     return retry_delay_s(failures) * random.uniform(0.5, 1.0)  # noqa: S311 -- not used for security
 
 
+class Predecessor(NamedTuple):
+    """A previous agent of one of this agent's engines, which had another host name or reached it at another address.
+
+    Args:
+        host: its host name.
+        engine: its name for the engine.
+        own_engine: this agent's name for the engine.
+    """
+
+    host: str
+    engine: str
+    own_engine: str
+
+
 class Reconciler:
     """The component that makes the registry match the containers' claims.
+
+    Attributes:
+        predecessors: the previous agents that were discovered by adopting their registrations, each once.
 
     Args:
         host: the host name stored in this agent's registrations.
@@ -63,6 +84,8 @@ class Reconciler:
 
     def __init__(self, client: AsyncClient, host: str, telemetry: Telemetry, tasks: BackgroundTasks) -> None:
         self.planner = Planner()
+        self.predecessors: asyncio.Queue[Predecessor] = asyncio.Queue()
+        self._known_predecessors: set[Predecessor] = set()
         self._client = client
         self._host = host
         self._telemetry = telemetry
@@ -127,6 +150,8 @@ class Reconciler:
         """Handle an instance id that is already registered.
 
         The registration may be this agent's own, from before a restart or from a request whose response was lost.
+        The container id decides, because the host name of an agent in a container changes when it is recreated. A
+        registration that another agent has taken over from this one is not taken back.
         """
         response = await self._client.send("GET", instance_path(key), {"consistency": "strong"})
         if response.status == 404:
@@ -140,7 +165,11 @@ class Reconciler:
             for candidate in (claim, *self.planner.rejected_claims(key))
             if meta.get(META_ID) == _meta(candidate)[META_ID]
         ]
-        if same_engine and own_claims:
+        if own_claims and (same_engine or self.planner.lost_lease(claim) is None):
+            if not same_engine:
+                self._note_predecessor(
+                    Predecessor(meta.get(META_HOST, ""), meta.get(META_ENGINE, ""), _meta(claim)[META_ENGINE])
+                )
             return await self._update(
                 key, Update(own_claims[0], _from_response(own_claims[0].container, response.value))
             )
@@ -152,6 +181,15 @@ class Reconciler:
         message = f"instance id {key[2]} of service {key[1]} is in use by {holder} on host {host}"
         self._report_refusal(claim, ID_TAKEN, message)
         return ID_TAKEN_RETRY_S
+
+    def _note_predecessor(self, previous: Predecessor) -> None:
+        """Queue a previous agent for a sweep, unless agents on other hosts could share its name."""
+        if previous in self._known_predecessors or len(self._known_predecessors) >= PREDECESSORS_MAX:
+            return
+        self._known_predecessors.add(previous)
+        logger.info("adopting the registrations of host %s, engine %s", previous.host, previous.engine)
+        if previous.host == self._host or _CONTAINER_HOST.fullmatch(previous.host):
+            self.predecessors.put_nowait(previous)
 
     async def _update(self, key: Key, action: Update) -> float:
         claim, current = action.claim, action.current
@@ -290,10 +328,27 @@ class Reconciler:
             known = key in self.planner.registered or key in self._wakeups or meta.get(META_ID) in alive
             if known or meta.get(META_HOST) != self._host or meta.get(META_ENGINE) not in engines:
                 continue
-            cause = Cause(DIED, f"exited while no agent was running; container {meta.get(META_NAME)}")
-            await self._remove(key, Remove(_from_response("", instance), cause))
+            await self._remove_exited(instance)
             removed += 1
         return removed
+
+    async def sweep_predecessor(self, previous: Predecessor, is_running: Callable[[str], Awaitable[bool]]) -> None:
+        """Deregister a previous agent's instances whose containers have exited. Raises :class:`Unreachable`.
+
+        Args:
+            is_running: asks the engine about a container. The previous agent may still run, and may register
+                containers that this one skips.
+        """
+        for instance in await self._client.list_instances(f"{META_HOST}={previous.host}"):
+            meta = instance["meta"]
+            theirs = (meta.get(META_HOST), meta.get(META_ENGINE)) == (previous.host, previous.engine)
+            if theirs and _SHORT_ID.fullmatch(meta.get(META_ID, "")) and not await is_running(meta[META_ID]):
+                await self._remove_exited(instance)
+
+    async def _remove_exited(self, instance: dict[str, Any]) -> None:
+        cause = Cause(DIED, f"exited while no agent was running; container {instance['meta'].get(META_NAME)}")
+        key = (instance["namespace"], instance["service"], instance["id"])
+        await self._remove(key, Remove(_from_response("", instance), cause))
 
 
 def _meta(claim: Claim) -> dict[str, str]:

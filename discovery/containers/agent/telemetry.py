@@ -21,6 +21,8 @@ from discovery.containers.model.desired import Key
 
 logger: Final = logging.getLogger(__name__)
 
+NOTICES_PER_CONTAINER_MAX: Final = 32
+
 # Log text by kind of change. Any other kind is the instance's new status.
 _CHANGE_TEXTS: Final = {
     "registered": "registered",
@@ -36,6 +38,7 @@ class Telemetry:
     def __init__(self) -> None:
         self.recent_events: deque[dict[str, Any]] = deque(maxlen=limits.AGENT_EVENTS_MAX)
         self._refusals: dict[tuple[str, str], dict[Key | None, tuple[str, ...]]] = {}
+        self._notices: dict[str, set[str]] = {}
         self._unreachable = False
         self._registry = CollectorRegistry()
 
@@ -46,7 +49,7 @@ class Telemetry:
             return Gauge(f"discovery_containers_{name}", text, labels, registry=self._registry)
 
         self._up = gauge("engine_up", "Whether the engine is reachable", "engine")
-        self._running = gauge("living", "Running containers with discovery labels", "engine")
+        self._running = gauge("living", "Running containers that the agent tracks", "engine")
         self._unwatched = gauge("unwatched", "Running containers whose process the agent cannot watch", "engine")
         self._registered = gauge("registered", "Instances registered by this agent")
         self._reachable = gauge("registry_up", "Whether a registry server is reachable")
@@ -95,6 +98,30 @@ class Telemetry:
         self._deaths.labels(path, source).inc()
         logger.info("container %s died: %s", name, detail, extra={"engine": path, "source": source})
         self._add_event("died", engine=path, container=name, detail=detail)
+
+    # Notices
+
+    def container_skipped(self, id: str, name: str, reason: str) -> None:
+        """Log why a container provides no service, unless that was already logged."""
+        if self._is_new_notice(id, reason):
+            logger.info("skipping container %s: %s", name, reason, extra={"container": id[:12]})
+
+    def container_warning(self, id: str, name: str, message: str) -> None:
+        """Warn about the settings of a registered container, unless that was already logged."""
+        if self._is_new_notice(id, message):
+            logger.warning("container %s needs attention: %s", name, message, extra={"container": id[:12]})
+            self._add_event("warning", container=name, id=id[:12], detail=message)
+
+    def _is_new_notice(self, id: str, message: str) -> bool:
+        logged = self._notices.setdefault(id, set())
+        is_new = message not in logged and len(logged) < NOTICES_PER_CONTAINER_MAX
+        if is_new:
+            logged.add(message)
+        return is_new
+
+    def forget_notices(self, id: str) -> None:
+        """Forget what was logged about a container that has been removed."""
+        self._notices.pop(id, None)
 
     # Registry
 

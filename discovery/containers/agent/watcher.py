@@ -5,7 +5,8 @@ event only triggers an inspection. Inspections are numbered, so that an older re
 
 The kernel is authoritative about exits. Once a container's process has exited, that incarnation (one run of the
 container) is dead even if the engine reports it as running. While the engine is unavailable, containers keep their last
-known state and pidfds still report exits.
+known state and pidfds still report exits. Pidfds are used only once the engine's pids are known to be valid here
+(:mod:`discovery.containers.agent.pid_trust`).
 """
 
 from __future__ import annotations
@@ -17,15 +18,17 @@ import logging
 import math
 import random
 import signal
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final
 
+from discovery.containers.agent import pid_trust
 from discovery.containers.agent.engine import Engine, EngineUnavailable, Event
 from discovery.containers.agent.plan import DIED, Cause
 from discovery.containers.agent.reconciler import Reconciler, backoff_s
 from discovery.containers.agent.tasks import BackgroundTasks, wait_for_event
 from discovery.containers.agent.telemetry import ID_TAKEN, INVALID_LABELS, REJECTED_BY_REGISTRY, Telemetry
 from discovery.containers.linux import pidfd
+from discovery.containers.model import selection
 from discovery.containers.model.container import Container
 from discovery.containers.model.desired import Options, desired_state
 from discovery.errors import FieldError
@@ -34,6 +37,7 @@ logger: Final = logging.getLogger(__name__)
 
 RESYNC_INTERVAL_S: Final = 60.0
 PING_INTERVAL_S: Final = 5.0
+SUBSCRIBE_WAIT_S: Final = 1.0  # how long the first resync waits for the event stream to be established
 CONCURRENT_INSPECTIONS_MAX: Final = 6
 INSPECT_RETRY_S: Final = 1.0  # after a failed inspection; doubles with each further failure
 HEALTH_POLL_DELAYS_S: Final = (0.0, 0.1, 0.3, 1.0, 3.0, 10.0)  # before each poll for the result of a health check
@@ -68,7 +72,7 @@ class EngineWatcher:
         tasks: BackgroundTasks,
         on_resync: Callable[[], None],
     ) -> None:
-        self.engine = Engine(url)
+        self.engine = Engine(url, variables=options.sources.registrator)
         self.running: dict[str, Container] = {}
         self.synced = False
         self._failures = 0
@@ -76,7 +80,9 @@ class EngineWatcher:
         self._options = options
         self._telemetry = telemetry
         self._on_resync = on_resync
-        self._shares_pid_namespace = False
+        self._trusts_pids = False
+        self._distrust_logged = False
+        self._seen: set[str] = set()  # the containers about which a notice may have been logged
         self._watches: dict[str, tuple[tuple[str, int], pidfd.ProcessWatch]] = {}
         self._exited: dict[str, tuple[str, int]] = {}  # incarnations that exited; the engine may not know yet
         self._stopping: dict[str, tuple[tuple[str, int], float]] = {}  # incarnation, and when its draining ends
@@ -105,32 +111,36 @@ class EngineWatcher:
     async def _watch_engine(self) -> None:
         """Subscribe to events, resync, then process events until the stream ends. Raises :class:`EngineUnavailable`."""
         name = await self.engine.version()
-        self._shares_pid_namespace = _in_our_pid_namespace(self.engine.path)
+        self._trusts_pids = self.engine.is_socket and pid_trust.is_local_engine(self.engine.path)
+        self._resync_at = math.inf
+        subscribed = asyncio.get_running_loop().create_future()
+        tasks = [asyncio.create_task(self._read_events(subscribed))]
+        try:
+            await asyncio.wait({subscribed, *tasks}, timeout=SUBSCRIBE_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
+            if not subscribed.done():
+                if tasks[0].done():
+                    return tasks[0].result()
+                # List without the stream, and again once it is established, to cover the changes in between.
+                subscribed.add_done_callback(lambda _: self._resync_requested.set())
+                await self.engine.ping()
+            tasks.append(asyncio.create_task(self._ping_and_resync()))
+            await self._resync(first=True)
+            self._telemetry.engine_status(self.engine.path, True, name)
+            self._failures = 0
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _read_events(self, subscribed: asyncio.Future[None]) -> None:
         async with self.engine.events() as events:
-            self._resync_at = math.inf
-            reader = asyncio.create_task(self._read_events(events))
-            monitor = asyncio.create_task(self._ping_and_resync())
-            try:
-                await self._resync()
-                self._telemetry.engine_status(self.engine.path, True, f"{name}{self._pid_namespace_note()}")
-                self._failures = 0
-                done, _ = await asyncio.wait({reader, monitor}, return_when=asyncio.FIRST_COMPLETED)
-                for task in done:
-                    task.result()
-            finally:
-                for task in (reader, monitor):
-                    task.cancel()
-                await asyncio.gather(reader, monitor, return_exceptions=True)
-
-    def _pid_namespace_note(self) -> str:
-        if self._shares_pid_namespace:
-            return ""
-        return "; it runs in another PID namespace, so exits are detected only through its events"
-
-    async def _read_events(self, events: AsyncIterator[Event]) -> None:
-        async for event in events:
-            self._telemetry.engine_event(self.engine.path)
-            self._on_event(event)
+            subscribed.set_result(None)
+            async for event in events:
+                self._telemetry.engine_event(self.engine.path)
+                self._on_event(event)
 
     async def _ping_and_resync(self) -> None:
         """Ping the engine regularly, and resync when a resync is due or requested."""
@@ -151,8 +161,13 @@ class EngineWatcher:
     def _on_event(self, event: Event) -> None:
         action = event.action.partition(":")[0]
         container = self.running.get(event.id)
-        if container is None and not event.has_labels and event.id not in self._inspecting:
-            return
+        if container is None and event.id not in self._inspecting:
+            if event.attributes is None:
+                return
+            if not selection.is_candidate(event.attributes, self._options.sources):
+                if action == "start":
+                    self._skip_unlabeled(event.id, event.attributes.get("name", event.id[:12]), event.attributes)
+                return
         if action == "oom":
             self._oom.add(event.id)
         elif action == "kill" and container is not None and event.signal in (container.stop_signal, signal.SIGTERM):
@@ -163,6 +178,10 @@ class EngineWatcher:
             self._start_task(self._poll_health_result(event))
         elif action in _INSPECT_ACTIONS:
             self._schedule_inspection(event.id)
+
+    def _skip_unlabeled(self, id: str, name: str, labels: Mapping[str, str]) -> None:
+        self._seen.add(id)
+        self._telemetry.container_skipped(id, name, selection.unlabeled_reason(labels))
 
     # Inspection
 
@@ -232,12 +251,43 @@ class EngineWatcher:
                 return False
             return True
 
-    async def _resync(self) -> None:
-        """Inspect every listed or known container. Raises :class:`EngineUnavailable`."""
+    async def _list_candidates(self) -> set[str]:
+        """Return the ids of the containers that may be running and providing a service."""
+        seen = set(self._seen)
+        listed = await self.engine.list_containers()
+        for id in seen - {entry.id for entry in listed}:
+            self._seen.discard(id)
+            self._telemetry.forget_notices(id)
+        ids = set()
+        for entry in listed:
+            if entry.active and selection.is_candidate(entry.labels, self._options.sources):
+                ids.add(entry.id)
+            elif entry.active:
+                self._skip_unlabeled(entry.id, entry.name, entry.labels)
+        return ids
+
+    async def _probe_pids(self, ids: Collection[str]) -> None:
+        """Test a few containers' pids first, so that a container without a process is not registered meanwhile."""
+
+        async def probe(id: str) -> None:
+            with contextlib.suppress(EngineUnavailable):
+                if (container := await self.engine.inspect(id)) is not None and container.alive:
+                    self._test_pid(container)
+
+        await asyncio.gather(*map(probe, itertools.islice(ids, CONCURRENT_INSPECTIONS_MAX)))
+
+    async def _resync(self, *, first: bool = False) -> None:
+        """Inspect every listed or known container. Raises :class:`EngineUnavailable`.
+
+        Args:
+            first: whether this is the first resync of a connection.
+        """
         self._resync_requested.clear()
         slots = asyncio.Semaphore(CONCURRENT_INSPECTIONS_MAX)
         known_ids = set(self.running)
-        ids = set(await self.engine.list_ids())
+        ids = await self._list_candidates()
+        if first and not self._trusts_pids:
+            await self._probe_pids(ids)
         complete = all(await asyncio.gather(*(self._inspect_limited(id, slots) for id in ids | known_ids)))
         self._incomplete_resyncs = 0 if complete else self._incomplete_resyncs + 1
         if not complete:
@@ -249,6 +299,13 @@ class EngineWatcher:
         self._resync_at = asyncio.get_running_loop().time() + self._resync_delay_s()
         self.synced = True
         unwatched = sum(id not in self._watches for id in self.running)
+        if unwatched and not self._trusts_pids and not self._distrust_logged:
+            self._distrust_logged = True
+            logger.info(
+                "cannot see the containers' processes, so exits are detected only through the engine's events; "
+                "run the agent in the engine's PID namespace to detect them sooner",
+                extra={"engine": self.engine.path},
+            )
         self._telemetry.resynced(self.engine.path, len(self.running), unwatched)
         self._on_resync()
 
@@ -263,7 +320,15 @@ class EngineWatcher:
 
     # Starts and exits
 
+    def _test_pid(self, container: Container) -> None:
+        """Start to trust the engine's pids if this container's pid is valid here."""
+        if not self._trusts_pids and pid_trust.is_in_container_cgroup(container.pid, container.id):
+            self._trusts_pids = True
+            if self.running.keys() - self._watches.keys():
+                self._resync_requested.set()
+
     def _on_running(self, container: Container) -> None:
+        self._test_pid(container)
         self._exited.pop(container.id, None)
         incarnation, watch = self._watches.get(container.id, (None, None))
         if incarnation != container.incarnation:
@@ -271,7 +336,7 @@ class EngineWatcher:
             if watch is not None:
                 watch.close()
                 del self._watches[container.id]
-            if self._shares_pid_namespace and not self._watch_process(container):
+            if self._trusts_pids and not self._watch_process(container):
                 self._on_not_running(container.id, None)
                 return
         self.running[container.id] = container
@@ -308,12 +373,17 @@ class EngineWatcher:
         incarnation, until = self._stopping.get(container.id, (None, 0.0))
         stopping = incarnation == container.incarnation and asyncio.get_running_loop().time() < until
         desired = desired_state(container, self._options, stopping=stopping)
+        self._seen.add(container.id)
+        if desired.skipped:
+            self._telemetry.container_skipped(container.id, container.name, desired.skipped)
+        for warning in desired.warnings:
+            self._telemetry.container_warning(container.id, container.name, warning)
         errors = tuple(map(_format_error, desired.errors))
         if errors:
             self._telemetry.report_refusal(container.id, container.name, INVALID_LABELS, *errors)
         else:
             self._telemetry.clear_refusals(container.id, INVALID_LABELS)
-        self._reconciler.set_claims(container.id, desired.claims, Cause(detail="; ".join(errors)))
+        self._reconciler.set_claims(container.id, desired.claims, Cause(detail="; ".join(errors) or desired.skipped))
 
     def _on_not_running(self, id: str, inspection: Container | None) -> None:
         """Handle a container that the engine reports as stopped or missing."""
@@ -370,6 +440,14 @@ class EngineWatcher:
         self._telemetry.clear_refusals(container.id, INVALID_LABELS, ID_TAKEN, REJECTED_BY_REGISTRY)
         self._reconciler.set_claims(container.id, (), Cause(DIED, detail))
 
+    async def is_running(self, id: str) -> bool:
+        """Return whether a container may be running. That includes the case that the engine cannot be asked."""
+        try:
+            container = await self.engine.inspect(id)
+        except EngineUnavailable:
+            return True
+        return container is not None and container.alive
+
     def close(self) -> None:
         """Close all pidfds."""
         for _, watch in self._watches.values():
@@ -378,13 +456,6 @@ class EngineWatcher:
 
 def _format_error(error: FieldError) -> str:
     return f"{error.field} {error.rule}" + ("" if error.value in (None, "") else f" (got {error.value!r})")
-
-
-def _in_our_pid_namespace(path: str) -> bool:
-    try:
-        return pidfd.shares_pid_namespace(path)
-    except OSError:
-        return False
 
 
 async def _wait_for_exit_code(watch: pidfd.ProcessWatch) -> int | None:

@@ -11,7 +11,6 @@ import asyncio
 import fcntl
 import os
 import select
-import socket
 import struct
 from collections.abc import Callable
 from datetime import datetime
@@ -26,23 +25,10 @@ _INFO: Final = struct.Struct("<QQ11Ii")  # mask, cgroup id, eleven process and u
 _INFO_EXIT: Final = 1 << 3
 _SIZE: Final = 64
 PID_REUSE_MARGIN_S: Final = 60.0  # allowance for clock steps between the engine's and the kernel's start times
-_PEER: Final = struct.Struct("3i")  # struct ucred
 
 
 class ProcessGone(Exception):
     """The process has exited or does not exist."""
-
-
-def shares_pid_namespace(path: str) -> bool:
-    """Return whether the process that listens on a Unix socket is visible in this PID namespace.
-
-    If so, the pids that it reports are meaningful here. The kernel translates the peer's pid into this namespace and
-    returns 0 if it is not visible (``SO_PEERCRED``, unix(7)). Raises OSError if the connection fails.
-    """
-    with socket.socket(socket.AF_UNIX) as sock:
-        sock.settimeout(1.0)
-        sock.connect(path)
-        return int(_PEER.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size))[0]) > 0
 
 
 def exit_code(fd: int) -> int | None:

@@ -2,29 +2,32 @@
 
 The first rule that applies wins: addresses given in a label; the host's address, for host networking and published
 ports; the network named by a label or by the agent's settings; the network that the container was started on; the first
-network by name.
+network by name. Swarm's ingress network is used only if it is named.
 """
 
 from __future__ import annotations
 
+import ipaddress
+
 import msgspec
 
+from discovery.containers.model import compose
 from discovery.containers.model.container import Container, Network
 from discovery.containers.model.labels import HOST, PREFIX, PUBLISHED, ServiceSpec
 from discovery.core import validation
 from discovery.errors import FieldError
 from discovery.model import Port
 
-_COMPOSE_PROJECT = "com.docker.compose.project"
 _WILDCARD_ADDRESSES = ("", "0.0.0.0", "::")  # noqa: S104 -- compared against, not bound
 _DEFAULT_MODES = ("default", "bridge", "")
 
 
 class Endpoint(msgspec.Struct, frozen=True):
-    """The addresses and ports at which clients reach a container's service."""
+    """The addresses and ports at which clients reach a container's service, and a warning if only some can."""
 
     addresses: tuple[str, ...]
     ports: tuple[Port, ...]
+    warning: str = ""
 
 
 class Options(msgspec.Struct, frozen=True):
@@ -62,7 +65,7 @@ def _published_endpoint(container: Container, spec: ServiceSpec, options: Option
     """Return the published ports. Ports published on a specific host address are registered at that address."""
     ports, hosts = [], set()
     for port in spec.ports:
-        bindings = container.published.get(f"{port.port}/{port.protocol}", ())
+        bindings = sorted(container.bindings(port), key=lambda binding: _is_loopback(binding.host_ip))
         if not bindings:
             rule = "must name a port that the container publishes"
             return FieldError(f"{PREFIX}port", rule, f"{port.port}/{port.protocol}")
@@ -73,11 +76,17 @@ def _published_endpoint(container: Container, spec: ServiceSpec, options: Option
             f"{PREFIX}address", "requires all ports to be published on the same address", ", ".join(sorted(hosts))
         )
     host_ip = next(iter(hosts), "")
-    return (
-        Endpoint((validation.canonical_address(host_ip),), tuple(ports))
-        if host_ip
-        else _host_endpoint(tuple(ports), options)
-    )
+    if not host_ip:
+        return _host_endpoint(tuple(ports), options)
+    warning = f"its ports are published on {host_ip}, which other hosts and containers cannot reach"
+    return Endpoint((validation.canonical_address(host_ip),), tuple(ports), warning if _is_loopback(host_ip) else "")
+
+
+def _is_loopback(text: str) -> bool:
+    try:
+        return ipaddress.ip_address(text).is_loopback
+    except ValueError:
+        return False
 
 
 def _network_endpoint(container: Container, spec: ServiceSpec, options: Options) -> Endpoint | FieldError:
@@ -94,7 +103,7 @@ def _network_endpoint(container: Container, spec: ServiceSpec, options: Options)
 def _select_network(container: Container, spec: ServiceSpec, options: Options) -> Network | FieldError:
     by_name = {network.name: network for network in container.networks}
     if spec.network is not None:
-        project = container.labels.get(_COMPOSE_PROJECT, "")
+        project = container.labels.get(compose.STACK) or container.labels.get(compose.PROJECT, "")
         match = by_name.get(spec.network) or by_name.get(f"{project}_{spec.network}")
         available = ", ".join(by_name) or "none"
         return match or FieldError(
@@ -107,4 +116,7 @@ def _select_network(container: Container, spec: ServiceSpec, options: Options) -
         )
         return FieldError(f"{PREFIX}address", rule)
     first = "bridge" if container.network_mode in _DEFAULT_MODES else container.network_mode
-    return attached.get(options.network) or attached.get(first) or next(iter(attached.values()))
+    ordinary = {name: network for name, network in attached.items() if not network.ingress}
+    chosen = attached.get(options.network) or ordinary.get(first) or next(iter(ordinary.values()), None)
+    rule = "is required: the task is only on Swarm's ingress network; attach the service to an overlay network"
+    return chosen or FieldError(f"{PREFIX}address", rule)

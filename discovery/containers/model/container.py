@@ -6,16 +6,26 @@ controls the response. A field that is missing or has the wrong type is therefor
 
 from __future__ import annotations
 
+import contextlib
+import re
 import signal
 from collections.abc import Mapping
 from datetime import datetime
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
+from discovery.containers.model import compose, environment
+from discovery.core import inputs
+from discovery.model import Port, Protocol
+
 SHORT_ID_CHARS: Final = 12
 SIGNAL_DIGITS_MAX: Final = 3  # a label named "signal" also appears in event attributes and can have any length
-INFRA_SUFFIX: Final = "-infra"
+INGRESS: Final = "ingress"  # the default name of the network of Swarm's routing mesh
+_EXPOSED_PORTS_MAX: Final = 1024
+_GENERATED_INFRA_NAME: Final = re.compile(r"[0-9a-f]{12}-infra")
+_INFRA_PROGRAMS: Final = ("catatonit", "pause")
+_DISCOVERY_COMMAND: Final = re.compile(r"(?:^|[\s/])discovery\s+(?:serve|edge|agent|sync)(?:\s|$)")
 _RUNNING_STATES: Final = frozenset({"running", "paused", "stopping"})
 _ZERO_TIME: Final = "0001-01-01T00:00:00Z"
 _HEALTHY_STATES: Final = ("", "none", "healthy")
@@ -26,11 +36,16 @@ class MalformedInspection(ValueError):
 
 
 class Network(msgspec.Struct, frozen=True):
-    """A network that a container is attached to, and its addresses on it (empty if it has none)."""
+    """A network that a container is attached to, and its addresses on it (empty if it has none).
+
+    Args:
+        ingress: whether it is the network of Swarm's routing mesh, which carries only traffic for published ports.
+    """
 
     name: str
     ipv4: str = ""
     ipv6: str = ""
+    ingress: bool = False
 
 
 class Binding(msgspec.Struct, frozen=True):
@@ -55,6 +70,10 @@ class Container(msgspec.Struct, frozen=True):
         published: the host bindings by port and protocol (``80/tcp``).
         stop_signal: the signal that the engine sends to stop the container.
         stop_timeout_s: how long the engine waits after that signal before it sends SIGKILL.
+        infra: whether it only holds the namespaces of a pod.
+        exposed: the ports that the image or the container exposes or publishes.
+        runs_discovery: whether its command is a discovery daemon.
+        variables: its ``SERVICE_*`` variables, if requested; see :mod:`discovery.containers.model.environment`.
     """
 
     engine: str
@@ -75,6 +94,10 @@ class Container(msgspec.Struct, frozen=True):
     stop_signal: int = signal.SIGTERM
     stop_timeout_s: float = 10.0
     infra: bool = False
+    image: str = ""
+    exposed: tuple[Port, ...] = ()
+    runs_discovery: bool = False
+    variables: Mapping[str, str | None] = {}
 
     @property
     def short_id(self) -> str:
@@ -102,6 +125,10 @@ class Container(msgspec.Struct, frozen=True):
         """Whether the container passes its health check or has none."""
         return self.health in _HEALTHY_STATES
 
+    def bindings(self, port: Port) -> tuple[Binding, ...]:
+        """Return the host addresses and ports at which a container port is published."""
+        return self.published.get(f"{port.port}/{port.protocol}", ())
+
     def describe_exit(self, exit_code: int | None, *, oom: bool = False) -> str:
         """Return the event detail for an exit: ``exit 137, OOM killed; container web-1``."""
         return f"{format_exit(exit_code, oom=oom)}; container {self.name or self.short_id}"
@@ -119,8 +146,11 @@ def format_exit(exit_code: int | None, *, oom: bool = False) -> str:
         return f"exit {exit_code}"
 
 
-def parse_inspection(engine: str, response: Any) -> Container:
-    """Parse an inspection response.
+def parse_inspection(engine: str, response: Any, *, variables: bool = False) -> Container:
+    """Parse an inspection response. The command and the environment may hold secrets and are not kept.
+
+    Args:
+        variables: whether to keep Registrator's variables.
 
     Raises:
         MalformedInspection: the response has no container id.
@@ -137,11 +167,13 @@ def parse_inspection(engine: str, response: Any) -> Container:
     name = _as_str(payload.get("Name")).removeprefix("/")
     running = _as_int(state.get("Pid")) > 0
     health = _as_dict(state.get("Health") or state.get("Healthcheck"))
+    labels, network = parse_labels(config.get("Labels")), _as_dict(payload.get("NetworkSettings"))
+    command = _words(config.get("Entrypoint")) + _words(config.get("Cmd"))
     return Container(
         engine=engine,
         id=id,
         name=name,
-        labels=parse_labels(config.get("Labels")),
+        labels=labels,
         status="paused" if state.get("Paused") is True and running else _as_str(state.get("Status")).lower(),
         pid=_as_int(state.get("Pid")),
         started_at=_as_str(state.get("StartedAt")) or _ZERO_TIME,
@@ -151,11 +183,15 @@ def parse_inspection(engine: str, response: Any) -> Container:
         checked_at=_checked_at(health.get("Log")),
         hostname=_as_str(config.get("Hostname")),
         network_mode=_as_str(host.get("NetworkMode")),
-        networks=_networks(_as_dict(payload.get("NetworkSettings"))),
-        published=_published(_as_dict(payload.get("NetworkSettings")).get("Ports")),
+        networks=_networks(network, swarm=compose.SWARM_SERVICE in labels),
+        published=_published(network.get("Ports")),
         stop_signal=signal_number(_as_str(config.get("StopSignal")) or config.get("StopSignal")) or signal.SIGTERM,
         stop_timeout_s=float(_as_int(config.get("StopTimeout")) or 10),
-        infra=payload.get("IsInfra") is True or name.endswith(INFRA_SUFFIX),
+        infra=payload.get("IsInfra") is True or _is_infra(name, command),
+        image=_as_str(config.get("Image")),
+        exposed=_exposed([*_as_dict(config.get("ExposedPorts")), *_as_dict(network.get("Ports"))]),
+        runs_discovery=_DISCOVERY_COMMAND.search(" ".join(command)) is not None,
+        variables=environment.service_variables(config.get("Env")) if variables else {},
     )
 
 
@@ -185,6 +221,29 @@ def _as_int(value: Any) -> int:
     return value if isinstance(value, int) and not isinstance(value, bool) and abs(value) < 2**31 else 0
 
 
+def _words(value: Any) -> list[str]:
+    return [_as_str(word) for word in value] if isinstance(value, list) else _as_str(value).split()
+
+
+def _is_infra(name: str, command: list[str]) -> bool:
+    """Recognize the infra container of a Podman pod, which the Docker-compatible API does not mark."""
+    pauses = bool(command) and command[0].rpartition("/")[2] in _INFRA_PROGRAMS and command[1:] in ([], ["-P"])
+    return _GENERATED_INFRA_NAME.fullmatch(name) is not None or (name.endswith("-infra") and pauses)
+
+
+def _exposed(keys: list[str]) -> tuple[Port, ...]:
+    """Parse keys such as ``80/tcp``, ``80`` and ``8000-8010/udp``, and return the ports in order."""
+    ports: set[tuple[int, str]] = set()
+    for key in keys:
+        numbers, _, protocol = key.partition("/")
+        first, _, last = numbers.partition("-")
+        with contextlib.suppress(inputs.InvalidValue):
+            protocol = inputs.choice(protocol or "tcp", inputs.PROTOCOLS)
+            span = range(inputs.port(first), inputs.port(last or first) + 1)
+            ports.update((number, protocol) for number in span[: _EXPOSED_PORTS_MAX - len(ports)])
+    return tuple(Port(None, number, cast(Protocol, protocol)) for number, protocol in sorted(ports))
+
+
 def _checked_at(log: Any) -> float:
     end_times = [_as_str(_as_dict(entry).get("End")) for entry in log] if isinstance(log, list) else []
     try:
@@ -193,10 +252,12 @@ def _checked_at(log: Any) -> float:
         return 0.0
 
 
-def _networks(settings: dict[str, Any]) -> tuple[Network, ...]:
+def _networks(settings: dict[str, Any], *, swarm: bool) -> tuple[Network, ...]:
     """Return the networks sorted by name. If none is listed, fall back to the top-level default bridge addresses."""
     networks = [
-        Network(name, _as_str(entry.get("IPAddress")), _as_str(entry.get("GlobalIPv6Address")))
+        Network(
+            name, _as_str(entry.get("IPAddress")), _as_str(entry.get("GlobalIPv6Address")), swarm and name == INGRESS
+        )
         for name, entry in sorted((name, _as_dict(entry)) for name, entry in _as_dict(settings.get("Networks")).items())
     ]
     fallback = Network("bridge", _as_str(settings.get("IPAddress")), _as_str(settings.get("GlobalIPv6Address")))

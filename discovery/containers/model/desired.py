@@ -14,8 +14,8 @@ import msgspec
 
 from discovery.containers.model import address
 from discovery.containers.model.container import Container
-from discovery.containers.model.labels import InvalidLabels, ServiceSpec
-from discovery.containers.model.services import parse_services
+from discovery.containers.model.labels import ServiceSpec
+from discovery.containers.model.selection import Sources, select_services
 from discovery.errors import FieldError
 from discovery.model import Status, is_label
 
@@ -32,12 +32,14 @@ class Options(msgspec.Struct, frozen=True):
         host: the name of this host. Two agents with the same engine socket path must not share it.
         namespace: the default for containers without a namespace label.
         ttl_ms: the default for containers without a TTL label; ``None`` uses the service's or the registry's default.
+        sources: the sources of services other than the ``discovery.service`` label.
     """
 
     host: str
     address: address.Options = address.Options()
     namespace: str = "default"
     ttl_ms: int | None = None
+    sources: Sources = Sources()
 
 
 class Claim(msgspec.Struct, frozen=True):
@@ -58,10 +60,17 @@ class Claim(msgspec.Struct, frozen=True):
 
 
 class DesiredState(msgspec.Struct, frozen=True):
-    """The claims of a running container, and the errors that prevent further claims."""
+    """The claims of a running container, and the errors that prevent further claims.
+
+    Args:
+        warnings: messages about settings that have no effect, or not the likely intended one.
+        skipped: the reason why the container has no claims, if that is not an error.
+    """
 
     claims: tuple[Claim, ...] = ()
     errors: tuple[FieldError, ...] = ()
+    warnings: tuple[str, ...] = ()
+    skipped: str = ""
 
 
 def desired_state(container: Container, options: Options, *, stopping: bool = False) -> DesiredState:
@@ -70,22 +79,18 @@ def desired_state(container: Container, options: Options, *, stopping: bool = Fa
     Args:
         stopping: whether the container has received its stop signal.
     """
-    if container.infra:
-        return DesiredState()
-    try:
-        specs = parse_services(container.labels, options.namespace)
-    except InvalidLabels as invalid:
-        return DesiredState(errors=invalid.errors)
-    claims, errors = [], []
-    for spec in specs:
+    declared = select_services(container, options.sources, options.namespace)
+    claims, errors, warnings = [], list(declared.errors), list(declared.warnings)
+    for spec in declared.specs:
         endpoint = address.resolve_endpoint(container, spec, options.address)
         if isinstance(endpoint, FieldError):
             errors.append(endpoint)
-        else:
-            claims.append(
-                _build_claim(container, spec, endpoint, options, instance_status(container, spec, stopping=stopping))
-            )
-    return DesiredState(tuple(claims), tuple(errors))
+            continue
+        status = instance_status(container, spec, stopping=stopping)
+        claims.append(_build_claim(container, spec, endpoint, options, status))
+        warnings += [endpoint.warning] if endpoint.warning else []
+    unique_errors = {(error.field, error.rule, str(error.value)): error for error in errors}
+    return DesiredState(tuple(claims), tuple(unique_errors.values()), tuple(dict.fromkeys(warnings)), declared.skipped)
 
 
 def instance_status(container: Container, spec: ServiceSpec, *, stopping: bool = False) -> Status:

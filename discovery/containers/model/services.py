@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from discovery.containers.model.labels import (
     DEFAULT_NAMESPACE,
@@ -31,6 +31,28 @@ _PORT: Final = f"{PREFIX}port"
 
 Labels = dict[str, tuple[str, str]]
 """A mapping from the single-service form of a label to its original name and its value."""
+
+
+class Declared(NamedTuple):
+    """The services that a container provides.
+
+    Args:
+        errors: the reasons why further services cannot be registered.
+        warnings: messages about settings that have no effect.
+        skipped: the reason why the container provides no service, if that is not an error.
+    """
+
+    specs: tuple[ServiceSpec, ...] = ()
+    errors: tuple[FieldError, ...] = ()
+    warnings: tuple[str, ...] = ()
+    skipped: str = ""
+
+
+def names_a_service(labels: Iterable[str]) -> bool:
+    """Return whether any label is ``discovery.service`` or belongs to a numbered service."""
+    return any(
+        label == SERVICE or _NUMBERED_SERVICE.fullmatch(label) or _NUMBERED_SETTING.fullmatch(label) for label in labels
+    )
 
 
 def has_discovery_labels(labels: Iterable[str]) -> bool:

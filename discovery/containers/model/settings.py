@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import msgspec
 
 from discovery import limits
+from discovery.config.spelling import is_engine_url
 from discovery.core import inputs, validation
 
 
@@ -14,7 +15,7 @@ class Settings(msgspec.Struct, frozen=True):
     """The container agent's settings. They are passed as JSON across versions, so field names must not change.
 
     Args:
-        engines: the engine socket URLs, such as ``unix:///var/run/docker.sock``.
+        engines: the engine URLs, such as ``unix:///var/run/docker.sock`` or ``tcp://proxy:2375``.
         servers: the node URLs.
         host: the name that identifies this host in registrations.
         host_address: the address registered for host networking and published ports.
@@ -24,6 +25,9 @@ class Settings(msgspec.Struct, frozen=True):
         listen: ``HOST:PORT`` for ``/metrics``, ``/healthz`` and ``/events``; empty disables the listener.
         token: the bearer token for the servers.
         token_file: a file with the token. It is read for every request, so the token can be rotated.
+        compose: whether Compose services are registered without labels.
+        registrator: whether Registrator's variables and labels are read.
+        registrator_internal: the same, with exposed ports and container addresses instead of published ones.
     """
 
     engines: tuple[str, ...]
@@ -38,12 +42,17 @@ class Settings(msgspec.Struct, frozen=True):
     token_file: str = ""
     log_format: str = "text"
     log_level: str = "info"
+    compose: bool = False
+    registrator: bool = False
+    registrator_internal: bool = False
 
 
 def validate_settings(settings: Settings) -> Sequence[str]:
     """Return an error message for each invalid setting."""
     messages = [
-        f"invalid engine URL {url!r}: use unix:///path/to/socket" for url in settings.engines if not _is_socket(url)
+        f"invalid engine URL {url!r}: use unix:///path/to/socket or tcp://HOST:PORT"
+        for url in settings.engines
+        if not is_engine_url(url)
     ]
     if not settings.engines:
         messages.append("no engine configured: pass --engine unix:///var/run/docker.sock")
@@ -58,10 +67,6 @@ def validate_settings(settings: Settings) -> Sequence[str]:
     if not settings.host or len(settings.host) > limits.META_VALUE_CHARS_MAX:
         messages.append(f"the host name must have 1..{limits.META_VALUE_CHARS_MAX} characters")
     return messages
-
-
-def _is_socket(url: str) -> bool:
-    return url.startswith("unix:///") and len(url) > len("unix:///")
 
 
 def _is_listen_address(text: str) -> bool:

@@ -38,6 +38,7 @@ class Agent:
         servers: the registry's URLs.
         options: additional command-line options.
         prefix: a wrapper command, for example to enter another network namespace.
+        url: replaces the engine's URL.
     """
 
     def __init__(
@@ -47,10 +48,17 @@ class Agent:
         servers: Sequence[str],
         options: Sequence[str] = (),
         prefix: Sequence[str] = (),
+        url: str = "",
     ) -> None:
         self._folder = folder
-        self._command = [*prefix, str(Path(sys.executable).with_name("discovery")), "agent", "--engine", engine.url]
-        self._command += [word for url in servers for word in ("--server", url)]
+        self._command = [
+            *prefix,
+            str(Path(sys.executable).with_name("discovery")),
+            "agent",
+            "--engine",
+            url or engine.url,
+        ]
+        self._command += [word for server in servers for word in ("--server", server)]
         self._command += options
         self._starts = 0
         self.process: subprocess.Popen[bytes] | None = None

@@ -48,7 +48,8 @@ class Docker(Engine):
         (folder / "daemon.json").write_text("{}")
         command = ["dockerd", "--config-file", f"{folder}/daemon.json", "--containerd", f"{folder}/containerd.sock"]
         command += ["--data-root", f"{folder}/data", "--exec-root", f"{folder}/exec", "--pidfile", f"{folder}/pid"]
-        command += ["--host", self.url, "--bip", self.bridge, "--shutdown-timeout", "1", *self.options]
+        command += ["--host", self.url, "--bip", self.bridge, "--shutdown-timeout", "1"]
+        command += ["--cgroup-parent", f"/{self.sandbox.name}", *self.options]
         self.service = self.sandbox.start(command, "dockerd.log")
 
     def kill_containerd(self) -> None:

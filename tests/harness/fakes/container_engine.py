@@ -23,6 +23,8 @@ class FakeEngine:
         requests: the paths of all requests so far.
         responsive: while it is cleared, all requests hang.
         inspections_released: while it is cleared, inspections read the state but delay their response.
+        subscriptions_released: while it is cleared, subscriptions get no response headers and miss all events.
+        tcp_url: the URL of the same API on a loopback port.
         error_statuses: the error status to return, by path.
         overrides: the JSON body to return instead of the normal one, by path.
     """
@@ -38,6 +40,9 @@ class FakeEngine:
         self.responsive.set()
         self.inspections_released = asyncio.Event()
         self.inspections_released.set()
+        self.subscriptions_released = asyncio.Event()
+        self.subscriptions_released.set()
+        self.tcp_url = ""
         self._streams: dict[web.StreamResponse, asyncio.Event] = {}
         self._runner: web.AppRunner | None = None
 
@@ -52,6 +57,8 @@ class FakeEngine:
         self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
         await self._runner.setup()
         await web.UnixSite(self._runner, str(self.path)).start()
+        await web.TCPSite(self._runner, "127.0.0.1", 0).start()
+        self.tcp_url = f"tcp://127.0.0.1:{self._runner.addresses[-1][1]}"
         return self
 
     async def __aexit__(
@@ -59,6 +66,7 @@ class FakeEngine:
     ) -> None:
         self.responsive.set()
         self.inspections_released.set()
+        self.subscriptions_released.set()
         await self.end_streams()
         assert self._runner is not None
         await self._runner.cleanup()
@@ -82,7 +90,12 @@ class FakeEngine:
 
     async def _list(self, request: web.Request) -> web.Response:
         entries = [
-            {"Id": id, "Labels": inspection["Config"]["Labels"], "State": inspection["State"]["Status"]}
+            {
+                "Id": id,
+                "Names": [inspection["Name"]],
+                "Labels": inspection["Config"]["Labels"],
+                "State": inspection["State"]["Status"],
+            }
             for id, inspection in self.containers.items()
         ]
         return web.json_response(entries)
@@ -94,6 +107,7 @@ class FakeEngine:
         return web.Response(text=text, status=200 if inspection else 404, content_type="application/json")
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
+        await self.subscriptions_released.wait()
         stream = web.StreamResponse()
         stream.content_type = "application/json"
         await stream.prepare(request)

@@ -46,6 +46,14 @@ def test_automatic_consul_zone_conflicts_with_nothing() -> None:
     assert load(None, {}, {"zone": "auto"}).zone == "auto"
 
 
+def test_container_sources_are_off_by_default() -> None:
+    default = load(None, {}, {}).containers
+    assert (default.compose, default.registrator, default.registrator_internal) == (False, False, False)
+    flags = {"containers_engine": ("tcp://proxy:2375",), "containers_compose": True}
+    containers = load(None, {"DISCOVERY_CONTAINERS_REGISTRATOR": "true"}, flags).containers
+    assert (containers.engines, containers.compose, containers.registrator) == (("tcp://proxy:2375",), True, True)
+
+
 def test_edge_accepts_container_and_check_options() -> None:
     flags = {"containers_engine": ("unix:///run/d.sock",), "checks_allow": ("10.0.0.0/8",)}
     config = load(None, {}, {"follow": ("http://127.0.0.1:1",), **flags})

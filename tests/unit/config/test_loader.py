@@ -300,7 +300,7 @@ def test_variable_error_names_the_variable() -> None:
             "--dns-forward: must list at most 16 servers",
         ),
         ({"dns_forward_clients": ("10.0.0.1/8",)}, "--dns-forward-clients: must be networks such as 10.0.0.0/8"),
-        ({"containers_engine": ("tcp://127.0.0.1:2375",)}, "--containers-engine: must be unix:///PATH"),
+        ({"containers_engine": ("tcp://127.0.0.1",)}, "--containers-engine: must be unix:///PATH or tcp://HOST:PORT"),
         ({"containers_host_address": "0.0.0.0"}, "--containers-host-address: must be an IP address that other hosts"),
         ({"containers_listen": "n1:9"}, "--containers-listen: must be an IP address or localhost"),
         ({"dns_consul_zone": "a_b"}, "--dns-consul-zone: must be DNS labels joined by dots"),

@@ -14,20 +14,20 @@ def line(**fields: Any) -> bytes:
     return json.dumps(fields).encode()
 
 
-def test_container_event_has_id_and_label_flag() -> None:
+def test_container_event_has_id_and_attributes() -> None:
     attributes = {"name": "web", "discovery.service": "web"}
     assert parse_event(line(Type="container", Action="start", Actor={"ID": "c1", "Attributes": attributes})) == Event(
-        "start", "c1", True
+        "start", "c1", attributes
     )
     assert parse_event(line(Type="container", Action="die", Actor={"ID": "c2", "Attributes": {"name": "x"}})) == Event(
-        "die", "c2", False
+        "die", "c2", {"name": "x"}
     )
 
 
 def test_kill_event_has_signal_number() -> None:
     attributes = {"discovery.service": "web", "signal": "15"}
     event = parse_event(line(Type="container", Action="kill", Actor={"ID": "c1", "Attributes": attributes}))
-    assert event == Event("kill", "c1", True, 15)
+    assert event == Event("kill", "c1", attributes, 15)
 
 
 @pytest.mark.parametrize("signal", ["9" * 4301, "-1", "\u00b2", "SIGNONE"])
@@ -35,7 +35,7 @@ def test_label_named_signal_does_not_break_parsing(signal: str) -> None:
     """Labels appear among the attributes of every event."""
     attributes = {"discovery.service": "web", "signal": signal}
     event = parse_event(line(Type="container", Action="start", Actor={"ID": "c1", "Attributes": attributes}))
-    assert event == Event("start", "c1", True, 0)
+    assert event == Event("start", "c1", attributes, 0)
 
 
 @pytest.mark.parametrize(

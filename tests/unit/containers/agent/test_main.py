@@ -74,8 +74,21 @@ async def test_background_task_exception_terminates_agent(tmp_path: Path) -> Non
         await asyncio.wait_for(agent.run(), 30)
 
 
-@pytest.mark.parametrize("url", ["tcp://127.0.0.1:2375", "unix://relative", "unix:///", "/run/docker.sock"])
-def test_engine_url_must_be_a_unix_socket(url: str) -> None:
+@pytest.mark.parametrize(
+    "url",
+    [
+        "tcp://proxy",
+        "tcp://:2375",
+        "tcp://h:0",
+        "tcp://u@h:1",
+        "tcp://h:1/v1",
+        "ssh://h:22",
+        "unix://relative",
+        "unix:///",
+        "/run/docker.sock",
+    ],
+)
+def test_engine_url_must_be_a_socket_or_a_tcp_address(url: str) -> None:
     assert "unix:///path/to/socket" in validate_settings(Settings((url,), (), "h1"))[0]
 
 
@@ -83,7 +96,10 @@ def test_engine_url_must_be_a_unix_socket(url: str) -> None:
     ("options", "expected"),
     [
         ([], "Missing option '--engine'"),
-        (["--engine", "tcp://127.0.0.1:2375"], "invalid engine URL 'tcp://127.0.0.1:2375': use unix:///path/to/socket"),
+        (
+            ["--engine", "tcp://proxy"],
+            "invalid engine URL 'tcp://proxy': use unix:///path/to/socket or tcp://HOST:PORT",
+        ),
         (["--engine", "unix:///d", "--host-address", "0.0.0.0"], "must not be the unspecified address"),
         (["--engine", "unix:///d", "--host-address", "host"], "must be an IPv4 or IPv6 address"),
         (["--engine", "unix:///d", "--listen", "9100"], "give a host too"),
@@ -109,6 +125,17 @@ def test_options_become_settings_and_token_stays_in_its_file(tmp_path: Path, mon
     [actual] = captured
     assert (actual.host, actual.token, actual.token_file) == ("h", "", str(token))
     assert (actual.log_format, actual.log_level) == ("json", "error")
+
+
+@pytest.mark.parametrize("flag", ["compose", "registrator", "registrator_internal"])
+def test_source_option_is_off_by_default_and_becomes_a_setting(flag: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    captured = list[Settings]()
+    monkeypatch.setattr("discovery.cli.daemon.agent.log.setup", lambda *_, **__: None)
+    monkeypatch.setattr("discovery.containers.agent.main.run", lambda settings, ready: captured.append(settings))
+    for options in ([], [f"--{flag.replace('_', '-')}"]):
+        assert CliRunner().invoke(group, ["agent", "--engine", "tcp://[::1]:2375/", *options]).exit_code == 0
+    assert [getattr(settings, flag) for settings in captured] == [False, True]
+    assert captured[0].engines == ("tcp://[::1]:2375",)
 
 
 def test_settings_require_an_engine() -> None:

@@ -214,6 +214,35 @@ async def test_restarted_agent_adopts_its_registration_without_gap(
     assert registry.paths("DELETE") == []
 
 
+@pytest.mark.parametrize(("host", "swept"), [("0123456789ab", True), ("0123456789ab-01234567", True), ("h2", False)])
+async def test_registration_under_previous_host_name_is_adopted_without_gap(
+    reconciler: Reconciler, registry: FakeRegistry, host: str, swept: bool
+) -> None:
+    for name in ("c1", "c2"):
+        registry.put(claim(name, host=host), f"old-{name}")
+        reconciler.set_claims(name, [claim(name)])
+    await until(lambda: len(reconciler.planner.registered) == 2 or event_details(reconciler, "refused"))
+    instance = registry.instances["c1"]
+    assert (instance["lease"]["id"], instance["meta"]["container.host"]) == ("old-c1", "h1")
+    assert registry.paths("DELETE") == []
+    assert reconciler.predecessors.qsize() == swept, "only a name that no other host can have is swept, and only once"
+
+
+async def test_sweep_of_previous_agent_removes_only_its_exited_containers(
+    reconciler: Reconciler, registry: FakeRegistry
+) -> None:
+    exited, running, elsewhere, podman = (digit * 12 for digit in "abcd")
+    for id, host in ((exited, "old"), (running, "old"), (elsewhere, "h2"), (podman, "old"), ("../info", "old")):
+        registry.put(claim(id, host=host))
+    registry.instances[podman]["meta"]["container.engine"] = "/run/p.sock"
+
+    async def is_running(id: str) -> bool:
+        return id == running
+
+    await reconciler.sweep_predecessor(reconciler_module.Predecessor("old", ENGINE, ENGINE), is_running)
+    assert set(registry.instances) == {running, elsewhere, podman, "../info"}
+
+
 async def test_exited_predecessor_on_same_engine_is_replaced(reconciler: Reconciler, registry: FakeRegistry) -> None:
     registry.put(claim("c0", id="web-0"))
     reconciler.set_claims("c1", [claim("c1", id="web-0")])

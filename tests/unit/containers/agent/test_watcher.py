@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import signal
 import subprocess
@@ -14,13 +15,14 @@ from typing import Any
 
 import pytest
 
-from discovery.containers.agent import engine, reconciler, watcher
+from discovery.containers.agent import engine, pid_trust, reconciler, watcher
 from discovery.containers.agent.plan import NO_CAUSE, Cause
 from discovery.containers.agent.tasks import BackgroundTasks
 from discovery.containers.agent.telemetry import Telemetry
 from discovery.containers.agent.watcher import EngineWatcher
 from discovery.containers.linux import oom, pidfd
 from discovery.containers.model.desired import Claim, Options
+from discovery.containers.model.selection import Sources
 from harness.containers.samples import ID, inspection
 from harness.fakes.container_engine import FakeEngine
 
@@ -49,10 +51,15 @@ class WatcherEnv:
         self.telemetry = Telemetry()
         self.resyncs = 0
         self.tasks = BackgroundTasks()
-        fake: Any = self.reconciler
-        self.watcher = EngineWatcher(self.engine.url, fake, Options("h1"), self.telemetry, self.tasks, self._on_resync)
+        self.use(self.engine.url)
         self.processes: list[subprocess.Popen[bytes]] = []
         self.task: asyncio.Task[None] | None = None
+
+    def use(self, url: str, **sources: bool) -> None:
+        """Replace the watcher before it is started."""
+        fake: Any = self.reconciler
+        options = Options("h1", sources=Sources(**sources))
+        self.watcher = EngineWatcher(url, fake, options, self.telemetry, self.tasks, self._on_resync)
 
     def _on_resync(self) -> None:
         self.resyncs += 1
@@ -91,7 +98,8 @@ class WatcherEnv:
 
 
 @pytest.fixture
-async def env(tmp_path: Path) -> AsyncIterator[WatcherEnv]:
+async def env(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[WatcherEnv]:
+    monkeypatch.setattr(pid_trust, "is_local_engine", lambda path: True)
     setup = WatcherEnv(tmp_path / "engine.sock")
     async with setup.engine:
         yield setup
@@ -225,7 +233,7 @@ async def test_hung_engine_is_reported_and_containers_stay_registered(
 
 
 async def test_resync_catches_up_after_event_stream_ends(env: WatcherEnv, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pidfd, "shares_pid_namespace", lambda path: False)
+    monkeypatch.setattr(pid_trust, "is_local_engine", lambda path: False)
     exited, started = ID, "f" * 64
     env.add_container(exited)
     await env.start()
@@ -239,7 +247,7 @@ async def test_resync_catches_up_after_event_stream_ends(env: WatcherEnv, monkey
 async def test_removed_container_is_deregistered_without_pidfds(
     env: WatcherEnv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pidfd, "shares_pid_namespace", lambda path: False)
+    monkeypatch.setattr(pid_trust, "is_local_engine", lambda path: False)
     env.add_container()
     await env.start()
     del env.engine.containers[ID]
@@ -322,7 +330,7 @@ async def test_exec_died_without_health_check_triggers_no_inspection(env: Watche
 async def test_network_event_during_first_inspection_is_not_lost(
     env: WatcherEnv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pidfd, "shares_pid_namespace", lambda path: False)
+    monkeypatch.setattr(pid_trust, "is_local_engine", lambda path: False)
     await env.start()
     env.add_container()
     env.engine.inspections_released.clear()
@@ -460,3 +468,142 @@ async def test_missing_socket_is_retried(tmp_path: Path) -> None:
     setup.watcher.close()
     setup.processes[0].kill()
     setup.processes[0].wait()
+
+
+MISSING_PID = 2**22 + 1  # above the kernel's limit
+OTHER = "f" * 64
+
+
+@pytest.fixture
+def relayed(env: WatcherEnv, monkeypatch: pytest.MonkeyPatch) -> WatcherEnv:
+    """An engine whose socket belongs to a visible process that is not an engine."""
+    monkeypatch.undo()
+    return env
+
+
+async def test_container_behind_relay_is_registered_although_its_pid_is_missing(relayed: WatcherEnv) -> None:
+    relayed.add_container(pid=MISSING_PID)
+    await relayed.start()
+    assert relayed.reconciler.states == {ID: "ready"}
+
+
+async def test_exit_of_unrelated_process_with_same_pid_is_ignored(relayed: WatcherEnv) -> None:
+    relayed.add_container()
+    await relayed.start()
+    relayed.processes[0].kill()
+    relayed.processes[0].wait()
+    await relayed.watcher._resync()
+    assert not relayed.watcher._exited
+    assert relayed.reconciler.states == {ID: "ready"}
+
+
+async def test_one_pid_in_its_cgroup_exposes_container_without_process(
+    relayed: WatcherEnv, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watcher, "INSPECT_RETRY_S", 0.01)
+    monkeypatch.setattr(pid_trust, "is_in_container_cgroup", lambda pid, id: id == OTHER)
+    relayed.add_container(pid=MISSING_PID)
+    await relayed.start()
+    relayed.add_container(OTHER)
+    await relayed.engine.emit("start", OTHER)
+    await relayed.wait_for_state("container_died")
+    assert relayed.reconciler.states[OTHER] == "ready"
+
+
+async def test_container_without_process_is_never_registered_if_another_pid_is_valid(
+    relayed: WatcherEnv, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pid_trust, "is_in_container_cgroup", lambda pid, id: id == OTHER)
+    for digit in "12345":
+        relayed.add_container(digit * 64, pid=MISSING_PID)
+    relayed.add_container(OTHER)
+    await relayed.start()
+    assert set(relayed.reconciler.states) == {OTHER}
+
+
+async def test_engine_is_followed_over_tcp(env: WatcherEnv) -> None:
+    env.use(env.engine.tcp_url)
+    await env.start()
+    env.add_container(pid=MISSING_PID)
+    await env.engine.emit("start", ID)
+    await env.wait_for_state("ready")
+    env.change(Status="exited", Pid=0, ExitCode=3)
+    await env.engine.emit("die", ID)
+    await env.wait_for_state("container_died: exit 3")
+
+
+async def test_containers_are_listed_before_and_after_late_event_headers(
+    env: WatcherEnv, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watcher, "SUBSCRIBE_WAIT_S", 0.01, raising=False)
+    monkeypatch.setattr(watcher, "INSPECT_RETRY_S", 0.01)
+    env.engine.subscriptions_released.clear()
+    env.add_container()
+    await env.start()
+    assert env.reconciler.states == {ID: "ready"}
+    env.add_container(OTHER)
+    env.engine.subscriptions_released.set()
+    await env.wait_for_state("ready", OTHER)
+    assert not env.events("engine_away")
+
+
+@pytest.mark.parametrize(("mode", "remedy"), [(0o660, 'group_add: ["{gid}"]'), (0o600, "only user {uid} may use")])
+async def test_socket_permission_warning_names_the_remedy(
+    env: WatcherEnv, monkeypatch: pytest.MonkeyPatch, mode: int, remedy: str
+) -> None:
+    env.engine.path.chmod(mode)
+    monkeypatch.setattr(os, "access", lambda *_, **__: False)
+    env.task = asyncio.create_task(env.watcher.run())
+    await env.until(lambda: env.events("engine_away"))
+    status = env.engine.path.stat()
+    assert remedy.format(gid=status.st_gid, uid=status.st_uid) in env.events("engine_away")[0]["detail"]
+
+
+@pytest.mark.parametrize(
+    ("labels", "reason"),
+    [
+        ({}, "it has no discovery.service label"),
+        ({"discovery.service": "web", "com.docker.compose.oneoff": "True"}, "it is a one-off container"),
+        ({"discovery.service": "web", "discovery.enable": "false"}, "its discovery.enable label is false"),
+    ],
+)
+async def test_reason_for_skipping_is_logged_once_and_forgotten_with_the_container(
+    env: WatcherEnv, caplog: pytest.LogCaptureFixture, labels: dict[str, str], reason: str
+) -> None:
+    caplog.set_level(logging.INFO)
+    env.add_container()
+    env.engine.containers[ID]["Config"]["Labels"] = labels
+    await env.start()
+    await env.watcher._resync()
+    assert caplog.text.count(f"skipping container web-1: {reason}") == 1
+    assert not env.reconciler.addresses
+    del env.engine.containers[ID]
+    await env.watcher._resync()
+    assert not env.telemetry._notices
+
+
+async def test_environment_is_not_kept_or_logged(env: WatcherEnv, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG)
+    env.use(env.engine.url, registrator=True, registrator_internal=True)
+    env.add_container()
+    variables = ["SERVICE_NAME=db", "PASSWORD=hunter2", "SERVICE_TOKEN=hunter2", "SERVICE_CHECK_SCRIPT=x hunter2"]
+    config = {"Labels": {}, "Env": variables, "Cmd": ["db", "hunter2"], "ExposedPorts": {"80/tcp": {}}}
+    env.engine.containers[ID]["Config"] = config
+    await env.start()
+    assert env.reconciler.states == {ID: "ready"}
+    assert "ignoring SERVICE_TOKEN" in caplog.text
+    assert "hunter2" not in f"{caplog.text} {env.watcher.running} {env.telemetry.recent_events}"
+
+
+@pytest.mark.parametrize(("status", "address"), [(200, "10.0.1.2"), (403, "10.0.0.2")])
+async def test_renamed_ingress_network_is_recognized_if_networks_may_be_listed(
+    env: WatcherEnv, status: int, address: str
+) -> None:
+    env.add_container()
+    task = env.engine.containers[ID]
+    task["Config"]["Labels"]["com.docker.swarm.service.name"] = "web"
+    task["NetworkSettings"] = {"Networks": {"mesh": {"IPAddress": "10.0.0.2"}, "shop": {"IPAddress": "10.0.1.2"}}}
+    env.engine.overrides["/networks"] = [{"Name": "mesh", "Ingress": True}, {"Name": "shop", "Ingress": False}]
+    env.engine.error_statuses = {} if status == 200 else {"/networks": status}
+    await env.start()
+    assert env.reconciler.addresses[ID] == [address]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import socket
 import subprocess
 import sys
 import time
@@ -89,15 +88,6 @@ def test_exit_code_is_none_for_running_process_or_closed_pidfd() -> None:
     assert pidfd.exit_code(fd) is None
     assert pidfd.exit_code(-1) is None
     os.close(fd)
-
-
-def test_listener_in_same_pid_namespace_is_detected(tmp_path: Path) -> None:
-    with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(str(tmp_path / "s"))
-        listener.listen()
-        assert pidfd.shares_pid_namespace(str(tmp_path / "s"))
-    with pytest.raises(OSError, match="refused"):
-        pidfd.shares_pid_namespace(str(tmp_path / "s"))
 
 
 OTHER_ID, OWN_ID = "a" * 64, "b" * 64

@@ -65,7 +65,9 @@ def test_top_level_address_is_used_when_no_network_is_listed() -> None:
 
 
 def test_pod_infra_container_is_recognized() -> None:
-    assert container(Name="/8af-infra").infra
+    assert container(Name="/8af012345678-infra").infra
+    assert container(Name="/shop-infra", Config={"Entrypoint": ["/catatonit", "-P"]}).infra
+    assert not container(Name="/shop-infra", Config={"Cmd": ["httpd"]}).infra
     assert container(IsInfra=True).infra
     assert not container().infra
 

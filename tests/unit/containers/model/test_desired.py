@@ -152,7 +152,7 @@ def test_id_label_sets_instance_id() -> None:
 
 
 def test_pod_infra_container_has_no_claims() -> None:
-    assert desired_state(container(Name="/x-infra"), OPTIONS).claims == ()
+    assert desired_state(container(Name="/0123456789ab-infra"), OPTIONS).claims == ()
 
 
 def test_invalid_label_prevents_claims() -> None:

@@ -1,0 +1,51 @@
+"""Read the labels that Compose and ``docker stack deploy`` put on their containers. No I/O."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from discovery.model import OWN_SERVICE, is_name
+
+PROJECT: Final = "com.docker.compose.project"
+STACK: Final = "com.docker.stack.namespace"
+SWARM_SERVICE: Final = "com.docker.swarm.service.name"
+_SERVICE: Final = "com.docker.compose.service"
+_NUMBER: Final = "com.docker.compose.container-number"
+_ONE_OFF: Final = "com.docker.compose.oneoff"
+_NAME_CHARS_MAX: Final = 63
+_DIGEST_CHARS: Final = 8
+
+
+def is_one_off(labels: Mapping[str, str]) -> bool:
+    """Return whether ``compose run`` started the container. It has its service's labels but runs another command."""
+    return labels.get(_ONE_OFF, "").lower() == "true"
+
+
+def service_of(labels: Mapping[str, str]) -> tuple[str, str] | None:
+    """Return the namespace and service name of a member of a Compose project or stack, or ``None``.
+
+    An image that Compose built passes its project and service labels on to every container, but not a number.
+    """
+    if labels.get(STACK) and labels.get(SWARM_SERVICE):
+        project, service = labels[STACK], labels[SWARM_SERVICE].removeprefix(f"{labels[STACK]}_")
+    elif labels.get(PROJECT) and labels.get(_SERVICE) and (_NUMBER in labels or _ONE_OFF in labels):
+        project, service = labels[PROJECT], labels[_SERVICE]
+    else:
+        return None
+    namespace = dns_name(project)
+    return f"{namespace}-project" if namespace == OWN_SERVICE[0] else namespace, dns_name(service)
+
+
+def dns_name(text: str) -> str:
+    """Convert any text to a valid namespace or service name. A valid name is returned unchanged.
+
+    A name that is too long is shortened and ends in a digest, so that it stays distinct.
+    """
+    name = re.sub(r"[^a-z0-9_-]", "-", text.lower()).lstrip("-_").rstrip("-")
+    if is_name(name):
+        return name
+    digest = hashlib.sha256(text.encode(errors="replace")).hexdigest()[:_DIGEST_CHARS]
+    return f"{name[: _NAME_CHARS_MAX - _DIGEST_CHARS - 1]}-{digest}".lstrip("-")

@@ -1,0 +1,38 @@
+"""Extract Registrator's ``SERVICE_*`` variables from a container's environment, and discard the rest. No I/O.
+
+An environment holds secrets, and other programs use the ``SERVICE_`` prefix too (``SERVICE_ACCOUNT_KEY``). A value is
+therefore kept only if the agent can use it and it does not look like a secret.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+VARIABLE: Final = re.compile(r"SERVICE_(?:([0-9]{1,5})_)?([A-Za-z0-9_.-]{1,128})")
+"""The name of a Registrator variable or label. The groups are the port, if any, and the setting."""
+
+CHECK_PREFIX: Final = "check_"
+_SECRET_NAME: Final = re.compile(r"auth|base64|cert|cookie|cred|dsn|jwt|key|pass|private|pw|salt|secret|sign|token")
+_SECRET_VALUE: Final = re.compile(r"[^\s/@]:[^\s@]*@|-----BEGIN|(?:pass|pwd|secret|token|key)\w*\"?\s*[=:]", re.I)
+_VALUE_CHARS_MAX: Final = 16_384  # more than the longest valid list of tags
+_SCANNED_CHARS_MAX: Final = 1_024  # the longest valid metadata value
+_PLAIN_SETTINGS: Final = frozenset({"name", "id", "tags", "ignore"})
+
+
+def service_variables(environment: object) -> dict[str, str | None]:
+    """Return the ``SERVICE_*`` variables of an inspection's ``Env`` list. A discarded value is ``None``."""
+    variables: dict[str, str | None] = {}
+    for entry in environment if isinstance(environment, list) else ():
+        name, _, value = entry.partition("=") if isinstance(entry, str) else ("", "", "")
+        if match := VARIABLE.fullmatch(name):
+            variables[name] = value if _is_safe_to_keep(match[2].lower(), value) else None
+    return variables
+
+
+def _is_safe_to_keep(setting: str, value: str) -> bool:
+    if setting in _PLAIN_SETTINGS:
+        return len(value) <= _VALUE_CHARS_MAX
+    if setting.startswith(CHECK_PREFIX) or len(value) > _SCANNED_CHARS_MAX:
+        return False
+    return not (_SECRET_NAME.search(setting) or _SECRET_VALUE.search(value))

@@ -1,0 +1,131 @@
+"""Decide which services a container provides, or why it is skipped. No I/O.
+
+A container with a ``discovery.service`` label provides exactly the services that its labels declare. For any other,
+the agent can derive services from Compose's labels and from Registrator's variables. Its remaining ``discovery.``
+labels then override the derived settings.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from discovery import limits
+from discovery.containers.model import compose, registrator
+from discovery.containers.model.container import Container
+from discovery.containers.model.labels import PREFIX, PUBLISHED, SERVICE, InvalidLabels, ServiceSpec
+from discovery.containers.model.services import Declared, has_discovery_labels, names_a_service, parse_services
+from discovery.core import inputs
+from discovery.errors import FieldError
+from discovery.model import Port
+
+ENABLE: Final = f"{PREFIX}enable"
+
+
+class Sources(msgspec.Struct, frozen=True):
+    """The sources of services other than the ``discovery.service`` label.
+
+    Args:
+        compose: whether each Compose service is registered by its name.
+        registrator: whether each port is registered according to Registrator's rules.
+        registrator_internal: whether those rules use exposed ports and container addresses instead of published ones.
+    """
+
+    compose: bool = False
+    registrator: bool = False
+    registrator_internal: bool = False
+
+
+def is_candidate(labels: Mapping[str, str], sources: Sources) -> bool:
+    """Return whether a container with these labels may provide a service, and therefore needs an inspection."""
+    in_project = sources.compose and compose.service_of(labels) is not None
+    return sources.registrator or in_project or has_discovery_labels(labels)
+
+
+def unlabeled_reason(labels: Mapping[str, str]) -> str:
+    """Return why a container without ``discovery.`` labels is skipped."""
+    if compose.SWARM_SERVICE in labels:
+        return f"it has no {SERVICE} label; in Swarm, only container labels count"
+    return f"it has no {SERVICE} label" + (", and the compose option is off" if compose.service_of(labels) else "")
+
+
+def select_services(container: Container, sources: Sources, namespace: str) -> Declared:
+    """Return the services of a running container.
+
+    Args:
+        namespace: the default for containers without a namespace label.
+    """
+    if container.infra:
+        return Declared(skipped="it is the infra container of a pod")
+    if compose.is_one_off(container.labels):
+        return Declared(skipped="it is a one-off container of `compose run`")
+    labels = {label: value for label, value in container.labels.items() if label.startswith(PREFIX)}
+    switch = labels.pop(ENABLE, None)
+    try:
+        if switch is not None and not inputs.boolean(switch):
+            return Declared(skipped=f"its {ENABLE} label is false")
+    except inputs.InvalidValue as error:
+        return Declared(errors=(FieldError(ENABLE, str(error), str(switch)[:128]),))
+    member = compose.service_of(container.labels) if sources.compose else None
+    try:
+        if names_a_service(labels) or not (member or sources.registrator):
+            return _labeled(container, labels, namespace)
+        if container.runs_discovery and switch is None:
+            return Declared(skipped=f"it runs discovery itself; set the label {ENABLE}=true to register it")
+        parts = [_compose_service(container, labels, *member)] if member else []
+    except InvalidLabels as invalid:
+        return Declared(errors=invalid.errors)
+    if sources.registrator:
+        parts.append(registrator.declared_services(container, labels, namespace, internal=sources.registrator_internal))
+    return _combine(parts)
+
+
+def _labeled(container: Container, labels: Mapping[str, str], namespace: str) -> Declared:
+    """Return the services that labels declare. Without port labels they get the exposed port, if there is only one."""
+    specs = parse_services(labels, namespace)
+    if not specs:
+        return Declared(skipped=unlabeled_reason(container.labels))
+    if any(spec.ports for spec in specs):
+        return Declared(specs)
+    options = [_reachable_ports(container, spec) for spec in specs]
+    several = f"it has several ports, so none is registered; choose with the label {PREFIX}port"
+    return Declared(
+        tuple(
+            dataclasses.replace(spec, ports=ports) if len(ports) == 1 else spec
+            for spec, ports in zip(specs, options, strict=True)
+        ),
+        warnings=(several,) if any(len(ports) > 1 for ports in options) else (),
+    )
+
+
+def _compose_service(container: Container, labels: Mapping[str, str], namespace: str, service: str) -> Declared:
+    [spec] = parse_services({**labels, SERVICE: service}, namespace)
+    ports = spec.ports or _reachable_ports(container, spec)
+    if len(ports) > limits.PORTS_PER_INSTANCE_MAX:
+        limit = limits.PORTS_PER_INSTANCE_MAX
+        warning = f"it has more than {limit} ports, so none is registered; choose with the label {PREFIX}port"
+        return Declared((spec,), warnings=(warning,))
+    return Declared((dataclasses.replace(spec, ports=ports),))
+
+
+def _reachable_ports(container: Container, spec: ServiceSpec) -> tuple[Port, ...]:
+    """Return the exposed ports that are known to be reachable at the address that ``spec`` selects."""
+    if container.network_mode == "host" and spec.address_mode != PUBLISHED and not spec.addresses:
+        return container.exposed
+    if spec.address_mode == PUBLISHED:
+        return tuple(port for port in container.exposed if container.bindings(port))
+    return () if spec.addresses or spec.address_mode else container.exposed
+
+
+def _combine(parts: list[Declared]) -> Declared:
+    """Join the services of several sources. Those that share a name and an id become one, with all of their ports."""
+    specs: dict[tuple[str, str, str | None], ServiceSpec] = {}
+    for spec in (spec for part in parts for spec in part.specs):
+        first = specs.get(key := (spec.namespace, spec.service, spec.id), spec)
+        specs[key] = dataclasses.replace(first, ports=tuple(dict.fromkeys(first.ports + spec.ports)))
+    errors = tuple(error for part in parts for error in part.errors)
+    warnings = tuple(warning for part in parts for warning in part.warnings)
+    return Declared(tuple(specs.values()), errors, warnings, "" if specs or errors else parts[-1].skipped)

@@ -1,0 +1,289 @@
+"""The services of containers without a service label: Compose, Swarm, Registrator, and the reasons for skipping."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from discovery.containers.model import address, compose
+from discovery.containers.model.container import parse_inspection
+from discovery.containers.model.desired import DesiredState, Options, desired_state
+from discovery.containers.model.selection import Sources, is_candidate
+from discovery.model import is_name
+from harness.containers.samples import ID, inspection
+
+OFF, COMPOSE, REGISTRATOR = Sources(), Sources(compose=True), Sources(registrator=True)
+INTERNAL = Sources(registrator=True, registrator_internal=True)
+BUILT = {"com.docker.compose.project": "shop", "com.docker.compose.service": "web"}
+MEMBER = {**BUILT, "com.docker.compose.container-number": "1", "com.docker.compose.oneoff": "False"}
+TASK = {"com.docker.stack.namespace": "shop", "com.docker.swarm.service.name": "shop_web"}
+WEB = {"discovery.service": "web"}
+HOST, OWN = "10.9.9.9", "172.17.0.2"
+
+
+def state(
+    sources: Sources,
+    labels: dict[str, str] | None = None,
+    ports: str = "",
+    env: str = "",
+    networks: dict[str, str] | None = None,
+    mode: str = "default",
+    **config: Any,
+) -> DesiredState:
+    """Return the desired state of a container. ``ports`` has words of the form ``[[IP:]HOST_PORT:]PORT/PROTOCOL``."""
+    bindings: dict[str, list[dict[str, str]]] = {}
+    for word in ports.split():
+        ip, host_port, port = ["", "", *word.split(":")][-3:]
+        bindings.setdefault(port, []).extend([{"HostIp": ip, "HostPort": host_port}] if host_port else [])
+    attached = {name: {"IPAddress": ip} for name, ip in (networks or {"bridge": OWN}).items()}
+    config = {"Labels": labels, "Env": env.split(), "Image": "hub:5000/progrium/redis:7", **config}
+    payload = inspection(
+        Config={**config, "ExposedPorts": {port: {} for port in bindings}},
+        HostConfig={"NetworkMode": mode},
+        NetworkSettings={"Networks": attached, "Ports": bindings},
+    )
+    container = parse_inspection("/run/d.sock", payload, variables=sources.registrator)
+    return desired_state(container, Options("h1", address.Options(HOST), sources=sources))
+
+
+def services(desired: DesiredState) -> list[str]:
+    """Return each claim as ``SERVICE.NAMESPACE ADDRESS PORT…``."""
+    assert desired.errors == ()
+    lines = []
+    for claim in desired.claims:
+        body: Any = claim.body
+        ports = [f"{port['port']}/{port['protocol']}" for port in body["ports"]]
+        lines.append(" ".join([f"{claim.key[1]}.{claim.key[0]}", *body["addresses"], *ports]))
+    return lines
+
+
+def meta(desired: DesiredState, index: int = 0) -> dict[str, str]:
+    body: Any = desired.claims[index].body
+    return {key: value for key, value in body["meta"].items() if not key.startswith("container.")}
+
+
+@pytest.mark.parametrize(
+    ("sources", "labels", "reason"),
+    [
+        (OFF, {**MEMBER, **WEB, "com.docker.compose.oneoff": "True"}, "one-off"),
+        (COMPOSE, {**MEMBER, "com.docker.compose.oneoff": "True", "discovery.enable": "true"}, "one-off"),
+        (INTERNAL, {**MEMBER, "com.docker.compose.oneoff": "True"}, "one-off"),
+        (COMPOSE, {**MEMBER, "discovery.enable": "false"}, "discovery.enable"),
+        (OFF, {**WEB, "discovery.enable": "No"}, "discovery.enable"),
+        (OFF, MEMBER, "the compose option is off"),
+        (OFF, TASK, "only container labels count"),
+        (COMPOSE, BUILT, "no discovery.service label"),
+        (OFF, {"SERVICE_NAME": "db"}, "no discovery.service label"),
+        (REGISTRATOR, {"SERVICE_NAME": "db"}, "no published ports"),
+        (INTERNAL, {"SERVICE_IGNORE": "yes"}, "SERVICE_IGNORE is set"),
+    ],
+)
+def test_skipped_container_has_a_reason(sources: Sources, labels: dict[str, str], reason: str) -> None:
+    desired = state(sources, labels, "80/tcp")
+    assert services(desired) == []
+    assert reason in desired.skipped
+
+
+def test_only_enabled_sources_make_a_container_a_candidate() -> None:
+    assert [is_candidate(MEMBER, sources) for sources in (OFF, COMPOSE, REGISTRATOR)] == [False, True, True]
+    assert [is_candidate({}, sources) for sources in (OFF, COMPOSE, REGISTRATOR)] == [False, False, True]
+
+
+@pytest.mark.parametrize(
+    ("labels", "expected"),
+    [
+        (MEMBER, f"web.shop {OWN} 53/udp 80/tcp"),
+        (TASK, f"web.shop {OWN} 53/udp 80/tcp"),
+        ({**MEMBER, "discovery.namespace": "prod", "discovery.port.http": "81"}, f"web.prod {OWN} 81/tcp"),
+        ({**MEMBER, "discovery.address": "published"}, f"web.shop {HOST} 8000/tcp"),
+        ({**MEMBER, "discovery.service": "front"}, f"front.default {OWN}"),
+        ({**MEMBER, "com.docker.compose.project": "system"}, f"web.system-project {OWN} 53/udp 80/tcp"),
+        (
+            {**MEMBER, "com.docker.compose.project": "_My.Shop-", "com.docker.compose.service": "api.V1"},
+            f"api-v1.my-shop {OWN} 53/udp 80/tcp",
+        ),
+    ],
+)
+def test_compose_service_is_registered_and_labels_win(labels: dict[str, str], expected: str) -> None:
+    assert services(state(COMPOSE, labels, "8000:80/tcp 53/udp")) == [expected]
+
+
+@pytest.mark.parametrize("label", ["discovery.enable", "discovery.weight", "discovery.wieght"])
+@pytest.mark.parametrize("sources", [COMPOSE, INTERNAL])
+def test_invalid_label_prevents_derived_registration(sources: Sources, label: str) -> None:
+    desired = state(sources, {**MEMBER, label: "maybe"}, "80/tcp 81/tcp")
+    assert (desired.claims, [error.field for error in desired.errors]) == ((), [label])
+
+
+def test_port_ranges_are_expanded_within_the_limit() -> None:
+    assert services(state(COMPOSE, MEMBER, "80-81 x/tcp 0/tcp 5/ip")) == [f"web.shop {OWN} 80/tcp 81/tcp"]
+    many = state(COMPOSE, MEMBER, "1-65535/udp")
+    assert services(many) == [f"web.shop {OWN}"]
+    assert "more than 64 ports" in many.warnings[0]
+    assert "more than 64 ports" in state(INTERNAL, {}, "1-65535/udp").errors[0].rule
+
+
+@given(st.text(max_size=80) | st.text("aZ_-.", min_size=60, max_size=70))
+def test_any_text_becomes_a_valid_name(text: str) -> None:
+    name = compose.dns_name(text)
+    assert is_name(name)
+    assert name == text or not is_name(text)
+
+
+def test_long_names_stay_distinct() -> None:
+    assert compose.dns_name("a" * 70 + "1") != compose.dns_name("a" * 70 + "2")
+
+
+@pytest.mark.parametrize(
+    ("config", "skipped"),
+    [
+        ({"Entrypoint": ["discovery"], "Cmd": ["serve"]}, True),
+        ({"Cmd": ["sh", "-c", "exec /opt/discovery/bin/discovery agent --compose"]}, True),
+        ({"Entrypoint": "discovery", "Cmd": ["edge"]}, True),
+        ({"Cmd": ["my-discovery", "serve"]}, False),
+        ({"Cmd": ["discovery", "run", "--", "app"]}, False),
+    ],
+)
+def test_discovery_container_is_skipped_unless_enabled(config: dict[str, Any], skipped: bool) -> None:
+    assert ("runs discovery itself" in state(COMPOSE, MEMBER, **config).skipped) == skipped
+    assert state(COMPOSE, {**MEMBER, "discovery.enable": "true"}, **config).claims
+
+
+@pytest.mark.parametrize(
+    ("labels", "ports", "expected"),
+    [
+        ({}, "80/tcp", f"{OWN} 80/tcp"),
+        ({}, "80/tcp 81/tcp", OWN),
+        ({"discovery.port": "90"}, "80/tcp", f"{OWN} 90/tcp"),
+        ({"discovery.address": "published"}, "8000:80/tcp 81/tcp", f"{HOST} 8000/tcp"),
+        ({"discovery.address": "published"}, "80/tcp", HOST),
+        ({"discovery.address": "host"}, "80/tcp", HOST),
+        ({"discovery.address": "10.0.0.7"}, "80/tcp", "10.0.0.7"),
+    ],
+)
+def test_single_exposed_port_is_the_default(labels: dict[str, str], ports: str, expected: str) -> None:
+    assert services(state(OFF, {**WEB, **labels}, ports)) == [f"web.default {expected}"]
+
+
+def test_several_exposed_ports_cause_a_warning() -> None:
+    assert "discovery.port" in state(OFF, WEB, "80/tcp 81/tcp").warnings[0]
+
+
+def test_port_published_on_loopback_is_avoided_or_causes_a_warning() -> None:
+    labels = {**WEB, "discovery.address": "published", "discovery.port": "80"}
+    both = state(OFF, labels, "127.0.0.1:8000:80/tcp 10.0.0.9:8001:80/tcp")
+    assert (services(both), both.warnings) == (["web.default 10.0.0.9 8001/tcp"], ())
+    assert "published on 127.0.0.1" in state(OFF, labels, "127.0.0.1:8000:80/tcp").warnings[0]
+
+
+def test_swarm_ingress_network_is_used_only_if_named() -> None:
+    networks = {"ingress": "10.0.0.5", "shop_net": "10.0.1.5"}
+    assert services(state(OFF, {**TASK, **WEB}, networks=networks)) == ["web.default 10.0.1.5"]
+    for name, expected in (("ingress", "10.0.0.5"), ("net", "10.0.1.5")):
+        labels = {**TASK, **WEB, "discovery.network": name}
+        assert services(state(OFF, labels, networks=networks)) == [f"web.default {expected}"]
+    assert "only on Swarm's ingress" in state(OFF, {**TASK, **WEB}, networks={"ingress": "10.0.0.5"}).errors[0].rule
+    assert services(state(OFF, WEB, networks=networks)) == ["web.default 10.0.0.5"], "an ordinary network of that name"
+
+
+@pytest.mark.parametrize(
+    ("ports", "env", "expected"),
+    [
+        ("10000:6379/tcp 1/tcp", "", ["redis.default 10000"]),
+        ("10000:6379/tcp", "SERVICE_NAME=DB", ["db.default 10000"]),
+        ("4443:443/tcp 8000:80/tcp", "", ["redis-80.default 8000", "redis-443.default 4443"]),
+        ("4443:443/tcp 8000:80/tcp", "SERVICE_80_NAME=a SERVICE_NAME=b", ["a.default 8000", "b-443.default 4443"]),
+        ("4443:443/tcp 8000:80/tcp", "SERVICE_443_IGNORE=true", ["redis-80.default 8000"]),
+        ("4443:443/tcp 8000:80/tcp", "SERVICE_IGNORE=1 SERVICE_80_IGNORE=", ["redis-80.default 8000"]),
+        ("4443:443/tcp 8000:80/tcp", "SERVICE_80_NAME=a SERVICE_443_NAME=a", ["a.default 8000", "a.default 4443"]),
+    ],
+)  # fmt: skip
+def test_registrator_registers_each_published_port(ports: str, env: str, expected: list[str]) -> None:
+    assert services(state(REGISTRATOR, {}, ports, env)) == [
+        f"{line.replace(' ', f' {HOST} ')}/tcp" for line in expected
+    ]
+
+
+def test_registrator_uses_exposed_ports_if_internal_or_on_the_host_network() -> None:
+    assert services(state(INTERNAL, {}, "8000:80/tcp")) == [f"redis.default {OWN} 80/tcp"]
+    assert services(state(REGISTRATOR, {}, "80/tcp", mode="host")) == [f"redis.default {HOST} 80/tcp"]
+
+
+def test_registrator_ids_tags_and_metadata() -> None:
+    env = r"SERVICE_443_ID=https.12345 SERVICE_443_SNI=enabled SERVICE_TAGS=www,,a\,b SERVICE_REGION=us1"
+    desired = state(INTERNAL, {"SERVICE_REGION": "us2"}, "53/tcp 53/udp 443/tcp", env)
+    assert [claim.key[2] for claim in desired.claims] == [f"{ID[:12]}:53", f"{ID[:12]}:53:udp", "https.12345"]
+    assert [claim.body["tags"] for claim in desired.claims[:2]] == [["www", "a,b"], ["www", "a,b", "udp"]]
+    assert (meta(desired, 0), meta(desired, 2)) == ({"region": "us2"}, {"region": "us2", "sni": "enabled"})
+
+
+def test_ports_with_the_same_name_and_id_become_one_instance() -> None:
+    desired = state(INTERNAL, {}, "53/tcp 53/udp", "SERVICE_53_NAME=dns SERVICE_ID=one")
+    assert services(desired) == [f"dns.default {OWN} 53/tcp 53/udp"]
+
+
+def test_labels_override_registrator_variables() -> None:
+    labels = {"discovery.namespace": "prod", "discovery.meta.a": "label", "discovery.port.http": "80"}
+    desired = state(INTERNAL, labels, "80/tcp", "SERVICE_A=variable")
+    assert (services(desired), meta(desired)) == ([f"redis.prod {OWN} 80/tcp"], {"a": "label"})
+    assert desired.claims[0].body["ports"] == [{"name": "http", "port": 80, "protocol": "tcp"}]
+    assert services(state(INTERNAL, WEB, "80/tcp", "SERVICE_NAME=db")) == [f"web.default {OWN} 80/tcp"]
+
+
+def test_compose_and_registrator_are_independent() -> None:
+    both = Sources(compose=True, registrator=True)
+    assert services(state(both, MEMBER, "8000:80/tcp")) == [f"web.shop {OWN} 80/tcp", f"redis.default {HOST} 8000/tcp"]
+    ignored = state(both, MEMBER, "8000:80/tcp", "SERVICE_IGNORE=1")
+    assert (services(ignored), ignored.skipped) == ([f"web.shop {OWN} 80/tcp"], "")
+
+
+@pytest.mark.parametrize(
+    "variable",
+    [
+        "SERVICE_ROLE_KEY=hunter2",
+        "SERVICE_80_PASSWORD=hunter2",
+        "SERVICE_URL=postgres://user:hunter2@db/shop",
+        "SERVICE_URL=redis://:hunter2@db",
+        "SERVICE_URL=https://db/?api_key=hunter2",
+        'SERVICE_CONFIG={"password":"hunter2"}',
+        "SERVICE_CHECK_HTTP=/hunter2",
+        "SERVICE_CONTAINER.ID=hunter2",
+        f"SERVICE_BLOB={'hunter2' * 200}",
+    ],
+    ids=lambda variable: variable[:40],
+)
+def test_unusable_variable_is_ignored_with_a_warning_that_omits_its_value(variable: str) -> None:
+    desired = state(INTERNAL, {}, "80/tcp", f"{variable} OTHER=hunter2")
+    [warning] = desired.warnings
+    assert (len(desired.claims), meta(desired)) == (1, {})
+    assert warning.startswith(f"ignoring {variable.partition('=')[0]}: ")
+    assert "hunter2" not in repr(desired)
+
+
+@pytest.mark.parametrize("variable", ["SERVICE_NAME", "SERVICE_80_NAME", "SERVICE_ID", "SERVICE_TAGS"])
+def test_invalid_variable_is_named_without_its_value(variable: str) -> None:
+    desired = state(INTERNAL, {}, "80/tcp", f"{variable}={'hunter2!' * 40}")
+    assert (desired.claims, [error.field for error in desired.errors]) == ((), [variable])
+    assert "hunter2" not in repr(desired)
+
+
+def test_environment_is_discarded_unless_requested() -> None:
+    assert "hunter2" not in repr(parse_inspection("e", inspection(Config={"Env": ["SERVICE_NAME=hunter2"]})))
+
+
+NAMES = st.sampled_from(
+    [f"SERVICE_{port}{key}" for port in ("", "80_", "0_") for key in ("NAME", "ID", "TAGS", "IGNORE", "X")]
+    + [f"discovery.{key}" for key in ("id", "port", "port.a", "address", "enable", "service", "2.tags", "namespace")]
+)
+
+
+@given(st.dictionaries(NAMES, st.text("ab,_-.80 \\K\u212a", max_size=4), max_size=4), st.text(max_size=8))
+def test_any_settings_yield_distinct_valid_claims_or_a_reason(labels: dict[str, str], image: str) -> None:
+    desired = state(Sources(True, True, True), {**MEMBER, **labels}, "80/tcp 80/udp", Image=image)
+    keys = [claim.key for claim in desired.claims]
+    assert len(set(keys)) == len(keys)
+    assert all(is_name(namespace) and is_name(service) for namespace, service, _ in keys)
+    assert keys or desired.errors or desired.skipped
