@@ -26,7 +26,7 @@ from discovery.api.schema.types import (
 )
 from discovery.checks import redaction
 from discovery.command import Compare, Delete, Get, Put, Txn, TxnOp
-from discovery.core import validation
+from discovery.core import sync_keys, validation
 from discovery.core.acl import EVERYTHING, AccessTarget, Permission
 from discovery.errors import NotFound, TooLarge
 from discovery.model import lease_text
@@ -62,9 +62,16 @@ def is_prefix(call: Call) -> bool:
     return value is not None and codec.query_flag("prefix", value)
 
 
+def _authorize_claim(call: Call, key: str) -> None:
+    """Require ``operate`` for a sync's claim on a service, because syncs and the leader act on its settings."""
+    if service := sync_keys.claimed_service(key):
+        call.require("operate", AccessTarget(*service))
+
+
 async def put(call: Call) -> web.StreamResponse:
     """Set a key. The request body is the value."""
     key = key_of(call, prefix=False)
+    _authorize_claim(call, key)
     lease = call.lease_option()
     await call.require_lease(lease)
     result = await call.write(Put(key, _check_size("the value", key, call.body), lease, call.number("if_revision")))
@@ -163,6 +170,8 @@ async def transact(call: Call) -> web.StreamResponse:
     for op in (*txn.compare, *txn.then, *txn.orelse):
         permission: Permission = "read" if isinstance(op, Compare | Get) else "register"
         call.require(permission, AccessTarget(key=op.key, prefix=not isinstance(op, Compare | Put) and op.prefix))
+        if isinstance(op, Put):
+            _authorize_claim(call, op.key)
     if any(compare.target == "value" and redaction.may_hold_secrets(compare.key) for compare in txn.compare):
         call.require("operate", EVERYTHING)  # repeated comparisons would reveal the hidden value
     for lease in {op.lease for op in (*txn.then, *txn.orelse) if isinstance(op, Put)}:

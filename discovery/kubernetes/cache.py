@@ -1,13 +1,15 @@
-"""A cache of Kubernetes objects, with a work queue of the Services that have changed."""
+"""A cache of Kubernetes objects that reports which Services have changed."""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Final
 
+from discovery.kubernetes.engine.model import Key
 from discovery.kubernetes.objects import EndpointSlice, Object, Resource, Service
 
-Key = tuple[str, str]
+RESOURCES: Final[tuple[Resource, ...]] = ("services", "endpointslices")
 
 
 class ObjectCache:
@@ -16,96 +18,85 @@ class ObjectCache:
     Args:
         scopes: the watched namespaces, or ``("",)`` for all.
         excluded: namespaces whose objects are ignored.
+        on_change: receives the Services whose objects have changed.
     """
 
-    def __init__(self, scopes: Iterable[str] = ("",), excluded: Collection[str] = ()) -> None:
-        self._unlisted = {(resource, scope) for scope in scopes for resource in ("services", "endpointslices")}
-        self._excluded = frozenset(excluded)
+    def __init__(
+        self,
+        scopes: Iterable[str] = ("",),
+        excluded: Collection[str] = (),
+        on_change: Callable[[Iterable[Key]], None] = lambda keys: None,
+    ) -> None:
+        self.scopes: Final = tuple(scopes)
+        self.excluded: Final = frozenset(excluded)
+        self._on_change = on_change
+        self._unlisted = {(resource, scope) for scope in self.scopes for resource in RESOURCES}
         self._services: dict[Key, Service] = {}
         self._slices: dict[Key, EndpointSlice] = {}
         self._slices_by_service: dict[Key, set[Key]] = {}
-        self._dirty: dict[Key, None] = {}
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
 
     def replace(self, resource: Resource, scope: str, objects: Sequence[Object]) -> None:
         """Replace all objects of a resource in a scope with the result of a list request."""
         cached: dict[Key, Service] | dict[Key, EndpointSlice]
         cached = self._services if resource == "services" else self._slices
-        with self._changed:
+        with self._lock:
             listed = {obj.key for obj in objects}
             for obj in [obj for key, obj in cached.items() if key not in listed and scope in ("", key[0])]:
-                self._remove(obj)
+                self.delete(obj)
             for obj in objects:
-                self._add(obj)
-            self._unlisted.discard((resource, scope))
-            self._changed.notify_all()
+                self.put(obj)
+            if (resource, scope) in self._unlisted:
+                self._unlisted.remove((resource, scope))
+                self._on_change([key for key in self._services if scope in ("", key[0])])
 
     def put(self, obj: Object) -> None:
-        """Add or update an object."""
-        with self._changed:
-            self._add(obj)
-            self._changed.notify_all()
+        """Add or update an object. Contents are compared, because versions repeat after a restore of etcd."""
+        if obj.metadata.namespace in self.excluded:
+            return
+        with self._lock:
+            if isinstance(obj, Service):
+                if self._services.get(obj.key) != obj:
+                    self._services[obj.key] = obj
+                    self._on_change([obj.key])
+                return
+            previous = self._slices.get(obj.key)
+            if previous == obj:
+                return
+            if previous is not None and previous.service != obj.service:
+                self.delete(previous)
+            self._slices[obj.key] = obj
+            if obj.service is not None:
+                self._slices_by_service.setdefault(obj.service, set()).add(obj.key)
+                self._on_change([obj.service])
 
     def delete(self, obj: Object) -> None:
         """Remove an object."""
-        with self._changed:
-            self._remove(obj)
-            self._changed.notify_all()
+        with self._lock:
+            if isinstance(obj, Service):
+                if self._services.pop(obj.key, None) is not None:
+                    self._on_change([obj.key])
+                return
+            cached = self._slices.pop(obj.key, None)
+            if cached is not None and cached.service is not None:
+                siblings = self._slices_by_service[cached.service]
+                siblings.remove(obj.key)
+                if not siblings:
+                    del self._slices_by_service[cached.service]
+                self._on_change([cached.service])
 
-    def _add(self, obj: Object) -> None:
-        if obj.metadata.namespace in self._excluded:
-            return
-        if isinstance(obj, Service):
-            self._services[obj.key] = obj
-            self._dirty[obj.key] = None
-            return
-        previous = self._slices.get(obj.key)
-        if previous is not None and previous.service != obj.service:
-            self._remove(previous)
-        self._slices[obj.key] = obj
-        if obj.service is not None:
-            self._slices_by_service.setdefault(obj.service, set()).add(obj.key)
-            self._dirty[obj.service] = None
+    def is_listed(self, namespace: str) -> bool:
+        """Return whether both resources have been listed for a watched namespace."""
+        with self._lock:
+            return self._unlisted.isdisjoint((resource, scope) for resource in RESOURCES for scope in ("", namespace))
 
-    def _remove(self, obj: Object) -> None:
-        if isinstance(obj, Service):
-            self._services.pop(obj.key, None)
-            self._dirty[obj.key] = None
-            return
-        cached = self._slices.pop(obj.key, obj)
-        if cached.service is not None:
-            siblings = self._slices_by_service.get(cached.service, set())
-            siblings.discard(obj.key)
-            if not siblings:
-                self._slices_by_service.pop(cached.service, None)
-            self._dirty[cached.service] = None
-
-    def synced(self, timeout_s: float) -> bool:
-        """Wait until both resources have been listed in every scope. Return false after the timeout."""
-        with self._changed:
-            return self._changed.wait_for(lambda: not self._unlisted, timeout_s)
-
-    def mark_dirty(self, keys: Iterable[Key]) -> None:
-        """Queue these Services for reconciliation."""
-        with self._changed:
-            self._dirty.update(dict.fromkeys(keys))
-            self._changed.notify_all()
-
-    def mark_all_dirty(self) -> None:
-        """Queue all Services for reconciliation."""
-        self.mark_dirty(list(self._services))
-
-    def pop_dirty(self, timeout_s: float) -> Key | None:
-        """Remove and return the Service that has been queued longest, or ``None`` after the timeout."""
-        with self._changed:
-            if not self._changed.wait_for(lambda: self._dirty, timeout_s):
-                return None
-            key = next(iter(self._dirty))
-            del self._dirty[key]
-            return key
+    def services(self) -> list[Key]:
+        """Return the keys of all Services."""
+        with self._lock:
+            return list(self._services)
 
     def get(self, key: Key) -> tuple[Service | None, list[EndpointSlice]]:
         """Return a Service, or ``None`` if it does not exist, and its slices."""
-        with self._changed:
+        with self._lock:
             slice_keys = sorted(self._slices_by_service.get(key, ()))
             return self._services.get(key), [self._slices[slice_key] for slice_key in slice_keys]

@@ -16,36 +16,21 @@ DNS-Based Service Discovery 1.1.0, section 2.4).
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final, Literal
-
-import msgspec
+from collections.abc import Iterable, Sequence
+from typing import Final, Literal
 
 from discovery import limits, model
 from discovery.core import validation
+from discovery.kubernetes.engine.model import Body, DesiredState
 from discovery.kubernetes.objects import Endpoint, EndpointPort, EndpointSlice, Ingress, Service
 
 AnswerMode = Literal["endpoints", "cluster-ip", "load-balancer"]
 ANSWER_MODES: Final[tuple[AnswerMode, ...]] = ("endpoints", "cluster-ip", "load-balancer")
-Body = dict[str, Any]
 
 CLUSTER_META_KEY: Final = "kubernetes-cluster"
 """The ``meta`` key that identifies the instances synced from a cluster."""
 _FAMILIES: Final = ("IPv4", "IPv6")
-
-
-class DesiredState(msgspec.Struct, frozen=True):
-    """The desired state of one Service in the registry.
-
-    Args:
-        settings: the request body for the service settings, or ``None`` if it needs none.
-        instances: the request bodies by instance ID, without a lease.
-        warnings: messages about data that could not be converted.
-    """
-
-    settings: Body | None = None
-    instances: dict[str, Body] = {}
-    warnings: tuple[str, ...] = ()
+_PROTOCOLS: Final = ("tcp", "udp", "sctp")
 
 
 def desired_state(
@@ -57,7 +42,7 @@ def desired_state(
         return _external(spec.external_name or "")
     warnings: list[str] = []
     ports = _ports(((port.name, port.port, port.protocol) for port in spec.ports or ()), long_port_names, warnings)
-    if addresses := _virtual_ips(mode, service):
+    if addresses := list(dict.fromkeys(map(validation.canonical_address, _virtual_ips(mode, service)))):
         return DesiredState({"type": "virtual", "virtual_ips": addresses, "ports": ports}, {}, tuple(warnings))
     if mode == "load-balancer" and (name := _balancer_hostname(service)):
         return _external(name)
@@ -100,12 +85,17 @@ def _ports(
         if port is None:
             continue  # means "all ports", which DNS cannot express
         kind = (protocol or "TCP").lower()
+        if kind not in _PROTOCOLS:
+            warnings.append(f"skipping port {port}: protocol {protocol!r} is not supported")
+            continue
         if name and not (model.is_port_label if long_names else model.is_port_name)(name):
             rule = "a valid port name" if long_names else "an RFC 6335 service name"
             warnings.append(f"port name {name!r} is not {rule}; the port is registered without a name")
             name = None
         named = {"name": name} if name else {}
         bodies[name or None, kind, port] = {**named, "port": port, "protocol": kind}
+    if len(bodies) > limits.PORTS_PER_INSTANCE_MAX:
+        warnings.append(f"only the first {limits.PORTS_PER_INSTANCE_MAX} of {len(bodies)} ports are registered")
     return list(bodies.values())[: limits.PORTS_PER_INSTANCE_MAX]
 
 
@@ -168,19 +158,10 @@ def _body(
 
 def _merge(first: Body, second: Body) -> Body:
     """Merge the bodies of a pod that is in two slices: one per address family, or while it moves between slices."""
-    ports = [*first["ports"], *(port for port in second["ports"] if port not in first["ports"])]
+    unique: dict[tuple[object, str], Body] = {}  # the registry rejects a name with two numbers
+    for port in [*first["ports"], *second["ports"]]:
+        unique.setdefault((port.get("name", port["port"]), port["protocol"]), port)
+    ports = list(unique.values())[: limits.PORTS_PER_INSTANCE_MAX]
     ready = "ready" if "ready" in (first["status"], second["status"]) else first["status"]
     addresses = list(dict.fromkeys([*first["addresses"], *second["addresses"]]))
     return {**second, **first, "addresses": addresses, "ports": ports, "status": ready}
-
-
-def registered_body(view: Mapping[str, Any]) -> Body:
-    """Convert an instance from the API to the form of :attr:`DesiredState.instances`, so that they can be compared."""
-    ports = [{key: value for key, value in port.items() if value is not None} for port in view["ports"]]
-    return {
-        "addresses": list(view["addresses"]),
-        "ports": ports,
-        "status": view["status"],
-        "meta": dict(view["meta"]),
-        "hostname": view["hostname"],
-    }

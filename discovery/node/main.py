@@ -44,6 +44,7 @@ from discovery.node.control import Control, WorkerList
 from discovery.node.dns_updates import UpdateHandler
 from discovery.node.frontend import Frontend, report_liveness
 from discovery.node.service_files import NodeTransport
+from discovery.node.sync_reaper import SyncReaper
 from discovery.raft.core.syncobj_patch import verify_source
 from discovery.raft.driver import abort_process
 from discovery.raft.node import Raft, RaftConfig
@@ -152,6 +153,7 @@ class Node:
             self._spawn("self-registration", self._self_registration.run())
         self._spawn("service files", self._files.run())
         self._spawn("consul", CheckReaper(self._registry).run())
+        self._spawn("sync settings", SyncReaper(self._registry).run())
         await self._stop.wait()
         await self._drain()
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import signal
-import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -14,17 +15,17 @@ import click
 from discovery import model
 from discovery.cli.common import options
 from discovery.cli.common.command import CONNECTION_SECTION, Group
-from discovery.client.http import Client, Unreachable
-from discovery.core import validation
-from discovery.kubernetes import kubeconfig as kubeconfigs
+from discovery.client.http import Client
+from discovery.core import inputs, validation
 from discovery.kubernetes.cache import ObjectCache
-from discovery.kubernetes.convert import ANSWER_MODES, AnswerMode
-from discovery.kubernetes.objects import Resource
-from discovery.kubernetes.reflector import Reflector
-from discovery.kubernetes.sync import Sync
+from discovery.kubernetes.convert import ANSWER_MODES, CLUSTER_META_KEY, AnswerMode
+from discovery.kubernetes.engine.model import Owner
+from discovery.kubernetes.engine.work_queue import WorkQueue
+from discovery.system import log
+
+logger: Final = logging.getLogger(__name__)
 
 TTL_S: Final = 60.0
-RESOURCES: Final[tuple[Resource, ...]] = ("services", "endpointslices")
 
 
 @click.group(cls=Group)
@@ -38,6 +39,25 @@ def _validate_label(ctx: click.Context, param: click.Parameter, value: str) -> s
     return value
 
 
+def _split_names(ctx: click.Context, param: click.Parameter, values: Sequence[str]) -> tuple[str, ...]:
+    """Return the distinct names. Each value may be a comma-separated list."""
+    return tuple(dict.fromkeys(inputs.name(name) for value in values for name in inputs.comma_list(value)))
+
+
+def _validate_namespaces(ctx: click.Context, param: click.Parameter, values: Sequence[str]) -> tuple[str, ...]:
+    return tuple(_validate_label(ctx, param, name) for name in _split_names(ctx, param, values))
+
+
+def _parsed_by(parser: Callable[[str], str]) -> Callable[[click.Context, click.Parameter, str], str]:
+    def parse(ctx: click.Context, param: click.Parameter, value: str) -> str:
+        try:
+            return value if value == param.default else parser(value)
+        except ValueError as error:
+            raise click.BadParameter(f"{error} (got {value!r})") from None
+
+    return parse
+
+
 def _validate_ttl(ctx: click.Context, param: click.Parameter, value: float) -> float:
     if errors := validation.ttl(round(value * 1000)):
         raise click.BadParameter(validation.summary(errors))
@@ -49,15 +69,15 @@ def _validate_ttl(ctx: click.Context, param: click.Parameter, value: float) -> f
 Examples:
   discovery sync kubernetes                               # in a pod with a service account
   discovery sync kubernetes --api http://127.0.0.1:8001   # through `kubectl proxy`
-  kubectl config view --raw --minify --flatten -o json > FILE
-  discovery sync kubernetes --kubeconfig FILE --cluster blue --namespace shop
+  discovery sync kubernetes --context blue --cluster blue --namespace shop
 
-Runs until it is stopped. It needs the verbs get, list and watch on services and endpointslices. An instance is removed
-as soon as it disappears from Kubernetes, or --ttl after this process dies. For high availability, run two copies; they
-share their leases and write the same data.""",
+Runs until it is stopped. It needs the verbs get, list and watch on services and endpointslices. An instance, virtual
+service or external service is removed as soon as it disappears from Kubernetes, or --ttl after the last copy of this
+process dies. For high availability, run two copies with the same options.""",
     option_sections={
-        "Kubernetes connection": ("--kubeconfig", "--api", "--api-token-file", "--api-ca"),
+        "Kubernetes connection": ("--kubeconfig", "--context", "--api", "--api-token-file", "--api-ca"),
         "Selecting Services": ("--namespace", "--exclude", "--selector"),
+        "Monitoring": ("--listen", "--log-format", "--log-level"),
         **CONNECTION_SECTION,
     },
 )
@@ -66,8 +86,9 @@ share their leases and write the same data.""",
     "--kubeconfig",
     type=options.UserPath(dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="Kubeconfig file in JSON format",
+    help="Kubeconfig file  [default: in a pod, its service account; otherwise $KUBECONFIG or ~/.kube/config]",
 )
+@click.option("--context", metavar="NAME", help="Context of the kubeconfig to use  [default: its current context]")
 @click.option(
     "--api-token-file",
     type=options.UserPath(dir_okay=False, path_type=Path),
@@ -93,6 +114,7 @@ share their leases and write the same data.""",
     "-n",
     "namespaces",
     multiple=True,
+    callback=_validate_namespaces,
     metavar="NS",
     help="Namespace to mirror (repeatable)  [default: all]",
 )
@@ -101,6 +123,7 @@ share their leases and write the same data.""",
     multiple=True,
     default=("kube-system",),
     show_default=True,
+    callback=_split_names,
     metavar="NS",
     help="Namespace to skip (repeatable)",
 )
@@ -120,33 +143,54 @@ share their leases and write the same data.""",
     show_default=True,
     callback=_validate_ttl,
     metavar="TIME",
-    help="Lease TTL of the mirrored instances",
+    help="How long mirrored services outlive the sync, or its access to a --namespace",
 )
+@click.option(
+    "--listen", default="", callback=_parsed_by(inputs.listen_address), metavar="HOST:PORT",
+    help="Address for /metrics, /healthz and /readyz",
+)  # fmt: skip
+@click.option(
+    "--log-format", type=options.Choice(["text", "json"]), default="text", show_default=True, help="Log format"
+)
+@click.option(
+    "--log-level", default="info", show_default=True, callback=_parsed_by(inputs.log_level), metavar="LEVEL",
+    help="Minimum log level: debug, info, warning or error",
+)  # fmt: skip
 @options.servers_with_token_file
 def kubernetes(
-    api: str | None, kubeconfig: Path | None, api_token_file: Path | None, api_ca: Path | None, cluster: str,
-    namespaces: Sequence[str], exclude: Sequence[str], selector: str, answer: AnswerMode, ttl_s: float,
-    servers: Sequence[str], token_file: Path | None,
+    api: str | None, kubeconfig: Path | None, context: str | None, api_token_file: Path | None, api_ca: Path | None,
+    cluster: str, namespaces: Sequence[str], exclude: Sequence[str], selector: str, answer: AnswerMode, ttl_s: float,
+    listen: str, log_format: str, log_level: str, servers: Sequence[str], token_file: Path | None,
 ) -> None:  # fmt: skip
     """Mirror Kubernetes Services and EndpointSlices."""
+    # Imported late, so that other commands start without the Kubernetes client and aiohttp.
+    from discovery.kubernetes import kubeconfig as kubeconfigs
+    from discovery.kubernetes.engine import health
+    from discovery.kubernetes.engine.reconciler import Reconciler
+    from discovery.kubernetes.sync import Cluster, KubernetesSource
+
     try:
-        api_access = kubeconfigs.find(api, kubeconfig, api_token_file, api_ca)
+        config = kubeconfigs.find(api, kubeconfig, api_token_file, api_ca, context=context)
     except kubeconfigs.KubeconfigError as error:
         raise click.UsageError(str(error)) from error
-    scopes = tuple(dict.fromkeys(namespaces)) or ("",)
-    cache = ObjectCache(scopes, set(exclude) - set(namespaces))
-    for scope in scopes:
-        for resource in RESOURCES:
-            label_selector = selector if resource == "services" else ""
-            Reflector(api_access, resource, cache, _log, namespace=scope, selector=label_selector).start()
-    stopped = threading.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: stopped.set())
-    _log(f"following {api_access.url} as cluster {cluster}")
-    with Client(servers, options.fixed_token(), token_file=token_file) as client:
-        Sync(client, cache, cluster, answer, ttl_s, _log, unreachable=Unreachable).run(stopped.is_set)
-    sys.exit(0)
-
-
-def _log(text: str) -> None:
-    click.echo(f"discovery sync kubernetes: {text}", err=True)
+    log.setup(log_format, log_level, process="sync")
+    if log_level != "debug":
+        logging.getLogger("httpx2").setLevel(logging.WARNING)  # it logs every request
+    queue, stopped = WorkQueue(), threading.Event()
+    cache = ObjectCache(namespaces or ("",), set(exclude) - set(namespaces), queue.add)
+    connection = Cluster(config, cache, selector)
+    source = KubernetesSource(connection, cache, cluster, answer, ttl_s)
+    with contextlib.ExitStack() as stack:
+        client = stack.enter_context(Client(servers, options.fixed_token(), token_file=token_file))
+        reconciler = Reconciler(client, source, queue, Owner(cluster, CLUSTER_META_KEY), ttl_s)
+        reconciler.telemetry.metrics.register(source)
+        try:
+            if listen:
+                stack.enter_context(health.serve(listen, reconciler))
+        except OSError as error:
+            raise click.ClickException(f"cannot listen on {listen}: {error.strerror}; change --listen") from error
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, lambda *_: stopped.set())
+        logger.info("following %s as cluster %s", config.url, cluster)
+        connection.start()
+        reconciler.run(stopped.is_set)

@@ -21,42 +21,58 @@ def slice_of(name: str, service: str, namespace: str = "default") -> EndpointSli
     return msgspec.convert({"metadata": {"name": name, "namespace": namespace, "labels": labels}}, EndpointSlice)
 
 
-def dirty(cache: ObjectCache) -> set[str]:
-    names = set()
-    while (key := cache.pop_dirty(0)) is not None:
-        names.add(key[1])
+class Cache(ObjectCache):
+    """A cache that records the Services that it reports."""
+
+    def __init__(self, *arguments: Any) -> None:
+        self.reported: list[tuple[str, str]] = []
+        super().__init__(*arguments, on_change=self.reported.extend)
+
+
+def dirty(cache: Cache) -> set[str]:
+    names = {name for _, name in cache.reported}
+    cache.reported.clear()
     return names
 
 
-def test_synced_after_both_resources_are_listed_in_every_scope() -> None:
-    cache = ObjectCache(("a", "b"))
-    for resource, scope in (("services", "a"), ("endpointslices", "a"), ("services", "b")):
-        cache.replace(resource, scope, [])  # type: ignore[arg-type]
-        assert not cache.synced(0)
+def test_each_namespace_is_listed_once_both_of_its_resources_are() -> None:
+    cache = Cache(("a", "b"))
+    cache.replace("services", "a", [service("web", "a")])
     cache.replace("endpointslices", "b", [])
-    assert cache.synced(0)
+    assert (cache.is_listed("a"), cache.is_listed("b"), dirty(cache)) == (False, False, {"web"})
+    cache.replace("endpointslices", "a", [])
+    assert (cache.is_listed("a"), cache.is_listed("b"), dirty(cache)) == (True, False, {"web"})
 
 
 def test_relist_removes_unlisted_objects() -> None:
-    cache = ObjectCache()
+    cache = Cache()
     cache.replace("services", "", [service("web"), service("db")])
     cache.replace("endpointslices", "", [slice_of("web-1", "web")])
     dirty(cache)
     cache.replace("endpointslices", "", [])
     assert dirty(cache) == {"web"}
     cache.replace("services", "", [service("db")])
-    assert cache.get(("default", "web")) == (None, [])
+    assert (cache.get(("default", "web")), dirty(cache)) == ((None, []), {"web"})
+
+
+def test_relist_reports_changed_contents_under_the_same_version() -> None:
+    cache = Cache()
+    cache.replace("endpointslices", "", [slice_of("web-1", "web"), slice_of("db-1", "db")])
+    dirty(cache)
+    changed = msgspec.structs.replace(slice_of("web-1", "web"), address_type="IPv6")
+    cache.replace("endpointslices", "", [changed, slice_of("db-1", "db")])
+    assert dirty(cache) == {"web"}
 
 
 def test_relist_affects_only_its_namespace() -> None:
-    cache = ObjectCache(("a", "b"))
+    cache = Cache(("a", "b"))
     cache.put(service("web", "a"))
     cache.replace("services", "b", [])
     assert cache.get(("a", "web"))[0] is not None
 
 
 def test_moved_slice_queues_both_services() -> None:
-    cache = ObjectCache()
+    cache = Cache()
     cache.put(slice_of("x", "web"))
     dirty(cache)
     cache.put(slice_of("x", "db"))
@@ -65,7 +81,7 @@ def test_moved_slice_queues_both_services() -> None:
 
 
 def test_excluded_namespace_is_ignored() -> None:
-    cache = ObjectCache((""), {"kube-system"})
+    cache = Cache(("",), {"kube-system"})
     cache.put(service("dns", "kube-system"))
     assert dirty(cache) == set()
 

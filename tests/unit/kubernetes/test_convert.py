@@ -13,11 +13,10 @@ from discovery import model
 from discovery.kubernetes.convert import (
     ANSWER_MODES,
     AnswerMode,
-    DesiredState,
     desired_state,
     instance_id,
-    registered_body,
 )
+from discovery.kubernetes.engine.model import DesiredState, registered_body
 from discovery.kubernetes.objects import Endpoint, EndpointSlice, Service
 from harness.fakes.kubernetes import pod
 
@@ -154,3 +153,22 @@ def test_registered_body_equals_desired_body() -> None:
     view = {**body, "id": id, "namespace": "default", "service": "web", "tags": [], "weight": 1, "revision": 7}
     view["ports"] = [{"name": "http", "port": 8080, "protocol": "tcp"}]
     assert registered_body(view) == body
+
+
+def test_pod_in_two_slices_keeps_one_number_per_port_name() -> None:
+    """While a target port changes, the registry would reject the instance for its duplicate name."""
+    old = slice_of(pod("web-0", "10.0.0.7"))
+    new = slice_of(pod("web-0", "10.0.0.7"), metadata={"name": "web-2"}, ports=[{**HTTP, "port": 9090}])
+    assert [port["port"] for port in convert(service(), old, new).instances["blue:web-0"]["ports"]] == [8080]
+
+
+def test_ports_that_cannot_be_registered_are_reported() -> None:
+    ports = [{"port": 1, "protocol": "QUIC"}, *({"port": number} for number in range(2, 200))]
+    desired = convert(service(clusterIP="10.96.0.7", ports=ports), mode="cluster-ip")
+    assert [warning.split()[0] for warning in desired.warnings] == ["skipping", "only"]
+
+
+def test_virtual_addresses_have_the_form_that_the_registry_returns() -> None:
+    status = {"loadBalancer": {"ingress": [{"ip": "2001:DB8:0::1"}, {"ip": "2001:db8::1"}]}}
+    settings = convert(service(status), mode="load-balancer").settings
+    assert settings == {"type": "virtual", "virtual_ips": ["2001:db8::1"], "ports": []}

@@ -1,0 +1,105 @@
+"""The keys in which syncs record what they own. No I/O.
+
+An *owner* is the name that the replicas of one sync share. Its keys are below ``sync/kubernetes/OWNER/``:
+
+==========================  ==========================================================================
+``lease/SHARD``             the ID of a lease that holds instances; attached to that lease
+``replica/LEASE``           the namespaces that one replica mirrors; attached to that replica's lease
+``service/NAMESPACE/NAME``  a *claim*: the settings that the owner wants for a service; it has no lease
+==========================  ==========================================================================
+
+Settings cannot have a lease. Instead, the leader removes the claims and settings of an owner that has no leased key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, Literal
+
+import msgspec
+
+from discovery import limits, model
+
+ROOT: Final = "sync/kubernetes/"
+LEASE: Final = "lease"
+REPLICA: Final = "replica"
+CLAIM: Final = "service"
+
+
+class Port(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A port of a virtual service."""
+
+    port: int
+    protocol: Literal["tcp", "udp", "sctp"]
+    name: str | None = None
+
+
+class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The service settings that a sync manages, with the field names and defaults of the HTTP API."""
+
+    type: str = "headless"
+    virtual_ips: tuple[str, ...] = ()
+    ports: tuple[Port, ...] = ()
+    external_name: str | None = None
+    publish_not_ready: bool = False
+
+    def includes(self, other: Settings) -> bool:
+        """Return whether these settings equal ``other``, apart from additional addresses."""
+        return _without_addresses(self) == _without_addresses(other) and set(other.virtual_ips) <= set(self.virtual_ips)
+
+
+def merge(claimed: Sequence[Settings]) -> Settings:
+    """Return the settings of a service, given its claims from oldest to newest.
+
+    The oldest claim wins. Virtual services that differ from it only in their addresses add those. A claim of the
+    default settings is being withdrawn, and does not count.
+    """
+    claimed = [settings for settings in claimed if settings != Settings()]
+    if not claimed:
+        return Settings()
+    pooled = [other for other in claimed if _without_addresses(other) == _without_addresses(claimed[0])]
+    addresses = tuple(dict.fromkeys(address for settings in pooled for address in settings.virtual_ips))
+    return msgspec.structs.replace(claimed[0], virtual_ips=addresses[: limits.VIRTUAL_IPS_MAX])
+
+
+def _without_addresses(settings: Settings) -> Settings:
+    return msgspec.structs.replace(settings, virtual_ips=())
+
+
+def prefix(owner: str) -> str:
+    """Return the prefix of an owner's keys."""
+    return f"{ROOT}{owner}/"
+
+
+def claim_key(owner: str, namespace: str, service: str) -> str:
+    """Return the key of an owner's claim on a service."""
+    return f"{prefix(owner)}{CLAIM}/{namespace}/{service}"
+
+
+def split(key: str) -> tuple[str, str, str]:
+    """Split a key below :data:`ROOT` into its owner, its kind and the rest. Missing parts are empty."""
+    owner, _, rest = key.removeprefix(ROOT).partition("/")
+    kind, _, name = rest.partition("/")
+    return owner, kind, name
+
+
+def claimed_service(key: str) -> tuple[str, str] | None:
+    """Return the namespace and name of the service that a key claims, or ``None`` if it is not a claim."""
+    if not key.startswith(ROOT):
+        return None
+    owner, kind, name = split(key)
+    namespace, _, service = name.partition("/")
+    return (namespace, service) if kind == CLAIM and all(map(model.is_label, (owner, namespace, service))) else None
+
+
+def encode_claim(settings: Settings) -> bytes:
+    """Return the value of a claim."""
+    return msgspec.json.encode(settings)
+
+
+def decode_claim(value: bytes) -> Settings | None:
+    """Return the settings in a claim, or ``None`` if it holds none, like the empty claims of earlier versions."""
+    try:
+        return msgspec.json.decode(value, type=Settings)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None

@@ -1,0 +1,144 @@
+"""The desired and the actual state of a service, and the interface of a source. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any, Protocol
+
+import msgspec
+
+from discovery.core.sync_keys import Settings
+
+Key = tuple[str, str]
+"""The namespace and name of a service."""
+Body = dict[str, Any]
+Version = tuple[frozenset[tuple[str, int]], int]
+"""The revisions of an owner's instances of one service, and that of its claim."""
+
+
+class DesiredState(msgspec.Struct, frozen=True):
+    """The desired state of one service in the registry.
+
+    Args:
+        settings: the request body for the service settings, or ``None`` if it needs none.
+        instances: the request bodies by instance ID, without a lease.
+        warnings: messages about data that could not be converted.
+    """
+
+    settings: Body | None = None
+    instances: dict[str, Body] = {}
+    warnings: tuple[str, ...] = ()
+
+
+class Claim(msgspec.Struct, frozen=True):
+    """The settings that one owner wants for a service. They are ``None`` in a claim written by an earlier version."""
+
+    settings: Settings | None
+    create_revision: int
+    revision: int
+
+
+class StoredSettings(msgspec.Struct, frozen=True):
+    """The settings of a service in the registry.
+
+    Args:
+        managed: the fields that a sync sets.
+        others: the fields that only an operator sets, if they have a value.
+        revision: 0 if the service has no settings.
+    """
+
+    managed: Settings = Settings()
+    others: Body = {}
+    revision: int = 0
+
+
+class ActualState(msgspec.Struct, frozen=True):
+    """One service in the registry, as one owner sees it.
+
+    Args:
+        instances: the owner's instances, in the form of :attr:`DesiredState.instances`.
+        revisions: the revisions of all instances, including those of other clients.
+        claim: the owner's claim.
+        other_claims: the claims of other owners.
+    """
+
+    instances: dict[str, Body] = {}
+    revisions: dict[str, int] = {}
+    settings: StoredSettings = StoredSettings()
+    claim: Claim | None = None
+    other_claims: tuple[Claim, ...] = ()
+
+    @property
+    def version(self) -> Version:
+        """A value that changes whenever any process writes the owner's part of the service."""
+        return frozenset((id, self.revisions[id]) for id in self.instances), self.claim.revision if self.claim else 0
+
+
+class Owner(msgspec.Struct, frozen=True):
+    """The name under which the replicas of one sync write.
+
+    Args:
+        name: an RFC 1123 label. Each instance ID starts with it and a colon.
+        meta_key: the ``meta`` key that holds the name in each instance.
+    """
+
+    name: str
+    meta_key: str
+
+    def owns_id(self, id: str) -> bool:
+        """Return whether an instance ID has this owner's prefix."""
+        return id.startswith(f"{self.name}:")
+
+    def owns(self, view: Mapping[str, Any]) -> bool:
+        """Return whether an instance from the API was registered by this owner."""
+        return self.owns_id(view["id"]) and view["meta"].get(self.meta_key) == self.name
+
+
+class Coverage(msgspec.Struct, frozen=True):
+    """The namespaces that a replica mirrors: ``namespaces``, or all if that is ``None``, except ``excluded``."""
+
+    namespaces: tuple[str, ...] | None = None
+    excluded: tuple[str, ...] = ()
+
+    def includes(self, namespace: str) -> bool:
+        """Return whether the namespace is mirrored."""
+        return namespace not in self.excluded and (self.namespaces is None or namespace in self.namespaces)
+
+
+class SourceUnavailable(Exception):
+    """The source cannot be read now."""
+
+
+class Source(Protocol):
+    """A system whose services are mirrored. It reports changes through the reconciler's work queue."""
+
+    def coverage(self) -> Coverage:
+        """Return the namespaces that this replica mirrors."""
+
+    def services(self) -> Iterable[Key]:
+        """Return the services in the local cache."""
+
+    def cached(self, key: Key, level: int) -> DesiredState | None:
+        """Return the desired state according to the local cache, or ``None`` until its namespace is loaded.
+
+        Args:
+            level: the registry's feature level.
+        """
+
+    def fetch(self, key: Key, level: int, timeout_s: float) -> DesiredState:
+        """Return the desired state from a consistent read that bypasses the cache. Raises SourceUnavailable."""
+
+    def problems(self) -> Collection[str]:
+        """Return the reasons why the cache may be incomplete or out of date."""
+
+
+def registered_body(view: Mapping[str, Any]) -> Body:
+    """Convert an instance from the API to the form of :attr:`DesiredState.instances`, so that they can be compared."""
+    ports = [{key: value for key, value in port.items() if value is not None} for port in view["ports"]]
+    return {
+        "addresses": list(view["addresses"]),
+        "ports": ports,
+        "status": view["status"],
+        "meta": dict(view["meta"]),
+        "hostname": view["hostname"],
+    }

@@ -1,0 +1,316 @@
+"""Make the registry match a source, one service at a time.
+
+A service is queued when it changes in the source or in the registry. The reconciler reads it from the registry, takes
+its desired state from the cache or, if :mod:`.trust` demands it, directly from the source, and writes the differences.
+If a paused replica still lands an outdated write, every replica sees the event and repairs the service.
+
+Nothing is removed while the source is unreachable, because that implies nothing about the instances.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from discovery.client.protocol import HEARTBEATS_PER_TTL, retry_delay_s
+from discovery.client.runner import Sender
+from discovery.core.sync_keys import Settings
+from discovery.kubernetes.engine.leases import Leases
+from discovery.kubernetes.engine.model import (
+    ActualState,
+    Claim,
+    DesiredState,
+    Key,
+    Owner,
+    Source,
+    SourceUnavailable,
+    Version,
+)
+from discovery.kubernetes.engine.observer import Observer
+from discovery.kubernetes.engine.plan import (
+    NEWEST_CLAIM,
+    DeleteInstance,
+    PutInstance,
+    SetClaim,
+    SetSettings,
+    Write,
+    plan,
+    unfinished,
+)
+from discovery.kubernetes.engine.registry import ConcurrentWrite, PermanentError, Registry, TemporaryError
+from discovery.kubernetes.engine.telemetry import Telemetry
+from discovery.kubernetes.engine.trust import Trust
+from discovery.kubernetes.engine.work_queue import WorkQueue
+
+POLL_INTERVAL_S: Final = 0.5  # time between polls for the writes of other processes
+RESYNC_INTERVAL_S: Final = 300.0  # time between full comparisons with the registry
+RECHECK_S: Final = 1.0  # time between direct reads of a service whose cached state is known to be stale
+PAUSE_S: Final = 3.0  # a longer gap between polls means that the cache may have missed changes too
+FETCH_S_MAX: Final = 5.0
+RETRY_S_MAX: Final = 2.0
+REJECTED_RETRY_S_MAX: Final = 30.0
+CONTESTED: Final = (
+    "another writer keeps changing it, so instances are only added; "
+    "give each cluster its own name and all replicas the same options"
+)
+
+
+class Reconciler:
+    """One replica of a sync. Not thread-safe.
+
+    Args:
+        queue: the queue to which ``source`` adds its changes.
+        ttl_s: the TTL of the leases.
+    """
+
+    def __init__(
+        self, client: Sender, source: Source, queue: WorkQueue, owner: Owner, ttl_s: float, *,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:  # fmt: skip
+        self.telemetry: Final = Telemetry(clock)
+        self._source = source
+        self._queue = queue
+        self._owner = owner
+        self._clock = clock
+        self._fetch_timeout_s = min(FETCH_S_MAX, ttl_s / HEARTBEATS_PER_TTL)  # the leases must outlast a hung source
+        self._registry = Registry(client, owner)
+        self._observer = Observer(self._registry)
+        self._leases = Leases(self._registry, self._observer, ttl_s, self._on_lease_lost, clock)
+        self._trust = Trust()
+        self._level = 0
+        self._retry_at: dict[Key, float] = {}
+        self._rejections: dict[Key, int] = {}
+        self._deferred: set[Key] = set()
+        self._polled_at = self._poll_at = self._resync_at = clock()
+        self.telemetry.queued.set_function(queue.__len__)
+        self.telemetry.registered.set_function(self._trust.instance_count)
+        self.telemetry.replicas.set_function(lambda: len(self._observer.replicas))
+
+    def problems(self) -> list[str]:
+        """Return the reasons why this replica is not ready. Any thread may call this."""
+        problem = self.telemetry.registry_problem
+        return [*self._source.problems(), *([f"registry: {problem}"] if problem else [])]
+
+    def run(self, stopped: Callable[[], bool]) -> None:
+        """Reconcile until ``stopped()`` returns true."""
+        failures = 0
+        while not stopped():
+            try:
+                self.step()
+                failures = 0
+            except (TemporaryError, PermanentError) as error:
+                self.telemetry.registry_failed(str(error))
+                failures += 1
+                time.sleep(retry_delay_s(failures, RETRY_S_MAX))
+
+    def step(self, wait_s: float = POLL_INTERVAL_S) -> bool:
+        """Do the periodic work that is due, then reconcile one service. Return whether one was queued.
+
+        Raises:
+            TemporaryError: if the registry is unavailable. It is safe to retry.
+            PermanentError: if the registry rejects a request that is not about one service.
+        """
+        self._keep_alive()
+        if self._clock() >= self._poll_at:
+            self._poll()
+        idle_s = min(self._poll_at, self._leases.renew_at) - self._clock()
+        key = self._queue.pop(max(0.0, min(wait_s, idle_s)))
+        if key is not None:
+            self._retry_at.pop(key, None)
+            try:
+                self._reconcile(key)
+            except ConcurrentWrite:
+                self._queue.add([key])
+            except PermanentError as error:
+                self._report(key, [str(error)])
+            except TemporaryError:
+                self._queue.add([key])
+                raise
+        self.telemetry.registry_succeeded()
+        return key is not None
+
+    # Periodic work
+
+    def _keep_alive(self) -> None:
+        """Renew the leases if due. Long operations call this too, since a thousand requests can outlast a lease."""
+        self.telemetry.progress()
+        self._leases.renew_if_due()
+
+    def _on_lease_lost(self) -> None:
+        self.telemetry.leases_lost.inc()
+        self._trust.lease_lost()
+        self._poll_at = self._resync_at = self._clock()
+
+    def _poll(self) -> None:
+        now = self._clock()
+        if now - self._polled_at > PAUSE_S:
+            self._trust.suspect(now)
+        changes = self._observer.take_changes()
+        self._queue.add(sorted(changes.services))
+        if changes.resync:
+            self._resync_at = now
+        self._leases.adopt()
+        self._keep_alive()
+        self._leases.announce(self._source.coverage())
+        self._queue.add([key for key, due in self._retry_at.items() if due <= now])
+        self._trust.expire(now)
+        if self._clock() >= self._resync_at:
+            self._resync()
+        self._polled_at = self._clock()
+        self._poll_at = self._polled_at + POLL_INTERVAL_S
+
+    def _resync(self) -> None:
+        """Queue every service that the source has or the owner has written."""
+        self._level = self._registry.level()
+        self._observer.widen()
+        keys = {key for key, claims in self._observer.claimants.items() if self._owner.name in claims}
+        for key in self._registry.services():
+            self._keep_alive()
+            keys.add(key)
+        self._queue.add(sorted(keys.union(self._source.services())), background=True)
+        self._resync_at = self._clock() + RESYNC_INTERVAL_S
+
+    def _retry(self, key: Key, delay_s: float) -> None:
+        due = self._clock() + delay_s
+        self._retry_at[key] = min(due, self._retry_at.get(key, due))
+
+    def _report(self, key: Key, problems: Sequence[str], *, recheck: bool = False) -> None:
+        """Record the outcome for a service, and retry it with backoff if it has problems."""
+        self.telemetry.set_problems(key, problems)
+        count = self._rejections.pop(key, 0)
+        if problems or recheck:
+            self._rejections[key] = count + 1
+            self._retry(key, min(2.0 ** min(count, 10), REJECTED_RETRY_S_MAX))
+
+    # One service
+
+    def _reconcile(self, key: Key) -> None:
+        deferred = key in self._deferred
+        self._deferred.discard(key)
+        if not self._source.coverage().includes(key[0]):
+            self._remove_if_abandoned(key)
+            return
+        cached = self._source.cached(key, self._level)
+        if cached is None:
+            self._retry(key, 0.0)
+            return
+        self.telemetry.set_warnings(key, cached.warnings)
+        actual = self._read(key, with_settings=cached.settings is not None)
+        trusted = self._trust.allows_cache(key, actual.version, self._clock())
+        if trusted or not (self._trust.is_stale(key) or plan(cached, actual).writes):
+            self._trust.record(key, self._apply(key, cached, actual))
+        elif not deferred and self._trust.written_by_others(key, actual.version):
+            self._deferred.add(key)  # usually another replica got the same change a moment earlier
+            self._retry(key, 0.0)
+        else:
+            self._confirm_and_apply(key)
+
+    def _confirm_and_apply(self, key: Key) -> None:
+        """Write the state that the source has at this moment.
+
+        The registry is read first, so the fetched state is at least as new as whatever it overwrites.
+        """
+        if (level := self._registry.level()) != self._level:  # another replica may have noticed it first
+            self._level, self._resync_at = level, self._clock()
+        actual = self._read(key, with_settings=True)
+        try:
+            desired = self._source.fetch(key, self._level, self._fetch_timeout_s)
+        except SourceUnavailable as error:
+            self.telemetry.fetches.labels("failed").inc()
+            self.telemetry.set_problems(key, [f"cannot confirm a change: {error}"])
+            self._deferred.add(key)
+            self._retry(key, RECHECK_S)
+            return
+        stale = desired != self._source.cached(key, self._level)
+        self.telemetry.fetches.labels("stale" if stale else "current").inc()
+        if stale:
+            self._trust.suspect(self._clock())
+            self._retry(key, RECHECK_S)
+        is_repair = self._trust.written_by_others(key, actual.version)
+        contested = self._trust.is_contested(key, desired, self._clock())
+        version = self._apply(key, desired, actual, contested=contested)
+        if is_repair and version != actual.version and not contested:
+            self._trust.repaired(key, desired, self._clock())
+        self._trust.record(key, version, stale=stale or contested)
+
+    def _remove_if_abandoned(self, key: Key) -> None:
+        """Remove a service that is outside this replica's namespaces, unless another replica mirrors it."""
+        actual = ActualState()
+        if not self._leases.others_cover(key[0]):
+            actual = self._read(key, with_settings=False)
+            self._observer.refresh_keys()  # a replica announces itself before it writes
+        if self._leases.others_cover(key[0]):
+            actual = ActualState()
+        self.telemetry.set_warnings(key, ())
+        self._trust.record(key, self._apply(key, DesiredState(), actual))
+
+    def _read(self, key: Key, *, with_settings: bool) -> ActualState:
+        """Read a service. Its settings and claims are skipped if they are neither requested nor known to be claimed."""
+        actual = self._registry.read_instances(key)
+        name = self._owner.name
+        if late_settings := self._trust.late_settings(key):
+            self._retry(key, RECHECK_S)
+        elif not with_settings and name not in self._observer.claimants.get(key, ()):
+            return actual
+        settings = self._registry.read_settings(key)
+        claims = self._registry.read_claims(key, sorted({name, *self._observer.claimants.get(key, ())}))
+        if not claims and settings.managed != Settings():
+            self._observer.refresh_keys()  # another owner may have claimed them since the last poll
+            claims = self._registry.read_claims(key, self._observer.claimants.get(key, ()))
+        claim = claims.pop(name, None)
+        if claim is None and settings.managed != Settings() and settings.managed in late_settings:
+            claim = Claim(None, NEWEST_CLAIM, 0)  # they are the owner's, although their claim is gone
+        return replace(actual, settings=settings, claim=claim, other_claims=tuple(claims.values()))
+
+    def _apply(self, key: Key, desired: DesiredState, actual: ActualState, *, contested: bool = False) -> Version:
+        """Write the differences and return the resulting version. A rejected write does not hold back the others."""
+        result = plan(desired, actual)
+        writes, problems = result.writes, [result.conflict] if result.conflict else []
+        if contested and writes:
+            writes = tuple(w for w in writes if isinstance(w, PutInstance) and w.id not in actual.revisions)
+            problems.append(CONTESTED)
+        if (late := unfinished(actual)) is not None and any(isinstance(write, SetClaim) for write in writes):
+            self._trust.expect_late(key, late, self._clock())
+            self._retry(key, RECHECK_S)
+        instances = {id: actual.revisions[id] for id in actual.instances}
+        claim_revision = actual.version[1]
+        rejections: dict[type[Write], str] = {}  # the first of each kind
+        for write in writes:
+            self._keep_alive()
+            try:
+                if isinstance(write, PutInstance):
+                    instances[write.id] = self._put(key, write, actual.revisions.get(write.id, 0))
+                elif isinstance(write, DeleteInstance):
+                    self._registry.delete_instance(key, write.id, actual.revisions[write.id])
+                    del instances[write.id]
+                elif rejections.keys() & {SetClaim, SetSettings}:
+                    continue  # settings must not exist without a claim
+                elif isinstance(write, SetClaim):
+                    claim_revision = self._registry.set_claim(key, write.settings, claim_revision)
+                else:
+                    self._registry.set_settings(key, write.settings, actual.settings)
+                    self._retry(key, 0.0)  # the claims may have changed in the meantime
+                self.telemetry.writes.labels(_WRITE_LABELS[type(write)]).inc()
+            except PermanentError as error:
+                rejections.setdefault(type(write), str(error))
+        self._report(key, [*problems, *rejections.values()], recheck=result.borrowed)
+        return frozenset(instances.items()), claim_revision
+
+    def _put(self, key: Key, write: PutInstance, revision: int) -> int:
+        lease = self._leases.for_service(key)
+        new_revision = self._registry.put_instance(key, write.id, write.body, lease, revision)
+        if new_revision is None:
+            self._leases.lost(lease)
+            raise ConcurrentWrite(f"lease {lease} has expired")
+        return new_revision
+
+
+_WRITE_LABELS: Final[dict[type[Write], str]] = {
+    PutInstance: "register",
+    DeleteInstance: "deregister",
+    SetClaim: "claim",
+    SetSettings: "settings",
+}

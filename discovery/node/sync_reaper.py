@@ -1,0 +1,121 @@
+"""Remove the service settings of syncs that have died.
+
+Settings cannot have a lease, so a sync *claims* them with a key (:mod:`discovery.core.sync_keys`). Once it has no
+leased key left, the leader deletes its claims and sets each service to what the remaining claims want. It leaves alone
+settings that an operator has changed, and those of earlier versions of the sync, which may hold no lease while running.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from discovery import errors, model
+from discovery.command import Delete, DeleteService, SetService
+from discovery.core import sync_keys
+from discovery.core.sync_keys import Settings
+from discovery.registry.service import Registry
+from discovery.store import Store
+
+logger: Final = logging.getLogger(__name__)
+
+ACTOR: Final = "sync-expiry"
+INTERVAL_S: Final = 1.0
+_PAGE: Final = 200  # keys examined before yielding to the event loop
+
+
+class SyncReaper:
+    """The part of a node that expires synced settings. Run :meth:`run` as a task."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        self._swept = ("", 0)  # the history and the index of the keys at the last sweep that left nothing to do
+
+    async def run(self) -> None:
+        """Sweep periodically while this node is the leader."""
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            try:
+                if self._registry.lead.ready:
+                    await self.sweep()
+            except errors.RegistryError as error:
+                logger.debug("cannot expire synced settings: %s", error.detail)
+
+    async def sweep(self) -> None:
+        """Release the claims of every dead sync. Raises RegistryError, after which it is safe to retry."""
+        store = self._registry.store
+        position = (store.history, store.index_of_prefix(sync_keys.ROOT))
+        if position == self._swept:
+            return
+        finished = True
+        for owner in _owners(store):
+            await asyncio.sleep(0)
+            prefix, after = f"{sync_keys.prefix(owner)}{sync_keys.CLAIM}/", None
+            while not _is_alive(self._registry.store, owner) and (page := store.keys(prefix, after, _PAGE)):
+                for key, record in page:
+                    if (service := sync_keys.claimed_service(key)) and sync_keys.decode_claim(record.value):
+                        finished &= await self._release(owner, *service)
+                after = page[-1][0]
+                await asyncio.sleep(0)
+        if finished:
+            self._swept = position
+
+    async def _release(self, owner: str, namespace: str, name: str) -> bool:
+        """Withdraw one claim. Return false if that has to wait."""
+        await self._registry.barrier()  # a deposed leader must not act on its old state
+        store = self._registry.store
+        keys = {other: sync_keys.claim_key(other, namespace, name) for other in _owners(store)}
+        records = {other: record for other, key in keys.items() if (record := store.key(key)) is not None}
+        if owner not in records or _is_alive(store, owner) or store.braked(namespace, name):
+            return False
+        oldest_first = sorted(records, key=lambda other: records[other].create_revision)
+        claims = {other: claim for other in oldest_first if (claim := sync_keys.decode_claim(records[other].value))}
+        stored = store.service(namespace, name)
+        if stored and len(claims) == len(records) and _managed(stored.spec) == sync_keys.merge(list(claims.values())):
+            del claims[owner]
+            await self._replace(stored, sync_keys.merge(list(claims.values())))
+            logger.info("settings of %s/%s from sync %s have expired", namespace, name, owner)
+        await self._registry.write(Delete(keys[owner], if_revision=records[owner].mod_revision), actor=ACTOR)
+        return True
+
+    async def _replace(self, stored: model.ServiceRecord, settings: Settings) -> None:
+        """Replace the managed settings and keep the operator's. If only defaults remain, delete the settings."""
+        spec = _with_managed(stored.spec, settings)
+        try:
+            await self._registry.write(SetService(spec, stored.mod_revision), actor=ACTOR)
+        except (errors.Conflict, errors.InvalidInput):  # the remaining claims cannot be applied
+            spec = _with_managed(stored.spec, Settings())
+            await self._registry.write(SetService(spec, stored.mod_revision), actor=ACTOR)
+        if spec == model.Service(spec.namespace, spec.name):
+            with contextlib.suppress(errors.Conflict):  # it has instances of other clients
+                await self._registry.write(DeleteService(spec.namespace, spec.name), actor=ACTOR)
+
+
+def _owners(store: Store) -> Iterator[str]:
+    """Yield the owners that have keys, reading one key of each."""
+    after = None
+    while found := store.keys(sync_keys.ROOT, after, 1):
+        owner, kind, _ = sync_keys.split(found[0][0])
+        after = max(found[0][0], f"{sync_keys.prefix(owner)}~") if kind else found[0][0]
+        if kind and after != found[0][0]:
+            yield owner
+
+
+def _is_alive(store: Store, owner: str) -> bool:
+    kinds = (sync_keys.REPLICA, sync_keys.LEASE)
+    return any(store.keys(f"{sync_keys.prefix(owner)}{kind}/", None, 1) for kind in kinds)
+
+
+def _managed(spec: model.Service) -> Settings:
+    ports = tuple(sync_keys.Port(port.port, port.protocol, port.name) for port in spec.ports)
+    return Settings(spec.type, spec.virtual_ips, ports, spec.external_name, spec.publish_not_ready)
+
+
+def _with_managed(spec: model.Service, settings: Settings) -> model.Service:
+    ports = tuple(model.Port(port.name, port.port, port.protocol) for port in settings.ports)
+    return msgspec.structs.replace(spec, **(msgspec.structs.asdict(settings) | {"ports": ports}))

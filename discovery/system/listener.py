@@ -1,0 +1,49 @@
+"""The HTTP listener on which a helper process, such as the container agent or a sync, serves health and metrics."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Callable, Iterator, Mapping
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+
+async def listen(address: str, metrics: Callable[[], bytes], routes: Mapping[str, Handler]) -> web.AppRunner:
+    """Serve ``metrics`` at ``/metrics``, and GET on ``routes``, until the returned runner is cleaned up.
+
+    Raises:
+        OSError: ``address`` (``IP:PORT``) cannot be bound.
+    """
+
+    async def get_metrics(request: web.Request) -> web.Response:
+        return web.Response(body=metrics(), headers={"Content-Type": "text/plain; version=0.0.4"})
+
+    app = web.Application()
+    app.add_routes(web.get(path, handler) for path, handler in {"/metrics": get_metrics, **routes}.items())
+    runner = web.AppRunner(app, access_log=None, handle_signals=False, shutdown_timeout=1.0)
+    await runner.setup()
+    host, _, port = address.rpartition(":")
+    try:
+        await web.TCPSite(runner, host.strip("[]"), int(port)).start()
+    except OSError:
+        await runner.cleanup()
+        raise
+    return runner
+
+
+@contextlib.contextmanager
+def listen_in_thread(address: str, metrics: Callable[[], bytes], routes: Mapping[str, Handler]) -> Iterator[None]:
+    """Run :func:`listen` in a thread, for a process that has no event loop."""
+    with contextlib.closing(asyncio.new_event_loop()) as loop:
+        runner = loop.run_until_complete(listen(address, metrics, routes))
+        thread = threading.Thread(target=loop.run_forever, name="listener", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join()
+            loop.run_until_complete(runner.cleanup())

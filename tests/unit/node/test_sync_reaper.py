@@ -1,0 +1,139 @@
+"""The expiry of synced service settings, against the real state machine."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+
+from discovery import command, errors
+from discovery.core import sync_keys
+from discovery.model import Instance, Service
+from discovery.node import sync_reaper
+from discovery.node.sync_reaper import SyncReaper
+from discovery.store import Store
+
+VIRTUAL = Service("shop", "web", "virtual", ("10.96.0.1",))
+CLAIM = "sync/kubernetes/blue/service/shop/web"
+
+
+class Leader:
+    """A leader with a virtual service that the dead sync ``blue`` has claimed."""
+
+    def __init__(self) -> None:
+        self.store, self.lead = Store(), SimpleNamespace(ready=True)
+        self.on_barrier = lambda: None
+        self._indexes = itertools.count(1)
+        self.reaper = SyncReaper(self)
+        self.apply(command.StartHistory("h1"))
+        self.apply(command.Put(CLAIM, sync_keys.encode_claim(sync_keys.Settings("virtual", VIRTUAL.virtual_ips))))
+        self.apply(command.SetService(VIRTUAL))
+
+    def apply(self, change: command.Command) -> Any:
+        result = self.store.apply(command.encode(change), command.Meta(next(self._indexes), 1, 0)).result
+        if isinstance(result, command.Failure):
+            raise errors.from_code(result.code, result.detail, ())
+        return result
+
+    async def write(self, change: command.Command, actor: str) -> Any:
+        return self.apply(change)
+
+    async def barrier(self) -> None:
+        self.on_barrier()
+
+    def sweep(self) -> tuple[Service | None, bool]:
+        """Return the settings after a sweep, and whether the claim is left."""
+        asyncio.run(self.reaper.sweep())
+        record = self.store.service("shop", "web")
+        return record and record.spec, self.store.key(CLAIM) is not None
+
+
+@pytest.fixture
+def leader() -> Leader:
+    return Leader()
+
+
+@pytest.mark.parametrize("key", ["replica/1", "lease/3"])
+def test_settings_expire_with_the_last_leased_key(leader: Leader, key: str) -> None:
+    leader.apply(command.Grant(1, 1000))
+    leader.apply(command.Put(f"sync/kubernetes/blue/{key}", b"", 1))
+    assert leader.sweep() == (VIRTUAL, True)
+    leader.apply(command.Revoke(1))
+    assert leader.sweep() == (None, False)
+
+
+def test_unrelated_keys_do_not_hide_an_owner(leader: Leader) -> None:
+    keys = ["", "a", "a/", "a/ü", "a/üü", "blue", "blue-2/replica/1", "blue/service/x", "blue/ü", "blue0/lease/1"]
+    for key in keys:
+        leader.apply(command.Put(f"sync/kubernetes/{key}", b"{}"))
+    assert (leader.sweep(), len(leader.store.keys("sync/"))) == ((None, False), len(keys))
+
+
+@pytest.mark.parametrize("value", [b"", b"\xff", b"[1]", b'{"type": "\xff"}'])
+def test_claim_of_an_earlier_version_never_expires(leader: Leader, value: bytes) -> None:
+    leader.apply(command.Put(CLAIM, value))
+    assert leader.sweep() == (VIRTUAL, True)
+
+
+def test_settings_shared_with_an_earlier_version_stay(leader: Leader) -> None:
+    leader.apply(command.Put(CLAIM.replace("blue", "green"), b""))
+    assert leader.sweep() == (VIRTUAL, False)
+
+
+def test_settings_that_an_operator_replaced_stay(leader: Leader) -> None:
+    edited = msgspec.structs.replace(VIRTUAL, virtual_ips=("10.96.0.1", "10.96.0.2"))
+    leader.apply(command.SetService(edited))
+    assert leader.sweep() == (edited, False)
+
+
+def test_fields_that_an_operator_added_stay(leader: Leader) -> None:
+    leader.apply(command.SetService(msgspec.structs.replace(VIRTUAL, dns_ttl=7)))
+    assert leader.sweep() == (Service("shop", "web", dns_ttl=7), False)
+
+
+def test_remaining_claim_that_cannot_be_applied_does_not_keep_dead_settings(leader: Leader) -> None:
+    alias = sync_keys.encode_claim(sync_keys.Settings("external", external_name="a.example.com"))
+    leader.apply(command.Put(CLAIM.replace("blue", "green"), alias))
+    leader.apply(command.Put("sync/kubernetes/green/replica/1", b""))
+    leader.apply(command.Register(Instance("shop", "web", "own", ("10.0.0.1",)), True, None, True, 0, 0, 1))
+    assert leader.sweep() == (Service("shop", "web"), False)
+
+
+def test_settings_stay_while_the_brake_holds_instances(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(Store, "braked", lambda self, namespace, service: 1)
+        assert leader.sweep() == (VIRTUAL, True)
+    assert leader.sweep() == (None, False)
+
+
+def test_state_is_read_again_after_the_barrier(leader: Leader) -> None:
+    """A restore replaces the store, here with one in which the sync is alive."""
+    restored = Leader()
+    restored.apply(command.Put("sync/kubernetes/blue/replica/1", b""))
+    leader.on_barrier = lambda: setattr(leader, "store", restored.store)
+    assert leader.sweep() == (VIRTUAL, True)
+
+
+def test_nothing_expires_without_a_confirmed_leader(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
+    states = iter([False, True, True])  # a follower, then a leader without a quorum
+    barriers = list[bool]()
+
+    def no_quorum() -> None:
+        barriers.append(leader.lead.ready)
+        raise errors.Unavailable("no quorum")
+
+    async def sleep(seconds: float) -> None:
+        if seconds:
+            leader.lead.ready = next(states, None)
+        if leader.lead.ready is None:
+            raise TimeoutError
+
+    leader.on_barrier = no_quorum
+    monkeypatch.setattr(sync_reaper, "asyncio", SimpleNamespace(sleep=sleep))
+    with pytest.raises(TimeoutError):
+        asyncio.run(leader.reaper.run())
+    assert (barriers, leader.store.service("shop", "web").spec) == ([True, True], VIRTUAL)
