@@ -1,4 +1,5 @@
-# The image of a node. Build it from a checkout or an unpacked source distribution:
+# The image for nodes, edges, the container agent and the Kubernetes sync.
+# Build it from a checkout or an unpacked source distribution:
 #
 #     docker build --tag discovery .
 #
@@ -32,7 +33,7 @@ WORKDIR /var/lib/discovery
 VOLUME /var/lib/discovery
 EXPOSE 53/udp 53/tcp 8300/tcp 8500/tcp
 STOPSIGNAL SIGTERM
-# Check liveness, not quorum: a node that waits for its peers must not be restarted.
-HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["discovery", "health"]
+# Check the liveness of whichever command runs. A node that waits for its peers must not be restarted.
+HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["discovery", "health", "--container"]
 ENTRYPOINT ["discovery"]
 CMD ["serve"]

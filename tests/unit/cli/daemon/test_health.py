@@ -1,4 +1,4 @@
-"""``discovery health``: it finds the node through its data directory and reports liveness in its exit code."""
+"""``discovery health``: it finds the node, or the command of its container, and reports liveness in its exit code."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from discovery.cli.daemon import health
+from discovery.cli.daemon import health, health_target
 from discovery.cli.root import group
 from discovery.client.http import Response, Unreachable
 from discovery.errors import NotFound
@@ -68,3 +68,78 @@ def test_invalid_configuration_exits_2(monkeypatch: pytest.MonkeyPatch, tmp_path
 def test_local_url_replaces_wildcards_with_loopback(listen: str, url: str) -> None:
     settings = {"config": {"http": {"listen": [listen]}}, "http_url": "http://127.0.0.1:4711"}
     assert upgrade_status._local_http_url(settings) == url
+
+
+class FakeProc:
+    """A ``/proc`` in which this process has the mount namespace ``container``."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.add("self", "discovery health --container")
+
+    def add(self, pid: int | str, command: str, started: int = 0, namespace: str = "container") -> None:
+        process = self.folder / str(pid)
+        (process / "ns").mkdir(parents=True)
+        (process / "ns/mnt").symlink_to(namespace)
+        (process / "cmdline").write_text("".join(f"{word}\0" for word in command.split()))
+        (process / "stat").write_text(f"{pid} (a) b) S{' 0' * 18} {started} 0")
+
+
+@pytest.fixture
+def proc(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> FakeProc:
+    monkeypatch.setattr(health_target, "PROC", tmp_path / "proc")
+    monkeypatch.setattr(health.Client, "get", lambda client, path: Response(200, {}, path.encode(), ""))
+    return FakeProc(tmp_path / "proc")
+
+
+def check_container() -> tuple[int, str]:
+    result = CliRunner().invoke(group, ["health", "--container"])
+    return result.exit_code, result.output.strip()
+
+
+@pytest.mark.parametrize(
+    ("command", "output"),
+    [
+        ("python3 /opt/discovery/bin/discovery agent --listen 10.0.0.1:81", "http://10.0.0.1:81: 200 /healthz"),
+        ("python3 -m discovery agent --listen=:80 --listen=:81", "http://127.0.0.1:81: 200 /healthz"),
+        ("docker-init -- discovery sync kubernetes --listen [::]:81", "http://[::1]:81: 200 /healthz"),
+        ("discovery --server serve --timeout=5 agent --listen localhost:81", "http://127.0.0.1:81: 200 /healthz"),
+        ("discovery agent --engine unix:///run/docker.sock", "discovery agent: running"),
+        ("discovery sync kubernetes --listen 127.0.0.1:0", "discovery sync: running"),
+        ("discovery run agent -- server --listen :81", "discovery run: running"),
+    ],
+)
+def test_container_check_follows_the_command_line(proc: FakeProc, command: str, output: str) -> None:
+    proc.add(1, command)
+    assert check_container() == (0, output)
+
+
+@pytest.mark.parametrize("command", ["serve --data-dir /data", "edge --data-dir=/data", "serve --config {config}"])
+def test_container_check_uses_the_daemons_data_directory(
+    proc: FakeProc, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, command: str
+) -> None:
+    (tmp_path / "discovery.toml").write_text('data_dir = "/data"\n')
+    monkeypatch.setattr(upgrade_status, "find", {Path("/data"): DAEMON}.__getitem__)
+    proc.add(1, f"discovery {command.format(config=tmp_path / 'discovery.toml')}")
+    assert check_container() == (0, "http://127.0.0.1:8500: 200 /healthz")
+
+
+def test_container_check_fails_when_the_listener_does_not_respond(
+    proc: FakeProc, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def time_out(client: object, path: str) -> None:
+        raise Unreachable("timed out")
+
+    monkeypatch.setattr(health.Client, "get", time_out)
+    proc.add(1, "discovery agent --listen :81")
+    assert check_container() == (1, "discovery health: timed out")
+
+
+def test_container_check_ignores_other_containers_and_later_commands(proc: FakeProc) -> None:
+    proc.add(1, "discovery serve", started=1, namespace="host")
+    proc.add(2, "discovery health --container", started=2)
+    proc.add(3, "")
+    assert check_container() == (1, "discovery health: no discovery command is running in this container")
+    proc.add(4, "discovery watch web", started=10)
+    proc.add(5, "discovery agent", started=9)
+    assert check_container() == (0, "discovery agent: running")
