@@ -29,6 +29,17 @@ from discovery.api.xds.protobuf import (
 
 CLUSTER: Final = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
 ENDPOINTS: Final = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
+LISTENER: Final = "type.googleapis.com/envoy.config.listener.v3.Listener"
+ROUTES: Final = "type.googleapis.com/envoy.config.route.v3.RouteConfiguration"
+EMPTY_TYPES: Final = (
+    LISTENER,
+    ROUTES,
+    "type.googleapis.com/envoy.config.route.v3.ScopedRouteConfiguration",
+    "type.googleapis.com/envoy.config.core.v3.TypedExtensionConfig",
+    "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.Secret",
+    "type.googleapis.com/envoy.service.runtime.v3.Runtime",
+)
+"""The other types that Envoy may request on an aggregated stream. The server has no resources of these."""
 
 _NODE_FIELDS_MAX: Final = 8  # the ID comes first, followed by hundreds of extensions
 _STATUS_FIELDS_MAX: Final = 64
@@ -37,8 +48,9 @@ _OTHER_FIELDS_MAX: Final = 64  # request fields other than resource names
 _socket: Final = message(
     {"protocol": enum(1, {"TCP": 0, "UDP": 1}), "address": string(2), "port_value": integer(3)},
 )
+_address: Final = embedded(1, message({"socket_address": embedded(1, _socket)}))
 _endpoint: Final = message(
-    {"address": embedded(1, message({"socket_address": embedded(1, _socket)})), "hostname": string(3)}
+    {"address": _address, "hostname": string(3), "additional_addresses": repeated(4, message({"address": _address}))}
 )
 _health: Final = enum(2, {"HEALTHY": 1, "UNHEALTHY": 2, "DRAINING": 3})
 _weight: Final = embedded(4, integer(1))
@@ -46,8 +58,12 @@ endpoint: Final[Encoder] = embedded(
     2, message({"endpoint": embedded(1, _endpoint), "health_status": _health, "load_balancing_weight": _weight})
 )
 """Encodes an LbEndpoint as a field of its LocalityLbEndpoints."""
-_group: Final = message({"lb_endpoints": pre_encoded, "priority": integer(5)})
-_assignment: Final = message({"cluster_name": string(1), "endpoints": repeated(2, _group)})
+_locality: Final = embedded(1, message({"sub_zone": string(3)}))
+group: Final[Encoder] = embedded(
+    2, message({"locality": _locality, "lb_endpoints": pre_encoded, "priority": integer(5)})
+)
+"""Encodes a LocalityLbEndpoints, whose endpoints are already encoded, as a field of its ClusterLoadAssignment."""
+_assignment: Final = message({"cluster_name": string(1), "endpoints": pre_encoded})
 
 _version: Final = enum(6, {"V3": 2})
 _service: Final = message({"envoy_grpc": embedded(1, message({"cluster_name": string(1)}))})

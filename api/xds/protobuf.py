@@ -17,6 +17,7 @@ FIXED64: Final = 1
 LENGTH: Final = 2
 FIXED32: Final = 5
 _FIXED_BYTES: Final = {FIXED64: 8, FIXED32: 4}
+_ONE_BYTE: Final = tuple(bytes((value,)) for value in range(0x80))
 
 
 class Malformed(ValueError):
@@ -29,7 +30,7 @@ class Malformed(ValueError):
 def varint(value: int) -> bytes:
     """Encode a non-negative integer."""
     if value < 0x80:
-        return bytes((value,))
+        return _ONE_BYTE[value]
     out = bytearray()
     while value >= 0x80:
         out.append(value & 0x7F | 0x80)
@@ -42,7 +43,11 @@ def message(fields: Mapping[str, Encoder]) -> Encoder:
     """Return an encoder for a message. As in proto3, zero values are omitted. An unknown field raises KeyError."""
 
     def write(value: Mapping[str, Any]) -> bytes:
-        return b"".join([fields[name](item) for name, item in value.items() if item or item == {}])
+        data = b""
+        for name, item in value.items():
+            if item or item == {}:
+                data += fields[name](item)
+        return data
 
     return write
 
@@ -73,10 +78,12 @@ def enum(number: int, values: Mapping[str, int]) -> Encoder:
 def embedded(number: int, write: Encoder) -> Encoder:
     """Return an encoder for an embedded message field."""
     tag = varint(number << 3 | LENGTH)
+    prefixes = [tag + size for size in _ONE_BYTE]  # of the short messages, which are nearly all
 
     def nested(value: Any) -> bytes:
         data = write(value)
-        return b"%b%b%b" % (tag, varint(len(data)), data)
+        size = len(data)
+        return (prefixes[size] if size < 0x80 else tag + varint(size)) + data
 
     return nested
 

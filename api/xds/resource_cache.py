@@ -217,7 +217,8 @@ class ResourceCache:
             assignment = await envoy_endpoints.assignment(
                 self._node.store, resource.name, resource.query, messages.endpoint
             )
-            encoded = messages.encode_resource(assignment)
+            groups = [messages.group(group) async for group in in_slices(assignment["endpoints"])]
+            encoded = messages.encode_resource(assignment | {"endpoints": groups})
             if changes == resource.changes:
                 resource.encoded = encoded
             return encoded

@@ -22,7 +22,7 @@ from discovery.api.request.context import permission_error
 from discovery.api.xds import grpc
 from discovery.api.xds.connection import Connection, GrpcCall
 from discovery.api.xds.grpc import Code, GrpcError
-from discovery.api.xds.messages import CLUSTER, ENDPOINTS
+from discovery.api.xds.messages import CLUSTER, ENDPOINTS, LISTENER, ROUTES
 from discovery.api.xds.resource_cache import CatalogSource, ResourceCache
 from discovery.api.xds.stream import Stream
 from discovery.core import acl
@@ -38,6 +38,8 @@ METHODS: Final = {
     AGGREGATED: "",
     "/envoy.service.cluster.v3.ClusterDiscoveryService/StreamClusters": CLUSTER,
     "/envoy.service.endpoint.v3.EndpointDiscoveryService/StreamEndpoints": ENDPOINTS,
+    "/envoy.service.listener.v3.ListenerDiscoveryService/StreamListeners": LISTENER,
+    "/envoy.service.route.v3.RouteDiscoveryService/StreamRoutes": ROUTES,
 }
 """The resource type of each gRPC method; empty for the aggregated stream, which carries several."""
 

@@ -14,9 +14,15 @@ from discovery import limits
 from discovery.api.schema.codec import excerpt
 from discovery.api.xds import messages
 from discovery.api.xds.grpc import Code, GrpcError
-from discovery.api.xds.messages import CLUSTER, ENDPOINTS, Request
+from discovery.api.xds.messages import CLUSTER, EMPTY_TYPES, ENDPOINTS, Request
 from discovery.api.xds.protobuf import Malformed
-from discovery.api.xds.subscription import ClusterSubscription, EndpointSubscription, Subscription
+from discovery.api.xds.subscription import (
+    WILDCARD,
+    ClusterSubscription,
+    EmptySubscription,
+    EndpointSubscription,
+    Subscription,
+)
 from discovery.core.acl import Access
 
 if TYPE_CHECKING:
@@ -107,7 +113,7 @@ class Stream:
     async def _on_request(self, request: Request) -> None:
         self._node = request.node or self._node
         type_url = request.type_url or self._type
-        state = self._states.get(type_url) or self._subscribe(type_url, request.version)
+        state = self._states.get(type_url) or self._subscribe(type_url, request)
         if state.count and request.nonce != state.nonce:
             return  # stale nonce: the client's ACK or NACK of the latest response will supersede this request
         was_pending, state.sent_at = state.sent_at is not None, None
@@ -116,20 +122,27 @@ class Stream:
         if not await state.subscription.set_names(request.names) and not was_pending:
             state.subscription.resend()  # neither an ACK nor a change of names, so the client has lost its state
 
-    def _subscribe(self, type_url: str, version: str) -> TypeState:
-        if type_url not in (self._type or type_url,) or type_url not in (CLUSTER, ENDPOINTS):
+    def _subscribe(self, type_url: str, request: Request) -> TypeState:
+        if type_url not in (self._type or type_url,) or type_url not in (CLUSTER, ENDPOINTS, *EMPTY_TYPES):
             expected = self._type or f"{CLUSTER} or {ENDPOINTS}"
             raise GrpcError(
                 Code.INVALID_ARGUMENT, f"type_url must be {expected} on this stream, not {excerpt(type_url)}"
             )
-        if version and (stale := self._server.stale_error()):
+        if request.version and (stale := self._server.stale_error()):
             raise stale  # the client's version may come from a node with newer state
         cache = self._server.cache
-        subscription: Subscription = (
-            EndpointSubscription(cache, self, self._access)
-            if type_url == ENDPOINTS
-            else ClusterSubscription(cache, self, self._access, self._source)
-        )
+        subscription: Subscription
+        if type_url == ENDPOINTS:
+            subscription = EndpointSubscription(cache, self, self._access)
+        elif type_url == CLUSTER:
+            subscription = ClusterSubscription(cache, self, self._access, self._source)
+        else:
+            subscription = EmptySubscription()
+            if name := next((name for name in request.names if name != WILDCARD), None):
+                log.warning(
+                    "xDS client %r (%s) requested the %s %r, but this node serves only clusters and endpoints",
+                    excerpt(self._node), self._call.peer, type_url.rpartition(".")[2], excerpt(name),
+                )  # fmt: skip
         state = self._states[type_url] = TypeState(subscription)
         return state
 

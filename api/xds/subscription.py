@@ -170,6 +170,36 @@ def _check_capacity(cache: ResourceCache, additional: int) -> None:
         raise Overloaded(f"this node has reached its limit of {limits.XDS_FOLLOWED_MAX} xDS subscriptions")
 
 
+class EmptySubscription:
+    """A subscription to a type that has no resources here, such as listeners. See :class:`Subscription`."""
+
+    def __init__(self) -> None:
+        self._names_hash: int | None = None
+        self._due = False
+
+    async def set_names(self, names: tuple[str, ...]) -> bool:
+        """Return whether the names changed. If so, the client is told again that none of them exists."""
+        if hash(names) == self._names_hash:
+            return False
+        self._names_hash, self._due = hash(names), True
+        return True
+
+    def resend(self) -> None:
+        """Send the empty list again."""
+        self._due = True
+
+    def on_nack(self) -> None:
+        """Do nothing: there is no other response to offer."""
+
+    async def next_update(self) -> Update | None:
+        """Return the empty list if it is due."""
+        due, self._due = self._due, False
+        return Update(0, []) if due else None
+
+    def close(self) -> None:
+        """Do nothing: the subscription holds no resources."""
+
+
 class ClusterSubscription:
     """A subscription to the clusters (CDS) of all or some services that the client may read. See :class:`Subscription`.
 

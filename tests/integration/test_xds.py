@@ -20,29 +20,24 @@ from harness.cluster.requirements import require_client
 
 Reference = Callable[..., Any]
 strings = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)
+sockets = st.fixed_dictionaries(
+    {"address": strings, "port_value": st.integers(1, 65_535), "protocol": st.sampled_from(["TCP", "UDP"])}
+)
+addresses = st.fixed_dictionaries({"socket_address": sockets})
 endpoints = st.fixed_dictionaries(
     {
         "endpoint": st.fixed_dictionaries(
-            {
-                "address": st.fixed_dictionaries(
-                    {
-                        "socket_address": st.fixed_dictionaries(
-                            {
-                                "address": strings,
-                                "port_value": st.integers(1, 65_535),
-                                "protocol": st.sampled_from(["TCP", "UDP"]),
-                            }
-                        )
-                    }
-                ),
-                "hostname": strings,
-            }
+            {"address": addresses, "hostname": strings},
+            optional={"additional_addresses": st.lists(st.fixed_dictionaries({"address": addresses}), max_size=2)},
         ),
         "health_status": st.sampled_from(["HEALTHY", "UNHEALTHY", "DRAINING"]),
         "load_balancing_weight": st.integers(1, 65_535),
     }
 )
-groups = st.fixed_dictionaries({"priority": st.integers(0, 128), "lb_endpoints": st.lists(endpoints, max_size=3)})
+groups = st.fixed_dictionaries(
+    {"priority": st.integers(0, 128), "lb_endpoints": st.lists(endpoints, max_size=3)},
+    optional={"locality": st.fixed_dictionaries({"sub_zone": strings})},
+)
 
 
 @pytest.fixture(scope="module")
@@ -77,7 +72,9 @@ def as_sent(reference: Reference, resource: dict[str, Any]) -> str:
 @given(strings, st.lists(groups, max_size=3))
 def test_encoded_endpoints_match_their_json_form(reference: Reference, name: str, groups: list[dict[str, Any]]) -> None:
     resource = {"@type": ENDPOINTS, "cluster_name": name, "endpoints": groups}
-    encoded = [group | {"lb_endpoints": list(map(messages.endpoint, group["lb_endpoints"]))} for group in groups]
+    encoded = [
+        messages.group(item | {"lb_endpoints": list(map(messages.endpoint, item["lb_endpoints"]))}) for item in groups
+    ]
     assert reference("same", resource, as_sent(reference, resource | {"endpoints": encoded})) is True
 
 

@@ -14,7 +14,8 @@ from discovery.errors import InvalidInput
 from discovery.store import Store
 
 PATH = "/v3/discovery:endpoints"
-WEB = "/api/v1/namespaces/default/services/web/instances"
+SERVICE = "/api/v1/namespaces/default/services/web"
+WEB = f"{SERVICE}/instances"
 
 
 async def discover(client: Any, *names: str, **more: Any) -> Any:
@@ -56,10 +57,19 @@ async def test_priorities_are_capped_at_envoys_limit(client: Any) -> None:
     """Envoy would reject the entire response, including the endpoints of other services."""
     for priority in range(130):
         await client.request(
-            "PUT", f"{WEB}/{priority}", {"address": "10.0.0.7", "ports": [{"port": 80}], "priority": priority}
+            "PUT", f"{WEB}/{priority}", {"address": f"10.0.1.{priority}", "ports": [{"port": 80}], "priority": priority}
         )
     assignment = (await discover(client, "web.default")).json["resources"][0]
     assert [rank for rank, *_ in addresses(assignment)] == [*range(128), 127, 127]
+
+
+async def test_dual_stack_endpoints_beyond_the_priority_limit_keep_their_localities(client: Any) -> None:
+    for number in range(1, 131):
+        body = {"addresses": [f"10.0.1.{number}", f"fd00::{number}"], "ports": [{"port": 80}], "priority": number}
+        await client.request("PUT", f"{WEB}/{number}", body)
+    groups = (await discover(client, "web.default")).json["resources"][0]["endpoints"]
+    expected = [(min(number - 1, 127), {"sub_zone": f"fd00::{number}"}) for number in range(1, 131)]
+    assert [(group["priority"], group["locality"]) for group in groups] == expected
 
 
 async def test_service_without_instances_has_empty_endpoints(client: Any) -> None:
@@ -96,6 +106,71 @@ async def test_publish_not_ready_reports_instances_as_healthy(client: Any) -> No
     assert addresses((await discover(client, "web.default")).json["resources"][0])[0][3] == "HEALTHY"
 
 
+async def test_shared_address_is_one_endpoint_of_the_best_instance(client: Any) -> None:
+    for id, more in (
+        ("a", {"status": "draining", "weight": 9}),
+        ("b", {"priority": 1, "weight": 2}),
+        ("c", {"priority": 1, "weight": 5, "hostname": "best"}),
+        ("d", {"priority": 2, "weight": 7}),
+        ("e", {"priority": 3, "ports": {"http": 81}}),
+    ):
+        await client.request("PUT", f"{WEB}/{id}", {"address": "10.0.0.7", "ports": {"http": 80}, **more})
+    [assignment] = (await discover(client, "web.default")).json["resources"]
+    assert addresses(assignment) == [(0, "10.0.0.7", 80, "HEALTHY"), (1, "10.0.0.7", 81, "HEALTHY")]
+    [best] = assignment["endpoints"][0]["lb_endpoints"]
+    assert (best["load_balancing_weight"], best["endpoint"]["hostname"]) == (5, "best")
+
+
+@pytest.mark.parametrize(
+    ("registered", "expected"),
+    [
+        (["fd00::1", "10.0.0.1"], [["10.0.0.1", "fd00::1"]]),
+        (["10.0.0.1", "fd00::1", "fd00::2"], [["10.0.0.1", "fd00::1", "fd00::2"]]),
+        (["10.0.0.1", "10.0.0.2", "fd00::1", "fd00::2"], [["10.0.0.1", "fd00::1"], ["10.0.0.2", "fd00::2"]]),
+        (["10.0.0.1", "10.0.0.2"], [["10.0.0.1"], ["10.0.0.2"]]),
+        (["fd00::1", "fd00::2"], [["fd00::1"], ["fd00::2"]]),
+    ],
+)
+@pytest.mark.parametrize("virtual", [False, True])
+async def test_ipv6_addresses_are_additional_to_ipv4_addresses(
+    client: Any, registered: list[str], expected: list[list[str]], virtual: bool
+) -> None:
+    if virtual:
+        await client.request("PUT", SERVICE, {"type": "virtual", "virtual_ips": registered, "ports": {"http": 80}})
+    else:
+        await client.request("PUT", f"{WEB}/a", {"addresses": registered, "ports": {"http": 80}})
+    groups = (await discover(client, "web.default")).json["resources"][0]["endpoints"]
+    assert [
+        [item["address"]["socket_address"]["address"] for item in (endpoint, *endpoint.get("additional_addresses", ()))]
+        for endpoint in (member["endpoint"] for group in groups for member in group["lb_endpoints"])
+    ] == expected
+
+
+VIRTUAL = {"type": "virtual", "virtual_ips": ["10.96.0.1", "fd00::1"], "ports": {"grpc": 90, "http": 80}}
+
+
+@pytest.mark.parametrize(
+    ("settings", "name", "expected"),
+    [
+        (VIRTUAL, "web.default", [("10.96.0.1", 80)]),
+        (VIRTUAL, "_grpc._tcp.web.default", [("10.96.0.1", 90)]),
+        (VIRTUAL, "_ipv6.web.default", [("fd00::1", 80)]),
+        (VIRTUAL, "_ipv6._instances.web.default", [("10.0.0.7", 8080)]),
+        (VIRTUAL, "_admin._tcp.web.default", []),
+        (VIRTUAL, "_instances.web.default", [("10.0.0.7", 8080)]),
+        (VIRTUAL, "_instances._admin._tcp.web.default", [("10.0.0.7", 9)]),
+        (VIRTUAL | {"ports": {}}, "web.default", [("10.0.0.7", 8080)]),
+    ],
+)
+async def test_virtual_service_has_its_own_addresses_and_ports(
+    client: Any, settings: dict[str, Any], name: str, expected: list[tuple[str, int]]
+) -> None:
+    await client.request("PUT", f"{WEB}/a", {"address": "10.0.0.7", "ports": {"http": 8080, "admin": 9}})
+    assert (await client.request("PUT", SERVICE, settings)).status < 300
+    [assignment] = (await discover(client, name)).json["resources"]
+    assert addresses(assignment) == [(0, address, port, "HEALTHY") for address, port in expected]
+
+
 async def test_large_request_from_envoy_is_accepted(client: Any) -> None:
     extension = {"name": "envoy.filters.http.router", "category": "x" * 100, "type_urls": ["a", "b"]}
     node = {"id": "e", "cluster": "c", "metadata": {}, "extensions": [extension] * 516}
@@ -110,6 +185,7 @@ async def test_large_request_from_envoy_is_accepted(client: Any) -> None:
         (b'{"resource_names": [5]}', "body"),
         (b'{"resource_names": ["web"]}', "resource_names[0]"),
         (b'{"resource_names": ["web.default", "a.b.c"]}', "resource_names[1]"),
+        (b'{"resource_names": ["_ipv6._ipv6.web.default"]}', "resource_names[0]"),
         (b'{"resource_names": ["_x._icmp.web.default"]}', "resource_names[0]"),
         (b'{"resource_names": ["web.default", "b.a", "Web.default"]}', "resource_names[2]"),
         (b'{"type_url": "type.googleapis.com/envoy.config.cluster.v3.Cluster"}', "type_url"),
@@ -126,7 +202,9 @@ async def test_response_size_is_limited_except_for_a_single_service(
 ) -> None:
     monkeypatch.setattr(limits, "ENVOY_ANSWER_BYTES_MAX", 500)
     for id in "abc":
-        await client.request("PUT", f"{WEB}/{id}", {"address": "10.0.0.7", "ports": {"http": 8080, "admin": 9}})
+        await client.request(
+            "PUT", f"{WEB}/{id}", {"address": f"10.0.0.{ord(id)}", "ports": {"http": 8080, "admin": 9}}
+        )
     assert len(addresses((await discover(client, "web.default")).json["resources"][0])) == 3
     rejected = await discover(client, "web.default", "_admin._tcp.web.default")
     assert (rejected.status, rejected.json["type"]) == (413, "/problems/too-large")
@@ -144,6 +222,8 @@ async def test_node_without_state_returns_503(client: Any, registry: Any) -> Non
         ("web.default.svc", ResourceName("default", "web")),
         ("Web.Default.svc.cluster.local.", ResourceName("default", "web")),
         ("_http._tcp.web.default.svc.cluster.local", ResourceName("default", "web", "http", "tcp")),
+        ("_instances._tcp.web.default", ResourceName("default", "web", "instances", "tcp")),
+        ("_ipv6._instances._ipv6._tcp.web.default", ResourceName("default", "web", "ipv6", "tcp", True, True)),
     ],
 )
 def test_resource_names_follow_dns(name: str, expected: ResourceName) -> None:

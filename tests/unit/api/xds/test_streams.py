@@ -13,7 +13,7 @@ from discovery.api.xds import server
 from discovery.api.xds.messages import CLUSTER, ENDPOINTS
 from discovery.api.xds.resource_cache import Resource
 from discovery.command import DropToken, PutToken, SetService, StartHistory, encode
-from discovery.model import Service
+from discovery.model import Port, Service
 from discovery.security import tokens
 from discovery.store import Store
 
@@ -35,6 +35,65 @@ async def test_endpoints_are_sent_initially_and_on_every_change(xds: Any, servic
     envoy.accept(second, "web.default", "db.default")
     await services.remove("web", "a")
     assert (await envoy.receive()).resources == {"web.default": []}
+
+
+async def test_changed_service_settings_are_sent(xds: Any, services: Any) -> None:
+    await services.put("web", "a", status="not_ready")
+    envoy = await xds.envoy()
+    envoy.send(ENDPOINTS, "web.default")
+    response = await envoy.receive()
+    steps: list[tuple[dict[str, Any], list[object]]] = [
+        ({"type": "virtual", "virtual_ips": ("10.9.0.1",), "ports": (Port(None, 81),)}, [(0, "10.9.0.1", 81, HEALTHY)]),
+        ({"type": "virtual", "virtual_ips": ("10.9.0.2",), "ports": (Port(None, 82),)}, [(0, "10.9.0.2", 82, HEALTHY)]),
+        ({"publish_not_ready": True}, [(0, "10.0.0.1", 80, HEALTHY)]),
+        ({}, [(0, "10.0.0.1", 80, UNHEALTHY)]),
+    ]
+    for settings, endpoints in steps:
+        envoy.accept(response, "web.default")
+        await services.registry.write(SetService(Service("default", "web", **settings)))
+        response = await envoy.receive()
+        assert response.resources == {"web.default": endpoints}
+
+
+@pytest.mark.parametrize("names", [(), ("web.default",)])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "config.listener.v3.Listener",
+        "config.route.v3.RouteConfiguration",
+        "extensions.transport_sockets.tls.v3.Secret",
+    ],
+)
+async def test_type_without_resources_gets_empty_list_and_stream_continues(
+    xds: Any, kind: str, names: tuple[str, ...], caplog: pytest.LogCaptureFixture
+) -> None:
+    type_url = f"type.googleapis.com/envoy.{kind}"
+    envoy = await xds.envoy()
+    envoy.send(type_url, *names)
+    response = await envoy.receive()
+    assert (response.type_url, response.resources) == (type_url, {})
+    envoy.accept(response, *names)
+    assert await envoy.receives_nothing()
+    envoy.send(ENDPOINTS, "web.default")
+    assert (await envoy.receive()).resources == {"web.default": []}
+    assert caplog.text.count("serves only clusters and endpoints") == len(names)
+
+
+@pytest.mark.parametrize(
+    "method", ["listener.v3.ListenerDiscoveryService/StreamListeners", "route.v3.RouteDiscoveryService/StreamRoutes"]
+)
+async def test_listener_and_route_streams_get_empty_list(xds: Any, method: str) -> None:
+    envoy = await xds.envoy(f"/envoy.service.{method}")
+    envoy.send("")
+    response = await envoy.receive()
+    envoy.accept(response)
+    assert (response.resources, await envoy.receives_nothing(), envoy.ended) == ({}, True, False)
+
+
+async def test_unknown_type_ends_the_stream(xds: Any) -> None:
+    envoy = await xds.envoy()
+    envoy.send("type.googleapis.com/envoy.api.v2.Cluster")
+    assert ((await envoy.end())["grpc-status"], xds.server.responses) == ("3", {})
 
 
 async def test_change_to_other_service_sends_nothing(xds: Any, services: Any) -> None:
@@ -302,7 +361,9 @@ async def test_stream_without_ack_times_out(xds: Any) -> None:
 
 async def test_stream_times_out_while_response_is_partly_sent(xds: Any, services: Any) -> None:
     for number in range(800):
-        await services.put("web", f"i{number}", hostname=f"{number}".rjust(60, "h"))
+        await services.put(
+            "web", f"i{number}", f"10.0.{number // 200}.{number % 200}", hostname=f"{number}".rjust(60, "h")
+        )
     envoy = await xds.envoy()
     envoy.reading = False
     envoy.send(ENDPOINTS, "web.default")
