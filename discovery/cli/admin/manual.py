@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -151,7 +152,8 @@ def _man_commands(group: click.Group, parent: click.Context) -> Iterator[str]:
 
 def _man_paragraphs(text: str | None) -> Iterator[str]:
     """Convert click help text. As in click, a paragraph that starts with a backspace keeps its line breaks."""
-    for number, paragraph in enumerate(re.split(r"\n\s*\n", (text or "").strip("\n"))):
+    text = inspect.cleandoc(text or "")  # Python 3.13 and newer have already removed a docstring's indentation
+    for number, paragraph in enumerate(re.split(r"\n\s*\n", text)):
         yield from [".PP"] * (number > 0)
         first, _, rest = paragraph.strip("\n").partition("\n")
         if first.strip() == "\b":
