@@ -6,7 +6,7 @@ The sources are the APIs core/v1 (Service) and discovery.k8s.io/v1 (EndpointSlic
 
 from __future__ import annotations
 
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 
@@ -142,36 +142,15 @@ TYPES: Final[dict[Resource, type[Service] | type[EndpointSlice]]] = {
 }
 
 
-class Page(_Object, frozen=True):
-    """One page of a list response, with its items still encoded."""
-
-    items: tuple[msgspec.Raw, ...] | None = None
-    metadata: dict[str, Any] = {}
-
-
-class WatchEvent(msgspec.Struct, frozen=True):
-    """One line of a watch: ADDED, MODIFIED, DELETED, BOOKMARK or ERROR."""
-
-    type: str
-    object: msgspec.Raw = msgspec.Raw(b"{}")
-
-
-class Failure(_Object, frozen=True):
-    """A ``Status`` object, which explains an error of the API server."""
-
-    code: int = 0
-    message: str = ""
-    reason: str = ""
-
-
 class ReflectorStatus(msgspec.Struct, frozen=True):
     """The state of the mirror of one resource in one namespace.
 
     Attributes:
         namespace: ``""`` for all.
-        connected: the objects were listed, and no request has failed since.
+        connected: the objects were listed, a watch was accepted, and no request has failed since.
+        forbidden: the last list request was answered with 403.
         last_success: Unix time of the last list, event or completed watch, or ``None`` before the first list.
-        error: the reason why it is not connected, without secrets; ``""`` before the first failure.
+        error: the reason why it is not connected, without secrets; otherwise, and before the first failure, ``""``.
         errors: the number of failed requests.
         lists: the number of complete lists.
         skipped: the number of times that an object could not be decoded.
@@ -180,6 +159,7 @@ class ReflectorStatus(msgspec.Struct, frozen=True):
     resource: Resource
     namespace: str
     connected: bool = False
+    forbidden: bool = False
     last_success: float | None = None
     error: str = ""
     errors: int = 0

@@ -1,45 +1,44 @@
-"""Mirror one Kubernetes resource: list it, watch it from that version, and list again if the version has expired.
+"""Mirror one Kubernetes resource: list it, then watch it from the version of the list.
 
-This follows "Efficient detection of changes" in the Kubernetes API concepts: a paginated list, a watch with bookmarks,
-and status 410 (or an ERROR event with that code) for an expired version. Cached objects are kept while the API server
-is unreachable, because that implies nothing about the pods.
+A watch is resumed only if it ran for its full time. After any interruption the resource is listed again: the server's
+etcd may have been restored, and a watch from a version that it has not reached yet stays silent ("Unavailable resource
+versions" in the Kubernetes API concepts). Cached objects are kept while the API server is unreachable, because that
+implies nothing about the pods.
 """
 
 from __future__ import annotations
 
 import contextlib
-import http.client
+import random
 import threading
-from collections.abc import Callable, Iterator, Sequence
+import time
+from collections.abc import Callable, Sequence
+from http import HTTPStatus
 from typing import Any, Final, Protocol
-from urllib.parse import urlencode, urlsplit
 
 import msgspec
 
-from discovery import limits
-from discovery.kubernetes.kubeconfig import ApiConfig
-from discovery.kubernetes.objects import TYPES, Failure, Object, Page, Resource, WatchEvent
+from discovery.client.problem import printable
+from discovery.kubernetes.client import Item, ResourceClient
+from discovery.kubernetes.objects import (
+    SERVICE_NAME_LABEL,
+    TYPES,
+    EndpointSlice,
+    Object,
+    ReflectorStatus,
+    Resource,
+    Service,
+)
+from discovery.kubernetes.transport import ApiConfig, InvalidResponse
+from discovery.kubernetes.transport import ApiServerError as ApiServerError
 
-PATHS: Final[dict[Resource, str]] = {"services": "/api/v1", "endpointslices": "/apis/discovery.k8s.io/v1"}
-PAGE_SIZE: Final = 500
-CONNECT_S_MAX: Final = 10.0
-LIST_S_MAX: Final = 30.0
-WATCH_S: Final = 60  # the API server then ends the watch, and the next one resumes from the same version
-WATCH_READ_S_MAX: Final = WATCH_S + 15.0  # a server that does not even end the watch by then is hung
-RETRY_S_MIN: Final = 0.2
-RETRY_S_MAX: Final = 10.0
-
-_page_decoder: Final = msgspec.json.Decoder(Page)
-_event_decoder: Final = msgspec.json.Decoder(WatchEvent)
-_failure_decoder: Final = msgspec.json.Decoder(Failure)
-
-
-class Gone(Exception):
-    """The resource version to watch from has expired (410)."""
-
-
-class ApiServerError(Exception):
-    """The API server returned an error or an oversized response."""
+WATCH_S: Final = 60  # the API server then ends the watch
+RELIST_S: Final = 300.0
+RETRY_S_MIN: Final = 0.1
+RETRY_S_MAX: Final = 1.0  # after a list request that was refused, which costs the server little
+RELIST_DELAY_S_MAX: Final = 10.0  # after a list that was transferred in vain
+REPORT_INTERVAL_S: Final = 5.0
+READ_S_MAX: Final = 5.0
 
 
 class Sink(Protocol):
@@ -55,13 +54,35 @@ class Sink(Protocol):
         """Remove an object."""
 
 
+class Backoff:
+    """The delay before the next list. It is short while the server is away, so that its return is noticed soon."""
+
+    def __init__(self) -> None:
+        self._refusals = 0
+        self._wasted_lists = 0
+
+    def after_refusal(self) -> float:
+        """Return the delay after a list request that the server did not receive or did not serve."""
+        self._refusals, self._wasted_lists = min(self._refusals + 1, 10), 0
+        return min(RETRY_S_MIN * 2.0 ** (self._refusals - 1), RETRY_S_MAX)
+
+    def after_list(self, watched_s: float) -> float:
+        """Return the delay after a list whose watch lasted this long. It grows while watches end at once."""
+        self._refusals = 0
+        self._wasted_lists = 0 if watched_s >= RETRY_S_MAX else min(self._wasted_lists + 1, 10)
+        return min(RETRY_S_MIN * 2.0**self._wasted_lists, RELIST_DELAY_S_MAX)
+
+
 class Reflector(threading.Thread):
     """A thread that mirrors one resource in one namespace into ``sink``.
 
     Args:
+        report: logs one line. A repeated request error is reported once, and so is the recovery.
         namespace: ``""`` for all.
         selector: a label selector, or ``""`` for all objects.
-        report: logs an error message. A repeated request error is reported once.
+
+    Attributes:
+        status: replaced as a whole on each change, so any thread may read it.
     """
 
     def __init__(
@@ -75,147 +96,129 @@ class Reflector(threading.Thread):
         selector: str = "",
     ) -> None:
         super().__init__(name=f"reflector-{resource}", daemon=True)
-        self._config = config
+        self.status = ReflectorStatus(resource, namespace)
         self._resource: Resource = resource
+        self._scope = namespace
         self._sink = sink
         self._report = report
-        self._scope = namespace
-        namespace_path = f"/namespaces/{namespace}" if namespace else ""
-        self._path = f"{PATHS[resource]}{namespace_path}/{resource}"
-        self._query = {"labelSelector": selector} if selector else {}
-        self._decoder = msgspec.json.Decoder(TYPES[resource])
+        self._client = ResourceClient(config, resource, namespace, selector, on_watch=self._record_connected)
+        self._backoff = Backoff()
         self._stopped = threading.Event()
-        self._last_error = ""
-        self._failures = 0
+        self._reported_error = ""
+        self._reported_at = 0.0
 
     def stop(self) -> None:
-        """Stop after the current request. The thread is a daemon, so it need not be joined."""
+        """Stop after the current request or event. The thread is a daemon, so it need not be joined."""
         self._stopped.set()
 
     def run(self) -> None:
         """List and watch until stopped, retrying after errors."""
-        version = ""
-        while not self._stopped.is_set():
-            try:
-                version = self._watch(version) if version else self._list()
-                self._failures, self._last_error = 0, ""
-            except Gone:
-                version = ""
-            except (OSError, http.client.HTTPException, ApiServerError, msgspec.MsgspecError) as error:
-                self._back_off(error)
+        with contextlib.closing(self._client):
+            while not self._stopped.is_set():
+                delay_s = self._list_and_watch()
+                self._stopped.wait(delay_s * random.uniform(0.75, 1))  # noqa: S311 - jitter
 
-    def _back_off(self, error: Exception) -> None:
-        """Report the error unless it is the same as the last one, and wait with exponential backoff."""
-        text = f"{self._resource}: {str(error) or type(error).__name__}; keeping the last known state and retrying"
-        if text != self._last_error:
-            self._report(text)
-        self._last_error = text
-        self._failures = min(self._failures + 1, 10)
-        self._stopped.wait(min(RETRY_S_MIN * 2.0 ** (self._failures - 1), RETRY_S_MAX))
+    def _list_and_watch(self) -> float:
+        """Mirror the resource until it must be listed again. Return the delay before that."""
+        try:
+            version = self._list()
+        except ApiServerError as error:
+            self._record_failure(error, forbidden=error.status == HTTPStatus.FORBIDDEN)
+            return self._backoff.after_list(0) if isinstance(error, InvalidResponse) else self._backoff.after_refusal()
+        listed_at = time.monotonic()
+        try:
+            while version and not self._stopped.is_set() and time.monotonic() - listed_at < RELIST_S:
+                version = self._watch(version)
+        except ApiServerError as error:
+            if error.status != HTTPStatus.GONE:  # an expired version is routine
+                self._record_failure(error)
+        return self._backoff.after_list(time.monotonic() - listed_at)
 
     def _list(self) -> str:
         """List all objects into the sink. Return the version to watch from."""
-        objects: list[Object] = []
-        token: Any = ""
-        while True:
-            query = {**self._query, "limit": PAGE_SIZE} | ({"continue": token} if token else {})
-            with self._request(query, LIST_S_MAX) as response:
-                page = _page_decoder.decode(_read_page(response))
-            objects += filter(None, map(self._decode_object, page.items or ()))
-            token = page.metadata.get("continue")
-            if not token:
-                self._sink.replace(self._resource, self._scope, objects)
-                return str(page.metadata.get("resourceVersion", ""))
-
-    def _watch(self, version: str) -> str:
-        """Pass the changes after ``version`` to the sink until the watch ends. Return the last version received."""
-        query = {**self._query, "watch": 1, "allowWatchBookmarks": "true", "timeoutSeconds": WATCH_S}
-        with self._request({**query, "resourceVersion": version}, WATCH_READ_S_MAX) as response:
-            for line in _read_lines(response):
-                if self._stopped.is_set():
-                    break
-                version = self._on_event(_event_decoder.decode(line)) or version
+        objects, version = self._client.list(self._decode)
+        self._sink.replace(self._resource, self._scope, objects)
+        self._update(lists=self.status.lists + 1, forbidden=False, last_success=time.time())
         return version
 
-    def _on_event(self, event: WatchEvent) -> str:
-        if event.type == "ERROR":
-            failure = _failure_decoder.decode(event.object)
-            if failure.code == http.HTTPStatus.GONE:
-                raise Gone
-            raise ApiServerError(f"watch ended: {failure.code} {failure.message or failure.reason}")
-        obj = self._decode_object(event.object)
-        if obj is None:
+    def _watch(self, version: str) -> str:
+        """Pass the changes after ``version`` to the sink. Return the version to resume from, or ``""`` to list."""
+        started_at = time.monotonic()
+        for kind, item in self._client.watch(version, WATCH_S):
+            if self._stopped.is_set():
+                return ""
+            version = item["metadata"].get("resourceVersion") or version
+            self._apply(kind, item)
+            self._update(last_success=time.time())
+        if time.monotonic() - started_at < WATCH_S * 0.99:  # the margin is for the server's clock
             return ""
-        if event.type in ("ADDED", "MODIFIED"):
-            self._sink.put(obj)
-        elif event.type == "DELETED":
-            self._sink.delete(obj)
-        return obj.metadata.resource_version
+        self._update(last_success=time.time())
+        return version
 
-    def _decode_object(self, raw: msgspec.Raw) -> Object | None:
+    def _apply(self, kind: str, item: Item) -> None:
+        if kind == "BOOKMARK":  # has a version and nothing else
+            return
+        obj = None if kind == "DELETED" else self._decode(item)
+        if obj is not None:
+            self._sink.put(obj)
+            return
+        # An object that has become invalid is removed too, as it would be by the next list.
+        identity = {name: item["metadata"][name] for name in ("name", "namespace") if name in item["metadata"]}
+        with contextlib.suppress(msgspec.ValidationError):
+            self._sink.delete(msgspec.convert({"metadata": identity}, TYPES[self._resource]))
+
+    def _decode(self, item: Item) -> Object | None:
         """Decode an object. An invalid one is reported and skipped, so that it does not block the others."""
         try:
-            return self._decoder.decode(raw)
-        except msgspec.MsgspecError as error:
-            self._report(f"{self._resource}: skipping an object that cannot be decoded: {error}")
+            return msgspec.convert(item, TYPES[self._resource])
+        except msgspec.ValidationError as error:
+            metadata = item.get("metadata")
+            name = f"{metadata.get('namespace')}/{metadata.get('name')}" if isinstance(metadata, dict) else "an object"
+            self._update(skipped=self.status.skipped + 1)
+            self._log(f"skipping {name}, which cannot be decoded: {error}")
             return None
 
-    def _request(self, query: dict[str, Any], timeout_s: float) -> _Response:
-        parts = urlsplit(self._config.url)
-        connection: http.client.HTTPConnection
-        if self._config.tls is not None:
-            connection = http.client.HTTPSConnection(parts.netloc, timeout=CONNECT_S_MAX, context=self._config.tls)
-        else:
-            connection = http.client.HTTPConnection(parts.netloc, timeout=CONNECT_S_MAX)
-        try:
-            connection.connect()
-            connection.sock.settimeout(timeout_s)
-            path = f"{parts.path.rstrip('/')}{self._path}?{urlencode(query)}"
-            connection.request("GET", path, headers=self._config.headers())
-            return _Response(connection, _check_status(connection.getresponse()))
-        except BaseException:
-            connection.close()
-            raise
+    def _record_connected(self) -> None:
+        """Note that the server has accepted a watch. A list alone does not show that changes will arrive."""
+        if self._reported_error:
+            self._log("connected again")
+        self._reported_error = ""
+        self._update(connected=True, error="")
+
+    def _record_failure(self, error: ApiServerError, forbidden: bool = False) -> None:
+        text, now = str(error), time.monotonic()
+        self._update(connected=False, forbidden=forbidden, error=text, errors=self.status.errors + 1)
+        # The text of one fault may differ each time, for example by a port number.
+        if not self._reported_error or (text != self._reported_error and now - self._reported_at >= REPORT_INTERVAL_S):
+            self._reported_error, self._reported_at = text, now
+            self._log(f"{text}; keeping the last known state and retrying")
+
+    def _update(self, **changes: Any) -> None:
+        self.status = msgspec.structs.replace(self.status, **changes)
+
+    def _log(self, text: str) -> None:
+        scope = f" in namespace {self._scope}" if self._scope else ""
+        self._report(printable(f"{self._resource}{scope}: {text}"))
 
 
-class _Response:
-    """A context manager that closes a response together with its connection."""
+def read_service(
+    config: ApiConfig, namespace: str, name: str, selector: str = ""
+) -> tuple[Service | None, list[EndpointSlice]]:
+    """Return the current state of one Service, or ``None`` if none matches, and its slices. Invalid ones are skipped.
 
-    def __init__(self, connection: http.client.HTTPConnection, response: http.client.HTTPResponse) -> None:
-        self._connection = connection
-        self._response = response
+    Raises:
+        ApiServerError: a request has failed. It is not repeated.
+    """
 
-    def __enter__(self) -> http.client.HTTPResponse:
-        return self._response
+    def read(resource: Resource, labels: str, object_name: str = "") -> list[Object]:
+        def decode(item: Item) -> Object | None:
+            with contextlib.suppress(msgspec.ValidationError):
+                return msgspec.convert(item, TYPES[resource])
+            return None
 
-    def __exit__(self, *_: object) -> None:
-        self._response.close()
-        self._connection.close()
+        with contextlib.closing(ResourceClient(config, resource, namespace, labels, page_s_max=READ_S_MAX)) as client:
+            return client.list(decode, object_name)[0]
 
-
-def _check_status(response: http.client.HTTPResponse) -> http.client.HTTPResponse:
-    if response.status == http.HTTPStatus.GONE:
-        raise Gone
-    if response.status != http.HTTPStatus.OK:
-        text = response.read(limits.KUBERNETES_LINE_BYTES_MAX).decode(errors="replace")
-        with contextlib.suppress(msgspec.MsgspecError):
-            text = _failure_decoder.decode(text).message or text
-        raise ApiServerError(f"the API server returned {response.status}: {text[:500]}")
-    return response
-
-
-def _read_page(response: http.client.HTTPResponse) -> bytes:
-    data = response.read(limits.KUBERNETES_PAGE_BYTES_MAX + 1)
-    if len(data) > limits.KUBERNETES_PAGE_BYTES_MAX:
-        raise ApiServerError(f"a list page exceeds {limits.KUBERNETES_PAGE_BYTES_MAX} bytes")
-    return data
-
-
-def _read_lines(response: http.client.HTTPResponse) -> Iterator[bytes]:
-    while line := response.readline(limits.KUBERNETES_LINE_BYTES_MAX + 1):
-        if len(line) > limits.KUBERNETES_LINE_BYTES_MAX:
-            raise ApiServerError(f"a watch event exceeds {limits.KUBERNETES_LINE_BYTES_MAX} bytes")
-        if not line.endswith(b"\n"):
-            return  # the stream was cut inside an event; the next watch delivers it again
-        if line.strip():
-            yield line
+    objects = read("services", selector, name) + read("endpointslices", f"{SERVICE_NAME_LABEL}={name}")
+    service = next((obj for obj in objects if isinstance(obj, Service)), None)
+    return service, [obj for obj in objects if isinstance(obj, EndpointSlice)]

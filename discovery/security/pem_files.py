@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+import tempfile
 from collections.abc import Iterator
+from pathlib import Path
 
 from discovery.system import syscalls, user_files
 
@@ -27,10 +29,27 @@ def normalized(path: user_files.UserPath) -> Iterator[str]:
         if not isinstance(error.__cause__, OSError):
             raise OSError(error.reason) from error
         needs_copy = False
-    if not needs_copy or sys.platform != "linux" or not os.path.isdir("/proc/self/fd"):
+    if not needs_copy or not _has_memory_files():
         yield os.fspath(path)
         return
-    with open(syscalls.memfd_create("pem"), "wb") as copy:
-        copy.write(content)
-        copy.flush()
-        yield f"/proc/self/fd/{copy.fileno()}"
+    with in_memory(content) as copy:
+        yield copy
+
+
+@contextlib.contextmanager
+def in_memory(content: bytes) -> Iterator[str]:
+    """Yield a path from which OpenSSL can read ``content``. Outside Linux, it is a private temporary file."""
+    if _has_memory_files():
+        with open(syscalls.memfd_create("pem"), "wb") as copy:
+            copy.write(content)
+            copy.flush()
+            yield f"/proc/self/fd/{copy.fileno()}"
+    else:
+        with tempfile.TemporaryDirectory() as directory:
+            path = Path(directory, "pem")
+            path.write_bytes(content)
+            yield str(path)
+
+
+def _has_memory_files() -> bool:
+    return sys.platform == "linux" and os.path.isdir("/proc/self/fd")
