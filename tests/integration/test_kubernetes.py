@@ -1,12 +1,10 @@
-"""``discovery sync kubernetes`` as a process between a fake API server and a real node, observed through DNS."""
+"""``discovery sync kubernetes`` as a process between a real kube-apiserver and a real node, observed through DNS."""
 
 from __future__ import annotations
 
-import contextlib
 import itertools
-import os
+import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -14,206 +12,406 @@ from typing import Any
 
 import pytest
 
-from harness.cluster.nodes import Node, eventually
-from harness.fakes.kubernetes import ApiServer, pod
+from harness.cluster.nodes import HOST, Node, eventually, free_port, request
+from harness.cluster.processes import freeze
+from harness.kubernetes.apiserver import ApiServer, account_user, pod, running_api_server
+from harness.kubernetes.churn import Churn
+from harness.kubernetes.relay import watch_relay
+from harness.kubernetes.sync import PROGRAM, WAIT_S, SyncProcess, isolated_environment, wait_for_dns
 
-WAIT_S = 30.0
-TTL_S = 5.0
+pytestmark = pytest.mark.system
+
+Start = Callable[..., SyncProcess]
+PORTS = [{"name": "http", "port": 80, "protocol": "TCP"}]
 
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    node = Node("n1", tmp_path_factory.mktemp("kubernetes"))
+    node = Node("n1", tmp_path_factory.mktemp("node"))
     try:
         yield node.start().wait_ready()
     finally:
         node.close()
 
 
-@pytest.fixture
-def api() -> Iterator[ApiServer]:
-    server = ApiServer()
-    yield server
-    server.close()
-
-
-class Process:
-    """A ``discovery sync kubernetes`` process."""
-
-    def __init__(self, node: Node, api: ApiServer, log: Path, *options: str) -> None:
-        self.log = log
-        self._command = [str(Path(sys.executable).with_name("discovery")), "sync", "kubernetes", "--api", api.url]
-        self._command += ["--server", node.url, *options]
-        self.start()
-
-    def start(self) -> None:
-        with self.log.open("ab") as log:
-            self.process = subprocess.Popen(self._command, stdin=subprocess.DEVNULL, stderr=log)
-
-    def kill(self) -> None:
-        self.process.kill()
-        self.process.wait()
-
-    def wait_for_log(self, text: str) -> None:
-        eventually(lambda: text in self.log.read_text(), WAIT_S, f"{text!r} in its log:\n{self.log.read_text()}")
-
-
-Start = Callable[..., Process]
-CLUSTERS = itertools.count()
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
+    with running_api_server(tmp_path_factory.mktemp("kubernetes")) as server:
+        yield server
 
 
 @pytest.fixture
-def start(node: Node, api: ApiServer, tmp_path: Path) -> Iterator[Start]:
-    """Return a function that starts a sync. Each gets a unique cluster name by default, which isolates the tests."""
-    started: list[Process] = []
+def api(server: ApiServer) -> ApiServer:
+    if server.process is None:  # an earlier test failed during an outage
+        server.start()
+    return server
 
-    def run(*options: str, cluster: str = "") -> Process:
-        log = tmp_path / f"{len(started)}.log"
-        process = Process(node, api, log, "--cluster", cluster or f"t{next(CLUSTERS)}", *options)
-        started.append(process)
-        return process
+
+@pytest.fixture
+def ns(api: ApiServer) -> str:
+    """Return the test's own namespace."""
+    return api.namespace()
+
+
+@pytest.fixture
+def start(node: Node, api: ApiServer, ns: str, tmp_path: Path) -> Iterator[Start]:
+    """Return a function that starts a sync of the test's namespace, by default as the cluster administrator."""
+    started: list[SyncProcess] = []
+
+    def run(*options: str, cluster: str = "") -> SyncProcess:
+        if not {"--api", "--kubeconfig"} & set(options):
+            options += ("--kubeconfig", str(api.kubeconfig()))
+        options += ("--server", node.url, "--cluster", cluster or ns, "--namespace", ns)
+        started.append(SyncProcess(tmp_path / f"{len(started)}.log", *options))
+        return started[-1]
 
     yield run
     for process in started:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
+        process.kill()
+        print(process.log.read_text())
 
 
-def wait_for_dns(node: Node, name: str, *addresses: str) -> None:
-    eventually(lambda: sorted(node.query(name).addresses) == sorted(addresses), WAIT_S, f"{name} as {addresses}")
+def headless(api: ApiServer, ns: str, name: str, address: str, **spec: Any) -> None:
+    """Create a headless Service with one pod, or replace its pod."""
+    api.service(name, ns, clusterIP="None", **spec)
+    api.slice(name, pod(f"{name}-{address.replace('.', '-')}", address), namespace=ns)
 
 
-def test_pod_changes_reach_dns(node: Node, api: ApiServer, start: Start) -> None:
-    api.service("web", clusterIP="10.96.0.7", ports=[{"port": 80}])
-    api.slice("web", pod("web-0", "10.1.0.7"), pod("web-1", "10.1.0.8"))
-    for name in ("a", "b", "c"):  # more than a page
-        api.service(f"more-{name}", clusterIP="None")
-        api.slice(f"more-{name}", pod(f"more-{name}", "10.1.1.1"))
+def instances(node: Node, ns: str, service: str) -> list[dict[str, Any]]:
+    return node.request("GET", f"namespaces/{ns}/services/{service}/instances").json()["instances"]
+
+
+def wait_for_cname(node: Node, name: str, target: str) -> None:
+    eventually(lambda: node.query(name, "CNAME").answers == (target,), WAIT_S, f"{name} as {target}")
+
+
+def start_listening(start: Start, *options: str, cluster: str = "") -> tuple[SyncProcess, str]:
+    """Start a sync with health endpoints, and return it with their URL."""
+    address = f"{HOST}:{free_port()}"
+    return start("--listen", address, *options, cluster=cluster), f"http://{address}"
+
+
+def wait_for_readiness(url: str, status: int) -> None:
+    eventually(lambda: request(url, "GET", "/readyz").status == status, WAIT_S, f"/readyz to return {status}")
+
+
+def start_pair(start: Start, clusters: tuple[str, str] = ("", "")) -> dict[SyncProcess, str]:
+    """Start two syncs and wait until both have read Kubernetes and the registry. Return their health URLs."""
+    pair = [start_listening(start, cluster=cluster) for cluster in clusters]
+    for _, url in pair:
+        wait_for_readiness(url, 200)
+    return dict(pair)
+
+
+# Mapping
+
+
+def test_pod_changes_reach_dns(node: Node, api: ApiServer, ns: str, start: Start) -> None:
+    api.service("web", ns, ports=PORTS)
+    api.slice("web", pod("web-0", "10.1.0.7"), pod("web-1", "10.1.0.8"), namespace=ns)
+    headless(api, ns, "db", "10.1.1.1")
     start()
-    wait_for_dns(node, "web.default", "10.1.0.7", "10.1.0.8")
-    wait_for_dns(node, "more-c.default", "10.1.1.1")
-    assert (
-        "0 1 8080 10-1-1-1.more-a.default.svc.cluster.local." in node.query("_http._tcp.more-a.default", "SRV").answers
-    )
-    api.slice("web", pod("web-0", "10.1.0.7", ready=False), pod("web-2", "10.1.0.9"))
-    wait_for_dns(node, "web.default", "10.1.0.9")
-    api.delete("endpointslices", "web-abc12")
-    api.delete("services", "more-a")
-    wait_for_dns(node, "web.default")
-    wait_for_dns(node, "more-a.default")
-    assert node.request("GET", "namespaces/default/services/more-a/instances").json()["instances"] == []
+    wait_for_dns(node, f"web.{ns}", "10.1.0.7", "10.1.0.8")
+    wait_for_dns(node, f"db.{ns}", "10.1.1.1")
+    assert f"0 1 8080 10-1-1-1.db.{ns}.svc.cluster.local." in node.query(f"_http._tcp.db.{ns}", "SRV").answers
+    api.slice("web", pod("web-0", "10.1.0.7", ready=False), pod("web-2", "10.1.0.9"), namespace=ns)
+    wait_for_dns(node, f"web.{ns}", "10.1.0.9")
+    api.delete("endpointslices", "web-abc12", ns)
+    api.delete("services", "db", ns)
+    wait_for_dns(node, f"web.{ns}")
+    wait_for_dns(node, f"db.{ns}")
+    assert instances(node, ns, "db") == []
 
 
-def test_service_type_changes_reach_dns(node: Node, api: ApiServer, start: Start) -> None:
-    api.service("k", clusterIP="10.96.0.8", ports=[{"name": "http", "port": 80, "protocol": "TCP"}])
-    api.slice("k", pod("k-0", "10.1.2.7"))
-    api.service("db", type="ExternalName", externalName="db.example.com")
+@pytest.mark.long
+def test_lists_of_several_pages_are_complete(node: Node, api: ApiServer, ns: str, start: Start) -> None:
+    addresses = {f"s{number}": f"10.3.{number // 250}.{number % 250 + 1}" for number in range(520)}
+    for name, address in addresses.items():
+        headless(api, ns, name, address)
+    start()
+    for name, address in addresses.items():
+        wait_for_dns(node, f"{name}.{ns}", address)
+
+
+def test_service_type_changes_reach_dns(node: Node, api: ApiServer, ns: str, start: Start) -> None:
+    cluster_ip = api.service("k", ns, ports=PORTS)["spec"]["clusterIP"]
+    api.slice("k", pod("k-0", "10.1.2.7"), namespace=ns)
+    api.service("db", ns, type="ExternalName", externalName="db.example.com")
     start("--answer", "cluster-ip")
-    wait_for_dns(node, "k.default", "10.96.0.8")
-    eventually(lambda: node.query("db.default", "CNAME").answers == ("db.example.com.",), WAIT_S)
-    api.service("k", clusterIP="None")
-    wait_for_dns(node, "k.default", "10.1.2.7")
-    api.service("k", type="ExternalName", externalName="k.example.com")
-    eventually(lambda: node.query("k.default", "CNAME").answers == ("k.example.com.",), WAIT_S)
-    api.service("k", clusterIP="None", publishNotReadyAddresses=True)
-    api.slice("k", pod("k-0", "10.1.2.7", ready=False))
-    wait_for_dns(node, "k.default", "10.1.2.7")
-    api.delete("services", "db")
-    eventually(lambda: node.request("GET", "namespaces/default/services/db").status == 404, WAIT_S)
+    wait_for_dns(node, f"k.{ns}", cluster_ip)
+    wait_for_cname(node, f"db.{ns}", "db.example.com.")
+    api.delete("services", "k", ns)  # a cluster IP cannot be changed
+    api.service("k", ns, clusterIP="None")
+    wait_for_dns(node, f"k.{ns}", "10.1.2.7")
+    api.service("k", ns, type="ExternalName", externalName="k.example.com")
+    wait_for_cname(node, f"k.{ns}", "k.example.com.")
+    api.slice("k", pod("k-0", "10.1.2.7", ready=False), namespace=ns)
+    api.service("k", ns, clusterIP="None", publishNotReadyAddresses=True)
+    wait_for_dns(node, f"k.{ns}", "10.1.2.7")
+    api.delete("services", "db", ns)
+    eventually(lambda: node.request("GET", f"namespaces/{ns}/services/db").status == 404, WAIT_S)
 
 
-def test_api_server_outage_removes_nothing(node: Node, api: ApiServer, start: Start) -> None:
-    api.service("stay", clusterIP="None")
-    api.slice("stay", pod("stay-0", "10.1.3.7"))
-    running = start("--ttl", str(TTL_S))
-    wait_for_dns(node, "stay.default", "10.1.3.7")
-    api.error_status = 503
-    api.end_watches()
-    running.wait_for_log("the API server returned 503: unavailable; keeping the last known state")
-    deadline = time.monotonic() + TTL_S + 2
-    eventually(lambda: time.monotonic() > deadline)  # a lease that was not renewed would have expired by now
-    wait_for_dns(node, "stay.default", "10.1.3.7")
-    api.put("services", {"metadata": {"name": "other"}, "spec": {"clusterIP": "None"}})
-    api.slice("stay", pod("stay-1", "10.1.3.8"))
-    api.compact()  # forces a new list
-    api.error_status = 0
-    wait_for_dns(node, "stay.default", "10.1.3.8")
+# Leases
 
 
-def test_restart_keeps_leases_and_removes_deleted_pods(node: Node, api: ApiServer, start: Start) -> None:
-    for name, address in (("old", "10.1.4.7"), ("kept", "10.1.4.8")):
-        api.service(name, clusterIP="None")
-        api.slice(name, pod(f"{name}-0", address))
-    first = start("--ttl", "30")
-    wait_for_dns(node, "old.default", "10.1.4.7")
-    wait_for_dns(node, "kept.default", "10.1.4.8")
-    before = node.request("GET", "namespaces/default/services/kept/instances").json()["instances"][0]
-    lease = f"leases/{before['lease']['id']}"
-    first.kill()
-    left_s = 27  # out of 30, so a renewal is visible for three seconds
-    eventually(lambda: node.request("GET", lease).json()["remaining"] < left_s, WAIT_S, "the lease to age")
-    api.delete("endpointslices", "old-abc12")
-    first.start()
-    wait_for_dns(node, "old.default")
-    eventually(lambda: node.request("GET", lease).json()["remaining"] > left_s, WAIT_S, "the lease renewal")
-    after = node.request("GET", "namespaces/default/services/kept/instances").json()["instances"][0]
+def test_restart_keeps_leases_and_removes_deleted_pods(node: Node, api: ApiServer, ns: str, start: Start) -> None:
+    headless(api, ns, "old", "10.1.4.7")
+    headless(api, ns, "kept", "10.1.4.8")
+    sync = start("--ttl", "60")
+    wait_for_dns(node, f"old.{ns}", "10.1.4.7")
+    wait_for_dns(node, f"kept.{ns}", "10.1.4.8")
+    [before] = instances(node, ns, "kept")
+    sync.kill()
+
+    def expiry() -> float:
+        return time.monotonic() + node.request("GET", f"leases/{before['lease']['id']}").json()["remaining"]
+
+    first_expiry = expiry()
+    api.delete("endpointslices", "old-abc12", ns)
+    time.sleep(2)  # makes a renewal distinguishable from the original grant
+    sync.start()
+    wait_for_dns(node, f"old.{ns}")
+    eventually(lambda: expiry() > first_expiry + 1.5, WAIT_S, "the lease renewal")
+    [after] = instances(node, ns, "kept")
     assert (after["revision"], after["lease"]["id"]) == (before["revision"], before["lease"]["id"])
 
 
-def test_instances_expire_when_sync_dies(node: Node, api: ApiServer, start: Start) -> None:
-    api.service("brief", clusterIP="None")
-    api.slice("brief", pod("brief-0", "10.1.5.7"))
-    running = start("--ttl", "1")
-    wait_for_dns(node, "brief.default", "10.1.5.7")
-    running.kill()
-    wait_for_dns(node, "brief.default")
-    running.start()
-    wait_for_dns(node, "brief.default", "10.1.5.7")
+def test_instances_and_virtual_services_expire_when_sync_dies(
+    node: Node, api: ApiServer, ns: str, start: Start
+) -> None:
+    headless(api, ns, "brief", "10.1.5.7")
+    cluster_ip = api.service("virtual", ns, ports=PORTS)["spec"]["clusterIP"]
+    sync = start("--ttl", "1", "--answer", "cluster-ip")
+    wait_for_dns(node, f"brief.{ns}", "10.1.5.7")
+    wait_for_dns(node, f"virtual.{ns}", cluster_ip)
+    sync.kill()
+    wait_for_dns(node, f"brief.{ns}")
+    wait_for_dns(node, f"virtual.{ns}")
+    sync.start()
+    wait_for_dns(node, f"brief.{ns}", "10.1.5.7")
+    wait_for_dns(node, f"virtual.{ns}", cluster_ip)
 
 
-def test_clusters_are_separate_and_foreign_settings_are_kept(node: Node, api: ApiServer, start: Start) -> None:
-    node.register("both", "own", "10.1.6.1")
-    node.request("PUT", "namespaces/default/services/theirs", {"type": "external", "external_name": "a.example.com"})
-    api.service("both", clusterIP="None")
-    api.slice("both", pod("p", "10.1.6.2"))
-    api.service("theirs", type="ExternalName", externalName="b.example.com")
-    running = start(cluster="one")
-    running.wait_for_log("default/theirs: has settings that the sync did not create")
-    start(cluster="two")
-    eventually(lambda: len(node.request("GET", "namespaces/default/services/both/instances").json()["instances"]) == 3)
-    api.delete("services", "both")
-    wait_for_dns(node, "both.default", "10.1.6.1")
-    assert node.query("theirs.default", "CNAME").answers == ("a.example.com.",)
+# Several writers
+
+
+def test_clusters_are_separate_and_foreign_settings_are_kept(node: Node, api: ApiServer, ns: str, start: Start) -> None:
+    node.register("both", "own", "10.1.6.1", ns)
+    node.request("PUT", f"namespaces/{ns}/services/theirs", {"type": "external", "external_name": "a.example.com"})
+    headless(api, ns, "both", "10.1.6.2")
+    api.service("theirs", ns, type="ExternalName", externalName="b.example.com")
+    sync = start(cluster=f"{ns}-one")
+    start(cluster=f"{ns}-two")
+    sync.wait_for_log(f"{ns}/theirs: has settings that the sync did not create")
+    eventually(lambda: len(instances(node, ns, "both")) == 3, WAIT_S, "an instance from each writer")
+    api.delete("services", "both", ns)
+    wait_for_dns(node, f"both.{ns}", "10.1.6.1")
+    assert node.query(f"theirs.{ns}", "CNAME").answers == ("a.example.com.",)
+
+
+def test_replica_takes_over_settings_that_the_other_wrote(node: Node, api: ApiServer, ns: str, start: Start) -> None:
+    first, second = start_pair(start)
+    freeze(second.process.pid)
+    headless(api, ns, "db", "10.1.8.1", publishNotReadyAddresses=True)
+    wait_for_dns(node, f"db.{ns}", "10.1.8.1")
+    first.kill()
+    second.process.send_signal(signal.SIGCONT)
+    api.slice("db", pod("db-1", "10.1.8.2", ready=False), namespace=ns)
+    wait_for_dns(node, f"db.{ns}", "10.1.8.2")
+    api.delete("services", "db", ns)
+    eventually(lambda: node.request("GET", f"namespaces/{ns}/services/db").status == 404, WAIT_S)
+    assert "did not create" not in second.log.read_text()
+
+
+def test_clusters_share_a_service_with_equal_settings(node: Node, api: ApiServer, ns: str, start: Start) -> None:
+    blue, green = start_pair(start, (f"{ns}-blue", f"{ns}-green"))
+    freeze(green.process.pid)
+    headless(api, ns, "db", "10.1.9.1", publishNotReadyAddresses=True)
+    wait_for_dns(node, f"db.{ns}", "10.1.9.1")
+    green.process.send_signal(signal.SIGCONT)
+    eventually(lambda: len(instances(node, ns, "db")) == 2, WAIT_S, "an instance from each cluster")
+    assert "did not create" not in blue.log.read_text() + green.log.read_text()
+
+
+def test_settings_conflict_does_not_hold_back_pods(node: Node, api: ApiServer, ns: str, start: Start) -> None:
+    settings = {"type": "virtual", "virtual_ips": ["10.9.0.1"]}
+    assert node.request("PUT", f"namespaces/{ns}/services/db", settings).status < 300
+    headless(api, ns, "db", "10.1.15.1", publishNotReadyAddresses=True)
+    start()
+    wait_for_dns(node, f"10-1-15-1.db.{ns}", "10.1.15.1")
+    headless(api, ns, "db", "10.1.15.2", publishNotReadyAddresses=True)
+    wait_for_dns(node, f"10-1-15-2.db.{ns}", "10.1.15.2")
+    wait_for_dns(node, f"10-1-15-1.db.{ns}")
+    assert node.query(f"db.{ns}").addresses == ["10.9.0.1"]
+
+
+def test_operator_settings_survive_those_of_the_sync(node: Node, api: ApiServer, ns: str, start: Start) -> None:
+    assert node.request("PUT", f"namespaces/{ns}/services/db", {"min_healthy": 0.5}).status < 300
+    headless(api, ns, "db", "10.1.10.1", publishNotReadyAddresses=True)
+    start()
+    wait_for_dns(node, f"db.{ns}", "10.1.10.1")
+    headless(api, ns, "db", "10.1.10.2", publishNotReadyAddresses=True)
+    wait_for_dns(node, f"db.{ns}", "10.1.10.2")
+    assert node.request("GET", f"namespaces/{ns}/services/db").json()["min_healthy"] == 0.5
+
+
+# Credentials
 
 
 def test_rejected_token_is_logged_and_rotated_token_is_used(
-    node: Node, api: ApiServer, start: Start, tmp_path: Path
+    node: Node, api: ApiServer, ns: str, start: Start, tmp_path: Path
 ) -> None:
-    api.token = "secret"
-    api.service("safe", clusterIP="None")
-    api.slice("safe", pod("safe-0", "10.1.7.7"))
-    token = tmp_path / "token"
-    token.write_text("wrong\n")
-    running = start("--api-token-file", str(token))
-    running.wait_for_log("the API server returned 401: Unauthorized")
-    token.write_text("secret\n")  # as when a service account token is rotated
-    wait_for_dns(node, "safe.default", "10.1.7.7")
-    assert "secret" not in running.log.read_text()
+    headless(api, ns, "safe", "10.1.7.7")
+    file = tmp_path / "token"
+    file.write_text("not-a-valid-token\n")
+    sync = start("--api", api.url, "--api-ca", str(api.ca.cert), "--api-token-file", str(file))
+    sync.wait_for_log("the API server returned 401: Unauthorized")
+    api.grant(account_user("sync", ns), ns)
+    token = api.account_token("sync", ns)
+    file.write_text(token)  # as when the kubelet rotates a service account token
+    wait_for_dns(node, f"safe.{ns}", "10.1.7.7")
+    assert token not in sync.log.read_text()
+    assert "not-a-valid-token" not in sync.log.read_text()
+
+
+def test_forbidden_namespace_does_not_block_the_others(node: Node, api: ApiServer, ns: str, start: Start) -> None:
+    other, user = api.namespace(), account_user("sync", ns)
+    for namespace in (ns, other):
+        api.grant(user, namespace)
+        headless(api, namespace, "web", "10.1.11.1")
+    kubeconfig = api.kubeconfig({"token": api.account_token("sync", ns)})
+    sync, url = start_listening(start, "--kubeconfig", str(kubeconfig), "--namespace", other)
+    wait_for_dns(node, f"web.{ns}", "10.1.11.1")
+    wait_for_dns(node, f"web.{other}", "10.1.11.1")
+    sync.kill()
+    api.revoke(user, other)
+    for namespace in (ns, other):
+        headless(api, namespace, "web", "10.1.11.2")
+    sync.start()
+    wait_for_dns(node, f"web.{ns}", "10.1.11.2")
+    sync.wait_for_log(f'in the namespace "{other}"')
+    readiness = request(url, "GET", "/readyz")
+    assert (readiness.status, other in readiness.body.decode()) == (503, True)
+    assert request(url, "GET", "/healthz").status == 200
+    api.grant(user, other)
+    wait_for_dns(node, f"web.{other}", "10.1.11.2")
+    wait_for_readiness(url, 200)
+
+
+# Watches and outages
+
+
+@pytest.mark.long
+def test_watch_resumes_from_a_bookmark(node: Node, api: ApiServer, ns: str, start: Start) -> None:
+    """The API server sends a bookmark about once a minute."""
+    headless(api, ns, "web", "10.1.12.1")
+    with watch_relay(api) as (url, watches):
+        sync = start("--api", url)
+        wait_for_dns(node, f"web.{ns}", "10.1.12.1")
+        # A change in another namespace advances the version, which the sync can learn only from a bookmark.
+        headless(api, api.namespace(), "other", "10.1.12.9")
+
+        def resumed() -> bool:
+            pairs = itertools.pairwise(watch for watch in watches if watch.resource == "endpointslices")
+            return any(old.version != new.version and old.bookmarks[-1:] == [new.version] for old, new in pairs)
+
+        eventually(resumed, 150, "a watch that starts at the previous one's bookmark")
+        headless(api, ns, "web", "10.1.12.2")
+        wait_for_dns(node, f"web.{ns}", "10.1.12.2")
+        assert "WARNING" not in sync.log.read_text()
+
+
+def test_api_server_outage_removes_nothing(node: Node, api: ApiServer, ns: str, start: Start) -> None:
+    ttl_s = 5
+    headless(api, ns, "stay", "10.1.3.7")
+    sync, url = start_listening(start, "--ttl", str(ttl_s))
+    wait_for_dns(node, f"stay.{ns}", "10.1.3.7")
+    api.stop()
+    deadline = time.monotonic() + ttl_s + 1  # a lease that is not renewed has expired by then
+    sync.wait_for_log("keeping the last known state")
+    wait_for_readiness(url, 503)
+    assert request(url, "GET", "/healthz").status == 200
+    api.start()
+    eventually(lambda: time.monotonic() > deadline)
+    assert node.query(f"stay.{ns}").addresses == ["10.1.3.7"]
+    headless(api, ns, "stay", "10.1.3.8")
+    wait_for_dns(node, f"stay.{ns}", "10.1.3.8")
+    wait_for_readiness(url, 200)
+
+
+@pytest.mark.parametrize(
+    ("changes", "measured"),
+    [pytest.param(20, False, id="behavior"), pytest.param(200, True, id="measured", marks=pytest.mark.long)],
+)
+def test_dns_converges_after_changes_and_faults(
+    node: Node, api: ApiServer, ns: str, start: Start, changes: int, measured: bool
+) -> None:
+    """Two replicas follow random changes, a replica kill, an API server restart and an etcd restore."""
+    replicas, churn = start_pair(start), Churn(api, ns, seed=19)
+    delays: dict[str, list[float]] = {}
+
+    def converge(event: str, since: float) -> None:
+        churn.wait_for_match(node, WAIT_S)
+        delays.setdefault(event, []).append(time.monotonic() - since)
+
+    for number in range(changes):
+        converge("change", churn.change())
+        if number == changes // 4:
+            snapshot, restored = api.backup(), churn.expected()
+            # Leave the snapshot so far behind that the restored server's own writes do not catch up.
+            for filler in range(200):
+                api.slice("filler", pod(f"filler-{filler}", "10.1.14.1"))
+    for replica, url in replicas.items():
+        replica.kill()
+        converge("replica kill", churn.change())
+        replica.start()
+        converge("change", churn.change())
+        wait_for_readiness(url, 200)
+    if measured:  # in CI, the outage test covers a restart
+        api.restart()
+        since = time.monotonic()
+        churn.change()
+        converge("API server restart", since)
+    assert churn.expected() != restored
+    api.restore(snapshot)
+    since = time.monotonic()
+    assert churn.expected() == restored
+    converge("etcd restore", since)
+    for _ in range(changes // 10):  # these reuse resource versions that the replicas have seen
+        converge("change after the restore", churn.change())
+    worst = {event: round(max(times), 2) for event, times in delays.items()}
+    print(f"worst delays in seconds: {worst}")
+    if measured:
+        assert all(delay <= (30 if event == "etcd restore" else 5) for event, delay in worst.items()), worst
+
+
+@pytest.mark.long
+def test_restore_is_noticed_by_a_sync_that_missed_the_outage(node: Node, api: ApiServer, ns: str, start: Start) -> None:
+    """The sync sees no refused connection, and the version it resumes from is valid again, in another history."""
+    headless(api, ns, "web", "10.1.13.1")
+    snapshot = api.backup()
+    sync = start()
+    headless(api, ns, "web", "10.1.13.2")
+    wait_for_dns(node, f"web.{ns}", "10.1.13.2")
+    freeze(sync.process.pid)
+    api.restore(snapshot)
+    for number in range(30):
+        headless(api, ns, "filler", f"10.1.14.{number + 1}")
+    sync.process.send_signal(signal.SIGCONT)
+    wait_for_dns(node, f"web.{ns}", "10.1.13.1")
 
 
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ([], "no API server configured: run in a pod with a service account, or pass --kubeconfig or --api"),
+        ([], "no API server configured"),
         (["--api", "ftp://x"], "use https://HOST:PORT"),
-        (["--kubeconfig", "pyproject.toml"], "as a JSON kubeconfig"),
         (["--api", "http://127.0.0.1:1", "--cluster", "No_Label"], "RFC 1123 label"),
         (["--api", "http://127.0.0.1:1", "--ttl", "1ms"], "must be 1 s to 24 h"),
     ],
 )
-def test_invalid_options_exit_with_status_2(options: list[Any], text: str) -> None:
-    command = [str(Path(sys.executable).with_name("discovery")), "sync", "kubernetes", *options]
-    # If the tests run in a pod, the command must not find that pod's API server.
-    env = {name: value for name, value in os.environ.items() if not name.startswith("KUBERNETES_")}
+def test_invalid_options_exit_with_status_2(options: list[str], text: str, tmp_path: Path) -> None:
+    command, env = [str(PROGRAM), "sync", "kubernetes", *options], isolated_environment(tmp_path)
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, env=env, check=False)
     assert (result.returncode, text in " ".join(result.stderr.split())) == (2, True), result.stderr

@@ -1,4 +1,4 @@
-"""A real kube-apiserver and its etcd, on loopback.
+"""A real kube-apiserver and its etcd, by default on loopback.
 
 No controller and no kubelet runs: tests write EndpointSlices themselves, and deleting a Service leaves its slices.
 Starting takes many seconds, so share one server per test file and give each test its own :meth:`ApiServer.namespace`.
@@ -35,7 +35,11 @@ _KINDS: Final = {
     "namespaces": ("v1", "Namespace"),
     "services": ("v1", "Service"),
     "serviceaccounts": ("v1", "ServiceAccount"),
+    "secrets": ("v1", "Secret"),
     "pods": ("v1", "Pod"),
+    "statefulsets": ("apps/v1", "StatefulSet"),
+    "deployments": ("apps/v1", "Deployment"),
+    "poddisruptionbudgets": ("policy/v1", "PodDisruptionBudget"),
     "endpointslices": ("discovery.k8s.io/v1", "EndpointSlice"),
     "clusterroles": (_RBAC, "ClusterRole"),
     "clusterrolebindings": (_RBAC, "ClusterRoleBinding"),
@@ -59,12 +63,12 @@ class ApiServer:
         legacy_ca: a CA without key identifiers; see :data:`LEGACY_SERVER_NAME`.
     """
 
-    def __init__(self, folder: Path, options: Sequence[str] = ()) -> None:
+    def __init__(self, folder: Path, options: Sequence[str] = (), host: str = HOST) -> None:
         self._program = require_client("kube-apiserver")
         folder.mkdir(parents=True, exist_ok=True)
         self.folder = folder
-        self.port = free_port()
-        self.url = f"https://{HOST}:{self.port}"
+        self.host, self.port = host, free_port()
+        self.url = f"https://{host}:{self.port}"
         self.token = secrets.token_hex(16)
         self.ca = ClusterCa(folder / "pki")
         self.legacy_ca = ClusterCa(folder / "legacy-pki", key_identifiers=False)
@@ -76,15 +80,15 @@ class ApiServer:
 
     def _prepare(self) -> list[str]:
         """Write the server's credentials and return its options."""
-        cert, key = self.ca.server([SERVER_NAME], [HOST])
+        cert, key = self.ca.server([SERVER_NAME], [self.host])
         legacy_cert, legacy_key = self.legacy_ca.server([LEGACY_SERVER_NAME])
         tokens, signing_key = self.folder / "tokens.csv", self.folder / "service-accounts.key"
         tokens.write_text(f"{self.token},admin,1,system:masters\n")
         write_key(signing_key)
         return [
             f"--etcd-servers={self.etcd.url}",
-            f"--bind-address={HOST}",
-            f"--advertise-address={HOST}",
+            f"--bind-address={self.host}",
+            f"--advertise-address={self.host}",
             f"--secure-port={self.port}",
             "--endpoint-reconciler-type=none",  # the reconciler rejects a loopback address
             f"--tls-cert-file={cert}",
@@ -147,11 +151,15 @@ class ApiServer:
 
     # Objects
 
+    def connection(self, timeout_s: float = 60) -> http.client.HTTPSConnection:
+        """Return a new connection without credentials."""
+        return http.client.HTTPSConnection(self.host, self.port, timeout=timeout_s, context=self._tls)
+
     def request(self, method: str, path: str, body: object = None, token: str = "") -> HttpResponse:
         """Send one request, by default as the administrator. PATCH is a server-side apply."""
         kind = "application/apply-patch+yaml" if method == "PATCH" else "application/json"
         headers = {"Authorization": f"Bearer {token or self.token}", "Content-Type": kind}
-        with contextlib.closing(http.client.HTTPSConnection(HOST, self.port, timeout=60, context=self._tls)) as client:
+        with contextlib.closing(self.connection()) as client:
             client.request(method, path, None if body is None else json.dumps(body), headers)
             response = client.getresponse()
             return HttpResponse(response.status, {k.lower(): v for k, v in response.getheaders()}, response.read())
@@ -258,9 +266,9 @@ class ApiServer:
 
 
 @contextlib.contextmanager
-def running_api_server(folder: Path, options: Sequence[str] = ()) -> Iterator[ApiServer]:
+def running_api_server(folder: Path, options: Sequence[str] = (), host: str = HOST) -> Iterator[ApiServer]:
     """Run etcd and an API server for the duration of the block. ``options`` are added to the server's command line."""
-    server = ApiServer(folder, options)
+    server = ApiServer(folder, options, host)
     try:
         server.etcd.start()
         server.start()
