@@ -37,7 +37,7 @@ SERVICE_ACCOUNT_DIR: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount
 EXEC_EXTENSION: Final = "client.authentication.k8s.io/exec"
 """The extension of a cluster that holds settings for credential plugins."""
 
-_HOST: Final = re.compile(rb"[\w.-]+|[0-9a-fA-F:.]+(%\w+)?")  # httpx2 accepts almost any text
+_HOST: Final = re.compile(rb"[\w.-]+|[0-9a-fA-F]*:[0-9a-fA-F:.]+(%\w+)?")  # httpx2 accepts almost any text
 _T = TypeVar("_T")
 
 
