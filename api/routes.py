@@ -438,7 +438,7 @@ _API_ROUTES: Final = (
                 prometheus.targets,
                 "read",
                 prometheus.QUERY,
-                topic=topics.targets,
+                topic=prometheus.topic,
                 responses={200: {JSON: list[responses.Targets]}},
                 permission="read",
                 scope="each",

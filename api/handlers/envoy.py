@@ -96,13 +96,17 @@ async def _resources(store: Store, names: dict[ResourceName, str]) -> list[msgsp
     encoded: list[msgspec.Raw] = []
     size = 0
     async for resource, name in in_slices(names.items()):
-        data = codec.encode(await assignment(store, name, resource))
+        data = codec.encode(await assignment(store, name, resource, _encoded))
         size += len(data)
         if encoded and size > limits.ENVOY_ANSWER_BYTES_MAX:
             raise TooLarge(f"the response would exceed {limits.ENVOY_ANSWER_BYTES_MAX} bytes; request fewer services")
         encoded.append(msgspec.Raw(data))
         await read_budget.checkpoint()
     return encoded
+
+
+def _encoded(endpoint: object) -> msgspec.Raw:
+    return msgspec.Raw(codec.encode(endpoint))
 
 
 def _request(body: bytes) -> _Request:

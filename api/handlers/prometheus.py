@@ -8,36 +8,54 @@ so a node without state responds with 503, never with an empty list.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
-from typing import Any, Final
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from typing import Final, cast
 
 from aiohttp import web
 
 from discovery.api.handlers import instances, topics
+from discovery.api.handlers.endpoints import FAMILIES, Family, Owners, Rank, by_family, preferred
 from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec, requests
+from discovery.api.schema.types import choice
 from discovery.errors import Unavailable
-from discovery.model import InstanceRecord, Port
-from discovery.registry.topics import index_of
+from discovery.model import STATUSES, InstanceRecord, Port
+from discovery.registry.topics import Topic, index_of
 from discovery.store import Store
 
-QUERY: Final = frozenset({"namespace", "service", "port"}) | instances.LIST_QUERY
+QUERY: Final = frozenset({"namespace", "service", "port", "family"}) | instances.LIST_QUERY
 PREFIX: Final = "__meta_discovery_"
 _INVALID_LABEL_CHAR: Final = re.compile(r"[^a-zA-Z0-9_]")
+_LABEL_NAMES: Final = tuple(
+    PREFIX + name for name in ("namespace", "service", "instance", "hostname", "port_name", "port", "status", "tags")
+)
+_FAMILY: Final = choice(*FAMILIES)
+_Claim = tuple[InstanceRecord, Sequence[str], Port]
+
+
+def topic(call: Call) -> Topic:
+    """Return the topic of the request. An invalid ``?family=`` fails here, before a blocking query waits."""
+    _family(call)
+    return topics.targets(call)
+
+
+def _family(call: Call) -> Family:
+    text = call.option("family")
+    return "ipv4" if text is None else cast(Family, _FAMILY.read("family", text))
 
 
 async def targets(call: Call) -> web.StreamResponse:
-    """List Prometheus targets, one group per instance and TCP port."""
+    """List Prometheus targets, one per address and TCP port of each service."""
     namespace, service, port = call.option("namespace"), call.option("service"), call.option("port")
     namespace = None if namespace is None else requests.name("namespace", namespace)
     service = None if service is None else requests.name("service", service)
-    store = call.store
+    family, store = _family(call), call.store
     if not store.history:  # empty until the node has the cluster's state
         raise Unavailable("this node has no cluster state yet; keep the current targets and retry")
     revision, index = store.revision, index_of(store, topics.events(call))
     matches = instances.apply_filters(call, _records(call, store, namespace, service))
-    groups = [codec.encode(group) async for record in in_slices(matches) for group in _groups(record, port)]
+    groups = await _groups(matches, port, family)
     return call.bytes_response(b"[" + b",".join(groups) + b"]", index, revision, JSON, {})
 
 
@@ -54,14 +72,56 @@ def _records(call: Call, store: Store, namespace: str | None, service: str | Non
                 yield from map(store.instances(ns, name).get, store.instance_ids(ns, name))
 
 
-def _groups(record: InstanceRecord, port: str | None) -> Iterator[dict[str, Any]]:
-    """Yield one target group per TCP port, because labels differ by port. Each address is one target."""
-    for candidate in record.spec.ports:
-        if candidate.protocol == "tcp" and port in (None, candidate.name, str(candidate.port)):
-            yield {
-                "targets": [target(address, candidate.port) for address in record.spec.addresses],
-                "labels": _labels(record, candidate),
-            }
+async def _groups(matches: Iterable[InstanceRecord | None], selector: str | None, family: Family) -> list[bytes]:
+    """Encode one target group per instance and TCP port, because labels differ by port.
+
+    Each service keeps its own target at an address that it shares with another, because clients select by its labels.
+    """
+    groups: list[bytes] = []
+    async for owners, claims in _claims(matches, selector, family):
+        async for record, addresses, port in in_slices(claims):
+            if owned := owners.owned(record, addresses, port.port):
+                group = {"targets": [target(address, port.port) for address in owned], "labels": _labels(record, port)}
+                groups.append(codec.encode(group))
+    return groups
+
+
+async def _claims(
+    matches: Iterable[InstanceRecord | None], selector: str | None, family: Family
+) -> AsyncIterator[tuple[Owners, list[_Claim]]]:
+    """Yield the claims of one service at a time, with the owner of each address and port."""
+    service, owners, claims = ("", ""), Owners(_rank), list[_Claim]()
+    async for record in in_slices(matches):
+        spec = record.spec
+        if (spec.namespace, spec.service) != service:
+            yield owners, claims
+            service, owners, claims = (spec.namespace, spec.service), Owners(_rank), []
+        addresses = preferred(spec.addresses, family)
+        for port in _ports(spec.ports, selector):
+            owners.claim(record, addresses, port.port)
+            claims.append((record, addresses, port))
+    yield owners, claims
+
+
+def _rank(record: InstanceRecord) -> Rank:
+    """Rank by status. A starting instance beats a draining one, whose target clients commonly drop."""
+    return (STATUSES.index(record.spec.status),)
+
+
+def _ports(ports: Iterable[Port], selector: str | None) -> Iterable[Port]:
+    """Return the TCP ports with this name or number, or all of them, with one entry per number."""
+    by_number: dict[int, Port] = {}
+    for port in ports:
+        if port.protocol == "tcp" and (selector is None or selector in (port.name, str(port.port))):
+            first = by_number.setdefault(port.port, port)
+            if first is not port:
+                by_number[port.port] = min(first, port, key=_name_rank)
+    return by_number.values()
+
+
+def _name_rank(port: Port) -> Rank:
+    """Rank the names of one port. Relabeling rules that select by name usually look for ``metrics``."""
+    return port.name is None, "metrics" not in (port.name or "")
 
 
 def target(address: str, port: int) -> str:
@@ -71,18 +131,16 @@ def target(address: str, port: int) -> str:
 
 def _labels(record: InstanceRecord, port: Port) -> dict[str, str]:
     spec = record.spec
-    labels = {
-        "namespace": spec.namespace,
-        "service": spec.service,
-        "instance": spec.id,
-        "hostname": spec.hostname or "",
-        "port_name": port.name or "",
-        "port": str(port.port),
-        "status": spec.status,
-        "tags": f",{','.join(spec.tags)}," if spec.tags else "",  # leading and trailing commas, as in consul_sd_config
-    }
-    prefixed = {PREFIX + name: value for name, value in labels.items() if value}
-    return prefixed | dict(_meta(spec.meta))
+    tags = f",{','.join(spec.tags)}," if spec.tags else ""  # leading and trailing commas, as in consul_sd_config
+    values = (spec.namespace, spec.service, spec.id, spec.hostname, port.name, str(port.port), spec.status, tags)
+    labels = {name: value for name, value in zip(_LABEL_NAMES, values, strict=True) if value}
+    if len(spec.addresses) > 1:
+        ipv4, ipv6 = by_family(spec.addresses)
+        if ipv4 and ipv6:
+            labels[f"{PREFIX}address_ipv4"], labels[f"{PREFIX}address_ipv6"] = ipv4[0], ipv6[0]
+    if spec.meta:
+        labels.update(_meta(spec.meta))
+    return labels
 
 
 def _meta(pairs: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:

@@ -26,6 +26,10 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
         {"type": "string", "maxLength": limits.EVENT_DETAIL_CHARS_MAX},
         "Free text that is recorded in the deregistration event",
     ),
+    "family": (
+        {"type": "string", "enum": ["ipv4", "ipv6", "all"]},
+        "The address family at which a dual-stack instance is scraped (default ipv4)",
+    ),
     "for": ({"type": "string", "enum": ["dns", "reads", "writes"]}, "Check readiness only for this kind of request"),
     "id": (
         {"type": "string", "pattern": f"^{INSTANCE_ID.pattern}(,{INSTANCE_ID.pattern})*$"},

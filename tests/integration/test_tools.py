@@ -124,14 +124,15 @@ def test_scraper_tracks_registration_drain_and_eviction(node: Node, tmp_path: Pa
     def scraped() -> bool:  # the target is the node's own /metrics
         return [item["value"][1] for item in query("/api/v1/query?query=up%7Bid%3D%22stable%22%7D")["result"]] == ["1"]
 
-    stable, drained, dead = (f"127.0.0.1:{node.http_port} {name}" for name in ("stable", "drained", "dead"))
+    hosts = {"stable": "127.0.0.1", "drained": "127.0.0.2", "dead": "127.0.0.3"}
+    stable, drained, dead = (f"{host}:{node.http_port} {name}" for name, host in hosts.items())
     with running(command, tmp_path / "log"):
-        node.register("app", "stable", "127.0.0.1", ports={"metrics": node.http_port}, ttl=None)
-        node.register("app", "drained", "127.0.0.1", ports={"metrics": node.http_port, "http": 1}, ttl=None)
-        node.register("app", "dead", "127.0.0.1", ports={"metrics": node.http_port}, ttl=60)
-        eventually(lambda: targets() == [dead, drained, stable], WAIT_S, "three targets")
+        node.register("app", "stable", hosts["stable"], ports={"metrics": node.http_port}, ttl=None)
+        node.register("app", "drained", hosts["drained"], ports={"metrics": node.http_port, "http": 1}, ttl=None)
+        node.register("app", "dead", hosts["dead"], ports={"metrics": node.http_port}, ttl=60)
+        eventually(lambda: targets() == [stable, drained, dead], WAIT_S, "three targets")
         node.request("PUT", "namespaces/default/services/app/instances/drained/status", {"status": "draining"})
-        node.register("app", "dead", "127.0.0.1", ports={"metrics": node.http_port}, ttl=1)  # its last heartbeat
+        node.register("app", "dead", hosts["dead"], ports={"metrics": node.http_port}, ttl=1)  # its last heartbeat
         eventually(lambda: targets() == [stable], WAIT_S, "removal of the drained and expired targets")
         eventually(scraped, WAIT_S, "a scrape")
     for id in ("stable", "drained"):

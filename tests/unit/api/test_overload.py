@@ -87,7 +87,8 @@ def _one_step_per_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def register(registry: Any, *numbers: int) -> None:
     for number in numbers:
-        spec = Instance("default", "web", f"web-{number}", ("10.0.0.7",), (Port("http", 80),))
+        address = f"10.0.{number // 200}.{7 + number % 200}"
+        spec = Instance("default", "web", f"web-{number}", (address,), (Port("http", 80),))
         await registry.write(Register(spec, True, 10_000, True, 0, 0, number + 1))
 
 

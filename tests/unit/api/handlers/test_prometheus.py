@@ -24,16 +24,15 @@ async def test_every_tcp_port_is_a_group_and_every_label_a_string(client: Any) -
     response = await client.request("GET", PATH)
     assert response.status == 200
     assert response.headers["Content-Type"] == "application/json"
-    assert [group["targets"] for group in response.json] == [
-        ["10.0.0.7:8080", "[2001:db8::7]:8080"],
-        ["10.0.0.7:9100", "[2001:db8::7]:9100"],
-    ]
+    assert [group["targets"] for group in response.json] == [["10.0.0.7:8080"], ["10.0.0.7:9100"]]
     assert response.json[0]["labels"] == {
         "__meta_discovery_namespace": "default",
         "__meta_discovery_service": "web",
         "__meta_discovery_instance": "web-0",
         "__meta_discovery_port_name": "http",
         "__meta_discovery_port": "8080",
+        "__meta_discovery_address_ipv4": "10.0.0.7",
+        "__meta_discovery_address_ipv6": "2001:db8::7",
         "__meta_discovery_status": "ready",
         "__meta_discovery_tags": ",a,b,",
         "__meta_discovery_meta_version": "2.1",
@@ -63,13 +62,75 @@ async def test_targets_are_filtered(client: Any, query: str, ports: list[str]) -
     assert [group["labels"]["__meta_discovery_port"] for group in groups] == ports
 
 
+async def labeled_targets(client: Any, query: str, label: str) -> list[tuple[str, str]]:
+    groups = (await client.request("GET", f"{PATH}?{query}")).json
+    return [(item, group["labels"][f"__meta_discovery_{label}"]) for group in groups for item in group["targets"]]
+
+
+@pytest.mark.parametrize(
+    ("query", "dual_stack"),
+    [
+        ("", ["10.0.0.1:80", "10.1.0.1:80"]),
+        ("family=ipv4", ["10.0.0.1:80", "10.1.0.1:80"]),
+        ("family=IPv6", ["[fd00::1]:80"]),
+        ("family=all", ["[fd00::1]:80", "10.0.0.1:80", "10.1.0.1:80"]),
+    ],
+)
+async def test_family_applies_only_to_dual_stack_instances(client: Any, query: str, dual_stack: list[str]) -> None:
+    for id, addresses in (("a", ["fd00::1", "10.0.0.1", "10.1.0.1"]), ("b", ["10.0.0.2"]), ("c", ["fd00::3"])):
+        await client.request("PUT", f"{WEB}/{id}", {"addresses": addresses, "ports": {"http": 80}})
+    expected = [*((item, "a") for item in dual_stack), ("10.0.0.2:80", "b"), ("[fd00::3]:80", "c")]
+    assert await labeled_targets(client, query, "instance") == expected
+
+
+@pytest.mark.parametrize(
+    ("query", "instances"),
+    [("", ["db-0", "c"]), ("service=web", ["c"]), ("status=draining", ["d"]), ("tag=b", ["b"])],
+)
+async def test_shared_address_is_one_target_per_service(client: Any, query: str, instances: list[str]) -> None:
+    """The filters apply first. Of the remaining instances, the newest with the best status provides the labels."""
+    body = {"address": "10.0.0.7", "ports": {"http": 80}}
+    for id, status in (("a", "draining"), ("b", "not_ready"), ("c", "not_ready"), ("d", "draining")):
+        await client.request("PUT", f"{WEB}/{id}", body | {"status": status, "tags": [id]})
+    await client.request("PUT", "/api/v1/namespaces/default/services/db/instances/db-0", body)
+    assert await labeled_targets(client, query, "instance") == [("10.0.0.7:80", id) for id in instances]
+
+
+@pytest.mark.parametrize(
+    ("names", "query", "expected"),
+    [
+        (["admin", "http-metrics"], "", "http-metrics"),
+        (["admin", "http-metrics"], "port=80", "http-metrics"),
+        (["admin", "http-metrics"], "port=admin", "admin"),
+        ([None, "admin", "http"], "", "admin"),
+    ],
+)
+async def test_port_with_several_names_is_one_target(
+    client: Any, names: list[str | None], query: str, expected: str
+) -> None:
+    ports = [{"name": name, "port": 80} for name in names]
+    await client.request("PUT", f"{WEB}/a", {"address": "10.0.0.7", "ports": ports})
+    assert await labeled_targets(client, query, "port_name") == [("10.0.0.7:80", expected)]
+
+
 async def test_node_without_state_returns_503(client: Any, registry: Any) -> None:
     registry.store = Store()
     response = await client.request("GET", PATH)
     assert (response.status, "not received its state" in response.json["detail"]) == (503, True)
 
 
-@pytest.mark.parametrize("query", ["service=No.Label", "status=fine", "since=1", "namespace="])
+@pytest.mark.parametrize(
+    "query",
+    [
+        "service=No.Label",
+        "status=fine",
+        "since=1",
+        "namespace=",
+        "family=ipv5",
+        "family=",
+        "family=x&index=999&wait=10m",
+    ],
+)
 async def test_invalid_query_is_rejected(client: Any, query: str) -> None:
     assert (await client.request("GET", f"{PATH}?{query}")).status == 400
 
