@@ -31,6 +31,7 @@ import click
 
 from discovery import limits
 from discovery.cli import oci_hook
+from discovery.containers.hooks.log import escape
 from discovery.containers.hooks.records import NOTIFICATION_BYTES_MAX, InvalidRecord, Record, RecordDirectory
 from discovery.containers.hooks.tracked_container import ERROR_RETRY_S, IDLE_S, ClientPool, TrackedContainer
 from discovery.containers.linux import liveness, pidfd
@@ -307,6 +308,10 @@ def run_hook_agent(records: RecordDirectory, log: LogFunction) -> int:
     return 0
 
 
+def _one_line(text: str) -> str:
+    return escape(text.replace("\n", "; "))
+
+
 @click.command(
     epilog="""\b
 Examples:
@@ -329,7 +334,7 @@ def attend(directory: str) -> None:
         records = RecordDirectory(directory)
     except OSError as error:
         raise click.UsageError(str(error)) from error
-    sys.exit(run_hook_agent(records, lambda text: click.echo(f"discovery attend: {text}", err=True)))
+    sys.exit(run_hook_agent(records, lambda text: click.echo(f"discovery attend: {_one_line(text)}", err=True)))
 
 
 @click.command("oci-hook", add_help_option=False, context_settings={"ignore_unknown_options": True})
@@ -344,7 +349,7 @@ def main(arguments: list[str]) -> Any:
     import syslog
 
     syslog.openlog("discovery-attend", syslog.LOG_PID, syslog.LOG_DAEMON)
-    return run_hook_agent(RecordDirectory(*arguments[:1]), lambda text: syslog.syslog(text.replace("\n", "; ")))
+    return run_hook_agent(RecordDirectory(*arguments[:1]), lambda text: syslog.syslog(_one_line(text)))
 
 
 if __name__ == "__main__":

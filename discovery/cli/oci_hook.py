@@ -10,12 +10,15 @@ See the OCI runtime specification 1.0, "Hooks" and "State".
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 from typing import Any, Final
 
+from discovery.containers.hooks import log
 from discovery.limits import CONTAINER_HOOK_S_MAX, CONTAINER_STATE_BYTES_MAX
 
+PROGRAM: Final = "discovery oci-hook"
 PREFIX: Final = "discovery."
 SERVICE: Final = "discovery.service"
 SERVERS_ENV: Final = "DISCOVERY_SERVER"
@@ -37,14 +40,14 @@ Usage: discovery oci-hook [--server URL]... [--token-file FILE] [--dir DIR]
   Other stages:  Do nothing.
 
   The hook always exits with 0 within a second, so containers start even when the
-  registry is unreachable. It starts the hook agent if necessary. The hook agent
-  logs to the system log, and stores its last message about each container in
-  DIR/oci-ID.said. Annotations and setup: docs/guides/hooks.md
+  registry is unreachable. It starts the hook agent if necessary. Both log their
+  errors to the system log. The hook agent's last message about each container
+  is in DIR/oci-ID.said. Annotations and setup: docs/guides/hooks.md
 """
 
 
 class Options:
-    """The command-line options. Invalid arguments are reported on stderr and ignored."""
+    """The command-line options. Invalid arguments are logged and ignored."""
 
     def __init__(self, arguments: list[str]) -> None:
         self.servers: list[str] = []
@@ -59,7 +62,7 @@ class Options:
             elif word in ("--server", "--token-file", "--dir") and rest:
                 self._set(word, rest.pop(0))
             else:
-                log(f"ignoring invalid argument {word!r}")
+                log.failure(PROGRAM, f"ignoring invalid argument {word!r}")
         self.servers = self.servers or _split(os.environ.get(SERVERS_ENV, ""))
 
     def _set(self, word: str, value: str) -> None:
@@ -75,23 +78,30 @@ def _split(text: str) -> list[str]:
     return [url.strip() for url in text.split(",") if url.strip()]
 
 
-def log(text: str) -> None:
-    """Write a message to stderr, which the runtime may show or log. Never raises."""
+def _read_state() -> dict[str, Any]:
+    """Read the container state from stdin. Raises :class:`ValueError` if it is malformed."""
+    data = b"" if sys.stdin is None else sys.stdin.buffer.read(CONTAINER_STATE_BYTES_MAX + 1)
+    if len(data) > CONTAINER_STATE_BYTES_MAX:
+        raise ValueError(f"the container state is larger than {CONTAINER_STATE_BYTES_MAX} bytes")
     try:
-        sys.stderr.write(f"discovery oci-hook: {text}\n")
-    except (OSError, AttributeError):
-        return
+        state = json.loads(data)
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f"the container state on stdin is not valid JSON: {error}") from error
+    if not isinstance(state, dict) or not all(isinstance(state.get(key), str) for key in ("id", "status")):
+        raise ValueError("the container state must be a JSON object with an id and a status")
+    if not isinstance(state.get("annotations") or {}, dict) or not isinstance(state.get("pid") or 0, int):
+        raise ValueError("in the container state, annotations must be an object and pid must be an integer")
+    return state
 
 
 def handle(state: Any, options: Options) -> str:
     """Report the container state to the hook agent, and return a message that describes the outcome.
 
     Raises:
-        OSError: the record cannot be written.
-        ValueError, TypeError, KeyError: the state is malformed.
+        OSError: the record cannot be written, or the hook agent cannot be started.
     """
     from discovery.containers.hooks.notify import report_started, report_stopped
-    from discovery.containers.hooks.records import Record, RecordDirectory, record_key
+    from discovery.containers.hooks.records import Record, RecordDirectory, instance_id, record_key
     from discovery.containers.linux import liveness
 
     id, status, annotations = str(state["id"]), state["status"], state.get("annotations") or {}
@@ -108,18 +118,13 @@ def handle(state: Any, options: Options) -> str:
     start_time = liveness.start_time(pid) or 0
     instance = id[:12] if len(id) == 64 else id  # the short form that engines display
     # "began" is the on-disk name of the process start time, which lets the hook agent detect a reused pid.
-    record = Record(_instance_id(instance), labels, options.servers, options.token_file, pid=pid, began=start_time)
+    record = Record(instance_id(instance), labels, options.servers, options.token_file, pid=pid, began=start_time)
     report_started(RecordDirectory(options.directory), key, record)
     return f"{id} reported as started"
 
 
-def _instance_id(id: str) -> str:
-    """Convert a container id to a valid instance id. Runtimes allow more characters than the registry does."""
-    return "".join(char if char.isascii() and (char.isalnum() or char in "._:-") else "-" for char in id)[:128]
-
-
 def _exit_on_timeout() -> None:
-    log("timed out; exiting so that the container can continue")
+    log.failure(PROGRAM, "timed out; exiting so that the container can continue")
     os._exit(0)
 
 
@@ -129,17 +134,18 @@ def main(arguments: list[str]) -> int:
 
     watchdog = threading.Timer(CONTAINER_HOOK_S_MAX, _exit_on_timeout)  # fires even if the disk or stdin blocks
     watchdog.daemon = True
+    container = ""
     try:
         watchdog.start()
         options = Options(arguments)
         if options.help:
             sys.stdout.write(USAGE)
             return 0
-        import json
-
-        log(handle(json.loads(sys.stdin.buffer.read(CONTAINER_STATE_BYTES_MAX)), options))
+        state = _read_state()
+        container = f"{state['id']}: "
+        log.info(PROGRAM, handle(state, options))
     except Exception as error:  # no error may prevent the container from starting
-        log(f"{type(error).__name__}: {error}")
+        log.failure(PROGRAM, f"{container}cannot report to the hook agent: {type(error).__name__}: {error}")
     finally:
         watchdog.cancel()
     return 0

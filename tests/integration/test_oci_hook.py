@@ -140,11 +140,23 @@ def test_container_with_two_services_registers_both(hook_host: HookHost, runc: R
 def test_invalid_annotation_is_reported_and_container_keeps_running(hook_host: HookHost, runc: Runtime) -> None:
     web, _ = start(hook_host, runc, "odd", weight="heavy")
     assert web.state()["status"] == "running"
-    eventually(
-        lambda: "discovery.weight must be an integer" in hook_host.last_message(f"oci-{web.id}"), TIMEOUT_S
-    )
+    eventually(lambda: "discovery.weight must be an integer" in hook_host.last_message(f"oci-{web.id}"), TIMEOUT_S)
     web.delete(force=True)
     eventually(lambda: hook_host.records.read(f"oci-{web.id}") is None, TIMEOUT_S)
+
+
+@pytest.mark.parametrize("mount_options", ["ro", "nr_inodes=1"], ids=["read-only", "full"])
+def test_container_starts_if_the_record_cannot_be_written(
+    hook_host: HookHost, runc: Runtime, mount_options: str
+) -> None:
+    runc.sandbox.run("mount", "-t", "tmpfs", "-o", mount_options, "tmpfs", hook_host.records.path)
+    try:
+        web, _ = start(hook_host, runc, "unwritten")
+        assert web.state()["status"] == "running"
+        web.delete(force=True)
+    finally:
+        runc.sandbox.run("umount", hook_host.records.path)
+    assert hook_host.events("unwritten") == []
 
 
 def test_duplicate_id_waits_until_first_container_exits(hook_host: HookHost, runc: Runtime) -> None:

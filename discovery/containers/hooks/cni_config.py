@@ -1,4 +1,4 @@
-"""Parse the network configuration of the CNI plugin (CNI specification 1.0.0). No I/O.
+"""Parse the network configuration of the CNI plugin. No I/O.
 
 Instance settings are converted to labels, so that :mod:`discovery.containers.model.labels` validates them::
 
@@ -8,7 +8,8 @@ Instance settings are converted to labels, so that :mod:`discovery.containers.mo
 The service name is the first of: ``DISCOVERY_SERVICE`` in ``CNI_ARGS``, ``discovery.service`` in ``args.cni.labels``
 (CNI conventions: ``[{"key": "discovery.service", "value": "web"}]``), ``service``, and ``K8S_POD_NAME`` in
 ``CNI_ARGS``. The instance id is the first of: ``DISCOVERY_ID``, the label ``discovery.id``, ``K8S_POD_NAME``, and the
-container id.
+container id. The namespace is the first of: ``DISCOVERY_NAMESPACE``, the label ``discovery.namespace``, ``namespace``,
+and ``K8S_POD_NAMESPACE``.
 """
 
 from __future__ import annotations
@@ -18,44 +19,22 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, TypeVar
 
 from discovery import limits
+from discovery.containers.hooks.cni_protocol import ERR_INVALID_CONFIG, CniError
 from discovery.containers.model import labels, services
-from discovery.core import inputs
-
-VERSIONS: Final = ("0.4.0", "1.0.0")
-
-# Error codes from the CNI specification. Codes from 100 on are plugin-specific.
-ERR_INCOMPATIBLE_VERSION: Final = 1
-ERR_UNSUPPORTED_FIELD: Final = 2
-ERR_INVALID_ENVIRONMENT: Final = 4
-ERR_DECODING_FAILURE: Final = 6
-ERR_INVALID_CONFIG: Final = 7
-ERR_TRY_AGAIN_LATER: Final = 11
-ERR_PLUGIN: Final = 100
+from discovery.core import inputs, validation
 
 KEYS: Final = frozenset(
     {"cniVersion", "name", "type", "prevResult", "args", "runtimeConfig", "capabilities", "ipMasq", "ipam", "dns",
      "servers", "token_file", "directory", "wait", "required", "service", "namespace", "ports", "ttl", "tags", "meta",
-     "weight", "priority", "dns_ttl", "port"}
+     "weight", "priority", "dns_ttl", "port", "cniVersions", "disableCheck", "disableGC"}
 )  # fmt: skip
 DEFAULT_WAIT_S: Final = 1.0
+_RESERVED_PREFIX: Final = "cni.dev/"  # of the keys that a runtime may add
+_NAMESPACE: Final = f"{labels.PREFIX}namespace"
 _SCALAR_KEYS: Final = ("namespace", "ttl", "weight", "priority", "dns_ttl", "service")
 _ARG_LABELS: Final = {"DISCOVERY_SERVICE": "service", "DISCOVERY_NAMESPACE": "namespace", "DISCOVERY_ID": "id"}
 
 Parsed = TypeVar("Parsed")
-
-
-class CniError(Exception):
-    """An error to return to the runtime (CNI specification, section 5, "Error")."""
-
-    def __init__(self, code: int, text: str, details: str = "") -> None:
-        super().__init__(text)
-        self.code = code
-        self.details = details
-
-    def to_json(self, version: str) -> dict[str, Any]:
-        """Return the error object of the CNI protocol."""
-        result: dict[str, Any] = {"cniVersion": version, "code": self.code, "msg": str(self)}
-        return result | ({"details": self.details} if self.details else {})
 
 
 class NetworkConfig(NamedTuple):
@@ -66,21 +45,12 @@ class NetworkConfig(NamedTuple):
     directory: str
     wait_s: float
     required: bool
-
-
-def check_version(config: Mapping[str, Any]) -> str:
-    """Return the configuration's ``cniVersion``. Raises :class:`CniError` if it is not supported."""
-    version = config.get("cniVersion")
-    if version not in VERSIONS:
-        raise CniError(
-            ERR_INCOMPATIBLE_VERSION, f"cniVersion {version!r} is not supported", f"supported: {', '.join(VERSIONS)}"
-        )
-    return str(version)
+    name: str
 
 
 def parse_network(config: Mapping[str, Any]) -> NetworkConfig:
     """Validate the configuration and return the plugin's settings. Raises :class:`CniError` naming the key."""
-    unknown = sorted(set(config) - KEYS)
+    unknown = sorted(key for key in set(config) - KEYS if not key.startswith(_RESERVED_PREFIX))
     if unknown:
         raise CniError(ERR_INVALID_CONFIG, f"unknown key {unknown[0]}", f"valid keys: {', '.join(sorted(KEYS))}")
     servers: list[str] = _parse(config, "servers", _servers, [])
@@ -90,10 +60,17 @@ def parse_network(config: Mapping[str, Any]) -> NetworkConfig:
     return NetworkConfig(
         servers,
         os.path.expanduser(_value(config, "token_file", str, "")),
-        os.path.expanduser(_value(config, "directory", str, "")),
+        directory(config),
         wait_s,
         _parse(config, "required", inputs.boolean, False),
+        _value(config, "name", str, ""),
     )
+
+
+def directory(config: Mapping[str, Any]) -> str:
+    """Return the record directory, or an empty string for the default. Raises :class:`CniError`."""
+    path: str = _value(config, "directory", str, "")
+    return os.path.expanduser(path)
 
 
 def _parse(config: Mapping[str, Any], key: str, parser: Callable[[Any], Parsed], default: Parsed) -> Parsed:
@@ -124,7 +101,7 @@ def parse_args(text: str) -> dict[str, str]:
 
 
 def instance_labels(config: Mapping[str, Any], args: Mapping[str, str]) -> dict[str, str]:
-    """Return the labels of a container on this network. Without a service label it is not registered.
+    """Return the labels of a container on this network. The result is empty if it has no service name.
 
     Raises:
         CniError: a label is invalid. The message names every invalid label.
@@ -142,12 +119,30 @@ def instance_labels(config: Mapping[str, Any], args: Mapping[str, str]) -> dict[
     result |= {labels.PREFIX + name: args[key] for key, name in _ARG_LABELS.items() if args.get(key)}
     pod = args.get("K8S_POD_NAME", "")
     if pod and labels.SERVICE not in result:
-        result[labels.SERVICE] = pod
+        result[labels.SERVICE] = _derived_name("K8S_POD_NAME", pod, "service")
+    if result and _NAMESPACE not in result and (namespace := _pod_namespace(args)):
+        result[_NAMESPACE] = _derived_name("K8S_POD_NAMESPACE", namespace, "namespace")
     try:
         services.parse_services(result)
     except labels.InvalidLabels as error:
         raise CniError(ERR_INVALID_CONFIG, f"invalid instance settings: {error}") from error
     return result
+
+
+def _pod_namespace(args: Mapping[str, str]) -> str:
+    """Return the Kubernetes namespace, if any. Podman 3 and older send the container's name instead, and no pod UID."""
+    namespace = args.get("K8S_POD_NAMESPACE", "")
+    return "" if namespace == args.get("K8S_POD_NAME") and not args.get("K8S_POD_UID") else namespace
+
+
+def _derived_name(variable: str, value: str, key: str) -> str:
+    if errors := validation.name(value.lower(), key):
+        raise CniError(
+            ERR_INVALID_CONFIG,
+            f"{variable} {value[:128]!r} cannot be used as a {key} name: it {errors[0].rule}",
+            f'set "{key}" in the network configuration, or DISCOVERY_{key.upper()} in CNI_ARGS',
+        )
+    return value
 
 
 def _port_labels(ports: Any) -> dict[str, str]:
@@ -160,8 +155,9 @@ def _port_labels(ports: Any) -> dict[str, str]:
 
 def _args_labels(config: Mapping[str, Any]) -> dict[str, str]:
     """Return the ``discovery.`` labels in ``args.cni.labels`` (CNI conventions)."""
-    args = config.get("args") or {}
-    entries = (args.get("cni") or {}).get("labels") or [] if isinstance(args, dict) else []
+    args = config.get("args")
+    conventional = args.get("cni") if isinstance(args, dict) else None
+    entries = (conventional.get("labels") if isinstance(conventional, dict) else conventional) or []
     try:
         pairs = {pair["key"]: pair["value"] for pair in entries}
     except (TypeError, KeyError) as error:
@@ -176,7 +172,8 @@ def _text(key: str, value: Any) -> str:
 
 
 def result_addresses(previous: Any) -> list[str]:
-    """Return the addresses in the previous plugins' result, without prefix lengths."""
+    """Return the distinct valid addresses in the previous plugins' result, without prefix lengths."""
     ips = previous.get("ips") if isinstance(previous, dict) else None
     cidrs = [ip.get("address") for ip in ips or () if isinstance(ip, dict)] if isinstance(ips, list) else []
-    return [text.partition("/")[0] for text in cidrs if isinstance(text, str)]
+    addresses = (validation.canonical_address(text.partition("/")[0]) for text in cidrs if isinstance(text, str))
+    return [address for address in dict.fromkeys(addresses) if validation.address_rule(address) is None]

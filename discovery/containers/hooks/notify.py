@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 
 from discovery.containers.hooks.records import Record, RecordDirectory
@@ -12,19 +13,20 @@ HOOK_AGENT_MODULE = "discovery.cli.attend"
 def report_started(records: RecordDirectory, key: str, record: Record) -> None:
     """Write the record of a started container and wake the hook agent. Raises :class:`OSError`."""
     records.write(key, record)
-    _wake_agent(records, key)
+    wake_agent(records, key)
 
 
 def report_stopped(records: RecordDirectory, key: str) -> bool:
     """Mark a container as gone and wake the hook agent. Return whether it had a record. Raises :class:`OSError`."""
     tracked = records.mark_gone(key)
     if tracked:
-        _wake_agent(records, key)
+        wake_agent(records, key)
     return tracked
 
 
-def _wake_agent(records: RecordDirectory, key: str) -> None:
-    if not records.notify(key):
+def wake_agent(records: RecordDirectory, *keys: str) -> None:
+    """Have the hook agent read these records, and start it if necessary. Raises :class:`OSError`."""
+    if not all(map(records.notify, keys)):
         start_agent(records)
 
 
@@ -35,7 +37,7 @@ def start_agent(records: RecordDirectory) -> None:
     """
     import subprocess  # imported late: usually the hook agent is already running
 
-    command = [sys.executable, "-P", "-m", HOOK_AGENT_MODULE, records.path]
+    command = [sys.executable, "-P", "-m", HOOK_AGENT_MODULE, os.path.abspath(records.path)]
     null = subprocess.DEVNULL
     process = subprocess.Popen(command, stdin=null, stdout=null, stderr=null, cwd="/", start_new_session=True)  # noqa: S603
     process.returncode = 0  # never waited for; this suppresses the ResourceWarning

@@ -25,6 +25,8 @@ import socket
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
+from discovery.limits import INSTANCE_ID_CHARS_MAX
+
 DEFAULT_DIRECTORY: Final = "/run/discovery-attend"
 DIRECTORY_ENV: Final = "DISCOVERY_CONTAINERS_DIR"
 PATH_BYTES_MAX: Final = 107 - len("/attend.sock")  # unix(7)
@@ -93,6 +95,11 @@ def record_key(kind: str, *names: str) -> str:
     return f"{sanitized[: KEY_CHARS_MAX - 33]}-{hashlib.sha256(os.fsencode(exact)).hexdigest()[:32]}"
 
 
+def instance_id(container_id: str) -> str:
+    """Convert a container id to a valid instance id. Runtimes allow more characters than the registry does."""
+    return _UNSAFE_CHARS.sub("-", container_id)[:INSTANCE_ID_CHARS_MAX]
+
+
 def default_directory() -> str:
     """Return ``$DISCOVERY_CONTAINERS_DIR``, else ``/run/discovery-attend`` for root, else a per-user directory.
 
@@ -126,14 +133,24 @@ class RecordDirectory:
     # Used by the hooks
 
     def write(self, key: str, record: Record) -> None:
-        """Write or replace a container's record, and clear its "gone" marker."""
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(self.file(f"{key}.gone"))
-        self._write_file(f"{key}.json", json.dumps(record._asdict()))
+        """Write or replace a container's record, and clear its "gone" marker. A full disk changes neither."""
+        with self._partial_file(f"{key}.json", json.dumps(record._asdict())) as partial:
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(self.file(f"{key}.gone"))
+            os.replace(partial, self.file(f"{key}.json"))
+
+    def check_writable(self) -> None:
+        """Raise :class:`OSError` if a record could not be written."""
+        with self._partial_file("probe", "probe") as partial:
+            os.unlink(partial)
+
+    def exists(self, key: str) -> bool:
+        """Return whether a container has a record."""
+        return os.path.exists(self.file(f"{key}.json"))
 
     def mark_gone(self, key: str) -> bool:
         """Mark a container as gone. Return whether it has a record."""
-        exists = os.path.exists(self.file(f"{key}.json"))
+        exists = self.exists(key)
         if exists:
             self._write_file(f"{key}.gone", "")
         return exists
@@ -150,6 +167,11 @@ class RecordDirectory:
             except OSError:
                 return False
         return True
+
+    def has_agent(self) -> bool:
+        """Return whether a hook agent is listening."""
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+            return sock.connect_ex(self.socket_path()) == 0
 
     # Used by the hook agent
 
@@ -174,8 +196,9 @@ class RecordDirectory:
         except BlockingIOError:
             os.close(fd)
             return None
-        os.truncate(fd, 0)
-        os.write(fd, f"{os.getpid()}\n".encode())
+        with contextlib.suppress(OSError):  # on a full disk, the hook agent must still renew the stored leases
+            os.truncate(fd, 0)
+            os.write(fd, f"{os.getpid()}\n".encode())
         return fd
 
     def keys(self) -> Iterator[str]:
@@ -231,10 +254,22 @@ class RecordDirectory:
                 os.unlink(self.file(key + suffix))
 
     def _write_file(self, name: str, text: str) -> None:
+        with self._partial_file(name, text) as partial:
+            os.replace(partial, self.file(name))
+
+    @contextlib.contextmanager
+    def _partial_file(self, name: str, text: str) -> Iterator[str]:
+        """Write a temporary file and yield its path. After an error it is removed."""
         partial = self.file(f".{name}.{os.getpid()}")
-        with open(partial, "w", encoding="utf-8") as file:
-            file.write(text)
-        os.replace(partial, self.file(name))
+        try:
+            with open(partial, "w", encoding="utf-8") as file:
+                file.write(text)
+            yield partial
+        except OSError as error:
+            with contextlib.suppress(OSError):
+                os.unlink(partial)
+            error.filename = error.filename or self.path  # a failed write names no file
+            raise
 
     def _read_file(self, name: str) -> str | None:
         try:

@@ -24,12 +24,15 @@ class PluginFailed(Exception):
 
 
 def plugin_folder(folder: Path) -> Path:
-    """Create a directory with a ``discovery-cni`` wrapper script, to put first in ``CNI_PATH``."""
+    """Create a directory with a ``discovery-cni`` wrapper script, to put first in ``CNI_PATH``.
+
+    The script appends the plugin's stderr to the file ``stderr`` in that directory.
+    """
     require_tool(str(PLUGINS / "bridge"), "containernetworking-plugins")
     folder.mkdir(parents=True, exist_ok=True)
     program = folder / "discovery-cni"
     python_path = f"export PYTHONPATH={os.environ['PYTHONPATH']}\n" if "PYTHONPATH" in os.environ else ""
-    program.write_text(f"#!/bin/sh\n{python_path}exec {sys.executable} -P -m discovery.cli.cni\n")
+    program.write_text(f"#!/bin/sh\n{python_path}exec {sys.executable} -P -m discovery.cli.cni 2>>{folder}/stderr\n")
     program.chmod(0o755)
     return folder
 
@@ -42,6 +45,8 @@ class PluginChain:
         folder: the directory for the wrapper script and the address allocations.
         version: the CNI specification version.
         settings: the configuration of ``discovery-cni``.
+
+    Debian's bridge plugin predates version 1.1.0. It runs with 1.0.0 instead, and receives neither STATUS nor GC.
     """
 
     def __init__(self, prefix: Sequence[str], folder: Path, version: str, subnet: str, **settings: Any) -> None:
@@ -50,6 +55,7 @@ class PluginChain:
         self._common = {"cniVersion": version, "name": "pods"}
         ipam = {"type": "host-local", "ranges": [[{"subnet": subnet}]], "dataDir": str(folder / "addresses")}
         bridge = {"type": "bridge", "bridge": "pods0", "isGateway": True, "ipam": ipam}
+        bridge["cniVersion"] = min(version, "1.0.0")
         self.plugins: list[dict[str, Any]] = [bridge, {"type": "discovery-cni", **settings}]
         self.results: list[Any] = []
 
@@ -64,17 +70,28 @@ class PluginChain:
     def check(self, id: str, netns: str, result: Any, args: str = "") -> None:
         """Run CHECK. Raises :class:`PluginFailed`."""
         for plugin in self.plugins:
-            self._run("CHECK", plugin | {"prevResult": result}, id, netns, args)
+            previous = result | {"cniVersion": (self._common | plugin)["cniVersion"]}
+            self._run("CHECK", plugin | {"prevResult": previous}, id, netns, args)
 
     def delete(self, id: str, netns: str, args: str = "") -> None:
         """Run DEL in reverse plugin order. Raises :class:`PluginFailed`."""
         for plugin in reversed(self.plugins):
             self._run("DEL", plugin, id, netns, args)
 
+    def status(self) -> None:
+        """Run STATUS. Raises :class:`PluginFailed`."""
+        self._run("STATUS", self.plugins[-1], "", "", "")
+
+    def collect_garbage(self, *valid_ids: str) -> None:
+        """Run GC. Raises :class:`PluginFailed`."""
+        valid = [{"containerID": id, "ifname": "eth0"} for id in valid_ids]
+        self._run("GC", self.plugins[-1] | {"cni.dev/valid-attachments": valid}, "", "", "")
+
     def _run(self, command: str, config: dict[str, Any], id: str, netns: str, args: str) -> Any:
         program = next(path for folder in self._path.split(":") if (path := Path(folder) / config["type"]).exists())
-        environment = {"CNI_COMMAND": command, "CNI_CONTAINERID": id, "CNI_NETNS": netns, "CNI_IFNAME": "eth0"}
-        environment |= {"CNI_PATH": self._path, "CNI_ARGS": args, "PATH": os.environ["PATH"]}
+        environment = {"CNI_COMMAND": command, "CNI_PATH": self._path, "PATH": os.environ["PATH"]}
+        if id:
+            environment |= {"CNI_CONTAINERID": id, "CNI_NETNS": netns, "CNI_IFNAME": "eth0", "CNI_ARGS": args}
         process = subprocess.run(  # noqa: S603
             [*self._prefix, str(program)], input=json.dumps(self._common | config), env=environment,
             capture_output=True, text=True, timeout=60, check=False,

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
+import socket
 import subprocess
 import sys
 import tempfile
@@ -15,6 +17,7 @@ import pytest
 
 from discovery.cli import oci_hook
 from discovery.cli.oci_hook import Options, handle
+from discovery.containers.hooks import log, notify
 from discovery.containers.hooks.records import RecordDirectory
 from discovery.containers.linux import liveness
 
@@ -96,21 +99,71 @@ def run_hook(*options: str, stdin: bytes | None) -> tuple[int, str, float]:
     return process.returncode, stderr.decode(), time.monotonic() - started
 
 
-@pytest.mark.parametrize(
-    ("state", "expected"),
-    [
-        (b"", "JSONDecodeError"),
-        (b"[1]", "TypeError"),
-        (b"{}", "KeyError"),
-        (b'{"id": "c", "status": "running", "pid": "x", "annotations": {"discovery.service": "w"}}', "ValueError"),
-        (json.dumps(STATE).encode(), "PermissionError"),
-    ],
-)
-def test_errors_are_logged_and_exit_code_is_0(state: bytes, expected: str) -> None:
-    code, stderr, _ = run_hook("--dir", "/proc/1", "--odd", stdin=state)
+def state_with(**fields: Any) -> bytes:
+    return json.dumps(STATE | fields).encode()
+
+
+def fail(_records: RecordDirectory) -> None:
+    raise ZeroDivisionError("internal error")
+
+
+FAILURES = {  # the state, the record directory, and the reason
+    "no input": (b"", "", "not valid JSON"),
+    "deep input": (b"[" * 10**5, "", "not valid JSON"),
+    "large input": (state_with(bundle="x" * 2**20), "", "larger than 1048576 bytes"),
+    "list": (b"[1]", "", "must be a JSON object with an id and a status"),
+    "no id": (b"{}", "", "must be a JSON object with an id and a status"),
+    "pid": (state_with(pid="x"), "", "pid must be an integer"),
+    "annotations": (state_with(annotations=["discovery.service"]), "", "annotations must be an object"),
+    "directory cannot be made": (state_with(), "/proc/1/nothere", "/proc/1/nothere"),
+    "directory is too long": (state_with(), "/proc/" + "x" * 200, "File name too long"),
+    "poststop": (state_with(status="stopped"), "/proc/1/nothere", "/proc/1/nothere"),
+    "full disk": (state_with(id="full"), "", "No space left on device"),
+    "no hook agent": (state_with(), "", "c1: cannot report to the hook agent: ZeroDivisionError: internal error"),
+    "control characters": (state_with(id="a\n\x1b"), "/proc/1/nothere", r"a\n\x1b: cannot report"),
+}
+
+
+@pytest.mark.parametrize("name", FAILURES)
+def test_failure_is_logged_and_exit_code_is_0(
+    records: RecordDirectory, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str], name: str
+) -> None:
+    state, directory, reason = FAILURES[name]
+    os.unlink(records.socket_path())
+    os.symlink("/dev/full", records.file(f".oci-full.json.{os.getpid()}"))
+    monkeypatch.setattr(notify, "start_agent", fail)
+    monkeypatch.setattr(oci_hook, "CONTAINER_HOOK_S_MAX", 600)  # the watchdog would end this process
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(state)))
+    monkeypatch.setattr(log, "SYSLOG_PATH", records.file("log"))
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as syslog:
+        syslog.bind(records.file("log"))
+        assert oci_hook.main(["--dir", directory or records.path]) == 0
+        assert reason in syslog.recv(4096, socket.MSG_DONTWAIT).decode()
+    assert reason in capfd.readouterr().err
+
+
+def test_invalid_argument_is_ignored(records: RecordDirectory) -> None:
+    code, stderr, _ = run_hook("--dir", records.path, "--odd", stdin=state_with())
     assert code == 0
-    assert expected in stderr or "Error" in stderr
     assert "ignoring invalid argument '--odd'" in stderr
+
+
+@pytest.mark.parametrize("stderr", ["full disk", "closed pipe", "full pipe"])
+def test_unwritable_stderr_does_not_fail_the_hook(records: RecordDirectory, stderr: str) -> None:
+    read_end, write_end = os.pipe()
+    with open(read_end, "rb") as reader, open(write_end, "wb", 0) as pipe, open("/dev/full", "wb") as full:
+        if stderr == "closed pipe":
+            reader.close()
+        else:
+            os.set_blocking(write_end, False)
+            while pipe.write(b"x" * 4096):
+                continue
+            os.set_blocking(write_end, True)
+        command = [sys.executable, "-P", "-m", "discovery", "oci-hook", "--dir", records.path]
+        environment = os.environ | {"PYTHONUNBUFFERED": ""}
+        target = full if stderr == "full disk" else pipe
+        process = subprocess.run(command, input=state_with(), stderr=target, env=environment, timeout=20, check=False)
+    assert process.returncode == 0
 
 
 def test_hook_times_out_when_stdin_blocks() -> None:

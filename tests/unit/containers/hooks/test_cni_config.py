@@ -12,15 +12,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from discovery.containers.hooks import cni_config
-from discovery.containers.hooks.cni_config import CniError
+from discovery.containers.hooks import cni_config, cni_protocol
+from discovery.containers.hooks.cni_protocol import CniError
 from discovery.containers.model import labels
 
 CONFIG: dict[str, Any] = {"cniVersion": "1.0.0", "name": "pods", "type": "discovery-cni"}
 
 
 def test_network_defaults() -> None:
-    assert cni_config.parse_network(CONFIG) == cni_config.NetworkConfig([], "", "", 1.0, False)
+    assert cni_config.parse_network(CONFIG) == cni_config.NetworkConfig([], "", "", 1.0, False, "pods")
 
 
 def test_all_settings_are_parsed() -> None:
@@ -39,7 +39,7 @@ def test_all_settings_are_parsed() -> None:
         "args": {"cni": {"labels": [{"key": "discovery.hostname", "value": "w0"}, {"key": "app", "value": "x"}]}},
     }
     assert cni_config.parse_network(config) == cni_config.NetworkConfig(
-        ["http://10.0.0.1:8500"], "", "/run/x", 0.25, True
+        ["http://10.0.0.1:8500"], "", "/run/x", 0.25, True, "pods"
     )
     assert cni_config.instance_labels(config, {}) == {
         "discovery.service": "web",
@@ -83,8 +83,8 @@ def test_service_name_precedence(config: dict[str, Any], args: str, service: str
 def test_invalid_network_setting_is_named(config: dict[str, Any], message: str) -> None:
     with pytest.raises(CniError, match=message) as caught:
         cni_config.parse_network(CONFIG | config)
-    assert caught.value.code == cni_config.ERR_INVALID_CONFIG
-    assert caught.value.to_json("1.0.0")["code"] == cni_config.ERR_INVALID_CONFIG
+    assert caught.value.code == cni_protocol.ERR_INVALID_CONFIG
+    assert caught.value.to_json("1.0.0")["code"] == cni_protocol.ERR_INVALID_CONFIG
 
 
 @pytest.mark.parametrize(
@@ -99,6 +99,7 @@ def test_invalid_network_setting_is_named(config: dict[str, Any], message: str) 
         ({"service": "web", "tags": {"a": 1}}, "tags must be a string"),
         ({"service": "web", "meta": {"a": {}}}, "meta must be a string"),
         ({"args": {"cni": {"labels": {"discovery.service": "web"}}}}, "args.cni.labels"),
+        ({"args": {"cni": "web"}}, "args.cni.labels"),
     ],
 )
 def test_invalid_instance_setting_is_named(config: dict[str, Any], message: str) -> None:
@@ -106,17 +107,39 @@ def test_invalid_instance_setting_is_named(config: dict[str, Any], message: str)
         cni_config.instance_labels(CONFIG | config, {})
 
 
-@pytest.mark.parametrize("version", ["0.3.1", "1.1.0", "", None, 1])
-def test_unsupported_version_is_rejected(version: object) -> None:
-    with pytest.raises(CniError) as caught:
-        cni_config.check_version({"cniVersion": version})
-    assert caught.value.code == cni_config.ERR_INCOMPATIBLE_VERSION
+POD = "K8S_POD_NAME=db-0;K8S_POD_NAMESPACE=prod"
+
+
+@pytest.mark.parametrize(
+    ("config", "args", "namespace"),
+    [
+        ({}, POD, "prod"),
+        ({"service": "db"}, POD, "prod"),
+        ({"namespace": "default"}, POD, "default"),
+        ({"namespace": "a"}, "K8S_POD_NAME=db-0;K8S_POD_NAMESPACE=not.valid", "a"),
+        ({"args": {"cni": {"labels": [{"key": "discovery.namespace", "value": "b"}]}}, "namespace": "a"}, POD, "b"),
+        ({"namespace": "a"}, f"{POD};DISCOVERY_NAMESPACE=c", "c"),
+        ({}, "K8S_POD_NAME=db-0;K8S_POD_NAMESPACE=", None),
+        ({}, "K8S_POD_NAMESPACE=prod", None),  # no service
+        ({}, "K8S_POD_NAME=db;K8S_POD_NAMESPACE=db;K8S_POD_UID=", None),  # Podman 3
+        ({}, "K8S_POD_NAME=db;K8S_POD_NAMESPACE=db;K8S_POD_UID=7c1e", "db"),
+    ],
+)
+def test_namespace_precedence(config: dict[str, Any], args: str, namespace: str | None) -> None:
+    result = cni_config.instance_labels(CONFIG | config, cni_config.parse_args(args))
+    assert result.get("discovery.namespace") == namespace
+
+
+def test_keys_that_runtimes_add_are_accepted() -> None:
+    added = {"cni.dev/valid-attachments": [], "cni.dev/later": 1, "cniVersions": ["1.1.0"]}
+    assert cni_config.parse_network(CONFIG | added) == cni_config.parse_network(CONFIG)
 
 
 @pytest.mark.parametrize(
     ("previous", "expected"),
     [
         ({"ips": [{"version": "4", "address": "10.0.0.7/24"}, {"address": "fd00::7/64"}]}, ["10.0.0.7", "fd00::7"]),
+        ({"ips": [{"address": text} for text in ("FD00:0::7/64", "fd00::7", "x/24", "0.0.0.0/0")]}, ["fd00::7"]),
         ({"ips": []}, []),
         ({}, []),
         ({"ips": [{}, 3]}, []),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import tempfile
@@ -41,6 +42,18 @@ def test_write_clears_gone_marker(directory: RecordDirectory) -> None:
     assert directory.is_gone("oci-a")
     directory.write("oci-a", WEB)
     assert not directory.is_gone("oci-a")
+
+
+def test_lock_is_taken_on_a_full_disk(directory: RecordDirectory, monkeypatch: pytest.MonkeyPatch) -> None:
+    def full(_fd: int, _data: bytes) -> int:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "write", full)
+        lock = directory.lock()
+    assert lock is not None
+    assert directory.lock() is None
+    os.close(lock)
 
 
 def test_remove_deletes_all_files(directory: RecordDirectory) -> None:
