@@ -126,17 +126,6 @@ def engine_url(text: str) -> str:
     )
 
 
-def is_engine_url(url: str) -> bool:
-    """Return whether a URL is ``unix:///PATH`` or ``tcp://HOST:PORT``."""
-    scheme, _, rest = url.partition("://")
-    if scheme == "unix":
-        return rest.startswith("/") and rest != "/"
-    try:
-        return scheme == "tcp" and all(inputs.host_port(rest)) and rest == rest.strip()
-    except inputs.InvalidValue:
-        return False
-
-
 _TEXT_PARSERS: Final[Mapping[str, Callable[[str], str]]] = {
     "dns.forward": _upstream,
     "edge.follow": _node_url,

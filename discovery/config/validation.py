@@ -21,8 +21,8 @@ import msgspec
 
 from discovery import limits, model
 from discovery.config import cluster_secret, upstreams
+from discovery.config.engines import is_engine_url
 from discovery.config.schema import AUTO, OPTIONS, Config, RawConfig, value_of, with_value
-from discovery.config.spelling import is_engine_url
 from discovery.core.acl import INHERIT
 from discovery.core.validation import canonical_host, host_rule
 from discovery.errors import ConfigError

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from harness.cluster.nodes import Cluster
+from harness.cluster.nodes import Cluster, eventually
 from harness.containers.agents import ContainerEnv, running_agent
 from harness.containers.engines import Podman, podman
 
@@ -48,6 +48,16 @@ def test_pod_member_is_registered_with_pod_address(env: ContainerEnv, engine: Po
     inside.kill()
     env.wait_gone("inside")
     engine.command("pod", "rm", "-f", "-t", "0", "pod")
+
+
+def test_infra_container_of_labeled_pod_is_skipped(env: ContainerEnv, engine: Podman) -> None:
+    cgroup = ("--share-parent=false", "--cgroup-parent", f"/{engine.sandbox.name}")
+    engine.command(
+        "pod", "create", "--name", "shop", "--infra-name", "shop-infra", *cgroup, "-l", "discovery.service=a"
+    )
+    engine.command("pod", "start", "shop")
+    eventually(lambda: env.agent.has_logged("skipping container shop-infra", "infra container"), 30, "the reason")
+    engine.command("pod", "rm", "-f", "-t", "0", "shop")
 
 
 def test_api_service_restart_keeps_registrations(env: ContainerEnv, engine: Podman) -> None:

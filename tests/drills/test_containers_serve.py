@@ -29,7 +29,9 @@ def engine() -> Iterator[Engine]:
 
 @pytest.fixture(scope="module")
 def node(engine: Engine, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    cluster = Cluster(tmp_path_factory.mktemp("serve"), 1, options=("--containers-engine", engine.url))
+    cluster = Cluster(
+        tmp_path_factory.mktemp("serve"), 1, options=("--containers-engine", engine.url, "--containers-compose")
+    )
     try:
         yield cluster.start()["n1"]
     finally:
@@ -57,6 +59,12 @@ def test_containers_engine_option_registers_containers(node: Node, engine: Engin
     assert (meta["container.host"], meta["container.name"]) == ("n1", "web")
     web.kill()
     eventually(lambda: not resolve(node, "web"), TIMEOUT_S, "the container to leave DNS")
+
+
+def test_compose_option_reaches_the_agent(node: Node, engine: Engine) -> None:
+    labels = {"project": "default", "service": "member", "container-number": "1"}
+    member = engine.run("member", labels={f"com.docker.compose.{key}": value for key, value in labels.items()})
+    eventually(lambda: resolve(node, "member") == [member.address()], TIMEOUT_S, "the container in DNS")
 
 
 def test_killed_agent_is_restarted_without_dns_gap(node: Node, engine: Engine) -> None:

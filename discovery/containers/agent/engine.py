@@ -136,12 +136,15 @@ class Engine:
 
     async def version(self) -> str:
         """Return the engine's name and version, and negotiate the API version. Raises :class:`EngineUnavailable`."""
-        if self.is_socket and (problem := _permission_problem(self.path)):
-            raise EngineUnavailable(problem)
-        async with _translate_errors():
-            info = await self._client.version()
-            components = info.get("Components") or [{}]
-            return f"{components[0].get('Name', 'engine')} {info.get('Version', '')}".strip()
+        try:
+            async with _translate_errors():
+                info = await self._client.version()
+                components = info.get("Components") or [{}]
+                return f"{components[0].get('Name', 'engine')} {info.get('Version', '')}".strip()
+        except EngineUnavailable:
+            if self.is_socket and (problem := _permission_problem(self.path)):
+                raise EngineUnavailable(problem) from None
+            raise
 
     @asynccontextmanager
     async def events(self) -> AsyncIterator[AsyncIterator[Event]]:

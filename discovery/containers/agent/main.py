@@ -24,7 +24,7 @@ from discovery.containers.agent.watcher import EngineWatcher
 from discovery.containers.model import address, desired
 from discovery.containers.model.selection import Sources
 from discovery.containers.model.settings import Settings
-from discovery.system import process
+from discovery.system import listener, process
 
 logger: Final = logging.getLogger(__name__)
 
@@ -151,19 +151,10 @@ class Agent:
     async def _listen(self) -> web.AppRunner | None:
         if not self._settings.listen:
             return None
-        app = web.Application()
-        app.router.add_get("/metrics", self._metrics)
-        app.router.add_get("/healthz", self._healthz)
-        app.router.add_get("/events", self._events)
-        runner = web.AppRunner(app, access_log=None, handle_signals=False)
-        await runner.setup()
-        host, _, port = self._settings.listen.rpartition(":")
-        await web.TCPSite(runner, host.strip("[]"), int(port)).start()
+        routes = {"/healthz": self._healthz, "/events": self._events}
+        runner = await listener.listen(self._settings.listen, self._telemetry.exposition, routes)
         self.listen_address = runner.addresses[0][:2]
         return runner
-
-    async def _metrics(self, request: web.Request) -> web.Response:
-        return web.Response(body=self._telemetry.exposition(), headers={"Content-Type": "text/plain; version=0.0.4"})
 
     async def _healthz(self, request: web.Request) -> web.Response:
         """Return 200 and a status summary. An unavailable engine is not a reason to restart the agent."""

@@ -1,6 +1,6 @@
 """Derive services from Registrator's ``SERVICE_*`` variables and labels. No I/O.
 
-The rules are those of https://github.com/gliderlabs/registrator/blob/master/docs/user/services.md: each port is one
+The rules are those of "Service Object" in the manual of https://github.com/gliderlabs/registrator: each port is one
 service, ``SERVICE_<port>_X`` overrides ``SERVICE_X``, and a label overrides the variable of the same name. Messages
 name a variable but never quote its value.
 """

@@ -75,6 +75,8 @@ def select_services(container: Container, sources: Sources, namespace: str) -> D
             return _labeled(container, labels, namespace)
         if container.runs_discovery and switch is None:
             return Declared(skipped=f"it runs discovery itself; set the label {ENABLE}=true to register it")
+        if container.network_mode == "none" and f"{PREFIX}address" not in labels:
+            return Declared(skipped="it has no network")
         parts = [_compose_service(container, labels, *member)] if member else []
     except InvalidLabels as invalid:
         return Declared(errors=invalid.errors)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import msgspec
 
 from discovery import limits
-from discovery.config.spelling import is_engine_url
+from discovery.config.engines import is_engine_url
 from discovery.core import inputs, validation
 
 

@@ -552,6 +552,7 @@ async def test_socket_permission_warning_names_the_remedy(
     env: WatcherEnv, monkeypatch: pytest.MonkeyPatch, mode: int, remedy: str
 ) -> None:
     env.engine.path.chmod(mode)
+    env.engine.error_statuses["/version"] = 403  # root can connect whatever the mode is
     monkeypatch.setattr(os, "access", lambda *_, **__: False)
     env.task = asyncio.create_task(env.watcher.run())
     await env.until(lambda: env.events("engine_away"))

@@ -87,6 +87,10 @@ def test_skipped_container_has_a_reason(sources: Sources, labels: dict[str, str]
     assert reason in desired.skipped
 
 
+def test_unlabeled_container_without_network_is_skipped_and_not_refused() -> None:
+    assert state(COMPOSE, MEMBER, networks={"none": ""}, mode="none") == DesiredState(skipped="it has no network")
+
+
 def test_only_enabled_sources_make_a_container_a_candidate() -> None:
     assert [is_candidate(MEMBER, sources) for sources in (OFF, COMPOSE, REGISTRATOR)] == [False, True, True]
     assert [is_candidate({}, sources) for sources in (OFF, COMPOSE, REGISTRATOR)] == [False, False, True]
