@@ -97,7 +97,9 @@ def test_image_has_two_stages_and_copies_only_the_daemon() -> None:
 
 def test_compose_nodes_differ_only_in_id_and_address() -> None:
     """tests/drills/test_image.py checks the file with a real Compose."""
-    blocks = [re.search(rf"^  {node}:\n((?:    .*\n)+)", COMPOSE, re.M) for node in NODES]
+    assert re.findall(r"^( +)build:", COMPOSE, re.M) == ["    "], "concurrent builds of one tag can fail"
+    text = re.sub(r"^    build:.*\n", "", COMPOSE, flags=re.M)
+    blocks = [re.search(rf"^  {node}:\n((?:    .*\n)+)", text, re.M) for node in NODES]
     bodies = [
         block[1].replace(f"172.28.53.1{node[1]}", "ADDRESS").replace(node, "NODE")
         for node, block in zip(NODES, blocks, strict=True)

@@ -2,7 +2,7 @@
 
 The base image contains the interpreter that runs the tests, its standard library and shared libraries, pip, and a
 busybox shell. ``/wheels`` holds the output of ``make wheels``, and ``/etc/pip.conf`` restricts pip to it. The
-Dockerfile can therefore be built unmodified, in about ten seconds.
+Dockerfile can therefore be built unmodified.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from harness.cluster.requirements import require_tool
 
 ROOT: Final = Path(__file__).parents[3]
 WHEELS: Final = ROOT / ".wheels"
-BASE: Final = "python-here:1"
+BASE: Final = "python:3.13-slim"  # the default of the Dockerfile, which therefore needs no build argument
 VERSION: Final = f"python{sys.version_info[0]}.{sys.version_info[1]}"
 EXCLUDED: Final = frozenset(
     ("test", "tests", "idlelib", "tkinter", "turtledemo", "lib2to3", "ensurepip", "site-packages", "dist-packages")
