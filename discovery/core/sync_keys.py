@@ -14,7 +14,7 @@ Settings cannot have a lease. Instead, the leader removes the claims and setting
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 
@@ -29,7 +29,7 @@ CLAIM: Final = "service"
 class Port(msgspec.Struct, frozen=True, omit_defaults=True):
     """A port of a virtual service."""
 
-    port: int
+    port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
     protocol: Literal["tcp", "udp", "sctp"]
     name: str | None = None
 
@@ -37,7 +37,7 @@ class Port(msgspec.Struct, frozen=True, omit_defaults=True):
 class Settings(msgspec.Struct, frozen=True, omit_defaults=True):
     """The service settings that a sync manages, with the field names and defaults of the HTTP API."""
 
-    type: str = "headless"
+    type: model.ServiceType = "headless"
     virtual_ips: tuple[str, ...] = ()
     ports: tuple[Port, ...] = ()
     external_name: str | None = None

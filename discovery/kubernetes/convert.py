@@ -85,8 +85,8 @@ def _ports(
         if port is None:
             continue  # means "all ports", which DNS cannot express
         kind = (protocol or "TCP").lower()
-        if kind not in _PROTOCOLS:
-            warnings.append(f"skipping port {port}: protocol {protocol!r} is not supported")
+        if kind not in _PROTOCOLS or not 1 <= port <= validation.PORT_MAX:
+            warnings.append(f"skipping port {port}/{kind}: the number or the protocol is not supported")
             continue
         if name and not (model.is_port_label if long_names else model.is_port_name)(name):
             rule = "a valid port name" if long_names else "an RFC 6335 service name"

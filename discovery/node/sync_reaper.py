@@ -88,7 +88,7 @@ class SyncReaper:
         spec = _with_managed(stored.spec, settings)
         try:
             await self._registry.write(SetService(spec, stored.mod_revision), actor=ACTOR)
-        except (errors.Conflict, errors.InvalidInput):  # the remaining claims cannot be applied
+        except (errors.Conflict, errors.InvalidInput, errors.TooLarge):  # the remaining claims cannot be applied
             spec = _with_managed(stored.spec, Settings())
             await self._registry.write(SetService(spec, stored.mod_revision), actor=ACTOR)
         if spec == model.Service(spec.namespace, spec.name):

@@ -71,7 +71,7 @@ Examples:
   discovery sync kubernetes --api http://127.0.0.1:8001   # through `kubectl proxy`
   discovery sync kubernetes --context blue --cluster blue --namespace shop
 
-Runs until it is stopped. It needs the verbs get, list and watch on services and endpointslices. An instance, virtual
+Runs until it is stopped. It needs the verbs list and watch on services and endpointslices. An instance, virtual
 service or external service is removed as soon as it disappears from Kubernetes, or --ttl after the last copy of this
 process dies. For high availability, run two copies with the same options.""",
     option_sections={

@@ -251,11 +251,12 @@ class Reconciler:
         """Read a service. Its settings and claims are skipped if they are neither requested nor known to be claimed."""
         actual = self._registry.read_instances(key)
         name = self._owner.name
-        if late_settings := self._trust.late_settings(key):
-            self._retry(key, RECHECK_S)
-        elif not with_settings and name not in self._observer.claimants.get(key, ()):
+        late_settings = self._trust.late_settings(key)
+        if not (with_settings or late_settings or name in self._observer.claimants.get(key, ())):
             return actual
         settings = self._registry.read_settings(key)
+        if any(late != settings.managed for late in late_settings):
+            self._retry(key, RECHECK_S)
         claims = self._registry.read_claims(key, sorted({name, *self._observer.claimants.get(key, ())}))
         if not claims and settings.managed != Settings():
             self._observer.refresh_keys()  # another owner may have claimed them since the last poll
@@ -272,9 +273,8 @@ class Reconciler:
         if contested and writes:
             writes = tuple(w for w in writes if isinstance(w, PutInstance) and w.id not in actual.revisions)
             problems.append(CONTESTED)
-        if (late := unfinished(actual)) is not None and any(isinstance(write, SetClaim) for write in writes):
-            self._trust.expect_late(key, late, self._clock())
-            self._retry(key, RECHECK_S)
+        if writes:
+            self._trust.wrote(key, desired)
         instances = {id: actual.revisions[id] for id in actual.instances}
         claim_revision = actual.version[1]
         rejections: dict[type[Write], str] = {}  # the first of each kind
@@ -292,12 +292,19 @@ class Reconciler:
                     claim_revision = self._registry.set_claim(key, write.settings, claim_revision)
                 else:
                     self._registry.set_settings(key, write.settings, actual.settings)
-                    self._retry(key, 0.0)  # the claims may have changed in the meantime
+                if isinstance(write, SetClaim | SetSettings):
+                    self._after_settings_write(key, actual)
                 self.telemetry.writes.labels(_WRITE_LABELS[type(write)]).inc()
             except PermanentError as error:
                 rejections.setdefault(type(write), str(error))
         self._report(key, [*problems, *rejections.values()], recheck=result.borrowed)
         return frozenset(instances.items()), claim_revision
+
+    def _after_settings_write(self, key: Key, before: ActualState) -> None:
+        """Read the service again soon, because another replica may be writing its claim or settings too."""
+        if (late := unfinished(before)) is not None:
+            self._trust.expect_late(key, late, self._clock())
+        self._retry(key, 0.0)
 
     def _put(self, key: Key, write: PutInstance, revision: int) -> int:
         lease = self._leases.for_service(key)

@@ -17,7 +17,8 @@ from discovery.kubernetes.engine.model import ActualState, DesiredState, Key, Ve
 
 SUSPECT_S: Final = 30.0  # after a sign that the cache lags, every write is confirmed for this long
 REPAIRS_MAX: Final = 3  # identical repairs of one service, after which the other writer is assumed to be persistent
-CONTEST_S: Final = 30.0  # how long a repair is remembered
+REPAIR_GAP_S: Final = 5.0  # repairs that are further apart are unrelated
+CONTEST_S: Final = 30.0  # how long the other writer is then left alone
 LATE_WRITE_S: Final = 300.0  # how long the settings write of a paused replica is expected
 _EMPTY: Final = ActualState().version
 
@@ -77,25 +78,31 @@ class Trust:
 
     def repaired(self, key: Key, desired: DesiredState, now: float) -> None:
         """Record that this replica undid another writer's change."""
-        self._repairs[key] = _Repairs(desired, self._repair_count(key, desired, now) + 1, now + CONTEST_S)
+        count = self._repair_count(key, desired, now) + 1
+        self._repairs[key] = _Repairs(desired, count, now + (REPAIR_GAP_S if count < REPAIRS_MAX else CONTEST_S))
+
+    def wrote(self, key: Key, desired: DesiredState) -> None:
+        """Record a write of ``desired``, which ends a series of repairs to another state."""
+        if key in self._repairs and self._repairs[key].desired != desired:
+            del self._repairs[key]
 
     def is_contested(self, key: Key, desired: DesiredState, now: float) -> bool:
         """Return whether another writer keeps undoing ``desired``, so that repairing it would only cause flapping."""
         return self._repair_count(key, desired, now) >= REPAIRS_MAX
 
     def expect_late(self, key: Key, settings: Settings, now: float) -> None:
-        """Record that this replica overrules a claim whose settings another replica may still write.
+        """Record that this replica completes or overrules a claim whose settings another replica may still write.
 
         A claim and its settings cannot be written atomically, and a change of settings causes no event.
         """
         self._late_settings.setdefault(key, {})[settings] = now + LATE_WRITE_S
 
     def late_settings(self, key: Key) -> Collection[Settings]:
-        """Return the overruled settings that may still appear."""
+        """Return the settings that may still appear."""
         return self._late_settings.get(key, {}).keys()
 
     def expire(self, now: float) -> None:
-        """Forget old repairs and overruled settings."""
+        """Forget old repairs and late settings."""
         for key, deadlines in list(self._late_settings.items()):
             self._late_settings[key] = {settings: until for settings, until in deadlines.items() if now < until}
             if not self._late_settings[key]:

@@ -163,9 +163,9 @@ def test_pod_in_two_slices_keeps_one_number_per_port_name() -> None:
 
 
 def test_ports_that_cannot_be_registered_are_reported() -> None:
-    ports = [{"port": 1, "protocol": "QUIC"}, *({"port": number} for number in range(2, 200))]
+    ports = [{"port": 1, "protocol": "QUIC"}, {"port": 0}, *({"port": number} for number in range(2, 200))]
     desired = convert(service(clusterIP="10.96.0.7", ports=ports), mode="cluster-ip")
-    assert [warning.split()[0] for warning in desired.warnings] == ["skipping", "only"]
+    assert [warning.split()[0] for warning in desired.warnings] == ["skipping", "skipping", "only"]
 
 
 def test_virtual_addresses_have_the_form_that_the_registry_returns() -> None:

@@ -630,13 +630,13 @@ def check_random_history(world: World, seed: int) -> None:
     assert all(world.registry.settings(name) == model.Service("default", name) for name in ("web", "db"))
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [*range(8), 165, 243, 288])
 def test_two_replicas_match_the_cluster_within_3_s_of_each_fault(world: World, seed: int) -> None:
     check_random_history(world, seed)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(12, 400))
+@pytest.mark.parametrize("seed", range(8, 400))
 def test_two_replicas_with_many_seeds(world: World, seed: int) -> None:
     check_random_history(world, seed)
 

@@ -79,6 +79,15 @@ def test_claim_of_an_earlier_version_never_expires(leader: Leader, value: bytes)
     assert leader.sweep() == (VIRTUAL, True)
 
 
+@pytest.mark.parametrize(
+    "value",
+    [b'{"type": "odd"}', b'{"ports": [{"port": 99999999999999999999, "protocol": "tcp"}]}', b'{"type": "virtual"}'],
+)
+def test_invalid_claim_of_another_owner_does_not_stop_the_sweep(leader: Leader, value: bytes) -> None:
+    leader.apply(command.Put(CLAIM.replace("blue", "green"), value))
+    assert leader.sweep()[1] is False
+
+
 def test_settings_shared_with_an_earlier_version_stay(leader: Leader) -> None:
     leader.apply(command.Put(CLAIM.replace("blue", "green"), b""))
     assert leader.sweep() == (VIRTUAL, False)
