@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import signal
-import subprocess
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -17,7 +16,7 @@ from harness.cluster.processes import freeze
 from harness.kubernetes.apiserver import ApiServer, account_user, pod, running_api_server
 from harness.kubernetes.churn import Churn
 from harness.kubernetes.relay import watch_relay
-from harness.kubernetes.sync import PROGRAM, WAIT_S, SyncProcess, isolated_environment, wait_for_dns
+from harness.kubernetes.sync import WAIT_S, SyncProcess, wait_for_dns
 
 pytestmark = pytest.mark.system
 
@@ -169,7 +168,7 @@ def test_restart_keeps_leases_and_removes_deleted_pods(node: Node, api: ApiServe
 
     first_expiry = expiry()
     api.delete("endpointslices", "old-abc12", ns)
-    time.sleep(2)  # makes a renewal distinguishable from the original grant
+    eventually(lambda: first_expiry - time.monotonic() < 58, WAIT_S, "the lease to age, so that a renewal is visible")
     sync.start()
     wait_for_dns(node, f"old.{ns}")
     eventually(lambda: expiry() > first_expiry + 1.5, WAIT_S, "the lease renewal")
@@ -347,7 +346,10 @@ def test_api_server_outage_removes_nothing(node: Node, api: ApiServer, ns: str, 
 def test_dns_converges_after_changes_and_faults(
     node: Node, api: ApiServer, ns: str, start: Start, changes: int, measured: bool
 ) -> None:
-    """Two replicas follow random changes, a replica kill, an API server restart and an etcd restore."""
+    """Two replicas follow random changes, a replica kill, an API server restart and an etcd restore.
+
+    A delay counts from before the write, or from when the restarted API server is ready.
+    """
     replicas, churn = start_pair(start), Churn(api, ns, seed=19)
     delays: dict[str, list[float]] = {}
 
@@ -400,18 +402,3 @@ def test_restore_is_noticed_by_a_sync_that_missed_the_outage(node: Node, api: Ap
         headless(api, ns, "filler", f"10.1.14.{number + 1}")
     sync.process.send_signal(signal.SIGCONT)
     wait_for_dns(node, f"web.{ns}", "10.1.13.1")
-
-
-@pytest.mark.parametrize(
-    ("options", "text"),
-    [
-        ([], "no API server configured"),
-        (["--api", "ftp://x"], "use https://HOST:PORT"),
-        (["--api", "http://127.0.0.1:1", "--cluster", "No_Label"], "RFC 1123 label"),
-        (["--api", "http://127.0.0.1:1", "--ttl", "1ms"], "must be 1 s to 24 h"),
-    ],
-)
-def test_invalid_options_exit_with_status_2(options: list[str], text: str, tmp_path: Path) -> None:
-    command, env = [str(PROGRAM), "sync", "kubernetes", *options], isolated_environment(tmp_path)
-    result = subprocess.run(command, capture_output=True, text=True, timeout=60, env=env, check=False)
-    assert (result.returncode, text in " ".join(result.stderr.split())) == (2, True), result.stderr

@@ -1,0 +1,137 @@
+# A cluster of three nodes. It needs the Secret discovery-cluster with the key "secret".
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: discovery
+  labels: &labels { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
+spec:
+  replicas: 3 # must match DISCOVERY_PEERS
+  serviceName: discovery-peers
+  podManagementPolicy: Parallel # the cluster forms only when all three run
+  selector: { matchLabels: *labels }
+  template:
+    metadata: { labels: *labels }
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false # the Services below would add variables named DISCOVERY_*
+      terminationGracePeriodSeconds: 30 # shutdown takes at most 23 s
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - { topologyKey: kubernetes.io/hostname, labelSelector: { matchLabels: *labels } }
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm: { topologyKey: topology.kubernetes.io/zone, labelSelector: { matchLabels: *labels } }
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: { type: RuntimeDefault }
+      containers:
+        - name: discovery
+          image: discovery
+          args: [serve]
+          env:
+            - { name: POD_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: POD_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+            - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+            - { name: SERVICES, value: "$(POD_NAMESPACE).svc.cluster.local" }
+            - { name: PEERS, value: "discovery-peers.$(SERVICES)" }
+            - { name: DISCOVERY_ID, value: "$(POD_NAME)" }
+            - { name: DISCOVERY_ZONE, value: discovery.internal } # Kubernetes owns cluster.local
+            # Members know each other by name, because a pod's address changes.
+            - name: DISCOVERY_PEERS
+              value: "discovery-0=discovery-0.$(PEERS):8300,discovery-1=discovery-1.$(PEERS):8300,discovery-2=discovery-2.$(PEERS):8300"
+            - { name: DISCOVERY_RAFT, value: "0.0.0.0:8300" }
+            - { name: DISCOVERY_RAFT_ADVERTISE, value: "$(POD_NAME).$(PEERS):8300" }
+            - { name: DISCOVERY_RAFT_SECRET_FILE, value: /run/secrets/discovery/secret }
+            - { name: DISCOVERY_HTTP, value: "0.0.0.0:8500" }
+            - { name: DISCOVERY_HTTP_ADVERTISE, value: "http://$(POD_NAME).$(PEERS):8500" }
+            - name: DISCOVERY_HTTP_HOSTS
+              value: "discovery,discovery.$(POD_NAMESPACE),discovery.$(POD_NAMESPACE).svc,discovery.$(SERVICES)"
+            - { name: DISCOVERY_HTTP_ANONYMOUS, value: none } # every API request needs a token
+            - { name: DISCOVERY_DNS, value: "0.0.0.0:8600" }
+            - { name: DISCOVERY_DNS_ADVERTISE, value: "$(POD_IP)" }
+            - { name: DISCOVERY_DNS_WORKERS, value: "2" } # the default is one for each core of the host
+          ports:
+            - { name: raft, containerPort: 8300 }
+            - { name: http, containerPort: 8500 }
+            - { name: dns, containerPort: 8600, protocol: UDP }
+            - { name: dns-tcp, containerPort: 8600 }
+          # A new pod is not ready until it has joined a quorum and caught up, so updates and evictions wait for it.
+          startupProbe:
+            httpGet: { path: /readyz, port: http }
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 1800 # an hour, because a restart does not help a node that waits for its peers
+          # From then on it stays ready without a quorum, so that DNS keeps working.
+          readinessProbe:
+            httpGet: { path: "/readyz?for=dns", port: http }
+            periodSeconds: 5
+            timeoutSeconds: 4
+          livenessProbe:
+            httpGet: { path: /healthz, port: http }
+            timeoutSeconds: 5
+            failureThreshold: 6
+          resources:
+            requests: { cpu: 250m, memory: 512Mi }
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/discovery }
+            - { name: secret, mountPath: /run/secrets/discovery, readOnly: true }
+      volumes:
+        - { name: secret, secret: { secretName: discovery-cluster, defaultMode: 0440 } }
+  volumeClaimTemplates:
+    - metadata: { name: data }
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: { requests: { storage: 5Gi } }
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: discovery
+  labels: &labels { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
+spec:
+  maxUnavailable: 1
+  selector: { matchLabels: *labels }
+---
+# Gives each pod a stable name.
+apiVersion: v1
+kind: Service
+metadata:
+  name: discovery-peers
+  labels: &labels { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true # pods must find each other to become ready
+  selector: *labels
+  ports:
+    - { name: raft, port: 8300, targetPort: raft }
+    - { name: http, port: 8500, targetPort: http }
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: discovery
+  labels: &labels { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
+spec:
+  selector: *labels
+  ports:
+    - { name: http, port: 8500, targetPort: http }
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: discovery-dns
+  labels: &labels { app.kubernetes.io/name: discovery, app.kubernetes.io/component: node }
+spec:
+  selector: *labels
+  ports:
+    - { name: dns, port: 53, targetPort: dns, protocol: UDP }
+    - { name: dns-tcp, port: 53, targetPort: dns-tcp }
