@@ -113,10 +113,13 @@ class Reflector(threading.Thread):
 
     def run(self) -> None:
         """List and watch until stopped, retrying after errors."""
-        with contextlib.closing(self._client):
+        try:
             while not self._stopped.is_set():
                 delay_s = self._list_and_watch()
                 self._stopped.wait(delay_s * random.uniform(0.75, 1))  # noqa: S311 - jitter
+        finally:
+            self._update(connected=False)  # also after an internal error, so that health checks show it
+            self._client.close()
 
     def _list_and_watch(self) -> float:
         """Mirror the resource until it must be listed again. Return the delay before that."""

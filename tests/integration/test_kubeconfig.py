@@ -134,7 +134,7 @@ def test_ca_without_key_identifiers_works_on_newest_python(api: ApiServer, tmp_p
     )
 
     def read(cluster: dict[str, str]) -> str:
-        command = [str(python), "-c", code, str(api.kubeconfig(cluster=cluster))]
+        command = [str(python), "-P", "-c", code, str(api.kubeconfig(cluster=cluster))]
         env = {"PYTHONPATH": str(Path(__file__).parents[2])}
         result = subprocess.run(command, env=env, capture_output=True, text=True, timeout=120)
         return (result.stdout + result.stderr).splitlines()[-1]
