@@ -130,6 +130,9 @@ class TestComposeExample:
         assert example.shell(f"docker exec {client['Id']} wget -q -O - http://web.shop:8080/") == f"{name}\n"
         assert OUTSIDE_ADDRESS in example.shell(f"docker exec {client['Id']} nslookup {OUTSIDE_NAME}").split()
         assert [[port["port"] for port in instance["ports"]] for instance in web_instances(example)] == [[8080]]
+        assert name in example.shell(
+            "docker compose exec -T discovery discovery instances web --namespace shop", EXAMPLE
+        )
 
     def test_only_the_agent_has_the_socket_and_no_daemon_has_capabilities(self, example: DockerHost) -> None:
         for service, user, has_socket in (("discovery", "65532", False), ("agent", "0", True)):
@@ -326,6 +329,13 @@ def test_documented_three_host_command_bootstraps_cluster(deployed: DockerHost) 
                 lambda a=address: query_dns((a, 53), SYSTEM).addresses == sorted(hosts.values()), TIMEOUT_S, SYSTEM
             )  # type: ignore[misc]
     deployed.shell(f"docker rm --force {' '.join(f'host-{node}' for node in NODES)}")
+
+
+@pytest.mark.long
+def test_compose_builds_a_missing_image_once_for_all_nodes(deployed: DockerHost) -> None:
+    output = deployed.shell("DISCOVERY_IMAGE=missing docker compose up --detach 2>&1")
+    assert output.count("Successfully tagged missing:latest") == 1
+    assert {deployed.inspect(f"discovery-{node}")["Config"]["Image"] for node in NODES} == {"missing"}
 
 
 @pytest.mark.long
