@@ -49,8 +49,9 @@ spec:
             - { name: DISCOVERY_RAFT_SECRET_FILE, value: /run/secrets/discovery/secret }
             - { name: DISCOVERY_HTTP, value: "0.0.0.0:8500" }
             - { name: DISCOVERY_HTTP_ADVERTISE, value: "http://$(POD_NAME).$(PEERS):8500" }
+            # The last entry is for clients with a cached address that another of these pods has taken over.
             - name: DISCOVERY_HTTP_HOSTS
-              value: "discovery,discovery.$(POD_NAMESPACE),discovery.$(POD_NAMESPACE).svc,discovery.$(SERVICES)"
+              value: "discovery,discovery.$(POD_NAMESPACE),discovery.$(POD_NAMESPACE).svc,discovery.$(SERVICES),*.$(PEERS)"
             - { name: DISCOVERY_HTTP_ANONYMOUS, value: none } # every API request needs a token
             - { name: DISCOVERY_DNS, value: "0.0.0.0:8600" }
             - { name: DISCOVERY_DNS_ADVERTISE, value: "$(POD_IP)" }

@@ -85,14 +85,16 @@ def installation(tmp_path: Path) -> Iterator[Installation]:
         for each in (*nodes, *syncs):
             stack.callback(each.kill)
         yield Installation(api, nodes, syncs)
+    for log in sorted(tmp_path.glob("*.log")):
+        print(f"{log.name}:\n{log.read_text()[-4000:]}")
 
 
 def wait_for_probes(*pods: Pod, kinds: tuple[str, ...] = ("startup", "readiness", "liveness")) -> None:
     eventually(lambda: all(each.probe(kind).status == 200 for each in pods for kind in kinds), WAIT_S, f"{kinds}")
 
 
-def install(installation: Installation) -> str:
-    """Follow the manual, and return the operator's token."""
+def install_nodes(installation: Installation) -> None:
+    """Start the nodes and create the sync's token, as the manual describes."""
     first, *others = installation.nodes
     installation.create_secret("discovery-cluster", "secret", secrets.token_hex(32))
     installation.start(first)
@@ -101,6 +103,11 @@ def install(installation: Installation) -> str:
     installation.start(*others)
     wait_for_probes(*installation.nodes)
     installation.create_secret("discovery-sync", "token", installation.run_from_manual("tokens create sync"))
+
+
+def install(installation: Installation) -> str:
+    """Start all pods, and return the operator's token."""
+    install_nodes(installation)
     installation.start(*installation.syncs)
     wait_for_probes(*installation.syncs, kinds=("readiness", "liveness"))
     installation.api.service("web", clusterIP="None", publishNotReadyAddresses=True)
@@ -160,3 +167,17 @@ def test_pod_with_a_lost_volume_is_replaced(installation: Installation) -> None:
     installation.run_from_manual("members add")
     wait_for_probes(lost)
     installation.change_and_resolve("10.1.3.1")
+
+
+def test_sync_works_when_a_stale_name_leads_to_another_node(installation: Installation) -> None:
+    """A pod can get the previous address of another. A client that connects meanwhile keeps that connection."""
+    install_nodes(installation)
+    first, second, third = installation.nodes
+    addresses = {first.name: third.address, second.name: second.address, third.name: third.address}
+    endpoints = [{**pod(name, address), "hostname": name} for name, address in addresses.items()]
+    installation.api.slice("discovery-peers", *endpoints, namespace=NAMESPACE)
+    name = f"{first.name}.discovery-peers.{NAMESPACE}.svc.cluster.local."
+    eventually(lambda: query_dns((CONTROL_PLANE, 53), name).addresses == [third.address], WAIT_S, "the stale name")
+    installation.syncs[0].start(CONTROL_PLANE)
+    installation.api.service("web", clusterIP="None")
+    installation.change_and_resolve("10.1.4.1")
