@@ -7,6 +7,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
+from http import HTTPStatus
 from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -125,7 +126,8 @@ class KubernetesSource(Collector):
         if results.empty():
             raise SourceUnavailable("the API server did not respond in time")
         if isinstance(result := results.get(), ApiServerError):
-            raise SourceUnavailable(str(result)) from result
+            is_local = result.status == HTTPStatus.FORBIDDEN and "" not in self._cache.scopes
+            raise SourceUnavailable(str(result), key[0] if is_local else "") from result
         return self._convert(result, level)
 
     def _convert(self, objects: Objects, level: int) -> DesiredState:

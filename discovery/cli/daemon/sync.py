@@ -193,4 +193,9 @@ def kubernetes(
             signal.signal(number, lambda *_: stopped.set())
         logger.info("following %s as cluster %s", config.url, cluster)
         connection.start()
-        reconciler.run(stopped.is_set)
+
+        def reconnect() -> None:  # resolve the names again, since one may have led to the wrong host
+            client.close()
+            client.rotate()
+
+        reconciler.run(stopped.is_set, reconnect)

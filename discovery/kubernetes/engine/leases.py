@@ -2,7 +2,8 @@
 
 Instances are attached to a few *shared* leases. Their IDs are stored in keys attached to them, and every replica renews
 all that it finds there, so a restarted or second replica continues without a gap. Each replica also has a lease of its
-own, with a key that lists the namespaces that it mirrors.
+own, with a key that lists the namespaces that it mirrors. A token need not permit that key: the leader also takes a
+shared lease as a sign of life.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import logging
 import zlib
 from collections.abc import Callable
+from http import HTTPStatus
 from typing import Final
 
 import msgspec
@@ -23,20 +25,21 @@ from discovery.kubernetes.engine.registry import Registry
 logger: Final = logging.getLogger(__name__)
 
 SHARDS: Final = 16  # services are sharded over leases, because one holds at most limits.LEASE_ATTACHMENTS_MAX instances
+ANNOUNCE_RETRY_S: Final = 30.0  # time between attempts to store a forbidden replica key
 
 
 class Leases:
     """The leases that one replica renews.
 
     Args:
-        on_lost: called after a lease has expired or was revoked.
+        on_lost: called after a lease has expired or was revoked, with a test for the services that it held.
 
     Attributes:
         renew_at: the time of the next renewal.
     """
 
     def __init__(
-        self, registry: Registry, observer: Observer, ttl_s: float, on_lost: Callable[[], None],
+        self, registry: Registry, observer: Observer, ttl_s: float, on_lost: Callable[[Callable[[Key], bool]], None],
         clock: Callable[[], float],
     ) -> None:  # fmt: skip
         self.renew_at = clock()
@@ -48,6 +51,7 @@ class Leases:
         self._prefix = f"kv/{sync_keys.prefix(registry.owner.name)}"
         self._shared: dict[int, str] = {}
         self._own = ""
+        self._forbidden_at: float | None = None  # when the replica key was last refused
 
     def adopt(self) -> None:
         """Take over the shared leases in the observer's copy of the keys, and notice those that have ended."""
@@ -60,16 +64,43 @@ class Leases:
                 self.renew_at = self._clock()
 
     def announce(self, coverage: Coverage) -> None:
-        """Store this replica's key, unless it is up to date."""
+        """Store this replica's key, unless it is up to date. If the token forbids that, hold a shared lease."""
+        if self._forbidden_within(ANNOUNCE_RETRY_S):
+            self._hold_any()
+            return
         while not self._own or self._observer.replicas.get(self._own) != coverage:
             self._own = self._own or self._grant()
             path = f"{self._prefix}{sync_keys.REPLICA}/{self._own}?lease={self._own}"
-            if self._registry.request("PUT", path, msgspec.json.encode(coverage), allow=(404,)).ok:
+            status = self._registry.request("PUT", path, msgspec.json.encode(coverage), allow=(403, 404)).status
+            if status == HTTPStatus.FORBIDDEN:
+                self._on_forbidden()
+                return
+            if status != HTTPStatus.NOT_FOUND:
+                self._observer.widen()  # a token that may write the key may also read it
                 return
             self.lost(self._own)
 
+    def _on_forbidden(self) -> None:
+        if self._forbidden_at is None:
+            logger.warning(
+                "the token may not write the replica key, so namespaces that are not mirrored are not removed; "
+                "allow register:key:%s*",
+                sync_keys.prefix(self._registry.owner.name),
+            )
+        self._forbidden_at = self._clock()
+        self._hold_any()
+
+    def _forbidden_within(self, seconds: float) -> bool:
+        return self._forbidden_at is not None and self._clock() - self._forbidden_at < seconds
+
+    def _hold_any(self) -> None:
+        if not self._shared:
+            self._for_shard(0)
+
     def others_cover(self, namespace: str) -> bool:
-        """Return whether another replica mirrors a namespace."""
+        """Return whether another replica may mirror a namespace."""
+        if self._forbidden_within(2 * ANNOUNCE_RETRY_S):  # replicas with the same token have no key either
+            return True
         replicas = self._observer.replicas
         return any(coverage.includes(namespace) for lease, coverage in replicas.items() if lease != self._own)
 
@@ -89,15 +120,18 @@ class Leases:
     def lost(self, lease: str) -> None:
         """Forget a lease that has ended."""
         logger.warning("lease %s has expired; registering again", lease)
+        shards = {shard for shard, other in self._shared.items() if other == lease}
         self._shared = {shard: other for shard, other in self._shared.items() if other != lease}
         self._observer.leases = {shard: other for shard, other in self._observer.leases.items() if other != lease}
         if self._own == lease:
             self._own = ""
-        self._on_lost()
+        self._on_lost(lambda key: _shard(key) in shards)
 
     def for_service(self, key: Key) -> str:
         """Return the lease for a service's instances: the one stored for its shard, or else a new one."""
-        shard = zlib.crc32("/".join(key).encode()) % SHARDS
+        return self._for_shard(_shard(key))
+
+    def _for_shard(self, shard: int) -> str:
         path = f"{self._prefix}{sync_keys.LEASE}/{shard}"
         while shard not in self._shared:
             response = self._registry.request("GET", f"{path}?consistency=strong", allow=(404,))
@@ -122,3 +156,7 @@ class Leases:
         """Renew a lease and return its TTL, or ``None`` if it has ended."""
         response = self._registry.request("PUT", f"leases/{lease}", allow=(404,))
         return float(response.json()["ttl"]) if response.ok else None
+
+
+def _shard(key: Key) -> int:
+    return zlib.crc32("/".join(key).encode()) % SHARDS

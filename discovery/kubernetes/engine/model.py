@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -106,7 +106,15 @@ class Coverage(msgspec.Struct, frozen=True):
 
 
 class SourceUnavailable(Exception):
-    """The source cannot be read now."""
+    """The source cannot be read now.
+
+    Args:
+        namespace: the only namespace that is affected, or ``""`` if any may be.
+    """
+
+    def __init__(self, reason: str, namespace: str = "") -> None:
+        super().__init__(reason)
+        self.namespace: Final = namespace
 
 
 class Source(Protocol):

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import base64
 import contextlib
+from typing import Any
 
 import msgspec
 
+from discovery.client.protocol import Response
 from discovery.core import sync_keys
 from discovery.kubernetes.engine.model import Coverage, Key
 from discovery.kubernetes.engine.registry import Registry
@@ -42,8 +44,13 @@ class Observer:
         self.claimants: dict[Key, dict[str, int]] = {}
         self._registry = registry
         self._owner = registry.owner
-        self._prefix = sync_keys.ROOT
-        self._history = self._index = ""
+        own = sync_keys.prefix(self._owner.name)
+        required = (f"{own}{sync_keys.LEASE}/", f"{own}{sync_keys.CLAIM}/")
+        # The prefixes that a token may cover, widest first. Keys outside them stay unknown.
+        self._scopes = ((sync_keys.ROOT,), (own,), (*required, f"{own}{sync_keys.REPLICA}/"), required)
+        self._scope = 0
+        self._history = ""
+        self._position: tuple[object, ...] = ()
         self._events_revision: int | None = None
         self._changes = Changes()
 
@@ -59,43 +66,65 @@ class Observer:
 
     def refresh_keys(self) -> int:
         """Read the sync keys again if any has changed. Return the registry's revision."""
-        response = self._registry.request(
-            "GET", f"kv/{self._prefix}?prefix=true&limit=1", allow=(403,) if self._prefix == sync_keys.ROOT else ()
-        )
-        if not response.ok:  # the token covers only the owner's keys, so the claims of others stay unknown
-            self._prefix = sync_keys.prefix(self._owner.name)
-            return self.refresh_keys()
-        history, index = response.headers["x-registry-history"], response.headers["x-registry-index"]
+        responses = self._probe()
+        history = responses[0].headers["x-registry-history"]
+        position = (self._scope, *(response.headers["x-registry-index"] for response in responses))
         if history != self._history:
             self._events_revision = None
-        if (history, index) != (self._history, self._index):
+        if (history, position) != (self._history, self._position):
             self._read_keys()
-            self._history, self._index = history, index
-        return int(response.json()["revision"])
+            self._history, self._position = history, position
+        return int(responses[0].json()["revision"])
+
+    def refresh_replicas(self) -> None:
+        """Read only the owner's replica keys again."""
+        self._set_replicas(self._list(f"{sync_keys.prefix(self._owner.name)}{sync_keys.REPLICA}/"))
 
     def widen(self) -> None:
         """Try again to read the keys of all owners, since the token may have been replaced."""
-        self._prefix = sync_keys.ROOT
+        self._scope = 0
+
+    def _probe(self) -> list[Response]:
+        """Request one key of each prefix in the widest scope that the token may read."""
+        scope = self._scope
+        while True:
+            allow = (403,) if scope + 1 < len(self._scopes) else ()
+            paths = [f"kv/{prefix}?prefix=true&limit=1" for prefix in self._scopes[scope]]
+            responses = [self._registry.request("GET", path, allow=allow) for path in paths]
+            if all(response.ok for response in responses):
+                self._scope = scope
+                return responses
+            scope += 1
+
+    def _list(self, *prefixes: str) -> list[Any]:
+        return [item for prefix in prefixes for item in self._registry.items(f"kv/{prefix}", "items", prefix="true")]
 
     def _read_keys(self) -> None:
+        items = self._list(*self._scopes[self._scope])
         leases: dict[int, str] = {}
-        replicas: dict[str, Coverage] = {}
         claimants: dict[Key, dict[str, int]] = {}
-        for item in self._registry.items(f"kv/{self._prefix}", "items", prefix="true"):
+        for item in items:
             owner, kind, name = sync_keys.split(item["key"])
             if service := sync_keys.claimed_service(item["key"]):
                 claimants.setdefault(service, {})[owner] = item["revision"]
-            elif owner == self._owner.name and item["lease"]:
-                with contextlib.suppress(ValueError, msgspec.DecodeError):  # not written by a sync
-                    if kind == sync_keys.LEASE:
-                        leases[int(name)] = item["lease"]
-                    elif kind == sync_keys.REPLICA:
-                        replicas[name] = msgspec.json.decode(base64.b64decode(item["value_base64"]), type=Coverage)
+            elif (owner, kind) == (self._owner.name, sync_keys.LEASE) and item["lease"]:
+                with contextlib.suppress(ValueError):  # not written by a sync
+                    leases[int(name)] = item["lease"]
         for key in claimants.keys() | self.claimants.keys():
             if self.claimants.get(key) != claimants.get(key):
                 self._changes.services.add(key)
+        self.leases, self.claimants = leases, claimants
+        self._set_replicas(items)
+
+    def _set_replicas(self, items: list[Any]) -> None:
+        replicas: dict[str, Coverage] = {}
+        for item in items:
+            owner, kind, name = sync_keys.split(item["key"])
+            if (owner, kind) == (self._owner.name, sync_keys.REPLICA) and item["lease"]:
+                with contextlib.suppress(ValueError, msgspec.DecodeError):  # not written by a sync
+                    replicas[name] = msgspec.json.decode(base64.b64decode(item["value_base64"]), type=Coverage)
         self._changes.resync |= set(replicas.values()) != set(self.replicas.values())
-        self.leases, self.replicas, self.claimants = leases, replicas, claimants
+        self.replicas = replicas
 
     def _read_events(self) -> None:
         response = self._registry.request("GET", f"events?since={self._events_revision}", allow=(410,))

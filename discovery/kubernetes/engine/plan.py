@@ -93,6 +93,18 @@ def plan(desired: DesiredState, actual: ActualState) -> Plan:
     return Plan(tuple(writes), "" if target.includes(wanted) else CLAIMED_SETTINGS)
 
 
+def additions(desired: DesiredState, actual: ActualState) -> tuple[Write, ...]:
+    """Return the writes of :func:`plan` that add what is missing, without replacing or removing the owner's data."""
+    wanted = None if desired.settings is None else msgspec.convert(desired.settings, Settings)
+    adds_settings = wanted is not None and (actual.claim is None or actual.claim.settings == wanted)
+    return tuple(
+        write
+        for write in plan(desired, actual).writes
+        if (isinstance(write, PutInstance) and write.id not in actual.revisions)
+        or (isinstance(write, SetClaim | SetSettings) and adds_settings)
+    )
+
+
 def unfinished(actual: ActualState) -> Settings | None:
     """Return the settings that the owner's claim has announced, if their write may still be under way."""
     announced = actual.claim.settings if actual.claim else None

@@ -9,6 +9,7 @@ Nothing is removed while the source is unreachable, because that implies nothing
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 from discovery.client.protocol import HEARTBEATS_PER_TTL, retry_delay_s
 from discovery.client.runner import Sender
 from discovery.core.sync_keys import Settings
+from discovery.kubernetes.engine.backoff import SourceBackoff
 from discovery.kubernetes.engine.leases import Leases
 from discovery.kubernetes.engine.model import (
     ActualState,
@@ -30,6 +32,7 @@ from discovery.kubernetes.engine.model import (
     Version,
 )
 from discovery.kubernetes.engine.observer import Observer
+from discovery.kubernetes.engine.pauses import PauseDetector
 from discovery.kubernetes.engine.plan import (
     NEWEST_CLAIM,
     DeleteInstance,
@@ -37,6 +40,7 @@ from discovery.kubernetes.engine.plan import (
     SetClaim,
     SetSettings,
     Write,
+    additions,
     plan,
     unfinished,
 )
@@ -48,7 +52,6 @@ from discovery.kubernetes.engine.work_queue import WorkQueue
 POLL_INTERVAL_S: Final = 0.5  # time between polls for the writes of other processes
 RESYNC_INTERVAL_S: Final = 300.0  # time between full comparisons with the registry
 RECHECK_S: Final = 1.0  # time between direct reads of a service whose cached state is known to be stale
-PAUSE_S: Final = 3.0  # a longer gap between polls means that the cache may have missed changes too
 FETCH_S_MAX: Final = 5.0
 RETRY_S_MAX: Final = 2.0
 REJECTED_RETRY_S_MAX: Final = 30.0
@@ -71,6 +74,7 @@ class Reconciler:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:  # fmt: skip
         self.telemetry: Final = Telemetry(clock)
+        self.pauses: Final = PauseDetector(clock)
         self._source = source
         self._queue = queue
         self._owner = owner
@@ -80,11 +84,12 @@ class Reconciler:
         self._observer = Observer(self._registry)
         self._leases = Leases(self._registry, self._observer, ttl_s, self._on_lease_lost, clock)
         self._trust = Trust()
+        self._backoff = SourceBackoff()
         self._level = 0
         self._retry_at: dict[Key, float] = {}
         self._rejections: dict[Key, int] = {}
         self._deferred: set[Key] = set()
-        self._polled_at = self._poll_at = self._resync_at = clock()
+        self._poll_at = self._resync_at = clock()
         self.telemetry.queued.set_function(queue.__len__)
         self.telemetry.registered.set_function(self._trust.instance_count)
         self.telemetry.replicas.set_function(lambda: len(self._observer.replicas))
@@ -92,19 +97,22 @@ class Reconciler:
     def problems(self) -> list[str]:
         """Return the reasons why this replica is not ready. Any thread may call this."""
         problem = self.telemetry.registry_problem
-        return [*self._source.problems(), *([f"registry: {problem}"] if problem else [])]
+        unconfirmed = [f"cannot confirm changes: {reason}" for reason in self._backoff.reasons()]
+        return [*self._source.problems(), *unconfirmed, *([f"registry: {problem}"] if problem else [])]
 
-    def run(self, stopped: Callable[[], bool]) -> None:
-        """Reconcile until ``stopped()`` returns true."""
+    def run(self, stopped: Callable[[], bool], reconnect: Callable[[], object]) -> None:
+        """Reconcile until ``stopped()`` returns true. Call ``reconnect()`` after each failure of the registry."""
         failures = 0
-        while not stopped():
-            try:
-                self.step()
-                failures = 0
-            except (TemporaryError, PermanentError) as error:
-                self.telemetry.registry_failed(str(error))
-                failures += 1
-                time.sleep(retry_delay_s(failures, RETRY_S_MAX))
+        with self.pauses.ticking():
+            while not stopped():
+                try:
+                    self.step()
+                    failures = 0
+                except (TemporaryError, PermanentError) as error:
+                    self.telemetry.registry_failed(str(error))
+                    reconnect()
+                    failures += 1
+                    time.sleep(retry_delay_s(failures, RETRY_S_MAX))
 
     def step(self, wait_s: float = POLL_INTERVAL_S) -> bool:
         """Do the periodic work that is due, then reconcile one service. Return whether one was queued.
@@ -116,10 +124,12 @@ class Reconciler:
         self._keep_alive()
         if self._clock() >= self._poll_at:
             self._poll()
+        self._queue.add(self._backoff.due(self._clock()))
         idle_s = min(self._poll_at, self._leases.renew_at) - self._clock()
         key = self._queue.pop(max(0.0, min(wait_s, idle_s)))
         if key is not None:
             self._retry_at.pop(key, None)
+            self._backoff.discard(key)
             try:
                 self._reconcile(key)
             except ConcurrentWrite:
@@ -139,15 +149,13 @@ class Reconciler:
         self.telemetry.progress()
         self._leases.renew_if_due()
 
-    def _on_lease_lost(self) -> None:
+    def _on_lease_lost(self, held: Callable[[Key], bool]) -> None:
         self.telemetry.leases_lost.inc()
-        self._trust.lease_lost()
+        self._trust.lease_lost(held)
         self._poll_at = self._resync_at = self._clock()
 
     def _poll(self) -> None:
         now = self._clock()
-        if now - self._polled_at > PAUSE_S:
-            self._trust.suspect(now)
         changes = self._observer.take_changes()
         self._queue.add(sorted(changes.services))
         if changes.resync:
@@ -159,8 +167,7 @@ class Reconciler:
         self._trust.expire(now)
         if self._clock() >= self._resync_at:
             self._resync()
-        self._polled_at = self._clock()
-        self._poll_at = self._polled_at + POLL_INTERVAL_S
+        self._poll_at = self._clock() + POLL_INTERVAL_S
 
     def _resync(self) -> None:
         """Queue every service that the source has or the owner has written."""
@@ -199,16 +206,35 @@ class Reconciler:
             return
         self.telemetry.set_warnings(key, cached.warnings)
         actual = self._read(key, with_settings=cached.settings is not None)
+        self._trust.suspect(self.pauses.tick())
         trusted = self._trust.allows_cache(key, actual.version, self._clock())
         if trusted or not (self._trust.is_stale(key) or plan(cached, actual).writes):
             self._trust.record(key, self._apply(key, cached, actual))
         elif not deferred and self._trust.written_by_others(key, actual.version):
             self._deferred.add(key)  # usually another replica got the same change a moment earlier
             self._retry(key, 0.0)
+        elif (reason := self._backoff.hold(key, self._clock())) is not None:
+            self._await_source(key, cached, actual, reason)
         else:
-            self._confirm_and_apply(key)
+            self._confirm_and_apply(key, cached)
 
-    def _confirm_and_apply(self, key: Key) -> None:
+    def _await_source(self, key: Key, cached: DesiredState, actual: ActualState, reason: str) -> None:
+        """Handle a change that cannot be confirmed. Only a service that is missing is written, from the cache."""
+        problems = [f"cannot confirm a change: {reason}"]
+        if self._trust.begin_restore(key, actual):
+            writes = additions(cached, actual)
+            version, rejections = self._write(key, writes, cached, actual)
+            problems += rejections
+            if writes == plan(cached, actual).writes or not self._trust.written_by_others(key, actual.version):
+                self._trust.record(key, version, stale=self._trust.is_stale(key))
+            else:
+                self._trust.end_restore(key)
+        self.telemetry.set_problems(key, problems)
+        self._deferred.add(key)
+        if suspect_s := self._trust.suspect_s(self._clock()):
+            self._retry(key, suspect_s)  # the cache may suffice by then
+
+    def _confirm_and_apply(self, key: Key, cached: DesiredState) -> None:
         """Write the state that the source has at this moment.
 
         The registry is read first, so the fetched state is at least as new as whatever it overwrites.
@@ -220,10 +246,10 @@ class Reconciler:
             desired = self._source.fetch(key, self._level, self._fetch_timeout_s)
         except SourceUnavailable as error:
             self.telemetry.fetches.labels("failed").inc()
-            self.telemetry.set_problems(key, [f"cannot confirm a change: {error}"])
-            self._deferred.add(key)
-            self._retry(key, RECHECK_S)
+            self._backoff.failed(key, error, self._clock())
+            self._await_source(key, cached, actual, str(error))
             return
+        self._queue.add(self._backoff.succeeded(key))
         stale = desired != self._source.cached(key, self._level)
         self.telemetry.fetches.labels("stale" if stale else "current").inc()
         if stale:
@@ -241,7 +267,7 @@ class Reconciler:
         actual = ActualState()
         if not self._leases.others_cover(key[0]):
             actual = self._read(key, with_settings=False)
-            self._observer.refresh_keys()  # a replica announces itself before it writes
+            self._observer.refresh_replicas()  # a replica announces itself before it writes
         if self._leases.others_cover(key[0]):
             actual = ActualState()
         self.telemetry.set_warnings(key, ())
@@ -267,12 +293,23 @@ class Reconciler:
         return replace(actual, settings=settings, claim=claim, other_claims=tuple(claims.values()))
 
     def _apply(self, key: Key, desired: DesiredState, actual: ActualState, *, contested: bool = False) -> Version:
-        """Write the differences and return the resulting version. A rejected write does not hold back the others."""
+        """Write the differences and return the resulting version."""
         result = plan(desired, actual)
         writes, problems = result.writes, [result.conflict] if result.conflict else []
         if contested and writes:
             writes = tuple(w for w in writes if isinstance(w, PutInstance) and w.id not in actual.revisions)
             problems.append(CONTESTED)
+        version, rejections = self._write(key, writes, desired, actual)
+        self._report(key, [*problems, *rejections], recheck=result.borrowed)
+        return version
+
+    def _write(
+        self, key: Key, writes: Sequence[Write], desired: DesiredState, actual: ActualState
+    ) -> tuple[Version, list[str]]:
+        """Send writes, and return the resulting version and the rejections. One does not hold back the others."""
+        if desired.settings is not None:
+            with contextlib.suppress(PermanentError):
+                self._leases.for_service(key)  # the leader removes settings only after this lease has ended
         if writes:
             self._trust.wrote(key, desired)
         instances = {id: actual.revisions[id] for id in actual.instances}
@@ -297,8 +334,7 @@ class Reconciler:
                 self.telemetry.writes.labels(_WRITE_LABELS[type(write)]).inc()
             except PermanentError as error:
                 rejections.setdefault(type(write), str(error))
-        self._report(key, [*problems, *rejections.values()], recheck=result.borrowed)
-        return frozenset(instances.items()), claim_revision
+        return (frozenset(instances.items()), claim_revision), list(rejections.values())
 
     def _after_settings_write(self, key: Key, before: ActualState) -> None:
         """Read the service again soon, because another replica may be writing its claim or settings too."""

@@ -7,7 +7,7 @@ nobody else has written the service since the cache last matched the registry. A
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Final
 
 import msgspec
@@ -37,6 +37,7 @@ class Trust:
     def __init__(self) -> None:
         self._versions: dict[Key, Version] = {}
         self._stale: set[Key] = set()
+        self._lost: set[Key] = set()
         self._repairs: dict[Key, _Repairs] = {}
         self._late_settings: dict[Key, dict[Settings, float]] = {}
         self._suspect_until = float("-inf")
@@ -59,6 +60,7 @@ class Trust:
 
     def record(self, key: Key, version: Version, *, stale: bool = False) -> None:
         """Record the version of a service after reconciling it, and whether the cache differs from it."""
+        self._lost.discard(key)
         self._versions[key] = version
         if version == _EMPTY:
             del self._versions[key]
@@ -67,14 +69,34 @@ class Trust:
         else:
             self._stale.discard(key)
 
-    def suspect(self, now: float) -> None:
-        """Record a sign that the whole cache may be out of date."""
-        self._suspect_until = now + SUSPECT_S
+    def suspect(self, at: float) -> None:
+        """Record the time of a sign that the whole cache may be out of date."""
+        self._suspect_until = max(self._suspect_until, at + SUSPECT_S)
 
-    def lease_lost(self) -> None:
-        """Allow emptied services to be registered again from the cache, even while the source is down."""
-        self._versions.clear()
-        self._repairs.clear()
+    def suspect_s(self, now: float) -> float:
+        """Return for how much longer every write must be confirmed."""
+        return max(0.0, self._suspect_until - now)
+
+    def lease_lost(self, held: Callable[[Key], bool]) -> None:
+        """Record that the services for which ``held`` is true have lost their lease."""
+        for key in list(filter(held, self._versions)):
+            del self._versions[key]
+            self._repairs.pop(key, None)
+            self._lost.add(key)
+
+    def begin_restore(self, key: Key, actual: ActualState) -> bool:
+        """Return whether missing data may be added from the cache when the source cannot confirm it.
+
+        That is so if the service has lost its lease, or has none of the owner's instances, unless there is a sign that
+        it was emptied on purpose. This lasts until :meth:`end_restore`, so that an interrupted restore resumes.
+        """
+        if not (actual.instances or self.is_stale(key) or self.written_by_others(key, actual.version)):
+            self._lost.add(key)
+        return key in self._lost
+
+    def end_restore(self, key: Key) -> None:
+        """Record that nothing is missing from a service."""
+        self._lost.discard(key)
 
     def repaired(self, key: Key, desired: DesiredState, now: float) -> None:
         """Record that this replica undid another writer's change."""

@@ -23,9 +23,10 @@ from discovery.client.protocol import Response
 from discovery.core import feature_levels
 from discovery.kubernetes.cache import RESOURCES, ObjectCache
 from discovery.kubernetes.convert import CLUSTER_META_KEY, AnswerMode
-from discovery.kubernetes.engine.model import Key, Owner, SourceUnavailable
+from discovery.kubernetes.engine.model import DesiredState, Key, Owner, SourceUnavailable
 from discovery.kubernetes.engine.reconciler import Reconciler
 from discovery.kubernetes.engine.registry import PermanentError, TemporaryError
+from discovery.kubernetes.engine.trust import SUSPECT_S
 from discovery.kubernetes.engine.work_queue import WorkQueue
 from discovery.kubernetes.objects import SERVICE_NAME_LABEL, EndpointSlice, ReflectorStatus, Service
 from discovery.kubernetes.reflector import ApiServerError
@@ -186,12 +187,18 @@ def _condition(query: Mapping[str, str]) -> int | None:
 
 
 class Kubernetes:
-    """A cluster. ``history`` holds every state, so that a replica can lag behind."""
+    """A cluster.
+
+    Attributes:
+        history: every state, so that a replica can lag behind.
+        hung: direct reads time out, while watches work.
+    """
 
     def __init__(self, name: str = "blue") -> None:
         self.name = name
         self.history: list[Objects] = [{}]
         self.up = True
+        self.hung = False
         self.reads = 0
 
     def set(self, service: str, *pods: str, namespace: str = "default", port: str = "http", **spec: Any) -> None:
@@ -222,6 +229,7 @@ class Replica:
         lagging: its watches deliver nothing.
         forbidden: the namespaces that it may not list.
         before_request: called with each request to the registry, before it is sent.
+        wait: called with the time that a hung read takes.
     """
 
     def __init__(
@@ -230,11 +238,13 @@ class Replica:
         self.lagging = self.paused = False
         self.forbidden: set[str] = set()
         self.before_request: Callable[[str], object] = lambda request: None
+        self.wait: Callable[[float], object] = lambda seconds: None
         self._registry, self._cluster = registry, cluster
         self._position = -1
         queue = WorkQueue()
         self._cache = ObjectCache(scopes, (), queue.add)
         self.source = KubernetesSource(self, self._cache, cluster.name, answer, ttl_s, clock=lambda: registry.now)
+        self._fetch, self.source.fetch = self.source.fetch, self.fetch
         owner = Owner(cluster.name, CLUSTER_META_KEY)
         self.reconciler = Reconciler(self, self.source, queue, owner, ttl_s, clock=lambda: registry.now)
 
@@ -249,10 +259,18 @@ class Replica:
             for resource in RESOURCES
         ]
 
+    def fetch(self, key: Key, level: int, timeout_s: float) -> DesiredState:
+        if self._cluster.hung:
+            self.wait(timeout_s)
+            raise SourceUnavailable("timeout")
+        return self._fetch(key, level, timeout_s)
+
     def read(self, key: Key) -> tuple[Service | None, list[EndpointSlice]]:
         self._cluster.reads += 1
-        if not self._cluster.up or key[0] in self.forbidden:
+        if not self._cluster.up:
             raise ApiServerError("refused")
+        if key[0] in self.forbidden:
+            raise ApiServerError("forbidden", status=403)
         return self._cluster.history[-1].get(key, (None, []))
 
     def receive(self, count: int | None = None) -> None:
@@ -267,8 +285,13 @@ class Replica:
     def work(self) -> None:
         if self._cluster.up and not self.lagging:
             self.receive()
+        started_at = self._registry.now
+
+        def step(wait_s: float) -> bool:
+            return self.reconciler.step(wait_s) and not (self._cluster.hung and self._registry.now > started_at)
+
         with contextlib.suppress(TemporaryError, PermanentError):
-            steps = sum(1 for _ in itertools.takewhile(self.reconciler.step, [0.0] * 200))
+            steps = sum(1 for _ in itertools.takewhile(step, [0.0] * 200))
             assert steps < 200, "the reconciler does not come to rest"
 
     def metric(self, name: str) -> float | None:
@@ -289,7 +312,27 @@ class World:
         answer: AnswerMode = "cluster-ip",
     ) -> Replica:  # fmt: skip
         self.replicas.append(Replica(self.registry, cluster or self.cluster, ttl_s, scopes, answer))
+        self.replicas[-1].wait = self.wait
         return self.replicas[-1]
+
+    def wait(self, seconds: float) -> None:
+        """Let time pass in which only the pause detectors run."""
+        end = self.registry.now + seconds
+        while self.registry.now < end:
+            self.registry.now = min(end, self.registry.now + 1)
+            for replica in self.replicas:
+                if not replica.paused:
+                    replica.reconciler.pauses.tick()
+
+    def pause(self, seconds: float) -> None:
+        """Pause every process."""
+        self.registry.now += seconds
+
+    def lose_leases(self) -> None:
+        """Make the registry unavailable for longer than the TTL. The leader then acts before any replica."""
+        self.registry.failures[""] = 503
+        self.run(TTL_S + 10, 2)
+        del self.registry.failures[""]
 
     def kill(self, replica: Replica) -> None:
         self.replicas.remove(replica)
@@ -303,7 +346,7 @@ class World:
                         replica.work()
                     except Killed:
                         self.kill(replica)
-            self.registry.now += tick_s
+            self.wait(tick_s)
             self.registry.expire()
         self._runner.run(self._reaper.sweep())
 
@@ -383,6 +426,140 @@ def test_hung_api_server_does_not_block_the_reconciler(world: World) -> None:
     released.set()
 
 
+@pytest.mark.parametrize("paused", [False, True])
+@pytest.mark.parametrize("hung", [False, True])
+def test_everything_returns_after_a_registry_outage_during_an_api_outage(
+    world: World, hung: bool, paused: bool
+) -> None:
+    world.cluster.set("web", "a", "b", **PUBLISH)
+    world.cluster.set("db", **external("db.example.com"))
+    world.start()
+    world.run(5)
+    world.cluster.up, world.cluster.hung = False, hung
+    world.lose_leases()
+    assert (world.registry.pods(), world.registry.settings("db").type) == ([], "headless")
+    world.pause(4 if paused else 0)
+    world.run(7 if hung else 1)
+    assert (world.registry.pods(), world.registry.settings("db").type) == (["a", "b"], "external")
+    assert world.registry.settings().publish_not_ready
+
+
+def test_interrupted_registration_from_the_cache_is_completed(world: World) -> None:
+    world.cluster.set("web", "a", "b")
+    world.start()
+    world.run(5)
+    world.cluster.up = False
+    world.pause(TTL_S + 10)
+    world.registry.failures["PUT namespaces/default/services/web/instances/blue:b?"] = 503
+    world.run(2)
+    assert world.registry.pods() == ["a"]
+    world.registry.failures.clear()
+    world.run(2)
+    assert world.registry.pods() == ["a", "b"]
+
+
+@pytest.mark.parametrize("pause_s", [0, TTL_S + 10])
+def test_lagging_replica_does_not_refill_a_service_that_the_other_emptied(world: World, pause_s: float) -> None:
+    world.cluster.set("web", "a")
+    world.cluster.set("db", **external("db.example.com"))
+    _, late = world.start(), world.start()
+    world.run(2)
+    late.lagging = late.paused = True
+    world.cluster.set("web")
+    world.cluster.delete("db")
+    world.run(1 + pause_s, 0.5)
+    world.cluster.up = late.paused = False
+    states = world.record(lambda: (world.registry.pods(), world.registry.settings("db").type))
+    world.run(100, 1)
+    assert states == [([], "headless")]
+
+
+# Confirmations
+
+
+def test_hung_reads_do_not_prolong_the_distrust_after_a_pause(world: World) -> None:
+    world.cluster.set("web", "dead")
+    replica = world.start()
+    world.run(5)
+    world.cluster.hung = True
+    world.pause(4)
+    world.cluster.set("web", "new")
+    world.run(10)
+    assert (world.registry.pods(), replica.reconciler.problems()) == (["dead"], ["cannot confirm changes: timeout"])
+    world.run(SUSPECT_S)
+    assert (world.registry.pods(), replica.reconciler.problems()) == (["new"], [])
+
+
+def test_pause_during_a_request_is_noticed(world: World) -> None:
+    world.cluster.set("web", "a")
+    replica = world.start()
+    world.run(5)
+
+    def pause(request: str) -> None:
+        if "/web/instances" in request:
+            replica.before_request = lambda request: None
+            world.cluster.set("web", "a")
+            world.pause(4)
+
+    replica.before_request = pause
+    pods = world.record(world.registry.pods)
+    world.cluster.set("web", "outdated")
+    world.run(2)
+    assert pods == [["a"]]
+
+
+def test_running_reconciler_does_not_take_a_slow_request_for_a_pause(world: World) -> None:
+    replica, ticked = world.start(), threading.Event()
+    pauses = replica.reconciler.pauses
+    tick = pauses.tick
+    pauses.tick = lambda: (tick(), ticked.set())[0]
+
+    def slow(request: str) -> None:
+        replica.before_request = lambda request: None
+        for _ in range(4):
+            world.registry.now += 1
+            ticked.clear()
+            assert ticked.wait(30)
+
+    replica.before_request = slow
+    replica.reconciler.run(lambda: world.registry.now > 0, lambda: None)
+    assert tick() == float("-inf")
+
+
+def outdate_services(world: World, keys: list[Key]) -> None:
+    """Register services, then delete one pod of each from the registry. Each repair needs a confirmation."""
+    for namespace, name in keys:
+        world.cluster.set(name, "a", "b", namespace=namespace)
+    world.run(2)
+    for namespace, name in keys:
+        world.registry.apply(command.Deregister(namespace, name, "blue:a"))
+
+
+def test_failed_confirmations_share_one_backoff(world: World) -> None:
+    names, replica = [f"s{number}" for number in range(30)], world.start()
+    outdate_services(world, [("default", name) for name in names])
+    world.cluster.up = False
+    world.run(5)
+    sent: list[str] = []
+    replica.before_request, world.cluster.reads = sent.append, 0
+    world.run(30)
+    assert world.cluster.reads <= 16
+    assert sum("/namespaces/" in request for request in sent) <= 3 * 16
+    assert replica.metric("failing_services") == len(names)
+    world.cluster.up = True
+    world.run(3)
+    assert [world.registry.pods(name) for name in names] == [["a", "b"]] * len(names)
+    assert (replica.metric("failing_services"), replica.reconciler.problems()) == (0, [])
+
+
+def test_forbidden_namespace_delays_no_confirmation_in_another(world: World) -> None:
+    replica = world.start(scopes=("default", "closed"))
+    outdate_services(world, [*(("closed", f"s{number}") for number in range(30)), ("default", "web")])
+    replica.forbidden = {"closed"}
+    world.run(2)
+    assert world.registry.pods() == ["a", "b"]
+
+
 # Rejections
 
 
@@ -398,6 +575,14 @@ def test_sync_recovers_from_rejections(world: World, prefix: str, status: int) -
     world.registry.failures.clear()
     world.run(32, 1)
     assert world.registry.pods() == ["a", "b"]
+
+
+def test_sync_reconnects_after_a_rejection(world: World) -> None:
+    """A server name may have resolved to another host, which rejects everything on the open connection."""
+    replica, rounds = world.start(), iter([False, False, True])
+    world.registry.failures[""] = 403
+    replica.reconciler.run(rounds.__next__, world.registry.failures.clear)
+    assert replica.reconciler.problems() == []
 
 
 def test_rejected_instance_does_not_hold_back_the_others(world: World, caplog: pytest.LogCaptureFixture) -> None:
@@ -416,6 +601,41 @@ def test_token_for_its_own_keys_suffices(world: World) -> None:
     world.start()
     world.run(1)
     assert (world.registry.pods(), world.registry.settings().publish_not_ready) == (["a"], True)
+
+
+@pytest.mark.parametrize("may_read", [True, False])
+def test_token_without_the_replica_key_keeps_working(
+    world: World, caplog: pytest.LogCaptureFixture, may_read: bool
+) -> None:
+    world.registry.failures["PUT kv/sync/kubernetes/blue/replica/"] = 403
+    if not may_read:
+        prefixes = ("?", "blue/?", "blue/replica/")
+        world.registry.failures |= {f"GET kv/sync/kubernetes/{prefix}": 403 for prefix in prefixes}
+    world.cluster.set("web", "dead")
+    world.cluster.set("web", "a", namespace="shop")
+    pods = world.record(lambda: world.registry.pods(namespace="shop"))
+    replica, _ = world.start(scopes=("default",)), world.start(scopes=("shop",))
+    world.run(400, 1)
+    world.cluster.set("web", "new")
+    world.run(1)
+    assert (world.registry.pods(), replica.reconciler.problems()) == (["new"], [])
+    assert caplog.text.count("allow register:key:sync/kubernetes/blue/*") == len(world.replicas)
+    world.registry.failures.clear()
+    world.run(400, 1)
+    assert (pods, replica.metric("replicas")) == ([[], ["a"]], 2)
+
+
+def test_settings_of_a_sync_without_the_replica_key_last_until_it_dies(world: World) -> None:
+    world.registry.failures["PUT kv/sync/kubernetes/blue/replica/"] = 403
+    world.cluster.set("web", **external("db.example.com"))
+    types = world.record(lambda: world.registry.settings().type)
+    replica = world.start()
+    for _ in range(100):
+        world.run(1)
+    assert types == ["headless", "external"]
+    world.kill(replica)
+    world.run(TTL_S + 1, 1)
+    assert types == ["headless", "external", "headless"]
 
 
 @pytest.mark.parametrize(("level", "name"), [(8, None), (9, "http-legacy-discovery")])
@@ -588,6 +808,31 @@ class Chaos:
 
         victim.before_request = pause
 
+    def check(self, label: str) -> None:
+        registry = self.world.registry
+        for name, expected in self.expected[-1].items():
+            assert (registry.pods(name), registry.settings(name)) == expected, label
+
+    def long_fault(self) -> None:
+        """Make direct reads fail after a pause, and check what must be registered before they work again."""
+        world = self.world
+        for replica in world.replicas:
+            replica.lagging = False
+        world.run(3)
+        fault = self.random.choice(["hung lists", "lease loss", "lease loss with hung lists"])
+        world.cluster.up, world.cluster.hung = fault != "lease loss", fault != "lease loss"
+        if fault == "hung lists":
+            world.pause(4)
+            self.change()
+            world.run(SUSPECT_S + 15, 0.5)
+        else:
+            world.lose_leases()
+            world.pause(self.random.choice([0, 4]))
+            world.run(15 if world.cluster.hung else 3)
+        self.check(fault)
+        world.cluster.up, world.cluster.hung = True, False
+        world.run(3)
+
     def round(self) -> None:
         """Disturb one replica and change the cluster. The other is healthy."""
         world = self.world
@@ -619,18 +864,20 @@ def check_random_history(world: World, seed: int) -> None:
     for number in range(25):
         chaos.round()
         world.run(3)
-        for name, expected in chaos.expected[-1].items():
-            assert (world.registry.pods(name), world.registry.settings(name)) == expected, f"round {number}"
+        chaos.check(f"round {number}")
         revision = world.registry.store.index_of_catalog()
         world.run(1)
         assert world.registry.store.index_of_catalog() == revision, f"round {number} does not come to rest"
+    for _ in range(3):
+        chaos.round()
+        chaos.long_fault()
     world.replicas.clear()
     world.run(TTL_S, TTL_S)
     assert (list(world.registry.store.all_instances()), world.registry.store.keys("")) == ([], [])
     assert all(world.registry.settings(name) == model.Service("default", name) for name in ("web", "db"))
 
 
-@pytest.mark.parametrize("seed", [*range(8), 165, 243, 288])
+@pytest.mark.parametrize("seed", [*range(8), 17, 165, 243, 288])
 def test_two_replicas_match_the_cluster_within_3_s_of_each_fault(world: World, seed: int) -> None:
     check_random_history(world, seed)
 
@@ -760,6 +1007,19 @@ def test_cluster_wide_refusal_removes_nothing(world: World) -> None:
     replica.forbidden = {""}
     world.run(3 * TTL_S, 1)
     assert (world.registry.pods(), len(replica.reconciler.problems())) == (["a"], 2)
+
+
+def test_removing_a_namespace_does_not_list_the_claims_for_each_service(world: World) -> None:
+    for number in range(30):
+        world.cluster.set(f"s{number}", namespace="old", clusterIP=f"10.96.0.{number + 1}")
+    first = world.start(scopes=("old", "default"))
+    world.run(2)
+    world.kill(first)
+    sent: list[str] = []
+    world.start(scopes=("default",)).before_request = sent.append
+    world.run(TTL_S + 2, 1)
+    assert world.registry.store.keys("sync/kubernetes/blue/service/") == []
+    assert sum("kv/sync/kubernetes/?prefix=true&consistency" in r and "after=" not in r for r in sent) <= 5
 
 
 def test_namespace_stays_while_any_replica_mirrors_it(world: World) -> None:

@@ -29,7 +29,7 @@ def invoke(monkeypatch: pytest.MonkeyPatch) -> Invoke:
     monkeypatch.setattr(Cluster, "start", lambda self: None)
 
     def invoke(*options: str, run: Callable[[Reconciler], object] = lambda reconciler: None) -> Result:
-        monkeypatch.setattr(Reconciler, "run", lambda self, stopped: run(self))
+        monkeypatch.setattr(Reconciler, "run", lambda self, stopped, reconnect: run(self))
         line = ["sync", "kubernetes", "--api", "http://127.0.0.1:1", *options]
         return CliRunner().invoke(group, line, catch_exceptions=False)
 
