@@ -35,7 +35,7 @@ from discovery.api.http.chunked import Transfers, is_large
 from discovery.api.http.compression import Compressor
 from discovery.api.http.problem import BadRequest, ReadRejected
 from discovery.api.http.raw_response import RawEncoder, is_keep_alive
-from discovery.api.http.request_guard import RateLimiter, RequestGuard
+from discovery.api.http.request_guard import RateLimiter, RequestGuard, UnknownHost
 from discovery.api.http.server import Connection, Runner, Server, client_of
 from discovery.api.join.authority import Authority
 from discovery.api.request import blocking
@@ -180,6 +180,8 @@ class App:
         except RegistryError as error:
             self._reads_rejected += isinstance(error, ReadRejected)
             response = self._error_response(request, error)
+            if isinstance(error, UnknownHost):
+                response.force_close()
         except Exception as error:
             log.exception("internal error in a request handler; please report it", extra={"route": route})
             response = self._error_response(request, problem.internal_error(error))

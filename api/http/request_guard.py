@@ -81,6 +81,10 @@ class RateLimiter:
             raise TooManyRequests(f"rate limit exceeded: at most {self._limit} requests per second per address", (), 1)
 
 
+class UnknownHost(Forbidden):
+    """The request names another server. The connection is closed, so that the client resolves the name again."""
+
+
 class RequestGuard:
     """A filter for cross-site requests and unsupported body encodings.
 
@@ -131,7 +135,7 @@ class RequestGuard:
         """Check ``Host`` and cache the result. The cache is bounded because a client can send any port."""
         if not self.accepts(authority):
             name = (host_of(authority) or "NAME")[:253]
-            raise Forbidden(
+            raise UnknownHost(
                 "the Host header is not an IP address or a known name of this server; "
                 f"to accept it, start the server with --http-host {name} (key http.hosts)"
             )

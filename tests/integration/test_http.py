@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import http.client
 import json
 import resource
 import signal
@@ -250,3 +251,12 @@ def test_slow_and_idle_clients_delay_neither_http_nor_dns(node: Node, measured: 
         return next(line for line in text.splitlines() if line.startswith("discovery_http_connections "))
 
     eventually(lambda: connections() == "discovery_http_connections 1.0", what="the slow connections to close")
+
+
+@pytest.mark.parametrize("path", ["/api/v1/status", "/v1/status/leader"])
+def test_connection_is_closed_after_an_unknown_host(node: Node, path: str) -> None:
+    """A client whose name lookup was outdated then resolves the name again, instead of getting 403 forever."""
+    with contextlib.closing(http.client.HTTPConnection(HOST, node.http_port, timeout=30)) as connection:
+        connection.request("GET", path, headers={"Host": "other-node.example.com"})
+        with connection.getresponse() as response:
+            assert (response.status, response.will_close) == (403, True)
