@@ -14,7 +14,7 @@ import pytest
 import discovery.raft  # noqa: F401 - must come before any import of PySyncObj, which would patch the socket module
 from harness.cluster import requirements
 
-CI = os.environ.get("DISCOVERY_CI") == "1"  # set by .ci/run
+CI = os.environ.get("TESTS_FORBID_SKIPS") == "1"  # set by .ci/run
 
 hypothesis.settings.register_profile("project", deadline=None, print_blob=True)  # a slow machine is not a failure
 hypothesis.settings.load_profile("project")
@@ -78,5 +78,5 @@ def pytest_runtest_makereport() -> Iterator[None]:
         reason = str(report.longrepr[2])
         if re.search(r"\bneeds\b|\binstall", reason):
             report.outcome = "failed"
-            report.longrepr = f"DISCOVERY_CI=1 does not allow this skip: {reason}"
+            report.longrepr = f"TESTS_FORBID_SKIPS=1 does not allow this skip: {reason}"
     return report

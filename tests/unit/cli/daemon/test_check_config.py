@@ -27,7 +27,7 @@ level = "loud"
 
 
 def check(*arguments: str, **env: str) -> Result:
-    defaults = {"STATE_DIRECTORY": "/nowhere", "DISCOVERY_CI": None}  # DISCOVERY_CI belongs to the test suite
+    defaults = {"STATE_DIRECTORY": "/nowhere"}
     return CliRunner().invoke(group, ["check-config", *arguments], env=defaults | env)
 
 
