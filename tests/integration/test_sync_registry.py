@@ -48,7 +48,7 @@ def running_sync(url: str, token: str) -> Iterator[Reconciler]:
     stopped = threading.Event()
     with Client([url], token) as client:
         reconciler = Reconciler(client, FixedSource(), WorkQueue(), Owner("blue", "owner"), 3.0)
-        thread = threading.Thread(target=reconciler.run, args=(stopped.is_set,))
+        thread = threading.Thread(target=reconciler.run, args=(stopped.is_set, client.close))
         thread.start()
         try:
             yield reconciler
