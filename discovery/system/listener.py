@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from typing import TypeAlias
 
 from aiohttp import web
-from aiohttp.typedefs import Handler
+
+Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 async def listen(address: str, metrics: Callable[[], bytes], routes: Mapping[str, Handler]) -> web.AppRunner:
