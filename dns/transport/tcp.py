@@ -195,8 +195,13 @@ class Connection:
         self._loop.add(sock.fileno(), READ, self._on_event)
 
     def is_idle(self) -> bool:
-        """Return whether every query that has been read is answered."""
-        return not self._out and not self.deferred
+        """Return whether every query that has been read is answered, and no input is waiting to be read."""
+        if self._out or self.deferred:
+            return False
+        try:
+            return not self.sock.recv(1, socket.MSG_PEEK)
+        except OSError:  # EAGAIN, or reset by the client
+            return True
 
     def close(self) -> None:
         """Close now and discard unsent output."""

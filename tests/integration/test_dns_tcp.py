@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import random
 import socket
 import struct
@@ -35,6 +36,17 @@ def _worker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DnsWorker]:
 
 def ids(sock: socket.socket, count: int) -> list[int]:
     return [int.from_bytes(read_framed(sock)[:2], "big") for _ in range(count)]
+
+
+def wait_until_closed(sock: socket.socket) -> None:
+    """Finish sending, and discard responses until the server closes or resets the connection."""
+    try:
+        sock.shutdown(socket.SHUT_WR)
+        while sock.recv(65536):
+            pass
+    except OSError as error:
+        if error.errno not in (errno.ECONNRESET, errno.ENOTCONN):
+            raise
 
 
 def test_response_too_large_for_udp_is_complete(worker: DnsWorker) -> None:
@@ -110,6 +122,7 @@ def test_garbage_closes_only_its_connection(worker: DnsWorker) -> None:
         for _ in range(100):
             with worker.tcp() as bad:
                 bad.sendall(rng.randbytes(rng.randrange(1, 3000)))
+                wait_until_closed(bad)  # otherwise a slow worker reaches the client's limit and evicts `good`
         good.sendall(framed(query_packet(WEB, ident=9)))
         assert ids(good, 1) == [9]
 
@@ -306,6 +319,19 @@ def test_buffers_of_non_reading_client_are_bounded(rig: Rig) -> None:
     rig.poll()
     assert len(rig.server) == 0
     assert rig.server._clients == {}
+
+
+def test_client_limit_spares_connections_with_an_unread_query(rig: Rig) -> None:
+    """In a burst, the server accepts further connections before it reads the earlier ones."""
+    with contextlib.ExitStack() as stack:
+        count = 2 * limits.DNS_TCP_CONNECTIONS_PER_CLIENT_MAX - 1  # fits in the listen backlog
+        socks = [stack.enter_context(socket.create_connection(rig.address, 30)) for _ in range(count)]
+        for sock in socks:
+            sock.sendall(framed(b"query"))
+        while len(rig.server) + rig.server.refused < count:
+            rig.poll(1)
+        rig.poll()
+        assert [read_framed(sock) for sock in socks] == [b"query"] * count
 
 
 def test_client_limit_spares_connections_that_await_a_response() -> None:
