@@ -44,7 +44,7 @@ def exported(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str
         node.close()
 
 
-OTHER_PROCESSES = ("discovery_containers_", "discovery_edge_")  # exported by agents and edges
+OTHER_PROCESSES = ("discovery_containers_", "discovery_edge_", "discovery_sync_")  # agents, edges and syncs
 
 
 def test_node_exports_exactly_the_documented_metrics(exported: dict[str, str]) -> None:
