@@ -15,6 +15,7 @@ from discovery.client.problem import printable
 from discovery.kubernetes.credentials import CredentialError
 from discovery.kubernetes.objects import Object, Resource
 from discovery.kubernetes.transport import ApiConfig, ApiServerError, InvalidResponse, Transport, WatchEnded
+from discovery.kubernetes.warm_up import warm_up
 
 PAGE_SIZE: Final = 500
 PAGE_S_MAX: Final = 30.0
@@ -25,6 +26,7 @@ _GENERIC_RESOURCES: Final[dict[Resource, Any]] = {
     "services": create_namespaced_resource("", "v1", "GenericService", "services"),
     "endpointslices": create_namespaced_resource("discovery.k8s.io", "v1", "GenericEndpointSlice", "endpointslices"),
 }
+warm_up(_GENERIC_RESOURCES.values())
 
 Item = Mapping[str, Any]
 

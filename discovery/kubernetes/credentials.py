@@ -94,6 +94,9 @@ class _ExecCredential(msgspec.Struct, rename="camel"):
     status: _Status
 
 
+_decoder: Final = msgspec.json.Decoder(_ExecCredential)
+
+
 class ExecPlugin:
     """A program that prints credentials. It runs again when they expire or are rejected.
 
@@ -168,7 +171,7 @@ class ExecPlugin:
     def _parse(self, output: bytes) -> tuple[Credential, float]:
         """Return the credential in the plugin's output, and the Unix time at which it expires."""
         try:
-            result = msgspec.json.decode(output, type=_ExecCredential)
+            result = _decoder.decode(output)
         except msgspec.ValidationError as error:  # names types and fields, but no values
             raise CredentialError(f"its output is not an ExecCredential: {error}") from None
         except (ValueError, RecursionError):

@@ -140,6 +140,8 @@ TYPES: Final[dict[Resource, type[Service] | type[EndpointSlice]]] = {
     "services": Service,
     "endpointslices": EndpointSlice,
 }
+for _type in TYPES.values():
+    msgspec.json.Decoder(_type)  # prepares the type; its first use is not thread-safe
 
 
 class ReflectorStatus(msgspec.Struct, frozen=True):

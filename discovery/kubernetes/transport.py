@@ -193,11 +193,14 @@ class _Status(msgspec.Struct):
     message: str = ""
 
 
+_status_decoder: Final = msgspec.json.Decoder(_Status)
+
+
 def _error_message(body: bytes, credential: Credential) -> str:
     """Return the message of a Status object, or else the body. A proxy's error page may quote the token."""
     text = body.decode(errors="replace")
     with contextlib.suppress(ValueError, RecursionError):
-        text = msgspec.json.decode(text, type=_Status).message or text
+        text = _status_decoder.decode(text).message or text
     return (text.replace(credential.token, "[redacted]") if credential.token else text).strip()
 
 

@@ -68,6 +68,9 @@ class Header(msgspec.Struct, frozen=True, kw_only=True):
         return FORMATS[self.level > 0]
 
 
+_header_decoder: Final = msgspec.json.Decoder(Header)
+
+
 def restored_serial(serial: int, now_ms: int) -> int:
     """Return the zone serial for restoring a backup: the first value from ``serial`` on that matches the clock.
 
@@ -203,7 +206,7 @@ class Reader:
                 f"the snapshot has format {name}, this version reads {supported}: use the version that wrote it"
             )
         try:
-            self.header = msgspec.json.decode(lines[1], type=Header)
+            self.header = _header_decoder.decode(lines[1])
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise CorruptData(f"the snapshot is damaged: cannot decode its header: {error}") from error
         if self.header.level > feature_levels.LEVEL:
