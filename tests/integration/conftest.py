@@ -28,7 +28,10 @@ def browser() -> Iterator[Any]:
 
 @pytest.fixture
 def blank_page(browser: Any) -> Iterator[Any]:
-    """An empty tab. Any console error or warning, including a CSP violation, fails the test."""
+    """An empty tab. Any console error or warning, including a CSP violation, fails the test.
+
+    A test adds the messages that it causes to ``expected_errors``, as substrings. They may arrive until the tab closes.
+    """
     context = browser.new_context(viewport={"width": 1280, "height": 800})
     context.set_default_timeout(WAIT_MS)
     page = context.new_page()
@@ -36,10 +39,10 @@ def blank_page(browser: Any) -> Iterator[Any]:
     page.on("console", lambda message: console_errors.append(message.text) if message.type != "log" else None)
     page.on("pageerror", lambda error: console_errors.append(str(error)))
     page.on("dialog", lambda dialog: (console_errors.append(dialog.message), dialog.dismiss()))
-    page.console_errors = console_errors
+    page.expected_errors = []
     yield page
     context.close()
-    assert console_errors == []
+    assert [text for text in console_errors if not any(part in text for part in page.expected_errors)] == []
 
 
 @pytest.fixture

@@ -155,7 +155,7 @@ def test_action_does_not_affect_a_replacement_instance(page: Any, node: Node) ->
     page.locator("#confirm-error", has_text="may or may not have been applied").wait_for()
     page.context.set_offline(False)
     assert node.query("db.default").addresses == ["10.0.0.10"]
-    page.console_errors.clear()  # the browser logs each request that failed offline
+    page.expected_errors.append("ERR_INTERNET_DISCONNECTED")
 
 
 @pytest.mark.parametrize("action", ["Drain", "Deregister"])
@@ -175,8 +175,7 @@ def test_action_does_not_affect_a_replacement_without_a_lease(page: Any, node: N
     page.get_by_role("button", name=action, exact=True).click()
     page.locator("#toast", has_text=f"{id} is d").wait_for()
     assert node.query("lasting.default").addresses == []
-    assert {text.split("with a status of")[1] for text in page.console_errors} <= {" 412 (Precondition Failed)"}
-    page.console_errors.clear()
+    page.expected_errors.append("status of 412")
 
 
 def ui_status(page: Any, cluster: dict[str, Any], stale_ms: int) -> list[str]:
@@ -375,8 +374,7 @@ def test_hidden_tab_closes_its_watch_and_catches_up(page: Any, node: Node) -> No
     hide(False)  # its revision was compacted, so it reloads the state
     page.locator("#services .entry", has_text="unseen").wait_for(state="detached")
     page.locator("#live[data-state=live]").wait_for()
-    assert {text.split("with a status of")[1] for text in page.console_errors} <= {" 410 (Gone)"}
-    page.console_errors.clear()
+    page.expected_errors.append("status of 410")
 
 
 def test_node_outage_is_reported_and_ui_reconnects(page: Any, node: Node) -> None:
@@ -389,7 +387,7 @@ def test_node_outage_is_reported_and_ui_reconnects(page: Any, node: Node) -> Non
     page.locator("#live[data-state=live]").wait_for()
     node.register("after", "after-0", "10.0.2.1", ttl=None)
     page.locator("#services .entry", has_text="after").wait_for()
-    page.console_errors.clear()  # the browser logs each failed request
+    page.expected_errors.append("Failed to load resource")
 
 
 @pytest.mark.parametrize(("width", "scheme"), [(1280, "light"), (1280, "dark"), (390, "light")])
@@ -454,5 +452,4 @@ def test_token_prompt_names_the_missing_permission(blank_page: Any, tmp_path: Pa
         page.goto("about:blank")
     finally:
         node.close()
-    assert {text.split(": the")[0] for text in page.console_errors} <= {"Failed to load resource"}
-    page.console_errors.clear()  # the browser logs each rejected request
+    page.expected_errors.append("Failed to load resource: the server responded")

@@ -51,10 +51,8 @@ def click(page: Any, name: str) -> None:
 
 
 def forgive(page: Any, *statuses: int) -> None:
-    """Drop the console lines that the browser writes for error responses with these statuses."""
-    page.console_errors[:] = [
-        text for text in page.console_errors if not any(f"status of {status}" in text for status in statuses)
-    ]
+    """Allow the console lines that the browser writes for error responses with these statuses."""
+    page.expected_errors.extend(f"status of {status}" for status in statuses)
 
 
 def open_key(page: Any, server: Node, key: str) -> None:
