@@ -55,7 +55,7 @@ class Plan(msgspec.Struct, frozen=True):
 
     Args:
         conflict: why the service cannot get the desired settings, or empty.
-        borrowed: the service relies on equal settings that nobody has claimed, which may be removed without notice.
+        borrowed: the service relies on equal but unclaimed settings, which may be removed without notice.
     """
 
     writes: tuple[Write, ...] = ()

@@ -2,7 +2,8 @@
 
 All replicas write, and none is a leader. A cache can be out of date without knowing it, and the source's versions
 cannot be compared, because they go backward when it is restored. A replica therefore writes from its cache only if
-nobody else has written the service since the cache last matched the registry. A single replica rarely reads directly.
+no other process has written the service since the cache last matched the registry. A single replica rarely reads
+directly.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class _Repairs(msgspec.Struct, frozen=True):
 
 
 class Trust:
-    """What one replica knows about the agreement of its cache with the registry."""
+    """One replica's record of where its cache matches the registry."""
 
     def __init__(self) -> None:
         self._versions: dict[Key, Version] = {}

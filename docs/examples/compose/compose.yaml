@@ -40,7 +40,7 @@ services:
     command: >-
       agent --engine unix:///var/run/docker.sock --server http://172.28.54.2:8500
       --compose --network discovery-apps --ttl 1m --listen 127.0.0.1:8501
-    # Whoever can open this socket controls the host. Root owns it, so user 0 needs no capability and no group id.
+    # Access to this socket gives control of the host. Root owns it, so user 0 needs no capability and no group id.
     volumes: ["/var/run/docker.sock:/var/run/docker.sock"]
     user: "0:0"
     pid: host # lets the kernel report a container's exit; without it, the agent waits for Docker's event

@@ -41,7 +41,7 @@ services:
       agent --engine unix:///var/run/docker.sock --host ${HOST_NAME} --host-address ${HOST_ADDRESS}
       --compose --ttl 30s --listen 127.0.0.1:8501
     environment: { DISCOVERY_SERVER: "${NODES}" }
-    # Whoever can open this socket controls the host. Root owns it, so user 0 needs no capability and no group id.
+    # Access to this socket gives control of the host. Root owns it, so user 0 needs no capability and no group id.
     volumes: ["/var/run/docker.sock:/var/run/docker.sock"]
     user: "0:0"
     pid: host # lets the kernel report a container's exit; without it, the agent waits for Docker's event
