@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import http.client
 import itertools
-import shutil
 import subprocess
 import sys
 import threading
@@ -16,12 +15,12 @@ import pytest
 
 from discovery import __version__
 from discovery.core.feature_levels import AGENTS, BASE, EXACT, HANDOVER, LEVEL, MEMBERS, NETWORKS
+from harness.bench.release import RELEASE, check_out, install, previous_release
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Cluster, HttpResponse, Node, eventually, running_cluster
 from harness.dev.tree import ROOT
 
 OLDER = ("env", f"DISCOVERY_TESTING_LEVEL={BASE}")
-RELEASE = "54fe0b1"  # 0.1.0
 RELEASES = {"0.1.0": RELEASE, "0.2.0": "86737fb"}
 AGENTS_RELEASE = "e165457"  # 0.3.0
 N4 = {"id": "n4", "raft": "127.0.0.1:1", "http": "http://127.0.0.1:1"}
@@ -167,18 +166,6 @@ def test_rolling_upgrade_loses_nothing_and_raises_the_level_after_the_last_node(
     assert cluster.nodes[2].request("DELETE", "cluster/members/n4").status == 204
 
 
-def check_out(commit: str, folder: Path) -> Path:
-    subprocess.run(["git", "clone", "--quiet", "--no-checkout", str(ROOT), str(folder)], check=True)
-    subprocess.run(["git", "-C", str(folder), "checkout", "--quiet", commit], check=True)
-    return folder
-
-
-def install(source: Path, site: Path) -> None:
-    """Replace the package in ``site`` with that of a checkout, as pip does, while the daemon runs from it."""
-    shutil.rmtree(site, ignore_errors=True)
-    shutil.copytree(source / "discovery", site / "discovery", ignore=shutil.ignore_patterns("__pycache__"))
-
-
 def heartbeat(node: Node, _: int) -> None:
     response = node.request("PUT", "namespaces/default/services/web/instances/a/heartbeat", timeout_s=30)
     if response.status not in (200, 503, 504):
@@ -319,12 +306,6 @@ def test_names_with_underscores_are_refused_while_a_member_is_older(tmp_path: Pa
         eventually(lambda: old.query("db.default").addresses == ["10.0.0.1"], what="the write at the older member")
     finally:
         cluster.close()
-
-
-def previous_release(tmp_path: Path, commit: str = RELEASE, **settings: Any) -> Node:
-    """Return a node that runs a real earlier release from ``tmp_path / "site"``."""
-    install(check_out(commit, tmp_path / "release"), tmp_path / "site")
-    return Node("n1", tmp_path / "old", prefix=("env", f"PYTHONPATH={tmp_path / 'site'}"), **settings)
 
 
 def write_consul_data(node: Node) -> None:

@@ -1,4 +1,7 @@
-"""Measure the CPU time of a node's processes. On a shared machine, only this separates slow code from a busy host."""
+"""Measure the CPU time and memory of a node's processes.
+
+On a shared machine, only CPU time separates slow code from a busy host.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +28,18 @@ def cpu_s(pid: int) -> float:
 def node_cpu_s(node: Node) -> float:
     """Return the CPU seconds of a node's supervisor and its children."""
     return sum(map(cpu_s, [node.supervisor, *children(node.supervisor)]))
+
+
+def pss_mib(pid: int) -> float:
+    """Return the proportional set size of a process and its descendants. A shared page counts once in total."""
+    rollup = Path(f"/proc/{pid}/smaps_rollup").read_text()
+    own_kib = next(int(line.split()[1]) for line in rollup.splitlines() if line.startswith("Pss:"))
+    return own_kib / 1024 + sum(map(pss_mib, children(pid)))
+
+
+def node_pss_mib(node: Node) -> float:
+    """Return the proportional set size of a node's supervisor, node process and DNS workers."""
+    return pss_mib(node.supervisor)
 
 
 class CpuUsage:

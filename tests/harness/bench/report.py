@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 EN_DASH: Final = "\u2013"
 GOAL_COLUMNS: Final = ("measurement", "goal", "result", "range", "met")
+COMPARISONS: Final = "Comparison (above 1, discovery is better)"
 
 
 class Range(NamedTuple):
@@ -24,6 +25,15 @@ class Range(NamedTuple):
         if not values:
             return cls(math.nan, math.nan, math.nan)
         return cls(statistics.median(values), min(values), max(values))
+
+    @classmethod
+    def of_ratios(cls, values: Sequence[float], baseline: Sequence[float]) -> Range:
+        """Summarize the ratios of adjacent rounds."""
+        return cls.of([value / base for value, base in zip(values, baseline, strict=True)])
+
+    def inverse(self) -> Range:
+        """Return the reciprocal, which turns a ratio of costs into a ratio of speeds."""
+        return Range(1 / self.median, 1 / self.maximum, 1 / self.minimum)
 
     def __str__(self) -> str:
         return f"{self.median:.2f} ({self.minimum:.2f}{EN_DASH}{self.maximum:.2f})"
@@ -48,6 +58,17 @@ class Report:
     def row(self, title: str, *cells: str) -> None:
         """Add a row to an existing table."""
         self._tables[title].append(cells)
+
+    def compare(self, name: str, other: str, advantage: Range) -> None:
+        """Add a row to the table of comparisons, from which the plot on the performance page is drawn.
+
+        Args:
+            other: the name of the other server.
+            advantage: our rate divided by its rate, or its cost divided by our cost. NaN adds no row.
+        """
+        if not math.isnan(advantage.median):
+            self.table(COMPARISONS, "measurement", "against", "ratio (range)")
+            self.row(COMPARISONS, name, other, str(advantage))
 
     def check_goal(
         self, name: str, result: Range, goal: float, unit: str = "", *, invalid: str = "", at_least: bool = False
