@@ -6,7 +6,10 @@ import argparse
 import datetime
 import os
 import platform
+import re
+import shutil
 import subprocess
+import sys
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -48,6 +51,21 @@ def publishing(benchmark: str, report: Report, page: Path | None, *programs: str
     print(report.text(), flush=True)
     if page:
         page.write_text(reports.insert_results(page.read_text(), benchmark, report.text(goals=False)))
+
+
+def progress(title: str, text: str) -> None:
+    """Print a progress line to stderr."""
+    print(f"{title:28} {text}", file=sys.stderr, flush=True)
+
+
+def program_version(program: str | Path, *flags: str) -> str:
+    """Return a program's name and the version that it prints for ``flags``, or a note that it is not installed."""
+    name = Path(program).name
+    if shutil.which(program) is None:
+        return f"{name} (not installed)"
+    output = subprocess.run([program, *flags], capture_output=True, text=True, check=False).stdout  # noqa: S603
+    match = re.search(r"\d+\.\d+\.\d+", output)
+    return f"{name} {match.group() if match else '(unknown version)'}"
 
 
 def _describe_environment(programs: Iterable[str]) -> str:

@@ -1,0 +1,77 @@
+"""Compare the maximum throughput of several clusters in alternating rounds."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, Protocol, TypeVar
+
+from harness.bench.dns_load import on_cpu_s
+from harness.bench.http_clients import run_wrk
+from harness.bench.http_clusters import Request
+from harness.bench.report import Range
+
+ROUNDS: Final = 5
+
+
+class Target(Protocol):
+    """A cluster that receives load at its leader."""
+
+    def leader(self) -> int:
+        """Return the HTTP port of the current leader."""
+
+    def pids(self) -> Sequence[int]:
+        """Return the roots of the cluster's process trees."""
+
+
+_Cluster = TypeVar("_Cluster", bound=Target)
+
+
+@dataclass
+class Throughput:
+    """The results of one cluster, with one value for each round."""
+
+    rates: list[float] = field(default_factory=list)
+    cpu_us: list[float] = field(default_factory=list)
+    p50_ms: list[float] = field(default_factory=list)
+    p99_ms: list[float] = field(default_factory=list)
+
+    def relative_to(self, other: Throughput) -> tuple[Range, Range]:
+        """Return the ratios of rate and of CPU time in adjacent rounds."""
+        return Range.of_ratios(self.rates, other.rates), Range.of_ratios(self.cpu_us, other.cpu_us)
+
+    def cells(self) -> list[str]:
+        """Return the median rate, CPU time, p50 and p99 as table cells."""
+        rate, us, p50, p99 = map(statistics.median, (self.rates, self.cpu_us, self.p50_ms, self.p99_ms))
+        return [f"{rate:,.0f}/s", f"{us:.0f} us", f"{p50:.2f} ms", f"{p99:.1f} ms"]
+
+
+def measure_throughput(
+    clusters: Sequence[_Cluster],
+    make_requests: Callable[[_Cluster], Sequence[Request]],
+    clients: int,
+    *,
+    once: bool = False,
+    each: Callable[[_Cluster], float] = lambda _: 1,
+) -> list[Throughput]:
+    """Load the clusters in turn, one second at a time, and return their results. A warm-up round is discarded.
+
+    Args:
+        make_requests: returns the requests of one round.
+        once: no request may be sent twice.
+        each: returns the number of requests per counted operation.
+    """
+    results = [Throughput() for _ in clusters]
+    for turn in range(ROUNDS + 1):
+        for cluster, result in zip(clusters, results, strict=True):
+            requests, leader, pids = make_requests(cluster), cluster.leader(), cluster.pids()
+            before = on_cpu_s(pids)
+            load = run_wrk(leader, requests, clients, once=once)
+            used_s, count = on_cpu_s(pids) - before, load.requests / each(cluster)
+            if turn:
+                result.cpu_us.append(1e6 * used_s / count)
+                result.rates.append(count / load.seconds)
+                result.p50_ms.append(load.p50_ms)
+                result.p99_ms.append(load.p99_ms)
+    return results
