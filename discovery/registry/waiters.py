@@ -35,6 +35,13 @@ class ChangeListener(Protocol):
         """Handle the shutdown of the node."""
 
 
+class DerivedTopics(Protocol):
+    """A source of topics whose indexes the store does not keep. It calls :meth:`ChangeNotifier.wake` on a change."""
+
+    def index(self, topic: Topic) -> int:
+        """Return the revision of the topic's last change."""
+
+
 class Waiter:
     """One pending wait on a topic. Call :meth:`close` to cancel it."""
 
@@ -76,6 +83,7 @@ class ChangeNotifier:
 
     Attributes:
         listeners: notified synchronously of every revision.
+        derived: the sources of further kinds of topic, by kind.
         closed: set permanently at shutdown. After that, nothing waits.
     """
 
@@ -89,7 +97,13 @@ class ChangeNotifier:
         self._pauses = 0
         self._floor = 0
         self.listeners: list[ChangeListener] = []
+        self.derived: dict[str, DerivedTopics] = {}
         self.closed = False
+
+    def index(self, topic: Topic) -> int:
+        """Return the index of a topic of the store, or of a derived one."""
+        source = self.derived.get(topic[0])
+        return index_of(self._store(), topic) if source is None else source.index(topic)
 
     # Waiting
 
@@ -98,7 +112,7 @@ class ChangeNotifier:
 
         The waiter's future resolves to True on a change. A caller that gives up earlier must call :meth:`Waiter.close`.
         """
-        if self.closed or index_of(self._store(), topic) > index:
+        if self.closed or self.index(topic) > index:
             return None
         waiter = Waiter(self, topic, index, future)
         self._topics.add(topic, waiter)
@@ -147,7 +161,7 @@ class ChangeNotifier:
         if self._floor != (floor := self._store().floor):
             self._floor = floor
             self.recheck()
-        elif self._due:
+        if self._due:
             self._wake_soon()
         if self._revision_waiters:
             self._wake_revision_waiters()
@@ -163,11 +177,15 @@ class ChangeNotifier:
 
     def recheck(self) -> None:
         """Wake waiters whose index advanced because the state was replaced or the compaction floor moved."""
-        store = self._store()
         for topic in list(self._topics.members):
-            self._collect_due(topic, index_of(store, topic))
-        if self._due:
-            self._wake_soon()
+            self.wake(topic, self.index(topic))
+
+    def wake(self, topic: Topic, index: int) -> None:
+        """Wake the waiters of a topic that know an index below ``index``."""
+        if topic in self._topics.members:
+            self._collect_due(topic, index)
+            if self._due:
+                self._wake_soon()
 
     def _collect_due(self, topic: Topic, index: int) -> None:
         """Queue the topic's waiters that know an older index. Those with an index from the future keep waiting."""
