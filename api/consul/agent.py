@@ -76,7 +76,7 @@ def _agent_service_json(entry: ServiceEntry, datacenter: str) -> dict[str, Any]:
 def _admitted(request: ConsulRequest, check: CheckRecord) -> CheckRecord:
     """Assign an active check to the caller's agent. Raises ConsulError if the client may not use its target."""
     call = request.call
-    level = call.registry.status().level
+    level = call.registry.level
     caller = AgentScope.of(request).caller
     return check_definition.admit(check, caller, call.app.allowed, own_agent=call.app.agent.name, level=level)
 

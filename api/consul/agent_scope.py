@@ -65,7 +65,7 @@ class AgentScope:
         caller = call.caller
         if caller.address == FILE_CLIENT and caller.locality == "host":
             caller = replace(caller, address="127.0.0.1", from_file=True)
-        return cls(caller, call.app.agent, per_agent=call.agent_scoped, level=call.registry.status().level)
+        return cls(caller, call.app.agent, per_agent=call.agent_scoped, level=call.registry.level)
 
     @property
     def nodes(self) -> tuple[str, ...]:

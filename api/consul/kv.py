@@ -65,7 +65,7 @@ def check_value(value: bytes) -> bytes:
 
 def check_level(request: ConsulRequest, key: str, value: bytes = b"") -> None:
     """Reject the write of a key or value that some member cannot store yet. Raises :class:`ConsulError`."""
-    if request.call.registry.status().level >= feature_levels.AGENTS:
+    if request.call.registry.level >= feature_levels.AGENTS:
         return
     remedy = f"until all members are upgraded to feature level {feature_levels.AGENTS}"
     if _stored_bytes(key) > limits.KEY_BYTES_MAX:

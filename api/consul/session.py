@@ -96,7 +96,7 @@ def _on_callers_node(request: ConsulRequest, session: SessionRecord) -> SessionR
 def _lifetime_ms(request: ConsulRequest, ttl_ms: int) -> int:
     """Return how long a session lives without a renewal. Until all members are upgraded, the lease limit caps it."""
     lifetime_ms = TTL_MULTIPLIER * ttl_ms
-    if lifetime_ms > limits.LEASE_TTL_MS_MAX and request.call.registry.status().level < feature_levels.ATOMIC:
+    if lifetime_ms > limits.LEASE_TTL_MS_MAX and request.call.registry.level < feature_levels.ATOMIC:
         return limits.LEASE_TTL_MS_MAX
     return lifetime_ms
 
@@ -107,7 +107,7 @@ async def _put(request: ConsulRequest, plan: Plan, id: str, value: bytes, lifeti
     if lease:
         plan.grant(lease, lifetime_ms)
     plan.put(names.key(names.SESSIONS, id), value, lease)
-    return await commit_keys(plan, partial(_write, request), request.call.registry.status().level)
+    return await commit_keys(plan, partial(_write, request), request.call.registry.level)
 
 
 async def _write(request: ConsulRequest, command: Command) -> Any:
@@ -253,7 +253,7 @@ async def destroy(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/session/destroy/{id}``. Its locks are released, and their delays start, before the response."""
     registry, id = request.call.registry, _id_in_path(request)
     await registry.barrier()
-    invalidator = SessionInvalidator(lambda: registry.store, partial(_write, request), lambda: registry.status().level)
+    invalidator = SessionInvalidator(lambda: registry.store, partial(_write, request), lambda: registry.level)
     await invalidator.destroy(id)
     return request.respond_json(True)
 

@@ -119,6 +119,15 @@ class Replica:
         """Return an upper bound on the age of the state."""
         return round((self._clock() - self._fresh_at) * 1000)
 
+    def has_leader(self) -> bool:
+        """Return whether the node has recently reported a leader."""
+        return self._node_state.leader is not None and not self.stale
+
+    @property
+    def level(self) -> int:
+        """The feature level that the node last reported."""
+        return self._node_state.level
+
     def status(self) -> RaftStatus:
         """Return the cluster status that the node last reported, without a leader if the report is stale."""
         state = self._node_state

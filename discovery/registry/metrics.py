@@ -136,6 +136,13 @@ class NodeStats(Protocol):
     def staleness_ms(self) -> int:
         """Return the milliseconds since this node's last contact with a leader."""
 
+    def has_leader(self) -> bool:
+        """Return whether a leader is known. This is much cheaper than :meth:`status`."""
+
+    @property
+    def level(self) -> int:
+        """The feature level in force. This is much cheaper than :meth:`status`."""
+
     def status(self) -> RaftStatus:
         """Return the cluster status as this node sees it."""
 

@@ -81,6 +81,11 @@ class Freshness:
         now = self._refresh()
         return round((self._stale_s + self._elapsed_s(now)) * 1000)
 
+    def has_leader(self) -> bool:
+        """Return whether a leader is known."""
+        self._refresh()
+        return self._leaderless_s is None
+
     def leaderless_ms(self) -> int:
         """Return the ms since a leader was last known, or 0 if one is known."""
         now = self._refresh()

@@ -18,7 +18,19 @@ from typing import Final
 import msgspec
 
 from discovery import limits
-from discovery.command import Command, Failure, Idempotency, LeaseEffect, Meta, StartHistory, TxnDone, Written, encode
+from discovery.command import (
+    Command,
+    Failure,
+    Idempotency,
+    LeaseEffect,
+    Meta,
+    StartHistory,
+    TxnDone,
+    Written,
+    encode,
+    level_of,
+)
+from discovery.core import feature_levels
 from discovery.core.failure_text import to_exception
 from discovery.errors import InvalidInput, NotApplied, NotFound, RegistryError, TooLarge
 from discovery.feed.frames import Sample
@@ -92,6 +104,7 @@ class Registry:
         self._wall_ms = wall_ms
         self._tasks = BackgroundTasks(fatal)
         self._raft: Consensus | None = None
+        self._level = feature_levels.BASE
         self._started_at = float("inf")
         self.current = asyncio.Event()
         self._feeding = False  # whether changes are being sent to the DNS workers
@@ -294,10 +307,12 @@ class Registry:
             NotApplied: it was definitely not applied.
             OutcomeUnknown: retry with the same idempotency key.
         """
-        data = encode(require_feature_level(command, self.consensus()), idempotency, actor)
+        raft = self.consensus()
+        if level_of(command) > self.level:
+            require_feature_level(command, raft)
+        data = encode(command, idempotency, actor)
         if len(data) > limits.COMMAND_BYTES_MAX:
             raise TooLarge(f"the command has {len(data)} bytes, at most {limits.COMMAND_BYTES_MAX} are allowed")
-        raft = self.consensus()
         with self._disk_health.annotate_errors():
             result = await raft.propose(data, timeout_s)
         if isinstance(result, Failure):
@@ -409,6 +424,17 @@ class Registry:
     def staleness_ms(self) -> int:
         """Return how stale the local state may be: the time since the last contact with a leader."""
         return self._freshness.staleness_ms()
+
+    def has_leader(self) -> bool:
+        """Return whether a leader is known. This is much cheaper than :meth:`status`."""
+        return self._freshness.has_leader()
+
+    @property
+    def level(self) -> int:
+        """The feature level in force. It never decreases, so at the highest level this does not query Raft."""
+        if self._level < feature_levels.LEVEL:
+            self._level = self.consensus().status().level
+        return self._level
 
     def status(self) -> RaftStatus:
         """Return the cluster status as this node sees it, including the disk errors of its peers."""

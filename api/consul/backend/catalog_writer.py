@@ -44,8 +44,12 @@ class Registry(Protocol):
     def store(self) -> Store:
         """The local state."""
 
+    @property
+    def level(self) -> int:
+        """The feature level in force."""
+
     def status(self) -> RaftStatus:
-        """Return the members and the feature level."""
+        """Return the members."""
 
     async def barrier(self) -> None:
         """Wait until the local state includes every acknowledged write."""
@@ -147,7 +151,7 @@ class CatalogWriter:
         If the store is full, try again without check outputs. A plan that only changes health may then use the part of
         the quota that is reserved for this.
         """
-        level = self._registry.status().level
+        level = self._registry.level
         catalog = CatalogPlan(self._registry.store, self._access, level=level, store_outputs=store_outputs)
         catalog.instances.affected |= self._recheck
         catalog.instances.resume_after |= self._resume_after
@@ -167,7 +171,7 @@ class CatalogWriter:
     def _validate(self, batch: Batch) -> None:
         if len(encode(batch, None, self._actor)) > limits.COMMAND_BYTES_MAX:
             raise TooLarge(f"the request writes more than {limits.COMMAND_BYTES_MAX} bytes: send fewer checks at once")
-        if failure := self._registry.store.refusal(batch, self._actor, self._registry.status().level):
+        if failure := self._registry.store.refusal(batch, self._actor, self._registry.level):
             raise to_exception(failure)
 
     async def _send(self, catalog: CatalogPlan, batch: Batch) -> None:
@@ -175,7 +179,7 @@ class CatalogWriter:
         self._dns_revision = max([self._dns_revision, *(guard[3] for guard in batch.guards.instances)])
         if catalog.plan.empty:
             self._recheck = set()
-        elif self._registry.status().level >= feature_levels.ATOMIC:
+        elif self._registry.level >= feature_levels.ATOMIC:
             await self._write(batch)
             self._recheck = {(label, node) for label, node in catalog.instances.affected if not label}
         else:

@@ -130,7 +130,7 @@ class CheckReaper:
             lead = self._registry.lead
             if lead.ready and lead.term != self._term:
                 await self._start_term(lead.term)
-            elif lead.ready and self._level < feature_levels.AGENTS <= self._registry.status().level:
+            elif lead.ready and self._level < feature_levels.AGENTS <= self._registry.level:
                 await self._scan()  # instances gain the fields of that level
             if not lead.ready:
                 self._reset()
@@ -151,7 +151,7 @@ class CheckReaper:
         await self._sessions.load()
 
     async def _scan(self) -> None:
-        self._level = self._registry.status().level
+        self._level = self._registry.level
         for prefix in (names.CHECKS, names.SERVICES):
             last: str | None = ""
             while last is not None:
@@ -255,7 +255,7 @@ class CheckReaper:
     async def _deregister(self, record: ServiceRecord, check: CheckRecord) -> bool:
         """Remove a service unless its critical check has changed meanwhile; return whether it was removed."""
         detail = f"check {check.id} critical for {check.deregister_after_ms / 1000:g} s: {check.output}"
-        fenced = self._registry.status().level < feature_levels.ATOMIC  # the removal takes several commands
+        fenced = self._registry.level < feature_levels.ATOMIC  # the removal takes several commands
         if fenced and not await self._writer().run(lambda catalog: catalog.fence(check)):
             return False
 

@@ -104,7 +104,7 @@ async def execute_batch(
         RegistryError: if a permission is missing, or the write failed or its outcome is unknown.
     """
     call = request.call
-    if call.registry.status().level < feature_levels.ATOMIC:
+    if call.registry.level < feature_levels.ATOMIC:
         reject(
             "A transaction cannot have Node, Service or Check operations, or write below a tree that it deletes, "
             f"until all members are upgraded to feature level {feature_levels.ATOMIC}"

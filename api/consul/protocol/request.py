@@ -25,6 +25,7 @@ from discovery.api.consul.protocol.known_fields import KnownFields
 from discovery.api.consul.protocol.known_fields import fold as fold
 from discovery.api.http import problem, read_budget
 from discovery.api.http.body import read_body
+from discovery.api.http.chunked import SINGLE_WRITE_BYTES
 from discovery.api.http.problem import ReadRejected
 from discovery.api.http.raw_response import is_shareable
 from discovery.api.http.server import Connection
@@ -46,6 +47,7 @@ _AGENT_PATHS: Final = "/v1/agent/"
 _ANY_DATACENTER_PATHS: Final = (_AGENT_PATHS, "/v1/catalog/datacenters", "/v1/coordinate/datacenters")
 _REQUIRED_PARAMETERS: Final = {"id": "ID", "name": "name", "node": "node name", "state": "check state"}
 _BLOCKING_PARAMETERS: Final = frozenset({"index", "wait"})
+_WAIT_PARAMETERS: Final = _BLOCKING_PARAMETERS | {"consistent"}
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -87,7 +89,7 @@ class ConsulRequest:
 
     def param(self, name: str, default: str = "") -> str:
         """Return the first value of a query parameter."""
-        return self._values.get(name, [default])[0]
+        return self._values[name][0] if name in self._values else default
 
     def params(self, name: str) -> list[str]:
         """Return all values of a query parameter."""
@@ -99,8 +101,11 @@ class ConsulRequest:
 
     def flag(self, name: str) -> bool:
         """Parse a boolean parameter, whose value is optional (``?stale``, ``?passing=1``)."""
+        if name not in self._values:
+            return False
+        value = self._values[name][0]
         try:
-            return name in self._values and inputs.boolean(self.param(name) or True)
+            return not value or inputs.boolean(value)
         except inputs.InvalidValue as error:
             reject(f"Invalid {name}: {error}")
 
@@ -132,9 +137,8 @@ class ConsulRequest:
 
     def check_datacenter(self) -> None:
         """Reject a request for any other datacenter. As in Consul, endpoints of the agent itself ignore ``?dc=``."""
-        if self.param("dc") not in ("", self.datacenter) and not self.call.request.path.startswith(
-            _ANY_DATACENTER_PATHS
-        ):
+        name = self.param("dc")
+        if name and name != self.datacenter and not self.call.request.path.startswith(_ANY_DATACENTER_PATHS):
             reject("No path to datacenter", 500)
 
     # Body
@@ -154,6 +158,9 @@ class ConsulRequest:
 
     async def wait(self, *watched: Topic, consistent: bool = False) -> None:
         """Block until a watched topic exceeds ``?index=``, if that is given, and then :meth:`admit` the read."""
+        if _WAIT_PARAMETERS.isdisjoint(self._values):
+            await self.admit(consistent=consistent)
+            return
         index, wait_s = self.known_index, self._wait_s()
         if self.flag("consistent") and self.present("stale"):
             reject("Cannot specify ?stale with ?consistent, conflicting semantics.")
@@ -260,6 +267,14 @@ class ConsulRequest:
         """Like :meth:`respond`, but with a raw body."""
         return self._read_response(body, index or self.index(*watched), content_type, status)
 
+    def respond_encoded(self, body: bytes, index: int) -> web.StreamResponse:
+        """Return encoded JSON as a read response. It is serialized at once if no later step needs its parts."""
+        call = self.call
+        is_final = self.shared is None and len(body) <= SINGLE_WRITE_BYTES and "pretty" not in self._values
+        if is_final and call.request.method == "GET":
+            return call.app.respond_json(call.request, 200, body, self._read_headers(index))
+        return self._read_response(body, index)
+
     def query_meta(self, index: int, consistency: str = "") -> dict[str, object]:
         """Return the fields that Consul adds to the body of some reads, besides its headers.
 
@@ -270,18 +285,20 @@ class ConsulRequest:
         return {
             "Index": index,
             "LastContact": registry.staleness_ms() * 1_000_000 if consistency else 0,
-            "KnownLeader": registry.status().leader is not None,
+            "KnownLeader": registry.has_leader(),
             "ConsistencyLevel": consistency,
         }
 
     def _read_response(self, body: bytes, index: int, content_type: str = JSON, status: int = 200) -> web.Response:
+        return self.call.app.respond(status, body, content_type, self._read_headers(index))
+
+    def _read_headers(self, index: int) -> dict[str, str]:
         registry = self.call.registry
-        headers = {
+        return {
             INDEX_HEADER: str(index),
-            "X-Consul-Knownleader": "false" if registry.status().leader is None else "true",
+            "X-Consul-Knownleader": "true" if registry.has_leader() else "false",
             "X-Consul-Lastcontact": str(registry.staleness_ms()),
         }
-        return self.call.app.respond(status, body, content_type, headers)
 
     # Writing
 
@@ -324,17 +341,17 @@ def with_plain_errors(handler: Handler) -> Callable[[Call], Awaitable[web.Stream
         try:
             request = ConsulRequest(call)
             request.check_datacenter()
-            for name, subject in _REQUIRED_PARAMETERS.items():
-                if call.parameters.get(name) == "":
-                    reject(f"Missing {subject} in the path")
+            for name, value in call.parameters.items():
+                if not value and name in _REQUIRED_PARAMETERS:
+                    reject(f"Missing {_REQUIRED_PARAMETERS[name]} in the path")
             response = await handler(request)
-            if not isinstance(response, web.Response):  # already streamed
+            if not isinstance(response, web.Response):  # already streamed or serialized
                 return response
             if request.has("pretty"):
                 _indent(response)
-            await call.app.coalescer.publish(
-                request.shared, response, int(response.headers.get(INDEX_HEADER, 0)), call.request
-            )
+            if request.shared is not None:
+                index = int(response.headers.get(INDEX_HEADER, 0))
+                await call.app.coalescer.publish(request.shared, response, index, call.request)
             return response
         except ResponseReady as ready:
             return ready.response
@@ -375,12 +392,17 @@ def problem_text(error: RegistryError) -> bytes:
 
 def _parse_query(raw: str) -> dict[str, list[str]]:
     values: dict[str, list[str]] = {}
+    if not raw:
+        return values
     parts = [part for part in raw.split("&", limits.QUERY_PARAMETERS_MAX + 1) if part]
     if len(parts) > limits.QUERY_PARAMETERS_MAX:
         reject(f"Too many query parameters: at most {limits.QUERY_PARAMETERS_MAX}")
+    is_encoded = "%" in raw or "+" in raw
     for part in parts:
         name, _, value = part.partition("=")
-        values.setdefault(unquote_plus(name), []).append(unquote_plus(value))
+        if is_encoded:
+            name, value = unquote_plus(name), unquote_plus(value)
+        values.setdefault(name, []).append(value)
     return values
 
 

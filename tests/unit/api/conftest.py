@@ -91,7 +91,7 @@ class FakeRegistry:
         )
         self.index = 0
         self.apply_level = feature_levels.LEVEL
-        self.level = 2  # the feature level that status() reports
+        self.level = 2  # the feature level in force, as the API sees it
         self.now_ms = START_MS
         self.failure: errors.RegistryError | None = None
         self.visibility = (True, list[str]())
@@ -170,6 +170,9 @@ class FakeRegistry:
 
     def staleness_ms(self) -> int:
         return self.stale_ms
+
+    def has_leader(self) -> bool:
+        return self.status().leader is not None
 
     def status(self) -> Status:
         members = [Member("n1", "127.0.0.1:8300", "http://127.0.0.1:8500", "leader", True, 0, 7)]
@@ -334,11 +337,9 @@ def agent_scope(registry: FakeRegistry) -> None:
 
 
 @pytest.fixture(params=[feature_levels.ATOMIC - 1, feature_levels.LEVEL], ids="level{}".format)
-def level(request: pytest.FixtureRequest, registry: FakeRegistry, monkeypatch: pytest.MonkeyPatch) -> int:
+def level(request: pytest.FixtureRequest, registry: FakeRegistry) -> int:
     """Run a test with and without the Batch command."""
-    status = registry.status
-    monkeypatch.setattr(registry, "status", lambda: msgspec.structs.replace(status(), level=request.param))
-    registry.apply_level = request.param
+    registry.level = registry.apply_level = request.param
     return request.param
 
 
