@@ -36,7 +36,7 @@ from discovery.api.schema.codec import has_too_many_values
 from discovery.command import Command, Written
 from discovery.core import inputs
 from discovery.errors import RegistryError
-from discovery.registry.topics import Topic, index_of
+from discovery.registry.topics import Topic
 
 TEXT: Final = "text/plain; charset=utf-8"
 WAIT_MS_DEFAULT: Final = 300_000
@@ -228,7 +228,7 @@ class ConsulRequest:
 
     def index(self, *watched: Topic) -> int:
         """Return the ``X-Consul-Index`` of these topics. It is never 0, and never decreases in the same cluster."""
-        return max(1, *(index_of(self.call.store, topic) for topic in watched))
+        return max(1, *(self.call.registry.waiting.index(topic) for topic in watched))
 
     def respond(self, value: object, *watched: Topic, status: int = 200, index: int = 0) -> web.Response:
         """Return a JSON read response. Its index is ``index`` if given, or else that of the watched topics."""
