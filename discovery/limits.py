@@ -242,6 +242,7 @@ DNS_TCP_OUTSTANDING_BYTES_MAX: Final = 256 * 1024
 DNS_TLS_HANDSHAKE_S_MAX: Final = 5.0
 DNS_HTTPS_STREAMS_MAX: Final = 100  # concurrent queries per connection, as clients expect (RFC 9113 section 6.5.2)
 DNS_CACHE_BYTES_MAX: Final = 16 * 1024 * 1024  # per worker
+DNS_INDEX_BYTES_MAX: Final = 16 * 1024 * 1024  # per worker; the indexes that queries build for packed services
 DNS_ANSWERS_DEFAULT: Final = 100
 DNS_ANSWERS_MAX: Final = 4_096  # A records of 16 bytes that fill a TCP message
 DNS_ASKERS_MAX: Final = 16_384  # clients whose network a worker caches
