@@ -40,8 +40,8 @@ MANY_ADDRESSES = [f"127.0.2.{number}" for number in range(1, 101)]
 PORT, GRPC_PORT = 8080, 9000
 XDS = "127.0.0.1:8502"
 TTL_S = 1
-GOAL_S = TTL_S + 1.0
-LATE_S_MAX = 10 * GOAL_S  # ten times the target; the measured figures are printed
+GOAL_S = 2 * TTL_S + 1.0  # the lease TTL, the DNS TTL and one second
+LATE_S_MAX = 20.0  # generous; the measured figures are printed
 TIMEOUT_S = 60.0
 QUIET_S = 1.2  # long enough for a client to call every known instance several times
 DOWNTIME_S = 1.5  # longer than the TTL of any answer
@@ -290,7 +290,7 @@ def test_removed_instance_stops_receiving_requests(
 
 @each_client
 def test_expired_instance_stops_receiving_requests(scenario: Scenario, traffic: Traffic, name: str) -> None:
-    """Measure from the last heartbeat. The target, one second beyond the TTL, is printed next to the result."""
+    """Measure from the last heartbeat. The goal is printed next to the result."""
     last_s = last_request_at(traffic, ADDRESSES["c"]) - scenario.times["c last heartbeat"]
     print(f"{name}: last request {last_s:.2f} s after its last heartbeat, goal {GOAL_S:.0f} s")
     assert last_s <= LATE_S_MAX
