@@ -28,6 +28,7 @@ install = PYTHONSAFEPATH= $(if $(HAVE_UV),uv pip install --python $(1)/bin/pytho
 
 SEEDS ?= 1..200
 T ?= tests
+BENCHMARKS ?= consul http xds slow_disk dns scale agents
 PROCFILE ?= Procfile
 # pytest-xdist workers. Tests that start processes mostly wait, so they get more workers than there are cores.
 CORES := $(shell nproc)
@@ -52,7 +53,7 @@ help:
 	@echo 'make types        Run mypy.'
 	@echo 'make coverage     Measure line and branch coverage, including daemon processes.'
 	@echo 'make simulate     Run the simulator. SEEDS=1..1000 sets a range, SEEDS=17 replays one seed.'
-	@echo 'make bench        Run the benchmarks.'
+	@echo 'make bench        Run the benchmarks. BENCHMARKS=dns selects some, PAGE=docs/performance.md publishes them.'
 	@echo 'make fmt          Format the code and sort imports.'
 	@echo 'make man          Regenerate the man page and the configuration reference.'
 	@echo 'make pictures     Regenerate the screenshots of the web UI.'
@@ -104,11 +105,9 @@ simulate: $(STAMP)
 	$(BIN)/python -m harness.sim.runner --nodes 3 --seeds $(SEEDS)
 	$(BIN)/python -m harness.sim.runner --nodes 5 --seeds $(SEEDS)
 
-bench: $(STAMP)
-	$(BIN)/python tests/bench/bench_http.py
-	$(BIN)/python tests/bench/bench_dns.py
-	$(BIN)/python tests/bench/bench_scale.py
-	$(BIN)/python tests/bench/bench_agents.py
+bench: $(STAMP) $(CLIENTS)/bin/consul
+	@tests/install-packages bench
+	for name in $(BENCHMARKS); do $(BIN)/python tests/bench/bench_$$name.py $(if $(PAGE),--page $(PAGE)) || exit; done
 
 # Generated files
 

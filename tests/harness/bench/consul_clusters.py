@@ -141,7 +141,8 @@ class ConsulServers:
             file = folder / f"n{member}.json"
             file.write_text(json.dumps(self._configuration(folder, member)))
             command = [str(CONSUL), "agent", f"-config-file={file}"]
-            process = subprocess.Popen(command, stdout=subprocess.DEVNULL, env=environment)  # noqa: S603
+            with file.with_suffix(".log").open("wb") as log:
+                process = subprocess.Popen(command, stdout=log, stderr=log, env=environment)  # noqa: S603
             on_exit(process.wait)
             on_exit(process.kill)
             self._processes.append(process)

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from discovery import __version__
 from harness.bench import report as reports
+from harness.bench.plot import PLOT, read_comparisons, to_svg
 from harness.bench.report import Report
 
 
@@ -43,14 +44,17 @@ def parse_options(description: str, rows: Iterable[str]) -> Options:
 
 @contextmanager
 def publishing(benchmark: str, report: Report, page: Path | None, *programs: str) -> Iterator[None]:
-    """Let the block fill the report. Then add the date and hardware, print it and update the page."""
+    """Let the block fill the report. Then add the date and hardware, print it, and update the page and its plot."""
     load_before, started = os.getloadavg()[0], time.monotonic()
     yield
     load = f"Load average {load_before:.1f} before, {os.getloadavg()[0]:.1f} after"
     report.note(f"{_describe_environment(programs)} {load}; {time.monotonic() - started:.0f} s.")
     print(report.text(), flush=True)
     if page:
-        page.write_text(reports.insert_results(page.read_text(), benchmark, report.text(goals=False)))
+        text = reports.insert_results(page.read_text(), benchmark, report.text(goals=False))
+        page.write_text(text)
+        (page.parent / PLOT).parent.mkdir(exist_ok=True)
+        (page.parent / PLOT).write_text(to_svg(read_comparisons(text)))
 
 
 def progress(title: str, text: str) -> None:

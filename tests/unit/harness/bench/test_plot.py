@@ -1,0 +1,28 @@
+"""The plot on the performance page."""
+
+from __future__ import annotations
+
+from xml.etree import ElementTree
+
+from harness.bench.plot import Comparison, read_comparisons, to_svg
+from harness.bench.report import Range, Report
+
+FASTER = Comparison("list, 64 clients", "Consul", Range(2.0, 1.5, 40.0))
+SLOWER = Comparison("watch <1 ms", "etcd", Range(0.5, 0.0, 0.75))
+
+
+def test_comparisons_are_read_back_from_a_report() -> None:
+    report = Report()
+    report.table("Other", "a", "b", "c")
+    report.row("Other", "not", "compared", str(Range(1, 1, 1)))
+    for row in (FASTER, Comparison("never measured", "NSD", Range.of([])), SLOWER):
+        report.compare(*row)
+    assert read_comparisons(report.text() * 2) == [FASTER, SLOWER] * 2
+
+
+def test_reciprocal_ratios_get_equal_bars_on_opposite_sides() -> None:
+    svg = ElementTree.fromstring(to_svg([FASTER, SLOWER]))
+    better, worse = (svg.find(f"*[@class='{name}']").attrib for name in ("better", "worse"))
+    assert int(better["width"]) == int(worse["width"]) > 0
+    assert int(worse["x"]) + int(worse["width"]) == int(better["x"])
+    assert SLOWER.name in svg.itertext()
