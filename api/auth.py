@@ -128,6 +128,7 @@ class Authorizer:
         text = request_token(call)
         access = call.access = await self.authenticate(text)
         if endpoint.scope == "each":  # the handler checks each resource that it touches
+            call.log_denial = self.log_denial
             if not access.allows_any(endpoint.permission):
                 raise permission_error(access, endpoint.permission, "anything")
             return

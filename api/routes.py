@@ -18,6 +18,7 @@ from discovery.api.handlers import (
     members,
     operator,
     prometheus,
+    registrations,
     services,
     snapshot,
     tokens,
@@ -172,6 +173,21 @@ _API_ROUTES: Final = (
                 body=requests.SET_STATUS,
                 responses={200: views.InstanceView},
                 permission="register",
+            )
+        },
+    ),
+    Route(
+        "registrations",
+        "/api/v1/registrations",
+        {
+            "POST": Endpoint(
+                registrations.register,
+                "write",
+                body_max=limits.HTTP_BATCH_BYTES_MAX,
+                body=registrations.BODY,
+                responses={200: responses.Registrations},
+                permission="register",
+                scope="each",
             )
         },
     ),

@@ -46,7 +46,9 @@ RENEWALS: Final = frozenset({
 })  # fmt: skip
 """Requests that change no state that an edge has."""
 CHECK_UPDATES: Final = frozenset(f"consul_agent_check_{verb}" for verb in ("pass", "warn", "fail", "update"))
-HONOR_IDEMPOTENCY_KEY: Final = frozenset({"service", "instance", "status", "leases", "lease", "kv", "txn"})
+HONOR_IDEMPOTENCY_KEY: Final = frozenset(
+    {"service", "instance", "registrations", "status", "leases", "lease", "kv", "txn"}
+)
 BACKUPS: Final = frozenset({"snapshot", "consul_snapshot"})
 TOKENS: Final = frozenset({"tokens", "token"})
 _AGENT_SCOPED: Final = ("consul_agent_service", "consul_agent_check", "consul_agent_maintenance")

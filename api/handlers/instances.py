@@ -76,35 +76,47 @@ async def put(call: Call) -> web.StreamResponse:
     registration = requests.registration(
         parameters["namespace"], parameters["service"], parameters["id"], call.body, lambda: call.caller, True
     )
+    await call.require_lease(registration.join)
+    command = await register_command(call, registration, call.lease_option(), call.number("if_revision"))
+    result = await call.write(command)
+    # With an idempotency key, the result may be that of an earlier request, so the lease may not have its full TTL.
+    renewed = not command.join and not call.has_idempotency_key
+    view = registered_view(call, result, await _remaining_ms(call, result, renewed))
+    return await call.write_response(result, 201 if result.created else 200, view)
+
+
+async def register_command(
+    call: Call, registration: requests.Registration, holder: int, if_revision: int | None
+) -> Register:
+    """Return the command for a registration. The caller has authorized its service and the lease that it joins."""
     if registration.resubmission is None:
         instance = _admit_checks(call, registration.instance)
-        await call.require_lease(registration.join)
     else:
         registration = await _complete(call, registration)
         instance = registration.instance
-    result = await call.write(
-        Register(
-            instance=instance,
-            status_given=registration.status_given,
-            ttl_ms=registration.ttl_ms,
-            ttl_given=registration.ttl_given,
-            join=registration.join,
-            holder=call.lease_option() or registration.holder,
-            new_lease=new_lease_id(),
-            if_revision=call.number("if_revision"),
-        )
+    return Register(
+        instance=instance,
+        status_given=registration.status_given,
+        ttl_ms=registration.ttl_ms,
+        ttl_given=registration.ttl_given,
+        join=registration.join,
+        holder=holder or registration.holder,
+        new_lease=new_lease_id(),
+        if_revision=if_revision,
     )
-    # With an idempotency key, the result may be that of an earlier request, so the lease may not have its full TTL.
-    renewed = not registration.join and not call.has_idempotency_key
-    view = await _view_after_write(call, result, renewed)
-    if instance.dns_ttl is not None:
-        view.notes = views.ttl_notes(instance.dns_ttl, call.app.resolver.ttl_max) or msgspec.UNSET
-    return await call.write_response(result, 201 if result.created else 200, view)
+
+
+def registered_view(call: Call, result: Written, remaining_ms: int | None) -> views.InstanceView:
+    """Return the instance after its registration, with notes about what has less effect than requested."""
+    assert result.instance is not None
+    view = views.instance(result.instance, result.lease, remaining_ms, call.app.zone)
+    if view.dns_ttl is not None:
+        view.notes = views.ttl_notes(view.dns_ttl, call.app.resolver.ttl_max) or msgspec.UNSET
+    return view
 
 
 async def _complete(call: Call, request: requests.Registration) -> requests.Registration:
     """Complete a registration that repeats a response, and authorize what it changes."""
-    await call.require_lease(request.join)
     await call.registry.barrier()
     spec = request.instance
     record = call.store.instance(spec.namespace, spec.service, spec.id)
@@ -126,21 +138,22 @@ def _admit_checks(call: Call, spec: Instance) -> Instance:
     return checks.admit(spec, call.caller, call.app.allowed, own_agent=call.app.agent.name, level=level)
 
 
-async def _view_after_write(call: Call, result: Written, renewed: bool) -> views.InstanceView:
-    """Return the instance after a write. A lease that was just renewed has its full TTL; otherwise query the leader."""
-    assert result.instance is not None
+async def _remaining_ms(call: Call, result: Written, renewed: bool) -> int | None:
+    """Return the remaining lease time after a write: the full TTL if it was renewed, otherwise the leader's figure."""
     lease = result.lease
     if lease is None:
-        return views.instance(result.instance, None, None, call.app.zone)
-    remaining = lease.ttl_ms if renewed else (await call.registry.remaining([lease.id])).get(lease.id)
-    return views.instance(result.instance, lease, remaining, call.app.zone)
+        return None
+    return lease.ttl_ms if renewed else (await call.registry.remaining([lease.id])).get(lease.id)
 
 
 async def put_status(call: Call) -> web.StreamResponse:
     """Set the status of an instance."""
     names = _names(call)
     result = await call.write(SetStatus(*names, requests.status_body(call.body), holder=call.lease_option()))
-    return await call.write_response(result, 200, await _view_after_write(call, result, renewed=False))
+    assert result.instance is not None
+    remaining_ms = await _remaining_ms(call, result, renewed=False)
+    view = views.instance(result.instance, result.lease, remaining_ms, call.app.zone)
+    return await call.write_response(result, 200, view)
 
 
 async def delete(call: Call) -> web.StreamResponse:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 from discovery.api.schema.codec import encode, excerpt
+from discovery.api.schema.responses import ProblemView
 from discovery.errors import ClientError, Overloaded, RegistryError, Unauthorized
 
 CONTENT_TYPE: Final = "application/problem+json"
@@ -38,19 +39,24 @@ class ReadRejected(Overloaded):
     """A read that was shed under load. Every API responds with 503 and ``Retry-After``."""
 
 
-def body(error: RegistryError) -> bytes:
+def document(error: RegistryError) -> ProblemView:
     """Return the problem document: type, title, status, detail and, for invalid input, the invalid fields."""
-    document: dict[str, Any] = {
+    view: ProblemView = {
         "type": error.type,
         "title": error.title,
         "status": error.status,
         "detail": encodable_detail(error.detail),
     }
     if error.errors:
-        document["errors"] = [
+        view["errors"] = [
             {"field": fault.field, "rule": fault.rule, "value": excerpt(fault.value)} for fault in error.errors
         ]
-    return encode(document)
+    return view
+
+
+def body(error: RegistryError) -> bytes:
+    """Return the encoded problem document."""
+    return encode(document(error))
 
 
 def encodable_detail(detail: str) -> str:

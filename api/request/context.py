@@ -199,6 +199,7 @@ class Call:
         "app",
         "body",
         "forwarded",
+        "log_denial",
         "parameters",
         "query",
         "raw_query",
@@ -221,6 +222,7 @@ class Call:
         self.allow_raw = False  # whether a small response may be serialized at once
         self.access: Access = acl.FULL
         self.forwarded: Caller | None = None  # set if an edge forwarded the request
+        self.log_denial: Callable[[Call, RegistryError], None] | None = None  # for a denial that is not raised
 
     @property
     def store(self) -> Store:
@@ -354,7 +356,7 @@ class Call:
             command = _conditional(command, headers)
         return await self.registry.write(
             command,
-            idempotency=self._idempotency(),
+            idempotency=self.idempotency(),
             actor=self.actor,
             timeout_s=limits.WRITE_TIMEOUT_S,
         )
@@ -364,7 +366,7 @@ class Call:
         """Whether the request has an ``Idempotency-Key``, so that its result may be that of an earlier request."""
         return _KEY_HEADER in self.request.headers
 
-    def _idempotency(self) -> Idempotency | None:
+    def idempotency(self) -> Idempotency | None:
         """Return the request's ``Idempotency-Key`` with a digest of its method, target and body."""
         key = self.idempotency_key()
         if key is None:

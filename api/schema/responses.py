@@ -280,3 +280,18 @@ class ProblemView(TypedDict):
     status: int
     detail: str
     errors: NotRequired[list[Fault]]
+
+
+class RegistrationResult(TypedDict):
+    """The status that a single registration would have had, with its instance or its error."""
+
+    status: int
+    instance: NotRequired[InstanceView]
+    problem: NotRequired[ProblemView]
+
+
+class Registrations(TypedDict):
+    """The results of a bulk registration, in the order of its items. ``failed`` counts those with a problem."""
+
+    failed: int
+    results: list[RegistrationResult]

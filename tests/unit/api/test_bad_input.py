@@ -388,6 +388,7 @@ TARGETS = st.sampled_from(
         ("PUT", f"{FIRST}/heartbeat"),
         ("PUT", WEB),
         ("POST", "/api/v1/heartbeats"),
+        ("POST", "/api/v1/registrations"),
         ("POST", "/api/v1/leases"),
         ("POST", "/api/v1/txn"),
         ("DELETE", FIRST),

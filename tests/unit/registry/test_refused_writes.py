@@ -58,6 +58,7 @@ REQUESTS = [
     ("PUT", f"{INSTANCE}/heartbeat?lease=$lease", None),
     ("PUT", f"{INSTANCE}/status?visible=cluster", {"status": "draining"}),
     ("POST", "/api/v1/heartbeats", {"instances": [["default", "web", "i1"], ["default", "db", "i1"]]}),
+    ("POST", "/api/v1/registrations", {"instances": [{"namespace": "a", "service": "web", "id": "i1", "body": {}}]}),
     ("PUT", "/api/v1/leases/$lease", None),
     ("DELETE", "/api/v1/leases/$lease", None),
     ("DELETE", "/api/v1/kv/k1?prefix=true", None),

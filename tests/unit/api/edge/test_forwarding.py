@@ -143,6 +143,17 @@ async def test_response_is_the_nodes_and_says_whether_the_edge_shows_the_write(r
         assert (await local.request("PUT", "/v1/kv/a", bytes(5 * 2**20))).status == 413
 
 
+async def test_bulk_registration_has_the_edges_address_and_policy(registry: Any, client: Any, edge: Any) -> None:
+    web = bearer(await create_token(registry, "web", "register:default/web"))
+    body = {"instances": [{"namespace": "default", "service": name, "id": "a", "body": {}} for name in ("web", "db")]}
+    async with edge(url(client), anonymous="read") as local:
+        assert (await local.request("POST", "/api/v1/registrations", body)).status == 401
+        response = await local.request("POST", "/api/v1/registrations", body, web)
+    allowed, denied = response.json["results"]
+    assert (allowed["instance"]["addresses"], denied["status"]) == (["10.0.0.4"], 403)
+    assert response.headers["X-Registry-Visible"] == "true"
+
+
 async def test_edge_of_release_0_2_is_followed_to_its_node(client: Any, edge: Any) -> None:
     redirect = (
         f"HTTP/1.1 307 R\r\nX-Registry-History: h1\r\nLocation: {url(client)}/v1/kv/a\r\nContent-Length: 0\r\n\r\n"
@@ -205,6 +216,8 @@ async def test_write_that_may_have_been_applied_is_not_repeated(edge, monkeypatc
     [
         ("PUT", "/api/v1/kv/a", {}, 504),
         ("PUT", "/api/v1/kv/a", {"Idempotency-Key": "k"}, 200),
+        ("POST", "/api/v1/registrations", {}, 504),
+        ("POST", "/api/v1/registrations", {"Idempotency-Key": "k"}, 200),
         ("POST", "/api/v1/tokens", {"Idempotency-Key": "k"}, 504),
         ("PUT", "/v1/session/renew/a", {}, 200),
         ("PUT", f"{INSTANCES}/a/heartbeat", {}, 200),
