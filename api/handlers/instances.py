@@ -134,7 +134,7 @@ def _admit_checks(call: Call, spec: Instance) -> Instance:
     for check in spec.checks.items:
         if check.alias is not None:  # the check reveals the health of that service
             call.require("read", AccessTarget(*check.alias[:2]))
-    level = call.registry.status().level
+    level = call.registry.level
     return checks.admit(spec, call.caller, call.app.allowed, own_agent=call.app.agent.name, level=level)
 
 

@@ -244,7 +244,7 @@ class Call:
         return (
             stored is not None
             and read_settings(stored.value).consul_ids == "agent"
-            and self.registry.status().level >= feature_levels.AGENTS
+            and self.registry.level >= feature_levels.AGENTS
         )
 
     # Permissions
