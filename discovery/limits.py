@@ -176,6 +176,7 @@ CONSUL_ANSWER_BYTES_MAX: Final = 16 * 1024 * 1024  # values in one response
 CONSUL_EVENT_BYTES_MAX: Final = 8 * 1024
 ENVOY_RESOURCES_MAX: Final = 10_000  # services per Envoy request
 ENVOY_ANSWER_BYTES_MAX: Final = 16 * 1024 * 1024  # for several services; a single service may be larger
+ENVOY_CACHE_BYTES_MAX: Final = 64 * 1024 * 1024  # encoded endpoints of large services, for REST and gRPC together
 XDS_CONNECTIONS_MAX: Final = 2_048
 XDS_CONNECTIONS_PER_CLIENT_MAX: Final = 128
 XDS_STREAMS_MAX: Final = 8_192
