@@ -55,7 +55,6 @@ spec:
             - { name: DISCOVERY_HTTP_ANONYMOUS, value: none } # every API request needs a token
             - { name: DISCOVERY_DNS, value: "0.0.0.0:8600" }
             - { name: DISCOVERY_DNS_ADVERTISE, value: "$(POD_IP)" }
-            - { name: DISCOVERY_DNS_WORKERS, value: "2" } # the default is one for each core of the host
           ports:
             - { name: raft, containerPort: 8300 }
             - { name: http, containerPort: 8500 }

@@ -8,7 +8,6 @@ msgspec checks the types, and :mod:`discovery.config.validation` checks everythi
 from __future__ import annotations
 
 import difflib
-import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -16,11 +15,10 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery import limits
 from discovery.config import spelling, validation
 from discovery.config.schema import BY_KEY, OPTIONS, SECTIONS, Config, Option, RawConfig, config_error
 from discovery.errors import ConfigError
-from discovery.system import user_files
+from discovery.system import cpus, user_files
 
 __all__ = ["BY_KEY", "OPTIONS", "Config", "Option", "load"]
 
@@ -34,6 +32,7 @@ _KNOWN_VARIABLES: Final = frozenset(
 )
 _KUBERNETES_VARIABLE: Final = re.compile(r"_(SERVICE_(HOST|PORT(_\w+)?)|PORT(_[0-9]+_\w+)?)\Z")
 _SIMILARITY_MIN: Final = 0.85
+_DNS_WORKERS: Final = 2  # each one holds a copy of the zone
 
 
 def load(file: Path | None, env: Mapping[str, str], flags: Mapping[str, Any]) -> Config:
@@ -87,7 +86,7 @@ def _put_defaults(raw: RawConfig, env: Mapping[str, str]) -> None:
     """Set the defaults that depend on the host."""
     state = env.get("STATE_DIRECTORY", "").split(":")[0]  # systemd lists several with colons
     raw.values["data_dir"] = state or "discovery-data"
-    raw.values["dns.workers"] = min(len(os.sched_getaffinity(0)), limits.DNS_WORKERS_MAX)
+    raw.values["dns.workers"] = min(cpus.available(), _DNS_WORKERS)
 
 
 def _put_file(raw: RawConfig, file: Path) -> None:

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from discovery.config import loader, validation
 from discovery.errors import ConfigError
 from discovery.security.server_tls import TlsFiles
+from discovery.system import cpus
 from harness.cluster.certificates import Authority
 
 SECRET = "0123456789abcdef"
@@ -61,6 +62,17 @@ def write_config(folder: Path, text: str) -> Path:
     file = folder / "discovery.toml"
     file.write_text(text)
     return file
+
+
+@pytest.mark.parametrize(("available", "workers"), [(1, 1), (2, 2), (64, 2)])
+@pytest.mark.parametrize("flags", [{}, {"follow": ("http://127.0.0.1:1",)}], ids=["node", "edge"])
+def test_default_dns_workers_are_at_most_two_and_within_the_available_cpus(
+    monkeypatch: pytest.MonkeyPatch, flags: dict[str, Any], available: int, workers: int
+) -> None:
+    monkeypatch.setattr(cpus, "available", lambda: available)
+    loaded = load(**flags)
+    assert (loaded.dns.workers, bool(loaded.edge.follow)) == (workers, bool(flags))
+    assert load(dns_workers=4, **flags).dns.workers == 4
 
 
 def test_defaults_are_a_single_node_on_loopback() -> None:

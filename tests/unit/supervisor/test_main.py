@@ -133,6 +133,27 @@ def test_upgrade_starts_a_restarting_worker_once_and_replaces_the_others(factory
     close(supervisor)
 
 
+def test_upgrade_to_fewer_workers_stops_the_surplus_and_replaces_the_rest(factory: Factory, recorder: Recorder) -> None:
+    supervisor = factory.supervisor(handed_over=(120, 121, 122, 123))
+    children = supervisor._children
+    old = list(children.retiring)
+    assert recorder.signals == [("dns-2 (old)", signal.SIGTERM), ("dns-3 (old)", signal.SIGTERM)]
+    for child in (*old[2:], children.node):
+        exit_child(supervisor, child)
+    run_once(supervisor)
+    children._on_message({"ready": True})
+    for child in old[:2]:
+        run_once(supervisor)
+        children._on_message({"serving": [worker.pid for worker in children.workers]})
+        run_once(supervisor)
+        assert recorder.signals[-1] == (child.name, signal.SIGTERM)
+        exit_child(supervisor, child)
+    run_once(supervisor)
+    assert recorder.started == [("node", 0, ""), ("worker", 0, "synced"), ("worker", 1, "synced")]
+    assert (supervisor._rollout, children.retiring) == (None, {})
+    close(supervisor)
+
+
 def restarted(supervisor: Supervisor, recorder: Recorder) -> tuple[str, int, str]:
     """Crash worker 0 and return how it is restarted."""
     worker = supervisor._children.workers[0]
