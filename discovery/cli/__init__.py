@@ -24,7 +24,10 @@ def main() -> None:
         from discovery.cli import oci_hook
 
         sys.exit(oci_hook.main(sys.argv[2:]))
-    from discovery.cli.root import group  # imported late, so that importing one command does not load them all
+    if sys.argv[1:2] in (["serve"], ["edge"]) and sys.platform == "linux":
+        from discovery.cli.daemon.group import group
+    else:
+        from discovery.cli.root import group  # imported late, so that importing one command does not load them all
 
     if isinstance(sys.stdout, io.TextIOWrapper):  # escape characters that the terminal's encoding lacks
         sys.stdout.reconfigure(errors="backslashreplace")

@@ -27,7 +27,7 @@ from discovery.cli.admin import (
     status,
     tokens,
 )
-from discovery.cli.common.command import Group
+from discovery.cli.common.command import CONTEXT_SETTINGS, Group
 from discovery.cli.daemon import agent, check_config, edge, health, serve, sync, upgrade
 from discovery.cli.explain import command as explain
 from discovery.cli.services import catalog, drain, instance, kv, run, service, watch
@@ -86,7 +86,7 @@ LINUX_COMMANDS: Final = frozenset(
     commands=[command for commands in COMMANDS.values() for command in commands],
     command_sections={heading: [command.name for command in commands] for heading, commands in COMMANDS.items()},
     epilog=EPILOG,
-    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
+    context_settings=CONTEXT_SETTINGS,
 )
 @click.version_option(__version__, prog_name="discovery", message="%(prog)s %(version)s")
 @click.pass_context

@@ -15,6 +15,7 @@ Sections = Mapping[str, Sequence[str]]
 """Help headings in display order, each with the flags or command names listed under it."""
 
 CONNECTION_SECTION: Final[Sections] = {"Connection options": ("--server", "--ca-file", "--token-file", "--timeout")}
+CONTEXT_SETTINGS: Final = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 ALIASES: Final = {"del": "delete", "rm": "delete", "ls": "list"}
 """Other names of a subcommand, in every group that has it."""
 _LEADING_OPTIONS: Final = {"--server": 2, "--ca-file": 2, "--token-file": 2, "--timeout": 2, "--json": 1}
