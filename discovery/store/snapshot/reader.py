@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby
+from operator import itemgetter
 from typing import Any, Final
 
 import msgspec
@@ -33,6 +34,7 @@ from discovery.store.snapshot.writer import (
 from discovery.store.tables.catalog import NamespaceState, ServiceState, instance_size, settings_size
 from discovery.store.tables.changelog import ChangeLog
 from discovery.store.tables.drains import Drain
+from discovery.store.tables.interning import LoadInterner
 from discovery.store.tables.leases import LeaseRecord
 from discovery.store.tables.ledger import OwnerRow, Scope
 from discovery.store.tables.state import StagedRestore, Tables
@@ -89,7 +91,8 @@ class Loader:
     def __init__(self) -> None:
         self.tables = Tables()
         self.lease_ids: dict[int, int] = {}
-        self._rows: list[ChangeRow] = []
+        self._interner = LoadInterner()
+        self._changelog: list[tuple[tuple[int, int, int], Change]] = []  # with the revision, serial and time of each
         self._readers: Final[dict[str, Callable[[list[Any]], None]]] = {
             "namespaces": self._namespaces,
             "services": self._services,
@@ -153,13 +156,13 @@ class Loader:
 
     def _namespaces(self, rows: list[NamespaceRow]) -> None:
         for name, changed in rows:
-            self.tables.catalog.namespaces[name] = NamespaceState(name, {}, changed)
+            self.tables.catalog.namespaces[name] = NamespaceState(self._interner.name(name), {}, changed)
 
     def _services(self, rows: list[ServiceRow]) -> None:
         catalog = self.tables.catalog
         for namespace, name, changed, record in rows:
             parent = catalog.namespaces[namespace]
-            parent.services[name] = ServiceState(parent.name, name, record, {}, 0, changed)
+            parent.services[name] = ServiceState(parent.name, self._interner.name(name), record, {}, 0, changed)
             catalog.services += 1
             catalog.bytes += 0 if record is None else settings_size(record.spec)
 
@@ -188,7 +191,7 @@ class Loader:
 
     def _intern(self, row: InstanceRecord, state: ServiceState) -> InstanceRecord:
         """Return the record with interned fields, because decoding gives each record its own copies."""
-        spec = self.tables.interner.instance(row.spec, state.namespace, state.name, [])
+        spec = self._interner.instance(row.spec, state.namespace, state.name)
         lease = self.lease_ids[row.lease] if row.lease else 0
         changed = row.mod_revision
         created = changed if row.create_revision == changed else row.create_revision
@@ -201,10 +204,10 @@ class Loader:
                 self.tables.leases.attach(self.lease_ids[record.lease], key)
 
     def _changes(self, rows: list[ChangeRow]) -> None:
-        self._rows += rows
+        self._changelog += [(row[:3], self._change(row)) for row in rows]
 
     def _events(self, rows: list[Event]) -> None:
-        self.tables.events.events.extend(rows)
+        self.tables.events.events.extend(map(self._interner.event, rows))
 
     def _dedup(self, rows: list[IdempotencyRow]) -> None:
         self.tables.idempotency.load(rows)
@@ -263,8 +266,8 @@ class Loader:
     def _rebuild_changelog(self, head: SnapshotHeader) -> None:
         tables = self.tables
         tables.log = ChangeLog(head.floor)
-        for (revision, serial, time_ms), rows in groupby(self._rows, key=lambda row: row[:3]):
-            changes = tuple(self._change(row) for row in rows)
+        for (revision, serial, time_ms), rows in groupby(self._changelog, key=itemgetter(0)):
+            changes = tuple([change for _, change in rows])
             if revision != head.floor + len(tables.log.groups) + 1:
                 raise CorruptData(f"the snapshot lacks the changes before revision {revision}; {SNAPSHOT_REMEDY}")
             tables.log.restore(Group(revision, serial, time_ms, changes))
@@ -277,11 +280,14 @@ class Loader:
     def _change(self, row: ChangeRow) -> Change:
         """Build a change, sharing its record with the tables if that record has not changed since."""
         _, _, _, kind, resource, namespace, service, name, instance, settings, key, reason = row
-        record: Any = instance or settings or key
+        namespace, service = self._interner.name(namespace), self._interner.name(service)
         if instance is not None:
-            current: Any = self.tables.catalog.instance(namespace, service, name)
-        else:
-            current = self.tables.keys.records.get(name) if key is not None else None
-        if current is not None and current == record:
-            record = current
-        return Change(kind, resource, namespace, service, name, record, reason)
+            current = self.tables.catalog.instance(namespace, service, name)
+            if current == instance:
+                instance = current
+            else:
+                spec = self._interner.instance(instance.spec, namespace, service)
+                instance = msgspec.structs.replace(instance, spec=spec)
+        elif key is not None and self.tables.keys.records.get(name) == key:
+            key = self.tables.keys.records[name]
+        return Change(kind, resource, namespace, service, name, instance or settings or key, reason)

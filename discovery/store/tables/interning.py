@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Generic, TypeVar
+from typing import Any, Generic, TypeVar
+
+import msgspec
 
 from discovery import limits
 from discovery.core import feature_levels, validation
 from discovery.errors import FieldError
-from discovery.model import Checks, Instance, Port
+from discovery.model import Checks, Event, Instance, Port
 
 T = TypeVar("T")
 
@@ -120,4 +122,51 @@ class Interner:
             spec.inherits_address,
             spec.warning,
             spec.local,
+        )
+
+
+class LoadInterner:
+    """Shares equal values while one snapshot is loaded.
+
+    It does not validate them, so they must stay out of an :class:`Interner`, whose pools hold only valid values.
+    """
+
+    __slots__ = ("_values",)
+
+    def __init__(self) -> None:
+        self._values: dict[Any, Any] = {}
+
+    def name(self, name: str) -> str:
+        """Return the shared copy of a name."""
+        shared: str = self._values.setdefault(name, name)
+        return shared
+
+    def instance(self, spec: Instance, namespace: str, service: str) -> Instance:
+        """Return ``spec`` with shared fields. For the other arguments, see :meth:`Interner.instance`."""
+        share = self._values.setdefault
+        return Instance(
+            namespace,
+            service,
+            spec.id,
+            share(spec.addresses, spec.addresses),
+            spec.ports and share(spec.ports, spec.ports),
+            spec.hostname,
+            spec.weight,
+            spec.priority,
+            spec.dns_ttl,
+            spec.tags and share(spec.tags, spec.tags),
+            spec.meta and share(spec.meta, spec.meta),
+            spec.status,
+            spec.networks and share(spec.networks, spec.networks),
+            spec.checks and share(spec.checks, spec.checks),
+            spec.node and share(spec.node, spec.node),
+            spec.inherits_address,
+            spec.warning,
+            spec.local,
+        )
+
+    def event(self, event: Event) -> Event:
+        """Return ``event`` with shared names."""
+        return msgspec.structs.replace(
+            event, namespace=self.name(event.namespace), service=self.name(event.service), actor=self.name(event.actor)
         )

@@ -60,13 +60,12 @@ class Leases:
         """Attach an instance or a key to a lease. Attaching it twice is harmless."""
         lease = self.records[lease_id]
         attached = lease.attached
-        attachment = _attachment(item)
         if isinstance(attached, dict):
-            attached[attachment] = None
-        elif attached is None or _attachment(attached) == attachment:
+            attached[_attachment(item)] = None
+        elif attached is None or _attachment(attached) == _attachment(item):
             lease.attached = item
         else:
-            lease.attached = {_attachment(attached): None, attachment: None}
+            lease.attached = {_attachment(attached): None, _attachment(item): None}
 
     def detach(self, lease_id: int, item: Instance | str) -> None:
         """Detach an instance or a key from a lease, if it is attached."""
