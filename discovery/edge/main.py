@@ -50,7 +50,7 @@ from discovery.raft.storage.data_dir import DataDirectory, DirectoryInUse
 from discovery.security import client_tls
 from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings
-from discovery.system import liveness, log
+from discovery.system import liveness, log, syscalls
 
 logger: Final = logging.getLogger("discovery.edge")
 
@@ -338,6 +338,7 @@ class Edge:
             has_state = self._replica.store.history
             self._control.waiting("; ".join(missing) if has_state else f"the initial state from one of: {nodes}")
             await asyncio.sleep(0.02)
+        syscalls.release_free_memory()  # the buffers that loaded the state and sent it to the workers
         self._control.ready()
 
     async def _drain(self) -> None:

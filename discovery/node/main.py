@@ -52,7 +52,7 @@ from discovery.raft.storage import data_dir
 from discovery.registry.service import Registry
 from discovery.security.cert_reloader import CertReloader
 from discovery.supervisor.launch import NodeSettings
-from discovery.system import liveness, log
+from discovery.system import liveness, log, syscalls
 
 if TYPE_CHECKING:
     from discovery.api.xds.server import Server as XdsServer
@@ -227,6 +227,7 @@ class Node:
                 continue
             self._control.waiting(self._raft.waiting() or "; ".join(problem.detail for problem in missing))
             await asyncio.sleep(READY_POLL_S)
+        syscalls.release_free_memory()  # the buffers that loaded the state and sent it to the workers
         self._control.ready()
 
     async def _drain(self) -> None:

@@ -1,4 +1,4 @@
-"""Linux system calls that some Python builds lack.
+"""Linux system calls and C library functions that some or all Python builds lack.
 
 Python offers them only if the C library's headers had them at build time. Portable builds, such as conda-forge's, use
 old headers. The functions here then call the running system's C library.
@@ -6,6 +6,7 @@ old headers. The functions here then call the running system's C library.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import errno
 import os
@@ -38,6 +39,12 @@ def pidfd_send_signal(pidfd: int, number: int) -> None:
         signal.pidfd_send_signal(pidfd, number)
     else:
         _call("syscall", *map(ctypes.c_long, (_SYS_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)))
+
+
+def release_free_memory() -> None:
+    """Return the free pages of the C heap to the kernel (malloc_trim(3)). Only glibc needs and has this function."""
+    with contextlib.suppress(OSError):
+        _call("malloc_trim", ctypes.c_size_t(0))
 
 
 def _call(name: str, *arguments: object) -> int:
