@@ -24,6 +24,7 @@ from discovery.api import caller as callers
 from discovery.api.auth import Authorizer, audited, make_authorizer
 from discovery.api.caller import CLIENT
 from discovery.api.consul import routes as consul
+from discovery.api.consul.backend.catalog_index import CatalogIndex
 from discovery.api.consul.protocol import paths
 from discovery.api.consul.protocol.request import TEXT, problem_text
 from discovery.api.edge.forwarder import Forwarder, Link
@@ -34,7 +35,7 @@ from discovery.api.http.body import Uploads, read_body
 from discovery.api.http.chunked import Transfers, is_large
 from discovery.api.http.compression import Compressor
 from discovery.api.http.problem import BadRequest, ReadRejected
-from discovery.api.http.raw_response import RawEncoder, is_keep_alive
+from discovery.api.http.raw_response import RawEncoder, has_bytes_body, is_keep_alive
 from discovery.api.http.request_guard import RateLimiter, RequestGuard, UnknownHost
 from discovery.api.http.server import Connection, Runner, Server, client_of
 from discovery.api.join.authority import Authority
@@ -132,6 +133,7 @@ class App:
         self._head_key: object = None  # the inputs of the cached head prefix, see respond_json
         self._head_prefix = ""
         self.list_cache: Final = ListCache()
+        CatalogIndex.attach(lambda: registry.store, registry.waiting)
         self.coalescer: Final = Coalescer(registry.waiting, lambda: registry.store.revision, now, self._raw)
         self.transfers: Final = Transfers()
         self._reads_rejected = 0
@@ -243,6 +245,13 @@ class App:
             raise
         if endpoint.permission == "read" and method != "HEAD" and is_large(response):
             return await self.transfers.send(request, response)
+        return self._serialized(request, response) if route.pattern.startswith(consul.PREFIX) else response
+
+    def _serialized(self, request: web.BaseRequest, response: web.StreamResponse) -> web.StreamResponse:
+        """Serialize a small 200 response, which is cheaper than letting aiohttp send it. Return any other as it is."""
+        stays_open = is_keep_alive(request) and request.content.is_eof()
+        if stays_open and request.method != "HEAD" and has_bytes_body(response) and response.status == 200:
+            return response if is_large(response) else self._raw.encode(response)
         return response
 
     async def _admit_forwarded(self, call: Call) -> Authorizer | None:

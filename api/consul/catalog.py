@@ -9,34 +9,36 @@ An item of ``None`` in a list marks a skipped entry. It lets a long scan pause, 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
 from aiohttp import web
 
 from discovery.api.consul.agent import catalog_writer
+from discovery.api.consul.backend.catalog_cache import ListedInstance
+from discovery.api.consul.backend.catalog_index import ALL_NODES, ALL_SERVICES, node_topics
+from discovery.api.consul.backend.catalog_lists import CatalogLists, Format, listed
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.catalog_reader import (
-    NODE_TOPICS,
     SERVER_PORT,
     SERVER_SERVICE,
-    SERVICE_TOPICS,
     CatalogReader,
     ServiceEntry,
     catalog_json,
     node_json,
     service_json,
     service_topics,
+    stored_label,
 )
 from discovery.api.consul.protocol import known_fields, names, parsing
-from discovery.api.consul.protocol.filter import parse
+from discovery.api.consul.protocol.filter import Fields, parse
 from discovery.api.consul.protocol.filter_fields import CATALOG, NODE, SERVICE
-from discovery.api.consul.protocol.records import NodeRecord, ServiceRecord, node_named
+from discovery.api.consul.protocol.records import ServiceRecord, node_named
 from discovery.api.consul.protocol.request import ConsulRequest, filter_items, reject, string_field
-from discovery.api.request.pagination import in_slices
+from discovery.api.http import read_budget
+from discovery.api.request.pagination import SCAN_STEP, in_slices
 from discovery.model import Instance, InstanceRecord, Port
-from discovery.registry import topics
 from discovery.registry.topics import Topic
 
 
@@ -57,62 +59,111 @@ def service_entries(reader: CatalogReader, name: str, *, shuffled: bool = False)
     return itertools.chain(servers, reader.entries(name, shuffled=shuffled))
 
 
-def entry_matches(request: ConsulRequest, entry: ServiceEntry) -> bool:
-    """Return whether an entry matches every ``tag=`` and ``node-meta=key:value`` parameter."""
+def _matches(request: ConsulRequest, tags: Iterable[str], node_meta: Mapping[str, str]) -> bool:
+    """Return whether an instance matches every ``tag=`` and ``node-meta=key:value`` parameter."""
     required_tags = set(map(str.lower, request.params("tag")))
-    return required_tags <= set(map(str.lower, entry.tags)) and node_matches(request, entry.node)
+    return required_tags <= set(map(str.lower, tags)) and node_matches(request, node_meta)
 
 
-def node_matches(request: ConsulRequest, node: NodeRecord) -> bool:
-    """Return whether a node matches every ``node-meta=key:value`` parameter."""
+def node_matches(request: ConsulRequest, meta: Mapping[str, str]) -> bool:
+    """Return whether the metadata of a node match every ``node-meta=key:value`` parameter."""
     pairs = (pair.partition(":")[::2] for pair in request.params("node-meta"))
-    return all(node.meta.get(key) == value for key, value in pairs)
+    return all(meta.get(key) == value for key, value in pairs)
 
 
-async def services(request: ConsulRequest) -> web.Response:
+async def wait_for_index(request: ConsulRequest, *watched: Topic) -> int:
+    """Wait like :meth:`ConsulRequest.wait`, and return the index of the response.
+
+    A node that loaded its state later than this one reports the start of its change log for data that is older. A
+    client with such an index gets the compaction floor, so that its index does not go backwards.
+    """
+    await request.wait(*watched)
+    index, floor = request.index(*watched), request.call.store.floor
+    return floor if index < floor and index < request.known_index <= floor else index
+
+
+async def services(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``GET /v1/catalog/services``: each service name with the tags of all its instances."""
-    await request.wait(*SERVICE_TOPICS)
+    index = await wait_for_index(request, ALL_SERVICES)
+    is_filtered = request.param("filter") or request.has("node-meta")
+    tags = await (_filtered_tags(request) if is_filtered else _all_tags(request))
+    ordered, parts = sorted(tags), []
+    for start in range(0, len(ordered), SCAN_STEP):
+        await read_budget.checkpoint()
+        parts.append(msgspec.json.encode({name: tags[name] for name in ordered[start : start + SCAN_STEP]})[1:-1])
+    return request.respond_encoded(b"{%b}" % b",".join(parts), index)
+
+
+async def _all_tags(request: ConsulRequest) -> Mapping[str, Sequence[str]]:
+    tags = await CatalogLists(request).tags()
+    if request.call.registry.status().members:
+        tags.setdefault(SERVER_SERVICE, ())
+    return tags
+
+
+async def _filtered_tags(request: ConsulRequest) -> Mapping[str, Sequence[str]]:
     predicate = parse(request.param("filter"), CATALOG)
     reader = CatalogReader.for_request(request)
-    index = request.index(*SERVICE_TOPICS)
     tags: dict[str, set[str]] = {}
     async for entry in in_slices(itertools.chain(server_entries(reader), reader.all_entries())):
-        if node_matches(request, entry.node) and (
-            not request.has("filter") or predicate(catalog_json(entry, reader.datacenter))
+        if node_matches(request, entry.node.meta) and (
+            not request.has("filter") or predicate(catalog_json(reader, entry))
         ):
             tags.setdefault(entry.name, set()).update(entry.tags)
-    return await request.respond_map(((name, sorted(tags[name])) for name in sorted(tags)), index=index)
+    return {name: sorted(own) async for name, own in in_slices(tags.items())}
 
 
-async def service(request: ConsulRequest) -> web.Response:
+async def service(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``GET /v1/catalog/service/{name}``."""
+    return await list_service(request, catalog_json, CATALOG)
+
+
+async def list_service(
+    request: ConsulRequest, format: Format, fields: Fields, *, only_passing: bool = False
+) -> web.StreamResponse:
+    """Return the selected instances of the service in the path. ``fields`` are the selectors that a filter may use."""
     name = request.call.parameters["name"]
-    watched = service_topics(request, name)
-    await request.wait(*watched)
-    predicate = parse(request.param("filter"), CATALOG)
-    entries = service_entries(CatalogReader.for_request(request), name)
-    items = (catalog_json(entry, request.datacenter) if entry_matches(request, entry) else None for entry in entries)
-    return await request.respond_list(filter_items(predicate, items), *watched)
+    index = await wait_for_index(request, *service_topics(request, name))
+    expression = request.param("filter")
+    predicate = parse(expression, fields)
+    instances: list[ListedInstance] = []
+    if name == SERVER_SERVICE:
+        reader = CatalogReader.for_request(request)
+        instances += (listed(reader, entry, format) for entry in server_entries(reader))
+    instances += await CatalogLists(request).instances(
+        stored_label(request.call.store, name), format, lambda entry: _matches(request, entry.tags, entry.node.meta)
+    )
+    if request.has("tag") or request.has("node-meta"):
+        instances = [item async for item in in_slices(instances) if _matches(request, item.tags, item.node_meta)]
+    parts = [item.json for item in instances if item.passing or not only_passing]
+    if expression:
+        parts = [part async for part in in_slices(parts) if predicate(msgspec.json.decode(part))]
+    return request.respond_encoded(_json_array(parts), index)
+
+
+def _json_array(parts: list[bytes]) -> bytes:
+    """Join encoded values. The brackets are added to ``parts``, so that a large body is copied only once."""
+    if not parts:
+        return b"[]"
+    parts[0] = b"[" + parts[0]
+    parts[-1] += b"]"
+    return b",".join(parts)
 
 
 async def nodes(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/catalog/nodes``."""
-    await request.wait(*NODE_TOPICS)
+    index = await wait_for_index(request, ALL_NODES)
     predicate = parse(request.param("filter"), NODE)
     items = (
-        node_json(node, request.datacenter) if node_matches(request, node) else None
+        node_json(node, request.datacenter) if node_matches(request, node.meta) else None
         for node in CatalogReader.for_request(request).nodes()
     )
-    return await request.respond_list(filter_items(predicate, items), *NODE_TOPICS)
+    return await request.respond_list(filter_items(predicate, items), index=index)
 
 
 def _node_entries(reader: CatalogReader, name: str) -> Iterator[ServiceEntry | None]:
     servers = (entry for entry in server_entries(reader) if entry.node.name == name)
     return itertools.chain(servers, reader.node_entries(name))
-
-
-def _node_topics(name: str) -> tuple[Topic, ...]:
-    return (topics.key(names.key(names.NODES, name)), *SERVICE_TOPICS)
 
 
 async def node(request: ConsulRequest) -> web.Response:
@@ -127,20 +178,19 @@ async def node_services(request: ConsulRequest) -> web.Response:
 
 async def _node_response(request: ConsulRequest, by_id: bool) -> web.Response:
     name = request.call.parameters["name"]
-    watched = _node_topics(name)
-    await request.wait(*watched)
+    index = await wait_for_index(request, *node_topics(name, ALL_SERVICES))
     predicate = parse(request.param("filter"), SERVICE)
     reader = CatalogReader.for_request(request)
     record = reader.node(name)
     if record is None:
         empty = {"Node": None, "Services": None} if reader.agent_scoped and not by_id else None
-        return request.respond(empty, *watched)
+        return request.respond(empty, index=index)
     items = filter_items(predicate, (service_json(entry) if entry else None for entry in _node_entries(reader, name)))
     head = {"Node": node_json(record, request.datacenter)}
     if by_id:
         pairs = (None if item is None else (item["ID"], item) for item in items)
-        return await request.respond_map(pairs, *watched, envelope=(head, "Services"))
-    return await request.respond_list(items, *watched, envelope=(head, "Services"))
+        return await request.respond_map(pairs, index=index, envelope=(head, "Services"))
+    return await request.respond_list(items, index=index, envelope=(head, "Services"))
 
 
 def require_writable_node(request: ConsulRequest, name: str) -> None:

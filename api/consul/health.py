@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from discovery.api.consul.backend.catalog_index import ALL_CHECKS, node_topics
 from discovery.api.consul.backend.catalog_reader import (
-    CHECK_TOPICS,
     CatalogReader,
     ServiceEntry,
     check_json,
@@ -19,39 +19,25 @@ from discovery.api.consul.backend.catalog_reader import (
     service_json,
     service_topics,
 )
-from discovery.api.consul.catalog import entry_matches, node_matches, service_entries
-from discovery.api.consul.protocol import names
+from discovery.api.consul.catalog import list_service, node_matches, service_entries, wait_for_index
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import CHECK, HEALTH
 from discovery.api.consul.protocol.records import STATUSES, CheckRecord, NodeRecord
 from discovery.api.consul.protocol.request import ConsulRequest, filter_items, reject
-from discovery.registry import topics
-from discovery.registry.topics import Topic
 
 ANY: Final = "any"
 
 
-async def service(request: ConsulRequest) -> web.Response:
+async def service(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``GET /v1/health/service/{name}``. ``?passing`` selects the instances whose checks all pass."""
-    name = request.call.parameters["name"]
-    watched = service_topics(request, name)
-    await request.wait(*watched)
-    predicate, passing = parse(request.param("filter"), HEALTH), request.flag("passing")
-    reader = CatalogReader.for_request(request)
-    items = (
-        health_json(reader, entry)
-        if entry_matches(request, entry) and (not passing or reader.status_of(entry) == "passing")
-        else None
-        for entry in service_entries(reader, name)
-    )
-    return await request.respond_list(filter_items(predicate, items), *watched)
+    return await list_service(request, health_json, HEALTH, only_passing=request.flag("passing"))
 
 
 def health_json(reader: CatalogReader, entry: ServiceEntry) -> dict[str, Any]:
     """Format an instance with its node and the checks that determine its health."""
-    tags = entry.tags
-    node_checks = [check_json(check) for check in reader.effective_checks(entry) if not check.service_id]
-    service_checks = [check_json(check, tags) for check in reader.effective_checks(entry) if check.service_id]
+    tags, checks = entry.tags, reader.effective_checks(entry)
+    node_checks = [check_json(check) for check in checks if not check.service_id]
+    service_checks = [check_json(check, tags) for check in checks if check.service_id]
     return {
         "Node": node_json(entry.node, reader.datacenter),
         "Service": service_json(entry),
@@ -62,34 +48,30 @@ def health_json(reader: CatalogReader, entry: ServiceEntry) -> dict[str, Any]:
 async def checks(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/health/checks/{name}``: the checks of a service."""
     name = request.call.parameters["name"]
-    watched = service_topics(request, name)
-    await request.wait(*watched)
+    index = await wait_for_index(request, *service_topics(request, name))
     reader = CatalogReader.for_request(request)
     items = (
-        check_json(check, entry.tags) if check and check.service_id and node_matches(request, entry.node) else None
+        check_json(check, entry.tags) if check and check.service_id and node_matches(request, entry.node.meta) else None
         for entry in service_entries(reader, name)
         for check in (None, *reader.checks_of(entry))
     )
-    return await _checks_response(request, items, watched)
+    return await _checks_response(request, items, index)
 
 
-async def _checks_response(
-    request: ConsulRequest, items: Iterable[dict[str, Any] | None], watched: tuple[Topic, ...]
-) -> web.Response:
+async def _checks_response(request: ConsulRequest, items: Iterable[dict[str, Any] | None], index: int) -> web.Response:
     predicate = parse(request.param("filter"), CHECK)
-    return await request.respond_list(filter_items(predicate, items), *watched)
+    return await request.respond_list(filter_items(predicate, items), index=index)
 
 
 async def node(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/health/node/{name}``: the checks of a node and of its services."""
     name = request.call.parameters["name"]
-    watched = (*CHECK_TOPICS, topics.key(names.key(names.NODES, name)))
-    await request.wait(*watched)
+    index = await wait_for_index(request, *node_topics(name, ALL_CHECKS))
     reader = CatalogReader.for_request(request)
     record = reader.node(name)
     if record is None:
-        return request.respond([], *watched)
-    return await _checks_response(request, _node_checks(reader, record), watched)
+        return request.respond([], index=index)
+    return await _checks_response(request, _node_checks(reader, record), index)
 
 
 def _node_checks(reader: CatalogReader, node: NodeRecord) -> Iterator[dict[str, Any] | None]:
@@ -105,9 +87,9 @@ async def state(request: ConsulRequest) -> web.Response:
     state = request.call.parameters["state"].lower()
     if state not in (ANY, *STATUSES):
         reject(f"Invalid state {state[:40]!r}: must be any, passing, warning or critical")
-    await request.wait(*CHECK_TOPICS)
+    index = await wait_for_index(request, ALL_CHECKS)
     items = (check_json(*item) if item and state in (ANY, item[0].status) else None for item in _all_checks(request))
-    return await _checks_response(request, items, CHECK_TOPICS)
+    return await _checks_response(request, items, index)
 
 
 def _all_checks(request: ConsulRequest) -> Iterator[tuple[CheckRecord, list[str]] | None]:
@@ -115,9 +97,9 @@ def _all_checks(request: ConsulRequest) -> Iterator[tuple[CheckRecord, list[str]
     reader = CatalogReader.for_request(request)
     for node in reader.nodes():
         yield None
-        if node_matches(request, node):
+        if node_matches(request, node.meta):
             yield from ((check, []) for check in reader.checks_of_node(node))
     for entry in reader.all_entries():
         yield None
-        if node_matches(request, entry.node):
+        if node_matches(request, entry.node.meta):
             yield from ((check, entry.tags) for check in reader.checks_of(entry))

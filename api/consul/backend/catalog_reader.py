@@ -8,12 +8,14 @@ A *label* is a service's name in the registry. A *topic* is a part of the state 
 
 from __future__ import annotations
 
+import functools
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
 
+from discovery.api.consul.backend.catalog_index import ABSENT_SERVICE, ALL_CHECKS, ALL_SERVICES, service_topic
 from discovery.api.consul.protocol import check_definition, names
 from discovery.api.consul.protocol.names import node_id
 from discovery.api.consul.protocol.records import (
@@ -32,7 +34,6 @@ from discovery.api.consul.protocol.records import (
     read,
     service_at,
     service_by_id,
-    worst,
 )
 from discovery.api.consul.protocol.request import ConsulRequest, local_address
 from discovery.config.validation import split_address
@@ -40,7 +41,6 @@ from discovery.core import acl, consul_names
 from discovery.core.agents import LIVENESS_CHECK
 from discovery.model import InstanceRecord, is_host_name
 from discovery.raft.protocol.types import MemberStatus
-from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.store import Store
 
@@ -113,17 +113,20 @@ class CatalogReader:
     """The catalog as one request sees it.
 
     Args:
-        members: the cluster members.
+        members: the cluster members, or a function that returns them. Few reads need them, and they are costly to list.
         address: the address to report for the cluster node.
         can_read: returns whether the client may read the service with this label, or nodes if the label is empty.
             ``None`` allows everything.
         agent_scoped: IDs belong to agents, so the cluster node is not listed.
+
+    Attributes:
+        possible_members: the nodes read so far whose address or liveness would come from Raft if they were members.
     """
 
     def __init__(
         self,
         store: Store,
-        members: Sequence[MemberStatus],
+        members: Sequence[MemberStatus] | Callable[[], Sequence[MemberStatus]],
         address: str = "127.0.0.1",
         can_read: Callable[[str], bool] | None = None,
         datacenter: str = consul_names.DATACENTER,
@@ -132,9 +135,10 @@ class CatalogReader:
     ) -> None:
         self.datacenter = datacenter
         self.agent_scoped = agent_scoped
+        self.possible_members: set[str] = set()
         self._can_read = can_read
         self._store = store
-        self._members = members
+        self._member_source = members
         self._address = address
         self._nodes: dict[str, NodeRecord] = {}
         self._node_checks: dict[str, list[CheckRecord]] = {}
@@ -152,7 +156,7 @@ class CatalogReader:
 
         return cls(
             call.store,
-            call.registry.status().members,
+            lambda: call.registry.status().members,
             local_address(request),
             None if call.access is acl.FULL else can_read,
             call.app.agent.datacenter,
@@ -161,13 +165,26 @@ class CatalogReader:
 
     # Nodes
 
+    @functools.cached_property
+    def _members(self) -> dict[str, MemberStatus]:
+        source = self._member_source
+        return {member.id: member for member in (source() if callable(source) else source)}
+
+    def is_member(self, name: str) -> bool:
+        """Return whether a node is a cluster member."""
+        return name in self._members
+
+    def _member(self, name: str) -> MemberStatus | None:
+        self.possible_members.add(name)
+        return self._members.get(name)
+
     def agent(self) -> NodeRecord:
         """Return the virtual node that represents the whole cluster."""
         return NodeRecord(names.CLUSTER_NODE, self._address, node_id(names.CLUSTER_NODE))
 
     def servers(self) -> list[NodeRecord]:
         """Return the cluster members as nodes."""
-        return [self._server(member) for member in self._members]
+        return [self._server(member) for member in self._members.values()]
 
     def _server(self, member: MemberStatus) -> NodeRecord:
         stored = self._stored_node(member.id)
@@ -182,7 +199,10 @@ class CatalogReader:
         """Find a node by name."""
         if name == names.CLUSTER_NODE:
             return self.agent()
-        return self._stored_node(name) or next((server for server in self.servers() if server.name == name), None)
+        if (stored := self._stored_node(name)) is not None:
+            return stored
+        member = self._member(name)
+        return None if member is None else self._server(member)
 
     def nodes(self) -> Iterator[NodeRecord]:
         """Yield the current nodes in name order, decoding each only when it is needed."""
@@ -227,7 +247,11 @@ class CatalogReader:
 
     def entry(self, record: ServiceRecord) -> ServiceEntry | None:
         """Return the instance that belongs to a service record."""
-        instance = self._store.instance(names.NAMESPACE, record.label, instance_of(record))
+        return self.entry_at(record.label, instance_of(record))
+
+    def entry_at(self, label: str, instance_id: str) -> ServiceEntry | None:
+        """Return an instance of the service ``label``."""
+        instance = self._store.instance(names.NAMESPACE, label, instance_id)
         return None if instance is None else self._entry(instance)
 
     def entries(self, name: str, *, shuffled: bool = False) -> Iterator[ServiceEntry]:
@@ -282,8 +306,8 @@ class CatalogReader:
             return stored
         if node.external or node.left:
             return None
-        alive = next((member.alive for member in self._members if member.id == node.name), True)
-        return liveness_check(node.name, alive=alive, kind="")
+        member = None if node.name == names.CLUSTER_NODE else self._member(node.name)
+        return liveness_check(node.name, alive=member is None or member.alive, kind="")
 
     def checks_of_node(self, node: NodeRecord) -> list[CheckRecord]:
         """Return the node's own checks. If it has a liveness check, that is the first."""
@@ -337,37 +361,25 @@ class CatalogReader:
             return None
         return key_of(check), self.check_at(key_of(check)) or check
 
-    def status_of(self, entry: ServiceEntry) -> Status:
-        """Return the worst status among the checks of a service and of its node."""
-        return worst([check.status for check in self.effective_checks(entry)])
-
 
 def service_topics(request: ConsulRequest, name: str) -> tuple[Topic, ...]:
-    """Return the topics that affect a query for one service: its instances and checks, and nodes with their checks."""
+    """Return the topics that affect a query for one service. One that the client may not read seems to be absent."""
     labels = [label for label in consul_names.labels(name) if request.call.can_read(names.NAMESPACE, label)]
-    if not labels:
-        return (topics.NOTHING,)
-    prefixes = (names.key(prefix, label) + "/" for label in labels for prefix in (names.SERVICES, names.CHECKS))
-    nodes = names.key(names.CHECKS, "") + "/"
-    services = (topics.service(names.NAMESPACE, label) for label in labels)
-    return *services, *map(topics.prefix, (*prefixes, nodes, names.NODES))
+    return tuple(map(service_topic, labels)) or (ABSENT_SERVICE,)
 
 
 def stored_label(store: Store, name: str) -> str:
     """Return the registry's name for a service: the first candidate that has instances, else the preferred one."""
     labels = consul_names.labels(name)
+    if len(labels) == 1:
+        return labels[0]
     return next((label for label in labels if store.counts(names.NAMESPACE, label)[0]), labels[0])
 
 
-NODE_TOPICS: Final[tuple[Topic, ...]] = (topics.prefix(names.NODES), topics.key(consul_names.SETTINGS))
-"""The topics that affect the list of nodes. The scope of IDs decides whether it has the cluster node."""
-SERVICE_TOPICS: Final[tuple[Topic, ...]] = (
-    topics.namespace(names.NAMESPACE),
-    topics.prefix(names.SERVICES),
-    *NODE_TOPICS,
-)
+SERVICE_TOPICS: Final[tuple[Topic, ...]] = (ALL_SERVICES,)
 """The topics that affect the list of services."""
-CHECK_TOPICS: Final[tuple[Topic, ...]] = (topics.prefix(names.CHECKS), *SERVICE_TOPICS)
+CHECK_TOPICS: Final[tuple[Topic, ...]] = (ALL_CHECKS,)
+"""The topics that affect the list of checks."""
 
 
 # Consul's JSON representations
@@ -420,9 +432,9 @@ def service_json(entry: ServiceEntry) -> dict[str, Any]:
     return record.extra | fields | ({"TaggedAddresses": tagged} if tagged else {})
 
 
-def catalog_json(entry: ServiceEntry, datacenter: str) -> dict[str, Any]:
+def catalog_json(reader: CatalogReader, entry: ServiceEntry) -> dict[str, Any]:
     """Format a service together with its node for ``catalog/service``."""
-    node, service = node_json(entry.node, datacenter), service_json(entry)
+    node, service = node_json(entry.node, reader.datacenter), service_json(entry)
     head = {name: node[name] for name in ("ID", "Node", "Address", "Datacenter", "TaggedAddresses")}
     return {
         **head,

@@ -196,19 +196,25 @@ async def test_all_apis_share_one_budget(client: Any, web: None, connect: Any) -
     assert max(calls.values()) <= INSTANCES
 
 
-@pytest.mark.parametrize("path", [f"{NATIVE}?limit=1{{:03}}", f"{HEALTH}?near={{}}"])
+@pytest.mark.parametrize(
+    ("path", "function", "calls_per_response"),
+    [
+        (f"{NATIVE}?limit=1{{:03}}", "schema.views.instance", 2),
+        (f"{HEALTH}?near={{}}", "consul.catalog._json_array", 1),
+    ],
+)
 async def test_woken_blocking_queries_stay_within_the_budget(
-    client: Any, registry: Any, connect: Any, path: str
+    client: Any, registry: Any, connect: Any, path: str, function: str, calls_per_response: int
 ) -> None:
     await register(registry, 0)
     readers = await connect(client, 30)
     for number, reader in enumerate(readers):
         reader.send(f"{path.format(number)}&index=1")
     await until(lambda: client.server.app.waiting_count == 30)
-    with calls_per_iteration(*FORMATTERS.values()) as calls:
+    with calls_per_iteration(function) as calls:
         await register(registry, 1)
         assert {status for status, _ in await responses(readers)} == {200}
-    assert list(calls.values()) == [2] * 30
+    assert list(calls.values()) == [calls_per_response] * 30
 
 
 @pytest.mark.parametrize("path", FORMATTERS)

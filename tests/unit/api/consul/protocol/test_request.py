@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,6 +15,8 @@ from hypothesis import strategies as st
 
 from discovery import errors, limits
 from discovery.api.consul import catalog
+from discovery.api.consul.backend import catalog_lists
+from discovery.api.consul.backend.catalog_index import CatalogIndex
 from discovery.api.consul.protocol import request
 from discovery.api.consul.protocol.request import ConsulError, duration_ms, fold, fold_keys
 from discovery.api.consul.routes import ROUTES
@@ -139,10 +142,15 @@ async def test_long_lists_are_scanned_in_slices_even_when_filtered(
             examined.append(item)
             yield item
 
+    async def checkpoint() -> None:
+        examined.append(None)
+
     monkeypatch.setattr(request, "in_slices", counted)
     monkeypatch.setattr(catalog, "in_slices", counted)
+    monkeypatch.setattr(catalog_lists, "read_budget", SimpleNamespace(checkpoint=checkpoint))
     for query in ("", "?tag=none", "?node-meta=a:b", f"?filter={SELECTORS.get(path, '')}", "?passing"):
         examined.clear()
+        CatalogIndex.of(client.server.app.registry.waiting).cache.clear()
         response = await client.request("GET", f"/v1/{path}{query}")
         assert response.status == 200
         assert len(examined) >= 20
@@ -152,13 +160,13 @@ async def test_long_lists_are_scanned_in_slices_even_when_filtered(
 async def test_identical_blocking_queries_share_one_response(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    entries, calls = catalog.service_entries, []
+    stored_label, calls = catalog.stored_label, []
 
     def counted(*arguments: Any) -> Any:
         calls.append(arguments)
-        return entries(*arguments)
+        return stored_label(*arguments)
 
-    monkeypatch.setattr(catalog, "service_entries", counted)
+    monkeypatch.setattr(catalog, "stored_label", counted)
     await client.request("PUT", "/api/v1/namespaces/default/services/web/instances/0", {"address": "10.0.0.7"})
     head = {"index": "0"}
     for number in range(3):

@@ -1,0 +1,135 @@
+"""Cached parts of Consul's lists. :mod:`.catalog_index` drops each part in the revision that changes it. No I/O.
+
+Instances are cached one by one, so that a change to a large service costs one encoding. Nothing here depends on a
+token: readers check the permission for a service before they look it up. A *label* is a service's name in the registry.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Hashable, Iterable
+from sys import getsizeof
+from typing import Final
+
+import msgspec
+
+from discovery import limits
+
+_ENTRY_BYTES: Final = 250  # an instance or a name, with its place in a dictionary
+_VIEW_BYTES: Final = 800  # the dictionaries of a service
+
+View = Hashable
+"""All that the form of an instance depends on, apart from the state."""
+TagLists = tuple[tuple[str, tuple[str, ...]], ...]
+"""Each spelling of a service's name, with the sorted tags of the instances that use it."""
+
+
+class ListedInstance(msgspec.Struct, frozen=True, gc=False):
+    """An instance as it appears in a list, with the fields by which lists select it.
+
+    Args:
+        name: the service name as the client spelled it.
+        json: empty in a view that needs only names and tags.
+        unless_member: it holds only while its node is not a cluster member, whose address and liveness come from Raft.
+    """
+
+    name: str
+    tags: tuple[str, ...]
+    node: str
+    node_meta: dict[str, str]
+    passing: bool
+    json: bytes
+    unless_member: bool
+
+
+class _Service(msgspec.Struct):
+    """The cached instances of a service, by view and instance ID."""
+
+    views: dict[View, dict[str, ListedInstance]]
+    bytes: int = 0
+
+
+class CatalogCache:
+    """The instances and the tags of the services that clients have listed.
+
+    Attributes:
+        tag_lists: by label. Use :meth:`put_tag_lists` to add one.
+        instance_bytes: at most ``limits.CONSUL_LISTS_BYTES_MAX``.
+        tag_bytes: at most ``limits.CONSUL_TAG_LISTS_BYTES_MAX``.
+    """
+
+    def __init__(self) -> None:
+        self._services: Final[OrderedDict[str, _Service]] = OrderedDict()  # least recently read first
+        self.tag_lists: Final[dict[str, TagLists]] = {}
+        self.instance_bytes = 0
+        self.tag_bytes = 0
+
+    def get(self, label: str, view: View, ids: Iterable[str]) -> list[ListedInstance | None]:
+        """Return the instances with these IDs, and ``None`` for each that is not cached."""
+        service = self._services.get(label)
+        if service is None or view not in service.views:
+            return [None for _ in ids]
+        self._services.move_to_end(label)
+        return list(map(service.views[view].get, ids))
+
+    def put(self, label: str, view: View, id: str, instance: ListedInstance) -> bool:
+        """Cache an instance, evicting other services if necessary. Return False if its own service fills the cache."""
+        service = self._services.get(label) or _Service({})
+        instances = service.views.get(view)
+        old = None if instances is None else instances.get(id)
+        size = _size(instance) - (_size(old) if old else 0) + (_VIEW_BYTES if instances is None else 0)
+        if service.bytes + size > limits.CONSUL_LISTS_BYTES_MAX:
+            return False
+        service.views.setdefault(view, {})[id] = instance
+        self._services[label] = service
+        self._services.move_to_end(label)
+        self._count(service, size)
+        while self.instance_bytes > limits.CONSUL_LISTS_BYTES_MAX:
+            self.instance_bytes -= self._services.popitem(last=False)[1].bytes
+        return True
+
+    def put_tag_lists(self, label: str, lists: TagLists) -> None:
+        """Cache the tags of a service if they fit. Each request reads all services, so eviction would gain nothing."""
+        size = _tags_size(lists)
+        if label not in self.tag_lists and self.tag_bytes + size <= limits.CONSUL_TAG_LISTS_BYTES_MAX:
+            self.tag_lists[label] = lists
+            self.tag_bytes += size
+
+    def drop_instance(self, label: str, id: str) -> None:
+        """Drop an instance from all views."""
+        if (service := self._services.get(label)) is not None:
+            for instances in service.views.values():
+                if (old := instances.pop(id, None)) is not None:
+                    self._count(service, -_size(old))
+
+    def drop_node(self, label: str, node: str) -> None:
+        """Drop the instances that a service has on a node."""
+        if (service := self._services.get(label)) is not None:
+            for instances in service.views.values():
+                for id in [id for id, instance in instances.items() if instance.node == node]:
+                    self._count(service, -_size(instances.pop(id)))
+
+    def drop_tag_lists(self, label: str) -> None:
+        """Drop the tags of a service."""
+        if (old := self.tag_lists.pop(label, None)) is not None:
+            self.tag_bytes -= _tags_size(old)
+
+    def clear(self) -> None:
+        """Drop everything."""
+        self._services.clear()
+        self.tag_lists.clear()
+        self.instance_bytes = self.tag_bytes = 0
+
+    def _count(self, service: _Service, size: int) -> None:
+        service.bytes += size
+        self.instance_bytes += size
+
+
+def _size(instance: ListedInstance) -> int:
+    meta = instance.node_meta
+    parts = (instance.name, instance.tags, instance.node, meta, instance.json, *instance.tags, *meta, *meta.values())
+    return _ENTRY_BYTES + sum(map(getsizeof, parts))
+
+
+def _tags_size(lists: TagLists) -> int:
+    return sum(_ENTRY_BYTES + sum(map(getsizeof, (name, tags, *tags))) for name, tags in lists) or _ENTRY_BYTES

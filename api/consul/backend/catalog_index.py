@@ -1,0 +1,261 @@
+"""The ``X-Consul-Index`` of each service and node, and of the lists of all of them.
+
+The store's own indexes are too coarse for these queries. It does not know which nodes a service runs on, and the index
+of a key prefix follows the compaction floor, because a deletion may have left the change log. :class:`CatalogIndex`
+therefore reads every revision and notes what it affects. The same notes invalidate :mod:`.catalog_cache`.
+
+The notes are kept in memory, and rebuilt from the change log when the state is loaded. Anything that has not changed
+since the start of that log has that revision as its index. A *label* is a service's name in the registry.
+"""
+
+from __future__ import annotations
+
+import itertools
+import weakref
+from collections.abc import Callable
+from typing import Final
+
+from discovery import limits
+from discovery.api.consul.backend.catalog_cache import CatalogCache
+from discovery.api.consul.protocol import names
+from discovery.api.consul.protocol.records import ServiceRecord, decode, node_named, service_by_id
+from discovery.core import consul_names
+from discovery.model import Change, Group, KeyRecord
+from discovery.registry import topics
+from discovery.registry.topics import Topic, index_of
+from discovery.registry.waiters import ChangeNotifier
+from discovery.store import Store
+
+_KIND: Final = "consul"
+ALL_NODES: Final[Topic] = (_KIND, "nodes")
+ALL_SERVICES: Final[Topic] = (_KIND, "services")
+ALL_CHECKS: Final[Topic] = (_KIND, "checks")
+SETTINGS: Final[Topic] = (_KIND, "settings")
+ABSENT_SERVICE: Final[Topic] = (_KIND, "absent")
+"""A topic with the index of a service that never existed. It replaces one that the client may not read."""
+
+
+def service_topic(label: str) -> Topic:
+    """Return the topic for a service: its instances, their checks, and their nodes with the checks of those."""
+    return (_KIND, "service", label)
+
+
+def node_topics(name: str, fallback: Topic) -> tuple[Topic, ...]:
+    """Return the topics for a node with its services, and the checks of both.
+
+    Only the key of its service ID shows which node a removed service was on. If those keys do not start with the name
+    of the node, as for the cluster node, the query must also wait on ``fallback``.
+    """
+    is_named = name != names.CLUSTER_NODE and names.service_ids_prefix(name) == f"{names.SERVICE_IDS}{name}."
+    return (_KIND, "node", name), SETTINGS if is_named else fallback
+
+
+class _LastChanges:
+    """The revisions at which services, or nodes, last changed.
+
+    Args:
+        start: the index of a name that has no recorded change.
+        exists: returns whether the current state has a service or node of this name.
+    """
+
+    def __init__(self, start: int, exists: Callable[[str], bool]) -> None:
+        self._exists = exists
+        self._start = start
+        self.absent = start  # the index of a name that does not exist, and whose removal is not recorded
+        self._existing: dict[str, int] = {}
+        self._removed: dict[str, int] = {}  # oldest first
+
+    def index(self, name: str) -> int:
+        revision = self._existing.get(name) or self._removed.get(name)
+        return revision or (self._start if self._exists(name) else self.absent)
+
+    def record(self, name: str, revision: int) -> None:
+        self._removed.pop(name, None)
+        if self._exists(name):
+            self._existing[name] = revision
+            return
+        self._existing.pop(name, None)
+        self._removed[name] = revision
+        if len(self._removed) > limits.CONSUL_REMOVED_NAMES_MAX:
+            for oldest in list(itertools.islice(self._removed, len(self._removed) // 2)):
+                self.absent = self._removed.pop(oldest)
+
+
+class CatalogIndex:
+    """The source of the Consul catalog's topics on one node. Create it with :meth:`attach`."""
+
+    def __init__(self, store: Callable[[], Store], notifier: ChangeNotifier) -> None:
+        self._store: Final = store
+        self._notifier: Final = notifier
+        self._cache: Final = CatalogCache()
+        self._revision = 0  # the last one that was read
+        self._reset(store())
+        self._catch_up()
+
+    @classmethod
+    def attach(cls, store: Callable[[], Store], notifier: ChangeNotifier) -> None:
+        """Start following the changes that ``notifier`` reports. ``store`` returns the current state."""
+        if _KIND not in notifier.derived:
+            index = notifier.derived[_KIND] = cls(store, notifier)
+            notifier.listeners.append(index)
+
+    @classmethod
+    def of(cls, notifier: ChangeNotifier) -> CatalogIndex:
+        """Return the index that is attached to ``notifier``."""
+        index = notifier.derived[_KIND]
+        assert isinstance(index, cls)
+        return index
+
+    @property
+    def cache(self) -> CatalogCache:
+        """The cache, which matches the current state."""
+        self._catch_up()
+        return self._cache
+
+    def index(self, topic: Topic) -> int:
+        """Return the revision of the topic's last change."""
+        self._catch_up()
+        if topic[1] == "service":
+            return self._services.index(topic[2])
+        if topic[1] == "node":
+            return self._nodes.index(topic[2])
+        return self._services.absent if topic == ABSENT_SERVICE else self._lists[topic]
+
+    def applied(self, group: Group) -> None:
+        """Note what a revision affects, and wake the queries that wait for it."""
+        self._catch_up()
+
+    def replaced(self) -> None:
+        """Rebuild the notes for a new state."""
+        self._catch_up()
+
+    def closed(self) -> None:
+        """Do nothing: the notifier releases the waiting queries."""
+
+    def _catch_up(self) -> None:
+        """Read the new revisions from the change log. An edge applies several before it reports the first."""
+        store = self._store()
+        if self._followed() is not store or self._history != store.history:
+            self._reset(store)
+        if self._revision != store.revision:
+            if self._revision < store.floor:
+                self._reset(store)
+            for group in store.changes_since(self._revision):
+                for change in group.changes:
+                    if change.resource == "key":
+                        self._key_changed(store, change, group.revision)
+                    elif change.namespace == names.NAMESPACE:
+                        self._instance_changed(store, change.service, change.name, group.revision, ALL_SERVICES)
+            self._revision = store.revision
+
+    def _reset(self, store: Store) -> None:
+        start, current = index_of(store, topics.NOTHING), self._store
+        self._followed = weakref.ref(store)
+        self._history = store.history
+        self._revision = start
+        self._lists = dict.fromkeys((ALL_NODES, ALL_SERVICES, ALL_CHECKS, SETTINGS), start)
+        self._services = _LastChanges(start, lambda label: current().counts(names.NAMESPACE, label)[0] > 0)
+        self._nodes = _LastChanges(start, lambda name: _stored_node(current(), name) is not None)
+        self._cache.clear()
+
+    # What a change affects. The store may be ahead of the change. A service that has moved or vanished since then
+    # has a later change, so the resulting indexes are the same.
+
+    def _key_changed(self, store: Store, change: Change, revision: int) -> None:
+        key = change.name
+        if key == consul_names.SETTINGS:
+            self._mark_service(consul_names.SERVER_SERVICE, revision)
+            self._mark_lists(revision, *self._lists)
+        folder = key[: key.find("/", len(names.ALL)) + 1]
+        if folder == names.SERVICE_IDS and change.record is None:
+            self._service_left(store, key.removeprefix(folder), revision)
+        if folder not in (names.SERVICES, names.CHECKS, names.OUTPUTS, names.NODES):
+            return
+        match folder, names.parts(key, folder):
+            case names.SERVICES, [label, id]:
+                self._instance_changed(store, label, id, revision, ALL_SERVICES)
+            case names.CHECKS, ["", node, _]:
+                self._node_changed(store, node, _stored_node(store, node), revision)
+                self._mark_lists(revision, ALL_CHECKS)
+            case names.CHECKS, [label, id, _]:
+                self._instance_changed(store, label, id, revision, ALL_CHECKS)
+            case names.OUTPUTS, ["", node, _]:  # a new output is visible at once, but changes no index
+                for label in _labels_on(store, node):
+                    self._cache.drop_node(label, node)
+            case names.OUTPUTS, [label, id, _]:
+                self._cache.drop_instance(label, id)
+            case names.NODES, [node]:
+                self._node_record_changed(store, node, change, revision)
+
+    def _instance_changed(self, store: Store, label: str, id: str, revision: int, listed_in: Topic) -> None:
+        self._cache.drop_instance(label, id)
+        self._mark_service(label, revision)
+        self._mark_lists(revision, listed_in)
+        stored = store.key(names.key(names.SERVICES, label, id))
+        record = None if stored is None else decode(stored.value, ServiceRecord)
+        if record is not None:
+            self._mark_node(record.node, revision)
+        if stored is None or record is None or not _is_new(store, stored, label, id, revision):
+            self._mark_lists(revision, ALL_CHECKS)
+
+    def _service_left(self, store: Store, service_id: str, revision: int) -> None:
+        """Mark the node from which a service was removed. ``service_id`` starts with its name and a dot."""
+        for name in itertools.accumulate(service_id.split(".")[:-1], "{}.{}".format):
+            if _stored_node(store, name) is not None:
+                self._mark_node(name, revision)
+
+    def _node_record_changed(self, store: Store, name: str, change: Change, revision: int) -> None:
+        stored = change.record if isinstance(change.record, KeyRecord) else None
+        self._node_changed(store, name, stored, revision)
+        self._mark_lists(revision, ALL_NODES)
+        node = node_named(name, stored)
+        if node is None or not node.external or node.create != revision:  # a new external node has nothing to list
+            self._mark_lists(revision, ALL_SERVICES, ALL_CHECKS)
+
+    def _node_changed(self, store: Store, name: str, stored: KeyRecord | None, revision: int) -> None:
+        self._mark_node(name, revision)
+        for label in _labels_on(store, name):
+            self._cache.drop_node(label, name)
+            self._mark_service(label, revision)
+        node = node_named(name, stored)
+        if name != names.CLUSTER_NODE and (node is None or not (node.external or node.role == "edge")):
+            self._mark_service(consul_names.SERVER_SERVICE, revision)  # it may be a member, or have been one
+
+    def _mark_service(self, label: str, revision: int) -> None:
+        self._cache.drop_tag_lists(label)
+        self._services.record(label, revision)
+        self._notifier.wake(service_topic(label), revision)
+
+    def _mark_node(self, name: str, revision: int) -> None:
+        if name != names.CLUSTER_NODE:
+            self._nodes.record(name, revision)
+            self._notifier.wake((_KIND, "node", name), revision)
+
+    def _mark_lists(self, revision: int, *changed: Topic) -> None:
+        for topic in changed:
+            if self._lists[topic] != revision:
+                self._lists[topic] = revision
+                self._notifier.wake(topic, revision)
+
+
+def _stored_node(store: Store, name: str) -> KeyRecord | None:
+    return store.key(names.key(names.NODES, name))
+
+
+def _is_new(store: Store, stored: KeyRecord, label: str, id: str, revision: int) -> bool:
+    """Return whether a revision created a Consul service that has no synthetic check, but only those with keys."""
+    instance = store.instance(names.NAMESPACE, label, id)
+    if instance is None or instance.spec.status == "draining":
+        return False
+    return instance.create_revision == stored.create_revision == revision
+
+
+def _labels_on(store: Store, node: str) -> set[str]:
+    """Return the services that show a node and its checks. None shows the stored records of the cluster node."""
+    labels: set[str] = set()
+    for key, pointer in () if node == names.CLUSTER_NODE else store.keys(names.service_ids_prefix(node)):
+        if pointer.value.partition(b"/")[0].decode("utf-8", "replace") not in labels:
+            record = service_by_id(store.key, key)
+            if record is not None and record.node == node:
+                labels.add(record.label)
+    return labels

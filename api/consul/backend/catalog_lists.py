@@ -1,0 +1,133 @@
+"""Read the instances of a service, and the tags of all services, through :mod:`.catalog_cache`.
+
+A long read pauses, and the state may change meanwhile. Each instance is read from one revision, which is never older
+than the start of the read. A *label* is a service's name in the registry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+import msgspec
+
+from discovery.api.consul.backend.catalog_cache import ListedInstance, TagLists
+from discovery.api.consul.backend.catalog_index import CatalogIndex, service_topic
+from discovery.api.consul.backend.catalog_reader import CatalogReader, ServiceEntry
+from discovery.api.consul.protocol import names
+from discovery.api.consul.protocol.request import ConsulRequest, local_address
+from discovery.api.http import read_budget
+from discovery.api.request.pagination import SCAN_STEP
+from discovery.core import acl
+from discovery.store import Store
+
+_RESCANNED_INSTANCES_MAX: Final = 32  # the tags of a larger service are also cached by instance
+_encode: Final = msgspec.json.Encoder().encode
+
+Format = Callable[[CatalogReader, ServiceEntry], dict[str, Any]]
+"""Returns the JSON of an instance in a list."""
+
+
+def listed(reader: CatalogReader, entry: ServiceEntry, format: Format | None) -> ListedInstance:
+    """Encode an instance. It passes if all ``Checks`` in its JSON do. Without ``format``, it has no JSON."""
+    fields = format(reader, entry) if format else {}
+    return ListedInstance(
+        name=entry.name,
+        tags=tuple(entry.tags),
+        node=entry.node.name,
+        node_meta=entry.node.meta,
+        passing=all(check["Status"] == "passing" for check in fields.get("Checks", ())),
+        json=_encode(fields) if format else b"",
+        unless_member=entry.node.name in reader.possible_members,
+    )
+
+
+class CatalogLists:
+    """The lists of one request. They omit the services that its client may not read."""
+
+    def __init__(self, request: ConsulRequest) -> None:
+        self._call: Final = request.call
+        self._index: Final = CatalogIndex.of(request.call.registry.waiting)
+        self._address: Final = local_address(request)
+        self._datacenter: Final = request.datacenter
+        self._current: tuple[Store, int, CatalogReader] | None = None
+
+    def _reader(self) -> CatalogReader:
+        """Return a reader of the current revision. It has all permissions, because clients share what it reads."""
+        store, registry = self._call.store, self._call.registry
+        if self._current is None or self._current[0] is not store or self._current[1] != store.revision:
+            reader = CatalogReader(store, lambda: registry.status().members, self._address, None, self._datacenter)
+            self._current = store, store.revision, reader
+        return self._current[2]
+
+    def _is_replicated(self, instance: ListedInstance) -> bool:
+        """Return whether an instance follows from the store alone, so that it can be cached."""
+        return not (instance.unless_member and self._reader().is_member(instance.node))
+
+    async def instances(
+        self,
+        label: str,
+        format: Format | None,
+        needed: Callable[[ServiceEntry], bool] = lambda _: True,
+        *,
+        keep: bool = True,
+    ) -> list[ListedInstance]:
+        """Return the instances of a service in ID order.
+
+        Args:
+            needed: returns whether the caller can use an instance. Others are encoded only if the cache keeps them.
+            keep: add the missing instances to the cache.
+        """
+        if not self._call.can_read(names.NAMESPACE, label):
+            return []
+        view = format and (format, self._address, self._datacenter)
+        ids, instances = self._call.store.instance_ids(names.NAMESPACE, label), []
+        for start in range(0, len(ids), SCAN_STEP):
+            if start:
+                await read_budget.checkpoint()
+            step = ids[start : start + SCAN_STEP]
+            for id, cached in zip(step, self._index.cache.get(label, view, step), strict=True):
+                if cached is not None and (not cached.unless_member or self._is_replicated(cached)):
+                    instances.append(cached)
+                    continue
+                reader = self._reader()
+                if (entry := reader.entry_at(label, id)) is not None and (keep or needed(entry)):
+                    instances.append(instance := listed(reader, entry, format))
+                    if keep and self._is_replicated(instance):
+                        keep = self._index.cache.put(label, view, id, instance)
+                await read_budget.checkpoint()
+        return instances
+
+    async def tags(self) -> dict[str, tuple[str, ...]]:
+        """Return the name of each service with the sorted tags of all its instances."""
+        call = self._call
+        labels, cached = call.store.services(names.NAMESPACE), self._index.cache.tag_lists
+        tags: dict[str, tuple[str, ...]] = {}
+        for start in range(0, len(labels), SCAN_STEP):
+            step = labels[start : start + SCAN_STEP]
+            if call.access is not acl.FULL:
+                step = [label for label in step if call.can_read(names.NAMESPACE, label)]
+            for label in step:
+                for name, own in cached[label] if label in cached else await self._tag_lists(label):
+                    tags[name] = _union((tags[name], own)) if name in tags else own
+            await read_budget.checkpoint()
+        return tags
+
+    async def _tag_lists(self, label: str) -> TagLists:
+        """Collect the tags of a service, and cache them unless it changed meanwhile."""
+        store, topic = self._call.store, service_topic(label)
+        index, count = self._index.index(topic), store.counts(names.NAMESPACE, label)[0]
+        instances = await self.instances(label, None, keep=count > _RESCANNED_INSTANCES_MAX)
+        by_name: dict[str, set[tuple[str, ...]]] = {}
+        for name, tags in {(instance.name, instance.tags) for instance in instances}:
+            by_name.setdefault(name, set()).add(tags)
+        lists = tuple((name, _union(tags)) for name, tags in by_name.items())
+        exists = count > 0 or store.service(names.NAMESPACE, label) is not None
+        unchanged = exists and self._call.store is store and self._index.index(topic) == index
+        if unchanged and len(instances) == count and not any(instance.unless_member for instance in instances):
+            self._index.cache.put_tag_lists(label, lists)
+        return lists
+
+
+def _union(lists: Iterable[tuple[str, ...]]) -> tuple[str, ...]:
+    return tuple(sorted({tag for tags in lists for tag in tags}))

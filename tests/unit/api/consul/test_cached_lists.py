@@ -1,0 +1,220 @@
+"""The cache behind Consul's health and catalog lists: it is current, bounded, and respects tokens."""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+
+from discovery import limits
+from discovery.api.consul.backend import catalog_lists
+from discovery.api.consul.backend.catalog_cache import CatalogCache
+from discovery.api.consul.backend.catalog_index import CatalogIndex
+from discovery.api.consul.backend.catalog_reader import CatalogReader, catalog_json
+from discovery.api.consul.health import health_json
+from discovery.command import Register, Revoke
+from discovery.core import feature_levels
+from discovery.model import Instance
+from discovery.security import tokens
+from discovery.store import Store
+
+SERVICES = ["web", "my_db"]
+NODES = ["h1", "h1.example", "h 2"]
+PATHS = [
+    *(f"{route}/{name}" for route in ("health/service", "catalog/service", "health/checks") for name in SERVICES),
+    *(f"{route}/{name}" for route in ("health/node", "catalog/node") for name in ("h1", "h%202", "e1", "discovery")),
+    "catalog/services", "catalog/nodes", "health/state/any",
+]  # fmt: skip
+
+
+async def get(client: Any, path: str) -> Any:
+    return (await client.request("GET", f"/v1/{path}")).json
+
+
+def cache_of(registry: Any) -> CatalogCache:
+    return CatalogIndex.of(registry.waiting).cache
+
+
+async def register(registry: Any, service: str, id: object, *tags: str) -> None:
+    spec = Instance("default", service, str(id), ("10.0.0.7",), tags=tags)
+    await registry.write(Register(spec, True, None, True, 0, 0, 0))
+
+
+def uncached(registry: Any) -> dict[str, Any]:
+    """Return the bodies of the cached routes, read directly from the store."""
+    reader, tags = CatalogReader(registry.store, registry.status().members), {"consul": set[str]()}
+    for entry in reader.all_entries():
+        tags.setdefault(entry.name, set()).update(entry.tags)
+    bodies: dict[str, Any] = {"catalog/services": {name: sorted(own) for name, own in tags.items()}}
+    for name in SERVICES:
+        bodies[f"catalog/service/{name}"] = [catalog_json(reader, entry) for entry in reader.entries(name)]
+        bodies[f"health/service/{name}"] = [health_json(reader, entry) for entry in reader.entries(name)]
+    return json.loads(json.dumps(bodies))
+
+
+async def random_write(rng: random.Random, client: Any, agents: list[Any], registry: Any) -> None:
+    """Send a write. It may be refused, for example because it names a check that does not exist."""
+    pick = rng.choice
+    id, name, node, agent = pick("ab"), pick(SERVICES), pick(NODES), pick(agents)
+    status, tags, text = pick(["passing", "warning", "critical"]), [pick("xyz")], pick(["one", "two", "three"])
+    host = {"Node": node, "Address": pick(["192.0.2.1", "192.0.2.2"]), "SkipNodeUpdate": rng.random() < 0.8}
+    check = {"CheckID": pick("cd"), "Name": "c", "Status": status, "ServiceID": pick(["", id])}
+    ttl = {"TTL": "10s", "Status": "passing"}
+    native = f"/api/v1/namespaces/default/services/{name}/instances/{id}"
+    writes = [
+        *[("PUT", "/v1/catalog/register", host | {"Service": {"ID": id, "Service": name, "Tags": tags}})] * 3,
+        *[("PUT", "/v1/catalog/register", host | {"Check": check})] * 3,
+        ("PUT", "/v1/catalog/register", host | {"NodeMeta": {"rack": text}, "SkipNodeUpdate": False}),
+        *[("PUT", "/v1/catalog/deregister", {"Node": node, "CheckID": check["CheckID"]})] * 2,
+        ("PUT", "/v1/catalog/deregister", {"Node": node, "ServiceID": pick([id, id, ""])}),
+        *[("PUT", "/v1/agent/service/register", {"ID": id, "Name": name, "Tags": tags, "Check": ttl})] * 2,
+        ("PUT", f"/v1/agent/service/deregister/{id}", None),
+        ("PUT", "/v1/agent/check/register", {"Name": "disk", **ttl}),
+        *[("PUT", f"/v1/agent/check/pass/{pick(['disk', f'service:{id}'])}?note={text}", None)] * 5,
+        ("PUT", f"/v1/agent/check/{pick(['warn', 'fail', 'deregister'])}/{pick(['disk', f'service:{id}'])}", None),
+        ("PUT", f"/v1/agent/maintenance?enable={pick(['true', 'false'])}", None),
+        ("PUT", native, {"address": "10.0.0.7", "tags": tags, "status": pick(["ready", "draining"])}),
+        ("DELETE", native, None),
+    ]
+    if rng.random() < 0.03 and (leases := sorted(registry.store.lease_terms())):
+        await registry.write(Revoke(pick(leases)))
+    method, path, body = pick(writes)
+    assert (await (agent if "/agent/" in path else client).request(method, path, body)).status < 500
+
+
+@pytest.mark.parametrize(
+    ("seed", "level", "log_changes"),
+    [(1, feature_levels.AGENTS, 10_000), (2, feature_levels.AGENTS, 30), (3, feature_levels.ATOMIC - 1, 10_000)],
+)
+async def test_lists_and_indexes_follow_random_writes(
+    client: Any, registry: Any, node: Any, monkeypatch: pytest.MonkeyPatch, seed: int, level: int, log_changes: int
+) -> None:
+    monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", log_changes)
+    monkeypatch.setattr(catalog_lists, "_RESCANNED_INSTANCES_MAX", 1)
+    registry.level = registry.apply_level = level
+    rng, agents, last = random.Random(seed), [client], dict[str, tuple[int, bytes]]()
+    if level == feature_levels.AGENTS:
+        registry.enable_agents()
+        agents = [await client.add_edge("e1", "192.0.2.9")]
+    await client.request("PUT", "/v1/kv/first", b"")  # revisions 0 and 1 both have index 1
+    for _ in range(100):
+        await random_write(rng, client, agents, registry)
+        expected = uncached(registry)
+        for path in PATHS:
+            response = await client.request("GET", f"/v1/{path}")
+            assert path not in expected or response.json == expected[path], path
+            index, body = int(response.headers["X-Consul-Index"]), re.sub(rb'"Output":"[^"]*"', b"", response.body)
+            last_index, last_body = last.get(path, (index, body))
+            assert index > last_index or (index, body) == (last_index, last_body), path
+            last[path] = index, body
+    if not registry.store.floor:  # a restarted node finds the same indexes in its change log
+        restarted = type(registry)()
+        restarted.store = Store.load(registry.store.snapshot().chunks())
+        async with node(restarted) as other:
+            for path, (index, _) in last.items():
+                assert int((await other.request("GET", f"/v1/{path}")).headers["X-Consul-Index"]) == index, path
+
+
+@pytest.mark.parametrize("path", ["health/service/web", "catalog/service/web", "catalog/services"])
+async def test_one_change_reads_one_instance(
+    client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    for id in range(100):
+        await register(registry, "web" if id < 50 else f"s{id}", id)
+    await get(client, path)
+    listed, read = catalog_lists.listed, []
+    monkeypatch.setattr(catalog_lists, "listed", lambda *args: read.append(args[1].id) or listed(*args))
+    await register(registry, "web", 7, "changed")
+    assert "changed" in str(await get(client, path))
+    assert read == ["web:7"]
+
+
+@pytest.mark.parametrize("path", ["health/service/web", "catalog/services"])
+async def test_change_during_a_paused_read_is_not_lost(
+    client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    registration = {"Node": "h1", "Address": "192.0.2.1"}
+    for id in "abc":
+        await client.request("PUT", "/v1/catalog/register", registration | {"Service": {"ID": id, "Service": "web"}})
+    changes = [registration | {"NodeMeta": {"rack": "7"}, "Service": {"ID": "a", "Service": "web", "Tags": ["new"]}}]
+
+    async def checkpoint() -> None:
+        if changes:
+            await client.request("PUT", "/v1/catalog/register", changes.pop())
+
+    monkeypatch.setattr(catalog_lists, "read_budget", SimpleNamespace(checkpoint=checkpoint))
+    await get(client, path)
+    assert not changes
+    assert await get(client, path) == uncached(registry)[path]
+
+
+async def test_replaced_state_empties_the_cache(client: Any, registry: Any) -> None:
+    """An edge that replaces a corrupt state gets other content at the same revision."""
+    other = type(registry)()
+    await register(registry, "web", "a", "old")
+    await register(other, "web", "a", "new")
+    for _ in range(2):
+        for path, body in uncached(registry).items():
+            assert await get(client, path) == body
+        registry.store = other.store
+        registry.waiting.replaced()
+
+
+async def test_liveness_from_raft_is_not_cached(client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Below the feature level of agents, a catalog node's ``serfHealth`` is that of the member with its name."""
+    await client.request("PUT", "/v1/catalog/register", {"Node": "n2", "Address": "::1", "Service": {"Service": "web"}})
+    assert len(await get(client, "health/service/web?passing")) == 1
+    status = registry.status()
+    status.members.append(msgspec.structs.replace(status.members[0], id="n2", alive=False))
+    monkeypatch.setattr(registry, "status", lambda: status)
+    assert await get(client, "health/service/web?passing") == []
+
+
+async def test_cluster_node_has_the_address_that_each_client_called(
+    client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await register(registry, "web", "a")
+    for address in ("192.0.2.1", "192.0.2.2"):
+        monkeypatch.setattr(catalog_lists, "local_address", lambda _, address=address: address)
+        assert (await get(client, "health/service/web"))[0]["Node"]["Address"] == address
+
+
+async def test_cache_does_not_cross_tokens(registry: Any, node: Any) -> None:
+    await register(registry, "web", "a")
+    await register(registry, "secret", "a")
+    secret, token = tokens.generate("reader@n1", ("read:default/web",))
+    async with node(registry, "read") as everything:
+        assert list(await get(everything, "catalog/services")) == ["consul", "secret", "web"]
+        assert await get(everything, "health/service/secret")
+        assert await get(everything, "catalog/service/secret")
+        cache = cache_of(registry)
+    async with node(registry, "none", token) as narrow:
+        assert cache_of(registry) is cache
+        narrow.headers = {"Authorization": f"Bearer {secret}"}
+        assert list(await get(narrow, "catalog/services")) == ["consul", "web"]
+        assert await get(narrow, "health/service/secret") == await get(narrow, "catalog/service/secret") == []
+
+
+async def test_cache_is_bounded_in_bytes(client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "CONSUL_LISTS_BYTES_MAX", 20_000)
+    monkeypatch.setattr(limits, "CONSUL_TAG_LISTS_BYTES_MAX", 3_000)
+    cache, counts = cache_of(registry), {"large": 40, **{f"s{number}": 2 for number in range(20)}}
+    for name, count in counts.items():
+        for id in range(count):
+            await register(registry, name, id, "t" * 200, f"t{id}")
+    for name, count in [*counts.items()] * 2:
+        assert len(await get(client, f"health/service/{name}?tag=t1")) == 1
+        assert len(await get(client, f"health/service/{name}")) == count
+        views = [view for service in cache._services.values() for view in service.views.values()]
+        held = [item for view in views for item in view.values()]
+        assert 0 < sum(len(item.json) for item in held) < cache.instance_bytes <= 20_000
+    assert await get(client, "catalog/services") == uncached(registry)["catalog/services"]
+    assert 0 < len(repr(cache.tag_lists)) < cache.tag_bytes <= 3_000
+    for name in counts:
+        await client.request("DELETE", f"/api/v1/namespaces/default/services/{name}/instances/0")
+    assert (cache.tag_lists, cache.tag_bytes) == ({}, 0)
