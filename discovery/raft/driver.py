@@ -1,11 +1,12 @@
-"""The asyncio task that performs the I/O for the Raft engine, like the Ready loop of etcd's raft library.
+"""The event loop callbacks that perform the I/O for the Raft engine, like the Ready loop of etcd's raft library.
 
-One iteration of its loop is a *pass*:
+Each event or deadline leads to a *pass*:
 
-1. Step the engine, and send the messages that need no sync (``Output.early``), such as appends.
-2. Write and sync the log.
+1. Step the engine. Send the messages that need no sync (``Output.early``), such as appends, and resolve the futures of
+   leadership confirmations and reads.
+2. Write and sync the log. Events that arrive meanwhile only advance confirmation rounds.
 3. Send the messages that had to wait for the sync (``Output.late``): votes and acknowledgments.
-4. Resolve the futures of finished writes, leadership confirmations and reads, and sleep until the next event.
+4. Resolve the futures of finished writes.
 
 Durability depends on this order, which :mod:`.protocol.types` specifies. Blocking work runs in threads: one writes the
 log, and others write and load snapshots. An exception in a pass or a failed sync ends the process at once with
@@ -15,14 +16,14 @@ log, and others write and load snapshots. An exception in a pass or a failed syn
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import logging
 import os
 import queue
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Hashable, Iterable
 from typing import Final, NoReturn, Protocol
 
 from discovery.errors import CorruptData, DiskFull, InvalidInput
@@ -33,6 +34,8 @@ _log: Final = logging.getLogger(__name__)
 _CLOSE_TIMEOUT_S: Final = 5.0
 _FATAL_LOG_TIMEOUT_S: Final = 1.0
 _SWITCH_INTERVAL_S: Final = 0.001
+_TIMER_RESOLUTION_S: Final = 0.001
+"""uvloop rounds delays to whole milliseconds, so a shorter timer would fire at once."""
 
 
 class WritableLog(Protocol):
@@ -65,24 +68,28 @@ def abort_process(operation: str, error: BaseException) -> NoReturn:
 
 
 class LogWriter:
-    """A thread that writes batches in order. Writes never overlap, so this is cheaper and steadier than a pool."""
+    """A thread that writes batches in order. Writes never overlap, so this is cheaper and steadier than a pool.
 
-    def __init__(self, wal: WritableLog, fatal: Callable[[str, BaseException], object]) -> None:
-        self._wal = wal
-        self._fatal = fatal
-        self._batches: queue.SimpleQueue[tuple[bytes, asyncio.Future[None]] | None] = queue.SimpleQueue()
+    Args:
+        on_written: called in the event loop after each write, with ``None`` if the batch is durable or with the error
+            if the disk is full. Any other failure ends the process.
+    """
+
+    def __init__(
+        self,
+        wal: WritableLog,
+        on_written: Callable[[DiskFull | None], None],
+        fatal: Callable[[str, BaseException], object],
+    ) -> None:
+        self._wal, self._on_written, self._fatal = wal, on_written, fatal
+        self._batches: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         self._loop = asyncio.get_running_loop()
         self._thread = threading.Thread(target=self._run, name="log writer", daemon=True)
         self._thread.start()
 
-    def write(self, batch: bytes) -> asyncio.Future[None]:
-        """Queue a batch and return a future that completes when it is durable.
-
-        The future raises DiskFull if the disk is full. Any other failure ends the process.
-        """
-        future: asyncio.Future[None] = self._loop.create_future()
-        self._batches.put((batch, future))
-        return future
+    def write(self, batch: bytes) -> None:
+        """Queue a batch."""
+        self._batches.put(batch)
 
     def close(self) -> None:
         """Finish the queued writes and stop the thread."""
@@ -90,8 +97,7 @@ class LogWriter:
         self._thread.join(_CLOSE_TIMEOUT_S)
 
     def _run(self) -> None:
-        while (work := self._batches.get()) is not None:
-            batch, future = work
+        while (batch := self._batches.get()) is not None:
             disk_full: DiskFull | None = None
             try:
                 self._wal.write(batch)
@@ -100,7 +106,7 @@ class LogWriter:
             except BaseException as error:
                 self._fatal("cannot write the Raft log", error)
                 return
-            self._loop.call_soon_threadsafe(_resolve, future, disk_full)
+            self._loop.call_soon_threadsafe(self._on_written, disk_full)
 
 
 class Driver:
@@ -127,14 +133,15 @@ class Driver:
         self._loop = asyncio.get_running_loop()
         # By default a thread that builds a snapshot would hold the GIL, and block the event loop, for 5 ms at a time.
         sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL_S))
-        self._writer = LogWriter(wal, fatal)
-        self._workers = ThreadPoolExecutor(2, "snapshot")
+        self._writer = LogWriter(wal, self._on_written, fatal)
         self._jobs: set[asyncio.Future[object]] = set()
-        self._wakeup = asyncio.Event()
-        self._stopping = False
-        self._epochs: dict[str, int] = {}  # per peer; incremented at each connect and disconnect
+        self._running = self._scheduled = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = float("inf")
+        self._syncing: Output | None = None  # the output whose batch is being written
+        self._woken_during_sync = False
+        self._changed_peers: set[str] = set()  # connected or disconnected since the last pass started
         self._pass_waiters: list[asyncio.Future[None]] = []
-        self._task: asyncio.Task[None] | None = None
         self.after_pass: Callable[[], None] = _noop
         """Called after each pass and its sync."""
         self.passes = 0
@@ -143,22 +150,36 @@ class Driver:
         self.syncs = 0
         self.sync_s = 0.0
         self.pass_s_max = 0.0
-        self._sync_started_at: float | None = None
+        self._sync_started_at = 0.0
 
     def start(self) -> None:
-        """Start the driver task."""
-        self._task = self._loop.create_task(self._run(), name="raft driver")
+        """Run the first pass soon."""
+        self._running = True
+        self.wake()
 
     async def stop(self) -> None:
-        """Stop after a last pass that writes the commit index. Wait up to :data:`_CLOSE_TIMEOUT_S` for running jobs."""
-        self._stopping = True
-        self.wake()
-        if self._task is not None:
-            await asyncio.wait([self._task])
+        """Stop after a last pass, which writes the commit index and may start a snapshot.
+
+        Jobs that still run after :data:`_CLOSE_TIMEOUT_S` are abandoned. The log has everything that they would store.
+        """
+        if self._running:
+            await self._run_last_pass()
         await self._loop.run_in_executor(None, self._writer.close)
-        self._workers.shutdown(wait=False, cancel_futures=True)
         if self._jobs:  # the next process to use the directory would delete their unfinished files
-            await asyncio.wait(self._jobs, timeout=_CLOSE_TIMEOUT_S)
+            _, unfinished = await asyncio.wait(self._jobs, timeout=_CLOSE_TIMEOUT_S)
+            for work in unfinished:
+                work.cancel()
+
+    async def _run_last_pass(self) -> None:
+        self._running = False
+        await self._wait_for_sync()
+        self._engine.prepare_stop()
+        self._guarded(self._begin_pass)
+        await self._wait_for_sync()
+
+    async def _wait_for_sync(self) -> None:
+        if self._syncing is not None:
+            await self.next_pass()
 
     async def next_pass(self) -> None:
         """Wait until the current or next pass ends."""
@@ -169,107 +190,139 @@ class Driver:
     @property
     def pending_sync_s(self) -> float:
         """Seconds that the current log write has been in progress; 0 if there is none."""
-        return 0.0 if self._sync_started_at is None else self._clock() - self._sync_started_at
+        return 0.0 if self._syncing is None else self._clock() - self._sync_started_at
 
     # -- events ---------------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Run a pass soon, because the engine has a new event."""
-        self._wakeup.set()
+        """Run a pass soon, because the engine has a new event. Events of one loop iteration share the pass."""
+        if not self._scheduled:
+            self._scheduled = True
+            self._loop.call_soon(self._on_wake)
 
     def receive(self, peer: str, message: messages.RaftMessage) -> None:
         """Pass a Raft message to the engine."""
         self._engine.receive(peer, message)
-        self._wakeup.set()
+        self.wake()
 
     def connected(self, peer: str, incarnation: str = "") -> None:
         """Report a new connection to a node of this cluster. ``incarnation`` is the id of its data directory."""
-        self._epochs[peer] = self._epochs.get(peer, 0) + 1
+        self._changed_peers.add(peer)
         self._engine.connected(peer, incarnation)
-        self._wakeup.set()
+        self.wake()
 
     def disconnected(self, peer: str, closed_by_peer: bool) -> None:
         """Report a lost connection. If the peer closed it, its process may be dead."""
-        self._epochs[peer] = self._epochs.get(peer, 0) + 1
+        self._changed_peers.add(peer)
         self._engine.disconnected(peer, closed_by_peer)
-        self._wakeup.set()
+        self.wake()
 
-    # -- the loop ---------------------------------------------------------------------------------------------------
+    def _on_wake(self) -> None:
+        self._scheduled = False
+        if self._running:
+            self._guarded(self._begin_pass if self._syncing is None else self._step_rounds)
 
-    async def _run(self) -> None:
+    def _on_written(self, disk_full: DiskFull | None) -> None:
+        self._guarded(self._end_sync, disk_full)
+
+    def _on_timer(self) -> None:
+        self._timer, self._timer_at = None, float("inf")
+        if self._running and self._syncing is None:
+            self._schedule_pass()
+
+    def _guarded(self, action: Callable[..., None], *arguments: object) -> None:
+        """Run part of a pass, and end the process if it fails."""
         try:
-            while not self._stopping:
-                # Yield first, so that callers that just got a result can add their next write to this batch.
-                await asyncio.sleep(0)
-                self._wakeup.clear()
-                await self._run_pass()
-                await self._wait_for_work()
-            self._engine.flush_commit()
-            await self._run_pass()
+            action(*arguments)
         except Exception as error:
+            self._running = False
             self._fatal("the Raft driver failed", error)
 
-    async def _run_pass(self) -> None:
+    # -- the pass -----------------------------------------------------------------------------------------------------
+
+    def _begin_pass(self) -> None:
         self._transport.mark_processed()
-        epochs = dict(self._epochs)
+        self._changed_peers.clear()
+        self._woken_during_sync = False
         started_at = self._clock()
         output = self._engine.step()
-        self._send(output.early, epochs)
+        self._deliver_early(output)
         for job in output.jobs:
             self._start_job(job)
         self.passes += 1
-        self.pass_s_max = max(self.pass_s_max, self._clock() - started_at)
-        if output.batch is None or await self._sync(output.batch):
+        now = self._clock()
+        self.pass_s_max = max(self.pass_s_max, now - started_at)
+        if output.batch is None:
             self._engine.synced()
-            self._send(output.late, epochs)
-        _resolve_futures(output)
-        self.after_pass()
-        waiters, self._pass_waiters = self._pass_waiters, []
-        for waiter in waiters:
-            _resolve(waiter)
+            self._end_pass(output, output.late)
+        else:
+            self._syncing, self._sync_started_at = output, now
+            self._writer.write(output.batch)
 
-    async def _sync(self, batch: bytes) -> bool:
-        """Write the batch and return whether it is durable. If the disk is full, notify the engine instead."""
-        started_at = self._sync_started_at = self._clock()
-        try:
-            await self._writer.write(batch)
-        except DiskFull as error:
+    def _step_rounds(self) -> None:
+        self._woken_during_sync = True
+        if (output := self._engine.step_rounds()) is not None:
+            self._deliver_early(output)
+
+    def _deliver_early(self, output: Output) -> None:
+        if output.early:
+            self._send(output.early)
+        if output.confirmed or output.readable:
+            _resolve_futures(output.confirmed + output.readable)
+
+    def _end_sync(self, disk_full: DiskFull | None) -> None:
+        """Report the outcome of the write to the engine. If the disk is full, drop the late messages."""
+        output, self._syncing = self._syncing, None
+        assert output is not None
+        was_full, self._disk_full = self._disk_full, disk_full is not None
+        if disk_full is not None:
             self.disk_full_count += 1
-            if not self._disk_full:
+            if not was_full:
                 _log.error(
-                    "cannot write the Raft log; this node will not vote, lead or accept writes: %s", error.detail
+                    "cannot write the Raft log; this node will not vote, lead or accept writes: %s", disk_full.detail
                 )
-            self._disk_full = True
-            self._engine.sync_failed(error.detail)
-            return False
-        finally:
-            self._sync_started_at = None
-        if self._disk_full:
+            self._engine.sync_failed(disk_full.detail)
+            self._end_pass(output, [])
+            return
+        if was_full:
             _log.warning("disk space is available again; resuming normal operation")
-        self._disk_full = False
         self.syncs += 1
-        self.sync_s += self._clock() - started_at
-        return True
+        self.sync_s += self._clock() - self._sync_started_at
+        self._engine.synced()
+        self._end_pass(output, output.late)
 
-    async def _wait_for_work(self) -> None:
-        if self._wakeup.is_set():
-            return
-        delay = self._engine.next_deadline() - self._clock()
+    def _end_pass(self, output: Output, late: list[tuple[str, messages.RaftMessage]]) -> None:
+        if late:
+            self._send(late)
+        if output.resolved:
+            _resolve_futures(output.resolved)
+        self.after_pass()
+        while self._pass_waiters:
+            _resolve(self._pass_waiters.pop(0))
+        # The next pass comes after the callers that just got a result, so that their next writes share its batch.
+        if self._woken_during_sync:
+            self.wake()
+        elif not self._scheduled:
+            self._schedule_pass()
+
+    def _schedule_pass(self) -> None:
+        """Arrange a pass at the engine's deadline. A timer that is set for an earlier time stays and checks again."""
+        deadline = self._engine.next_deadline()
+        delay = deadline - self._clock()
         if delay <= 0:
-            return
-        timer = self._loop.call_later(delay, self._wakeup.set) if delay < float("inf") else None
-        await self._wakeup.wait()
-        if timer is not None:
-            timer.cancel()
+            self.wake()
+        elif deadline < self._timer_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = self._loop.call_later(max(delay, _TIMER_RESOLUTION_S), self._on_timer)
+            self._timer_at = deadline
 
-    def _send(self, outgoing: Iterable[tuple[str, messages.RaftMessage]], epochs: dict[str, int]) -> None:
+    def _send(self, outgoing: Iterable[tuple[str, messages.RaftMessage]]) -> None:
         """Send messages with one write per peer. Drop those whose connection ended after the pass started."""
-        if not outgoing:
-            return
         encoded: dict[int, bytes] = {}
         frames: dict[str, list[bytes]] = {}
         for peer, message in outgoing:
-            if self._epochs.get(peer) != epochs.get(peer):
+            if peer in self._changed_peers:
                 continue
             frame = encoded.get(id(message))
             if frame is None:
@@ -281,7 +334,7 @@ class Driver:
     # -- jobs -------------------------------------------------------------------------------------------------------
 
     def _start_job(self, job: Job) -> None:
-        work = self._loop.run_in_executor(self._workers, run_job, job, self._snapshots, self._machine)
+        work = _run_in_daemon_thread(lambda: run_job(job, self._snapshots, self._machine))
         self._jobs.add(work)
         work.add_done_callback(lambda done: self._on_job_done(job, done))
 
@@ -296,19 +349,33 @@ class Driver:
             self._fatal("cannot write or load a snapshot", error)
             return
         self._engine.job_done(job, error if error is not None else future.result())
-        self._wakeup.set()
+        self.wake()
+
+
+def _run_in_daemon_thread(function: Callable[[], object]) -> asyncio.Future[object]:
+    """Run a blocking function. Unlike an executor's thread, this one cannot delay the exit if the disk hangs."""
+    result: concurrent.futures.Future[object] = concurrent.futures.Future()
+    result.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            result.set_result(function())
+        except BaseException as error:
+            result.set_exception(error)
+
+    threading.Thread(target=run, name="snapshot", daemon=True).start()
+    return asyncio.wrap_future(result)
 
 
 def _noop() -> None:
     """Do nothing; the default for ``after_pass``."""
 
 
-def _resolve_futures(output: Output) -> None:
-    for results in (output.resolved, output.confirmed, output.readable):
-        for token, result in results:
-            if not isinstance(token, asyncio.Future):
-                raise InvalidInput(f"the engine returned a token that is not a future: {token!r}")
-            _resolve(token, result)
+def _resolve_futures(results: Iterable[tuple[Hashable, object]]) -> None:
+    for token, result in results:
+        if not isinstance(token, asyncio.Future):
+            raise InvalidInput(f"the engine returned a token that is not a future: {token!r}")
+        _resolve(token, result)
 
 
 def _resolve(future: asyncio.Future[object] | asyncio.Future[None], result: object = None) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import signal
 import subprocess
 import sys
 import time
@@ -16,7 +15,7 @@ import pytest
 
 from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import Cluster, Node, eventually
-from harness.cluster.processes import traced
+from harness.cluster.syscalls import injected
 
 PrintResult = Callable[[str], None]
 Require = Callable[..., None]
@@ -214,19 +213,6 @@ def test_file_size_limit_is_reported_as_a_full_disk(tmp_path: Path, require_tool
 # Failing and slow syncs
 
 
-@contextlib.contextmanager
-def injected(strace: str, pid: int, fault: str) -> Iterator[None]:
-    """Make every fdatasync of a process fail or take longer during the block."""
-    argv = [strace, "-f", "-qq", "-p", str(pid), "-o", os.devnull, "-e", "trace=fdatasync"]
-    tracer = subprocess.Popen([*argv, "-e", f"inject=fdatasync:{fault}"], stderr=subprocess.DEVNULL)
-    try:
-        eventually(lambda: traced(pid), what="strace to attach")
-        yield
-    finally:
-        tracer.send_signal(signal.SIGINT)
-        tracer.wait(20)
-
-
 def test_failed_sync_stops_the_node_and_keeps_acknowledged_writes(
     tmp_path: Path, require_root: Require, require_tool: Require
 ) -> None:
@@ -235,7 +221,7 @@ def test_failed_sync_stops_the_node_and_keeps_acknowledged_writes(
     node = Node("n1", tmp_path).start().wait_ready()
     try:
         acknowledged = {f"k{number}" for number in range(20) if write_succeeds(node, f"k{number}")}
-        with injected(strace, node.node_process(), "error=EIO"):
+        with injected(strace, node.node_process(), "fdatasync", "error=EIO"):
             with contextlib.suppress(OSError):
                 assert put(node, "never", timeout_s=5) >= 500
             assert node.wait_exit() == 1
@@ -261,7 +247,7 @@ def test_slow_syncs_only_delay_writes(
         leader = cluster.start().leader()
         assert leader.register("web", "one", "10.0.0.1").status == 201
         term = leader.request("GET", "cluster").json()["term"]
-        with injected(strace, leader.node_process(), "delay_exit=300000"):
+        with injected(strace, leader.node_process(), "fdatasync", "delay_exit=300000"):
             times = []
             for number in range(8):
                 started = time.monotonic()
@@ -288,7 +274,7 @@ def test_hanging_disk_is_reported_by_readiness_status_and_metrics(
         other = cluster.followers()[0]
         assert leader.register("web", "one", "10.0.0.1", ttl=60).status == 201
         process = leader.node_process()
-        with injected(strace, process, "delay_enter=600000000"):
+        with injected(strace, process, "fdatasync", "delay_enter=600000000"):
             started = time.monotonic()
             with contextlib.suppress(TimeoutError):
                 assert put(leader, "hangs", timeout_s=1) in (503, 504)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import signal
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -12,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.nodes import Node, eventually
-from harness.cluster.processes import traced
+from harness.cluster.syscalls import injected
 
 Require = Callable[..., object]
 VALUE = os.urandom(400_000)
@@ -35,20 +34,6 @@ def node_on(folder: Path) -> Iterator[Node]:
         yield node.start().wait_ready()
     finally:
         node.close()
-
-
-@contextlib.contextmanager
-def injected(strace: str, pid: int, call: str, fault: str, *files: Path) -> Iterator[None]:
-    """Make a system call of a process fail, for these files or, if none are given, for all."""
-    argv = [strace, "-f", "-qq", "-p", str(pid), "-o", os.devnull, "-e", f"trace={call}"]
-    argv += [argument for file in files for argument in ("-P", str(file))]
-    tracer = subprocess.Popen([*argv, "-e", f"inject={call}:{fault}"], stderr=subprocess.DEVNULL)
-    try:
-        eventually(lambda: traced(pid), what="strace to attach")
-        yield
-    finally:
-        tracer.send_signal(signal.SIGINT)
-        tracer.wait(20)
 
 
 @pytest.fixture

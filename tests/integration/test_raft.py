@@ -356,7 +356,7 @@ async def test_failed_sync_ends_the_process_and_acknowledges_nothing(cluster):
     assert operation == "cannot write the Raft log"
     assert isinstance(error, OSError)
     del cluster.rafts[leader]._disk.sync
-    cluster.rafts[leader]._driver._task.cancel()
+    cluster.rafts[leader]._driver._running = False  # the process would have ended
 
 
 async def test_exception_in_a_pass_ends_the_process(cluster):
@@ -397,6 +397,7 @@ async def test_requests_time_out_when_wal_write_hangs(tmp_path, monkeypatch):
         async with asyncio.timeout(5):
             with pytest.raises(OutcomeUnknown):
                 await raft.propose(b"one", 0.1)
+            await eventually(lambda: raft.driver.pending_sync_s > Settings().sync_rounds_s)
             with pytest.raises(NotApplied):
                 await raft.confirm()
             with pytest.raises(Unavailable):

@@ -24,6 +24,7 @@ class Fakes:
     def __init__(self):
         self.order = []
         self.outputs = []
+        self.round_outputs = []
         self.disk = threading.Event()
         self.disk.set()
         self.jobs = []
@@ -37,11 +38,14 @@ class Fakes:
         self.order.append("step")
         return self.outputs.pop(0) if self.outputs else Output()
 
+    def step_rounds(self):
+        return self.round_outputs.pop(0) if self.round_outputs else None
+
     def synced(self):
         self.order.append("synced")
 
-    def flush_commit(self):
-        self.order.append("flush commit")
+    def prepare_stop(self):
+        self.order.append("prepare stop")
 
     def next_deadline(self):
         return self.deadline
@@ -92,13 +96,13 @@ async def fakes():
     yield fake
     fake.disk.set()
     if fake.broken_log is not None:
-        fake.driver._task.cancel()
+        fake.driver._running = False  # the process would have ended
     await fake.driver.stop()
 
 
 async def test_stop_writes_the_commit_index(fakes):
     await fakes.driver.stop()
-    assert fakes.order[-3:] == ["flush commit", "step", "synced"]
+    assert fakes.order[-3:] == ["prepare stop", "step", "synced"]
 
 
 async def run(fakes, *outputs):
@@ -131,6 +135,20 @@ async def test_early_messages_precede_the_sync_and_late_ones_follow_it(fakes):
     fakes.disk.set()
     assert await future == 7
     assert fakes.order[5:8] == ["sync ends", "synced", "NextIndex to n2"]
+
+
+async def test_confirmations_and_reads_do_not_wait_for_the_sync(fakes):
+    fakes.disk.clear()
+    read, first, second = (asyncio.get_running_loop().create_future() for _ in range(3))
+    fakes.outputs.append(Output(batch=b"x", confirmed=[(first, 1)], readable=[(read, 5)]))
+    fakes.driver.wake()
+    assert (await first, await read) == (1, 5)
+    fakes.round_outputs.append(Output(early=[("n2", APPEND), ("n3", APPEND)], confirmed=[(second, 1)]))
+    fakes.driver.connected("n3")
+    assert await second == 1
+    assert [call for call in fakes.order if call != "sync begins"] == ["step", "connected", "AppendEntries to n2"]
+    fakes.disk.set()
+    await until(lambda: fakes.order.count("step") == 2)
 
 
 async def test_pass_is_repeated_only_when_the_engine_is_due(fakes):

@@ -48,6 +48,7 @@ def test_runs_exercise_every_checked_behavior():
         "repeats": 50,
         "reads": 100,
         "confirmations": 200,
+        "confirmations_during_sync": 20,
         "leaders": 16,
         "evictions": 8,
         "checkpoints": 8,

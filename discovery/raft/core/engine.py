@@ -11,6 +11,8 @@ The order within a pass is fixed, and each step depends on the previous one:
 5. Return the output. Appends may be sent before the sync because their term is already durable. Votes and
    acknowledgments must wait for the sync.
 
+No pass runs during a sync. Only :meth:`Engine.step_rounds` does, which confirms leadership without touching the log.
+
 ``early`` messages are sent before the sync, and ``late`` messages after it. A *round* is a numbered heartbeat that
 confirms leadership (:mod:`.read_index`). A *token* is the caller's handle for a result. An *incarnation* is the random
 id of a node's data directory. Hazard numbers refer to ``docs/internals/raft.md``.
@@ -28,7 +30,7 @@ from discovery.raft.core import read_index, syncobj_patch
 from discovery.raft.core.conf_change import ConfChanges, LeadershipTransfer
 from discovery.raft.core.disk_full import DiskFullHandler
 from discovery.raft.core.disk_space import DiskSpace
-from discovery.raft.core.install_snapshot import SnapshotInstaller, reconcile
+from discovery.raft.core.install_snapshot import SnapshotInstaller, reconcile, release_covered_entries
 from discovery.raft.core.prevote import PreVoter
 from discovery.raft.core.proposals import NO_LEADER, ForwardedProposals, Proposals
 from discovery.raft.core.read_index import Waiter
@@ -64,6 +66,8 @@ _EPSILON_S: Final = 1e-4
 """Added to timers, because PySyncObj treats a deadline as expired only when the clock is strictly past it."""
 _APPLY_MAX: Final = 10_000
 """Limit on commands applied per pass, so that a node that is far behind still responds to its peers."""
+_STOP_SNAPSHOT_FRACTION: Final = 1 / 8
+"""The part of the snapshot interval from which a stopping node saves more replay time than a snapshot takes."""
 _MEMBER_ONLY_MESSAGES: Final = (
     messages.NextIndex,
     messages.ResponseVote,
@@ -107,6 +111,8 @@ class Engine:
         configurations = ConfigurationHistory(seed, level)
         snapshot = snapshots.latest()
         reconcile(wal, snapshot)
+        if snapshot is not None:
+            release_covered_entries(wal, snapshot.index, settings.startup_retained_bytes)
         self._core = core = core_class(node_id, incarnation, configurations, wal, settings)
         self.before_round: Callable[[], None] | None = None
         self._snapshots = snapshots
@@ -116,7 +122,7 @@ class Engine:
         self._bytes_at_snapshot = wal.bytes_written - sum(
             len(entry[0]) for entry in wal[:] if entry[1] > self._snapshot_index
         )
-        self._saving = False
+        self._saving = self._stopping = False
         self._jobs: list[Job] = []
         process_id = random.getrandbits(64)
         self._proposals = Proposals(process_id.to_bytes(8, "big"), settings)
@@ -130,6 +136,9 @@ class Engine:
         self._confirmed: list[tuple[Hashable, int | Exception]] = []
         self._last_contact: dict[str, float] = {}
         self._last_round = (0, 0)
+        self._echo_due = False  # a follower has seen a round that it has not responded to
+        self._rounds_until = float("-inf")  # rounds advance during the current sync until this time
+        self._inbox_scanned = 0
         self._log_clock = entries.LogClock(0, frozen.now)
         self._log_changed_at = frozen.now
         self._changes, self._transfer = ConfChanges(core, settings), LeadershipTransfer(core, settings)
@@ -220,8 +229,9 @@ class Engine:
         """Transfer leadership to ``peer`` (leader only). The attempt times out after ``transfer_s``."""
         self._inbox.append((self._transfer.start, (peer,)))
 
-    def flush_commit(self) -> None:
-        """Write the commit index in the next pass instead of within ``commit_flush_s``."""
+    def prepare_stop(self) -> None:
+        """Make the next pass write the commit index, and start a snapshot if that shortens the next start."""
+        self._stopping = True
         self._inbox.append((self._core.wal.flush_commit, ()))
 
     def job_done(self, job: Job, result: Any) -> None:
@@ -249,7 +259,7 @@ class Engine:
         self._disk_full.begin_pass()
         if frozen.now > self._expected_at + self._settings.stall_s:
             self._prevote.on_stall(frozen.now - self._expected_at)
-        inbox, self._inbox = self._inbox, []
+        inbox, self._inbox, self._inbox_scanned = self._inbox, [], 0
         for handle, arguments in inbox:
             handle(*arguments)
         self._proposals.drop_bound(core.term if core.state == LEADER else None)
@@ -262,16 +272,60 @@ class Engine:
         self._report_role()
         return self._output()
 
+    def step_rounds(self) -> Output | None:
+        """Advance confirmation rounds while the last batch is being synced. Return ``None`` if there is nothing to do.
+
+        The queued messages are only read, and the next pass still handles them. The term, vote, role, configuration,
+        log and commit index do not change. See "Rounds during a sync" in ``docs/internals/raft.md``.
+        """
+        core = self._core
+        leading = core.state == LEADER
+        if (leading and not self._rounds.pending) or self._clock() >= self._rounds_until:
+            return None
+        self._freeze_time()
+        events, self._inbox_scanned = self._inbox[self._inbox_scanned :], len(self._inbox)
+        for handle, arguments in events:
+            if handle == self._deliver:
+                self._scan_for_round(*arguments)
+        if leading:
+            self._advance_rounds()
+            self._replication.send_round()
+            self._reads.on_applied(core.applied)
+        self._echo_round()
+        early, core.outbox.early = core.outbox.early, []
+        output = Output(early, confirmed=self._confirmed, readable=self._reads.readable)
+        self._confirmed, self._reads.readable = [], []
+        return output
+
+    def _scan_for_round(self, peer: str, message: messages.RaftMessage) -> None:
+        """Take the round number from a queued message of the current term."""
+        core = self._core
+        if message.term != core.term:
+            return
+        if isinstance(message, messages.NextIndex):
+            if core.state == LEADER and peer in core.voters and core.is_member(peer):
+                self._rounds.on_ack(peer, message.round)
+        elif isinstance(message, messages.AppendEntries) and peer == core.leader:
+            self._on_round(message.term, message.round)
+
+    def _echo_round(self) -> None:
+        """Respond to a new round ahead of the sync. The response acknowledges no entry and requests none."""
+        core = self._core
+        if self._echo_due and core.leader is not None and self._last_round[0] == core.term:
+            echo = messages.NextIndex(core.term, core.commit + 1, False, False, self._last_round[1], core.applied)
+            core.outbox.early.append((core.leader, echo))
+        self._echo_due = False
+
     def synced(self) -> None:
         """Report that the batch of the last output is durable."""
-        self._awaiting_sync = False
+        self._awaiting_sync, self._rounds_until = False, float("-inf")
         if self._disk_space.log_blocked and self._batch_pending:
             self._disk_space.log_written()
             self._step_again = True
 
     def sync_failed(self, cause: str) -> None:
         """Report that the last batch was not written because the disk is full. Drop its ``late`` messages."""
-        self._awaiting_sync = False
+        self._awaiting_sync, self._rounds_until = False, float("-inf")
         self._core.last_ack = None
         self._disk_space.log.failed(cause, self._clock())
         self._reads.reset_request(None)  # the request may have been among the dropped messages
@@ -300,11 +354,7 @@ class Engine:
         read = self._reads.take_local()
         if read is not None:
             self._rounds.enqueue(read)
-        # A leader confirms rounds only after the no-op of its term is applied. Until then its commit index may be
-        # stale.
-        if core.ready and self._rounds.start(core.commit):
-            self._replication.round = self._rounds.number
-        self._finish_rounds()
+        self._advance_rounds()
         self._transfer.tick()
         if not self._transfer.active:
             self._changes.tick()
@@ -312,7 +362,11 @@ class Engine:
         self._replication.send_all(due=core.append_due)
         core.append_due = False
 
-    def _finish_rounds(self) -> None:
+    def _advance_rounds(self) -> None:
+        # A leader confirms rounds only after the no-op of its term is applied. Until then its commit index may be
+        # stale.
+        if self._core.ready and self._rounds.start(self._core.commit):
+            self._replication.round = self._rounds.number
         while (completed_round := self._rounds.finish()) is not None:
             index, waiters = completed_round
             for waiter in waiters:
@@ -396,10 +450,14 @@ class Engine:
         end = (core.last_index, core.wal[-1][2])  # an entry may be replaced by another at the same index
         if end != self._log_end:
             self._log_end, self._log_changed_at = end, frozen.now
-        early, late = core.outbox.take()
         log_blocked = self._disk_space.log_blocked
         batch = self._take_batch()
         self._batch_pending = batch is not None
+        if self._batch_pending and not log_blocked and not core.hard_state_changed:
+            self._rounds_until = frozen.now + self._settings.sync_rounds_s
+            self._echo_round()
+        self._echo_due = False
+        early, late = core.outbox.take()
         if log_blocked:  # the early messages are still sent: they are a follower's requests and promise nothing
             late = late if self._batch_pending else []
             core.last_ack = None
@@ -569,15 +627,19 @@ class Engine:
             self._core.on_append(peer, message)
 
     def _on_leader_contact(self, peer: str, term: int, number: int) -> None:
-        """Cancel pre-votes, redirect reads to a new leader, and call ``before_round`` when a new round starts."""
+        """Cancel pre-votes, and redirect reads to a new leader."""
         core = self._core
         if term < core.term:
             return
         self._prevote.cancel()
         if core.leader != peer:
             self._reads.reset_request(None)
+        self._on_round(term, number)
+
+    def _on_round(self, term: int, number: int) -> None:
+        """Record the round number of an append, and call ``before_round`` if it is new."""
         if self._last_round < (term, number):
-            self._last_round = (term, number)
+            self._last_round, self._echo_due = (term, number), number > 0
             if self.before_round is not None and number:
                 self.before_round()
 
@@ -665,7 +727,9 @@ class Engine:
     def _snapshot_threshold_reached(self) -> bool:
         """Require as many log bytes as the last snapshot had, so that snapshot cost stays proportional to writes."""
         written, latest = self._core.wal.bytes_written - self._bytes_at_snapshot, self._snapshots.latest()
-        return written >= max(self._settings.snapshot_bytes, 0 if latest is None else latest.size)
+        interval = max(self._settings.snapshot_bytes, 0 if latest is None else latest.size)
+        early = self._stopping and not self._disk_space.cause
+        return written >= interval * (_STOP_SNAPSHOT_FRACTION if early else 1)
 
     def _on_job_done(self, job: Job, result: Any) -> None:
         if isinstance(job, InstallSnapshot):

@@ -161,3 +161,16 @@ def reconcile(wal: Log, snapshot: SnapshotFile | None) -> None:
         wal.clear()
         wal.add(NO_OP, snapshot.index, snapshot.term)
     wal.setRaftCommitIndex(max(wal.getRaftCommitIndex(), snapshot.index))
+
+
+def release_covered_entries(wal: Log, index: int, retained_bytes: int) -> None:
+    """Compact the log at startup, and keep only about ``retained_bytes`` before the snapshot's ``index`` in memory.
+
+    The previous process may have exited before it could compact. A follower that lacks older entries gets the snapshot.
+    """
+    wal.compact(index)
+    position = index - wal[0][1]
+    while position > 0 and retained_bytes > 0:
+        position -= 1
+        retained_bytes -= len(wal[position][0])
+    wal.deleteEntriesTo(position)

@@ -62,6 +62,11 @@ class ConfirmationRounds:
         self._acks &= voters
         self._majority = majority
 
+    @property
+    def pending(self) -> bool:
+        """Whether a round is in flight or has yet to start."""
+        return bool(self._in_flight or self._waiting)
+
     def enqueue(self, waiter: Waiter) -> None:
         """Add a waiter to the next round."""
         self._waiting.append(waiter)

@@ -145,6 +145,14 @@ class Replication:
             if node in self._core.connected:
                 self._send(node, self.progress[node], shared, due=due)
 
+    def send_round(self) -> None:
+        """Send a heartbeat to each connected follower that has not been sent the current round."""
+        core = self._core
+        for node, progress in self.progress.items():
+            if progress.round != self.round and node in core.connected:
+                next_index = core.next[node] if core.next[node] > core.first_index else core.last_index + 1
+                self._send_append(node, progress, self._build_append(next_index, {}, empty=True))
+
     def _send(self, node: Node, progress: Progress, shared: dict[int, AppendEntries], *, due: bool) -> None:
         core = self._core
         if core.next[node] <= core.first_index:

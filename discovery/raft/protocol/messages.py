@@ -50,7 +50,7 @@ class NextIndex(msgspec.Struct, frozen=True, array_like=True, tag="next"):
 
     Args:
         next: with ``success``, all entries below it are verified against this leader and durable. With ``reset``, the
-            leader should resend from it.
+            leader should resend from it. With neither, the response reports only the term and the round.
         round: the round number of the request; 0 if it had none.
         applied: the follower's applied index, for status reports.
     """

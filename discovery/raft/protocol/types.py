@@ -5,13 +5,14 @@ which is an asyncio task or the simulator, runs exactly this loop::
 
     output = engine.step()              # one pass
     send(output.early)                  # appends and forwarded proposals: their term is already durable
+    resolve(output.confirmed, output.readable)
     for job in output.jobs:
         start(job)                      # run_job(job) in a thread, then engine.job_done(job, result)
     if output.batch is not None:
-        wal.write(output.batch)         # in a thread; only events may reach the engine meanwhile
+        wal.write(output.batch)         # in a thread; after each event meanwhile, call engine.step_rounds()
     engine.synced()                     # always, even without a batch
     send(output.late)                   # votes and acknowledgments: their content is now durable
-    resolve(output.resolved, output.confirmed, output.readable)
+    resolve(output.resolved)
     wait for an event, or until engine.next_deadline()
 
 If the write raises DiskFull, the driver calls ``engine.sync_failed`` instead of ``synced`` and drops ``output.late``.
@@ -90,6 +91,9 @@ class Log(Protocol):
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
         """Remove the entries from a list *position* on."""
+
+    def deleteEntriesTo(self, entryTo: int) -> None:
+        """Drop the entries before a list *position* from memory."""
 
     def __getitem__(self, item: Any) -> Any: ...
     def __len__(self) -> int: ...
@@ -281,10 +285,13 @@ class Settings(msgspec.Struct, frozen=True):
         hint_min_s, hint_max_s: the delay before a pre-vote when a closed connection hints that the leader is dead.
         retry_min_s, retry_max_s: the delay between pre-vote attempts.
         stall_s: a pass that is this late counts as a local stall, not as silence of the peers.
+        sync_rounds_s: how long into a sync a node still takes part in confirmation rounds. After that it is silent, so
+            that a leader whose disk hangs is replaced.
         transfer_s: the timeout of a leadership transfer.
         commit_flush_s: the longest time for which a new commit index stays unwritten.
         batch_bytes, window_bytes: the size of one append, and of all appends in flight to one follower.
         snapshot_bytes: the minimum amount of log between two snapshots.
+        startup_retained_bytes: the amount of log before the snapshot that a starting node keeps in memory.
         waiting_max, waiting_bytes_max: the limits on pending proposals.
     """
 
@@ -297,6 +304,7 @@ class Settings(msgspec.Struct, frozen=True):
     retry_min_s: float = 0.125
     retry_max_s: float = 0.25
     stall_s: float = 0.25
+    sync_rounds_s: float = 0.5
     transfer_s: float = 1.0
     commit_flush_s: float = 0.5
     batch_bytes: int = 1024 * 1024
@@ -305,6 +313,7 @@ class Settings(msgspec.Struct, frozen=True):
     chunk_bytes: int = limits.SNAPSHOT_CHUNK_BYTES
     chunks_in_flight: int = 4
     snapshot_bytes: int = limits.SNAPSHOT_LOG_BYTES_MIN
+    startup_retained_bytes: int = 1024 * 1024
     waiting_max: int = limits.PROPOSALS_WAITING_MAX
     waiting_bytes_max: int = limits.PROPOSALS_WAITING_BYTES_MAX
 
@@ -326,8 +335,8 @@ class EngineAPI(Protocol):
     * ``clock`` returns monotonic seconds; all deadlines refer to it.
     * ``random`` must be seeded differently in each process, because it also generates the process id in wire ids.
 
-    The ``before_round`` callback runs inside ``step`` before a round is acknowledged. Anything that it sends precedes
-    the acknowledgment on the connection.
+    The ``before_round`` callback runs inside ``step`` or ``step_rounds`` before a round is acknowledged. Anything that
+    it sends precedes the acknowledgment on the connection.
     """
 
     before_round: Callable[[], None] | None
@@ -379,14 +388,20 @@ class EngineAPI(Protocol):
     def transfer(self, peer: str) -> None:
         """Transfer leadership to ``peer`` (leader only). The attempt times out after ``transfer_s``."""
 
-    def flush_commit(self) -> None:
-        """Write the commit index in the next pass instead of within ``commit_flush_s``."""
+    def prepare_stop(self) -> None:
+        """Make the next pass write the commit index, and start a snapshot if that shortens the next start."""
 
     def job_done(self, job: Job, result: Any) -> None:
         """Report the result of a job: its return value, CorruptData or DiskFull."""
 
     def step(self) -> Output:
         """Run one pass. If it raises CorruptData or RuntimeError, the process must exit."""
+
+    def step_rounds(self) -> Output | None:
+        """Advance confirmation rounds during a sync. The output has only ``early``, ``confirmed`` and ``readable``.
+
+        Drop its messages to a peer whose connection has changed since the last :meth:`step`.
+        """
 
     def synced(self) -> None:
         """Report that the batch of the last output is durable."""

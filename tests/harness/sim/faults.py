@@ -20,7 +20,18 @@ if TYPE_CHECKING:
 
 Weights = tuple[tuple[str, int], ...]
 
-_SINGLE_NODE_KINDS: Final = ("kill", "power", "pause", "stall", "slow_disk", "full_disk", "bad_sync", "busy", "clock")
+_SINGLE_NODE_KINDS: Final = (
+    "kill",
+    "power",
+    "pause",
+    "stall",
+    "slow_disk",
+    "hung_disk",
+    "full_disk",
+    "bad_sync",
+    "busy",
+    "clock",
+)
 """Faults that apply to a single-node cluster."""
 
 _SLOW_NETWORKS: Final = (
@@ -44,6 +55,7 @@ DEFAULT_WEIGHTS: Final[Weights] = (
     ("pause_all", 1),
     ("busy", 2),
     ("slow_disk", 2),
+    ("hung_disk", 1),
     ("full_disk", 2),
     ("bad_sync", 2),
     ("clock", 3),
@@ -175,6 +187,18 @@ class FaultInjector:
 
         return f"{node.name} " + self._end_later(0.5, 2.0, end)
 
+    def _hung_disk(self) -> str:
+        """Keep syncs from returning, often for longer than a cluster may be without a leader."""
+        node = self._pick_node(0.8)
+        node.hung_disk = True
+        node.update_health()
+
+        def end() -> None:
+            node.hung_disk = False
+            node.update_health()
+
+        return f"{node.name} " + self._end_later(0.3, 7.5, end)
+
     def _full_disk(self) -> str:
         node = self._pick_node()
         node.disk.full = True
@@ -288,6 +312,7 @@ _KINDS: Final[dict[str, Callable[[FaultInjector], str]]] = {
     "pause_all": FaultInjector._pause_all,
     "busy": FaultInjector._busy,
     "slow_disk": FaultInjector._slow_disk,
+    "hung_disk": FaultInjector._hung_disk,
     "full_disk": FaultInjector._full_disk,
     "bad_sync": FaultInjector._bad_sync,
     "clock": FaultInjector._clock,

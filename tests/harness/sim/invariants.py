@@ -8,20 +8,25 @@ They follow from ``docs/guarantees.md``:
 - No acknowledged write is lost, and no refused write is applied.
 - No write is applied twice, even if it is retried with its idempotency key.
 - A leadership confirmation succeeds only if no later leader existed when it started.
+- Rounds during a sync change no Raft state, and their messages carry and acknowledge no entry.
 - A strong read sees every write acknowledged before it, and revisions never decrease.
 - No lease expires sooner than its TTL after its last acknowledged heartbeat was sent.
 - No lease outlives its TTL by much while a leader has a quorum.
 - The feed has no gaps.
-- A majority that was connected for five seconds had a leader during that time.
+- A majority that was connected for five seconds had a leader during that time. A leader whose sync hangs does not
+  count as one.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import combinations
 from typing import TYPE_CHECKING, Any, Final
 
 from discovery.command import Checkpoint, Evict, Meta, Written
 from discovery.errors import NotApplied
+from discovery.raft.protocol.messages import AppendEntries, NextIndex, ReadIndexReply
 from harness.sim.store_invariants import (
     ExactlyOnce,
     FeedSubscriber,
@@ -35,13 +40,16 @@ from harness.sim.store_invariants import (
 
 if TYPE_CHECKING:
     from discovery.command import Envelope
+    from discovery.raft.protocol.types import Output
     from discovery.store import Outcome, Store
     from harness.sim.network import Network, World
     from harness.sim.node import SimNode
 
-__all__ = ["LIVENESS_S", "Invariants", "Violation"]
+__all__ = ["LIVENESS_S", "Invariants", "Violation", "is_working_leader"]
 
 LIVENESS_S: Final = 5.0
+_HUNG_SYNC_S: Final = 0.5
+"""No sync of a slow disk takes longer than this."""
 
 
 class Invariants:
@@ -60,7 +68,7 @@ class Invariants:
         self.last_heartbeat: dict[int, float] = {}
         self.evicted: dict[int, float] = {}
         self.ttl_s: dict[int, float] = {}
-        self.reads = self.confirmations = self.installs = self.checkpoints = 0
+        self.reads = self.confirmations = self.confirmations_during_sync = self.installs = self.checkpoints = 0
         self.deferred_error: Exception | None = None
         """An exception that the engine would have swallowed. It is raised after the current pass."""
         self._leader_seen_at = world.now
@@ -123,6 +131,23 @@ class Invariants:
         if later:
             raise Violation(f"{node} confirmed term {term} in a round started at {started}, after {later} led")
 
+    @contextmanager
+    def stepping_rounds(self, node: SimNode) -> Iterator[None]:
+        """Check that the block, which runs during a sync, changes no Raft state."""
+        before = _raft_state(node)
+        yield
+        if (after := _raft_state(node)) != before:
+            raise Violation(f"{node.name} changed its Raft state from {before} to {after} during a sync")
+
+    def sent_during_sync(self, node: SimNode, output: Output) -> None:
+        """Check that the messages sent during a sync promise nothing that depends on it."""
+        self.confirmations_during_sync += len(output.confirmed)
+        for _, message in output.early:
+            heartbeat = isinstance(message, AppendEntries) and not message.entries
+            echo = isinstance(message, NextIndex) and not message.success and not message.reset
+            if node.engine._core.hard_state_changed or not (heartbeat or echo or isinstance(message, ReadIndexReply)):
+                raise Violation(f"{node.name} sent {message} during a sync")
+
     def read(self, node: SimNode, started: float) -> None:
         """Check a strong read that started at ``started`` and is now served from the node's state."""
         self.reads += 1
@@ -176,7 +201,7 @@ class Invariants:
         """Check that leases expire in time, and that a majority connected for five seconds had a leader."""
         now = self.world.now
         self.lease_expiry.check_periodically(nodes, network, now)
-        if any(node.running and node.engine.status().ready for node in nodes):
+        if any(map(is_working_leader, nodes)):
             self._leader_seen_at = now
         since = now - LIVENESS_S
         if self._leader_seen_at > since:
@@ -188,3 +213,15 @@ class Invariants:
                 raise Violation(
                     f"{[n.name for n in group]} have been connected for {LIVENESS_S} s without a leader: {statuses}"
                 )
+
+
+def _raft_state(node: SimNode) -> tuple[object, ...]:
+    core = node.engine._core
+    log = (core.last_index, core.commit, core.applied, core.configurations.active.index)
+    return core.term, core.wal.voted_for, core.state, core.leader, *log
+
+
+def is_working_leader(node: SimNode) -> bool:
+    """Return whether a node is a ready leader whose process runs and whose disk does not hang."""
+    hangs = node.sync_started_at is not None and node.world.now - node.sync_started_at > _HUNG_SYNC_S
+    return node.running and not hangs and node.engine.status().ready

@@ -10,7 +10,7 @@ from itertools import combinations
 from typing import Final
 
 from discovery.raft.protocol.configuration import Configuration
-from harness.sim.invariants import LIVENESS_S, Invariants, Violation
+from harness.sim.invariants import LIVENESS_S, Invariants, Violation, is_working_leader
 from harness.sim.network import Network, World
 from harness.sim.node import SimNode
 from harness.sim.store_invariants import LeaseExpiry
@@ -91,7 +91,7 @@ class MemberInvariants(Invariants):
         now = self.world.now
         self.lease_expiry.check_periodically(nodes, network, now)
         running = [node for node in nodes if node.running]
-        if any(node.engine.status().ready for node in running):
+        if any(map(is_working_leader, running)):
             self._leader_seen_at = now
         since = now - LIVENESS_S
         if self._leader_seen_at > since:

@@ -24,11 +24,12 @@ from discovery.lease.lessor import ExpiredLease, LeaseClock, Lessor
 from discovery.model import Group
 from discovery.raft.core import engine
 from discovery.raft.core.conf_change import ConfChanges
+from discovery.raft.core.engine import Engine
 from discovery.raft.core.prevote import PreVoter
 from discovery.raft.core.syncobj import LEADER, Core
 from discovery.raft.protocol.configuration import Change
 from discovery.raft.protocol.entries import LogClock
-from discovery.raft.protocol.messages import AppendEntries, NextIndex, PreVote, ResponseVote
+from discovery.raft.protocol.messages import AppendEntries, NextIndex, PreVote, RaftMessage, ResponseVote
 from discovery.raft.protocol.types import Output
 from discovery.registry.service import Registry
 from discovery.store import Outcome
@@ -151,6 +152,43 @@ class GrantsAfterWinning(PreVoter):
         granted = super()._should_grant(peer, message)
         self._won = won
         return granted
+
+
+class ConfirmsAloneDuringSync(Engine):
+    """Assumes that nobody else was elected while it syncs, and completes rounds without a majority."""
+
+    def step_rounds(self) -> Output | None:
+        for peer in self._core.voters:
+            self._rounds.on_ack(peer, self._rounds.number)
+        return super().step_rounds()
+
+
+class CountsEchoesOfAnyTerm(Engine):
+    """Counts a rejection from a later term as an echo, because no pass has adopted that term yet."""
+
+    def _scan_for_round(self, peer: str, message: RaftMessage) -> None:
+        super()._scan_for_round(peer, msgspec.structs.replace(message, term=self._core.term))
+
+
+class AcknowledgesEntriesInEcho(Engine):
+    """Acknowledges the entries that it is still syncing when it echoes a round."""
+
+    def _echo_round(self) -> None:
+        early, sent = self._core.outbox.early, len(self._core.outbox.early)
+        super()._echo_round()
+        early[sent:] = [
+            (peer, msgspec.structs.replace(echo, success=True, next=self._core.last_index + 1))
+            for peer, echo in early[sent:]
+        ]
+
+
+class LeadsWithHungDisk(Engine):
+    """Keeps running rounds however long its sync takes, so that the followers never start an election."""
+
+    def step_rounds(self) -> Output | None:
+        if self._rounds_until > 0:
+            self._rounds_until = float("inf")
+        return super().step_rounds()
 
 
 class UsesRawWallClock(LogClock):
@@ -370,18 +408,19 @@ def mutant_simulation(
     node: type[SimNode] = SimNode,
     parts: dict[str, Any] | None = None,
     kind: type[Simulation] = Simulation,
+    engine_type: type[Engine] = Engine,
 ) -> type[Simulation]:
     """Return a simulation class whose nodes are mutants.
 
     Args:
-        core, node: the subclasses to use.
+        core, node, engine_type: the subclasses to use.
         registry: a mutant of the registry or one of its parts; see :func:`mutated`.
         parts: replacements for names in :mod:`discovery.raft.core.engine`.
         kind: the base simulation class.
     """
 
     class MutantNode(node):  # type: ignore[valid-type, misc]
-        core_class = core
+        core_class, engine_class = core, engine_type
 
         def start(self) -> None:
             """Start with the replacement parts patched in."""

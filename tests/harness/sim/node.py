@@ -12,7 +12,7 @@ from discovery.lease.lessor import STALL_S
 from discovery.raft.core.engine import Engine
 from discovery.raft.core.syncobj import Core
 from discovery.raft.protocol.configuration import Configuration
-from discovery.raft.protocol.messages import AppRequest, AppResponse, Message
+from discovery.raft.protocol.messages import AppRequest, AppResponse, Message, RaftMessage
 from discovery.raft.protocol.types import Job, Output, Settings, run_job
 from discovery.raft.storage.snapshots import SnapshotStore
 from discovery.raft.storage.wal import Wal
@@ -57,7 +57,7 @@ class SimNode:
         """The configuration in this node's identity file, or ``None`` if membership never changes in this run."""
         self.alive = False
         self.paused = False
-        self.slow_disk = False
+        self.slow_disk = self.hung_disk = False
         self.busy_s = self.baseline_busy_s = world.random.choice((0.0, 0.0005, 0.003, 0.01))
         """The current and the normal maximum delay before the process handles an event or a timer."""
         self._paused_total_s = self._paused_at = 0.0
@@ -67,7 +67,9 @@ class SimNode:
         self.subscriber = FeedSubscriber(name)
         self._deferred: list[Callable[[], None]] = []
         self._process = 0
-        self._syncing = False
+        self.sync_started_at: float | None = None
+        """When the sync that is in progress started."""
+        self._pass_epochs: dict[str, int] = {}
         self._epochs: dict[str, int] = {}
         self._wake_at = float("inf")
         self.disk_full_count = self.failures = 0
@@ -83,7 +85,7 @@ class SimNode:
     def start(self) -> None:
         """Start the process from the data on disk."""
         self._process += 1
-        self.alive, self.paused, self._syncing, self._deferred = True, False, False, []
+        self.alive, self.paused, self.sync_started_at, self._deferred = True, False, None, []
         self._wake_at = float("inf")
         self.update_health()
         self.loop = SimLoop(self.world, partial(self._dispatch, self._process))
@@ -163,7 +165,8 @@ class SimNode:
 
     def update_health(self) -> None:
         """Update ``healthy_since`` after a change to the process or its machine."""
-        healthy = self.running and not self.slow_disk and not self.disk.full and self.busy_s <= self.baseline_busy_s
+        disk_fault = self.slow_disk or self.hung_disk or self.disk.full
+        healthy = self.running and not disk_fault and self.busy_s <= self.baseline_busy_s
         self.healthy_since = self.world.now if healthy else float("inf")
 
     def wall_ms(self) -> int:
@@ -272,18 +275,36 @@ class SimNode:
         if when != self._wake_at:
             return
         self._wake_at = float("inf")
-        if self._syncing:
-            return
         if self.paused:
             self._deferred.append(lambda: None)
-            return
-        self._pass()
+        elif self.sync_started_at is None:
+            self._pass()
+        else:
+            self._step_rounds()
+
+    def _step_rounds(self) -> None:
+        with self.invariants.stepping_rounds(self):
+            output = self.loop.run(self.engine.step_rounds)
+        if output is not None:
+            self.invariants.sent_during_sync(self, output)
+            self._deliver_early(output)
+
+    def _deliver_early(self, output: Output) -> None:
+        self._send(output.early, self._pass_epochs)
+        for token, result in [*output.confirmed, *output.readable]:
+            self._resolve(token, result)
+
+    def _send(self, outgoing: list[tuple[str, RaftMessage]], epochs: dict[str, int]) -> None:
+        """Like the real driver, drop messages for a stream that has closed since the pass started."""
+        self.network.send_all(
+            self.name, [item for item in outgoing if self._epochs.get(item[0]) == epochs.get(item[0])]
+        )
 
     def _pass(self) -> None:
-        epochs = dict(self._epochs)
+        epochs = self._pass_epochs = dict(self._epochs)
         output = self.loop.run(self.engine.step)
         self.invariants.stepped(self)
-        self.network.send_all(self.name, output.early)
+        self._deliver_early(output)
         for job in output.jobs:
             self._start_job(job)
         if output.batch is None:
@@ -297,7 +318,7 @@ class SimNode:
         except OSError:
             self.fail()
             return
-        self._syncing = True
+        self.sync_started_at = self.world.now
         process = self._process
         delay = self.world.between(0.0001, 0.006) if not self.slow_disk else self.world.between(0.05, 0.5)
         self.world.after(delay, lambda: self._sync_ended(process, output, epochs, full))
@@ -308,7 +329,10 @@ class SimNode:
         if self.paused:
             self._deferred.append(lambda: self._sync_ended(process, output, epochs, full))
             return
-        self._syncing = False
+        if self.hung_disk:
+            self.world.after(0.05, lambda: self._sync_ended(process, output, epochs, full))
+            return
+        self.sync_started_at = None
         self.disk.settle()
         self._synced(output, epochs, full)
 
@@ -318,10 +342,8 @@ class SimNode:
             self.engine.sync_failed(full)
         else:
             self.engine.synced()
-            # Like the real driver, drop messages for a stream that has closed since the pass started.
-            late = [item for item in output.late if self._epochs.get(item[0]) == epochs.get(item[0])]
-            self.network.send_all(self.name, late)
-        for token, result in [*output.resolved, *output.confirmed, *output.readable]:
+            self._send(output.late, epochs)
+        for token, result in output.resolved:
             self._resolve(token, result)
         self._wake(max(self.world.now, self.engine.next_deadline()))
 

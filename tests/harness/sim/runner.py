@@ -69,6 +69,7 @@ class Report(msgspec.Struct, frozen=True):
     repeats: int
     reads: int
     confirmations: int
+    confirmations_during_sync: int
     leaders: int
     evictions: int
     checkpoints: int
@@ -153,7 +154,7 @@ class Simulation:
         self.network.latency = NORMAL_LATENCY
         for node in self.nodes:
             node.slow_disk, node.busy_s = False, node.baseline_busy_s
-            node.disk.full = node.disk.failing = False
+            node.hung_disk = node.disk.full = node.disk.failing = False
             if node.alive:
                 node.resume()
                 node.update_health()
@@ -191,6 +192,7 @@ class Simulation:
             repeats=invariants.exactly_once.repeats,
             reads=invariants.reads,
             confirmations=invariants.confirmations,
+            confirmations_during_sync=invariants.confirmations_during_sync,
             leaders=len(invariants.leaders),
             evictions=len(invariants.evicted),
             checkpoints=invariants.checkpoints,
