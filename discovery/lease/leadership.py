@@ -47,6 +47,9 @@ class Consensus(Protocol):
     def on_transfer(self, before: Callable[[], Awaitable[None]], after: Callable[[], Awaitable[None]]) -> None:
         """Set the hooks that are awaited before and after each attempt to transfer leadership."""
 
+    def is_member(self, node: str) -> bool:
+        """Return whether ``node`` is in the newest configuration."""
+
     def status(self) -> RaftStatus:
         """Return the cluster status as this node sees it."""
 

@@ -310,6 +310,10 @@ class Raft:
             return "" if self._engine.status().leader else f"a leader (connected: {format_ids(self._peers.accepted)})"
         return self._members.waiting_for()
 
+    def is_member(self, node: str) -> bool:
+        """Return whether ``node`` is in the newest configuration. This is much cheaper than :meth:`status`."""
+        return node in self._members.active.members
+
     def status(self) -> RaftStatus:
         """Return the role, term, indices and members as this node sees them."""
         certificate = status_report.certificate_status(self._config.keeper)

@@ -81,6 +81,10 @@ class SimRaft:
         self._node.engine.transfer(peer)
         self._node.wake()
 
+    def is_member(self, node: str) -> bool:
+        """Return whether ``node`` is in the newest configuration."""
+        return node in self._node.engine.members()[0].members
+
     def status(self) -> RaftStatus:
         """Return the engine's status, without the member list."""
         engine = self._node.engine
