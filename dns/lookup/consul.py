@@ -101,11 +101,12 @@ def _tagged(catalog: Catalog, service: bytes, tag: bytes, rtype: int) -> LookupR
     view = _find_service(catalog, service)
     if view is None:
         return NXDOMAIN
-    group = view.index().with_tag(tag)
-    if group is None:
-        result = _without_instances(catalog, view, rtype) if not tag else NXDOMAIN
-    else:
+    if not tag and (rtype != codes.SRV or not view.has_instances()):
+        result = _service_records(catalog, view, rtype)
+    elif (group := view.index().with_tag(tag)) is not None:
         result = _group_records(catalog, view, group, rtype, is_unfiltered=not tag)
+    else:
+        return NXDOMAIN
     if b"_" in view.name:
         result.view = None  # not cached, because a Consul service of this name would take precedence
     return result
@@ -123,13 +124,14 @@ def stored_label(namespace: bytes, service: bytes) -> bytes:
     return consul_names.label(service.decode("utf-8", "replace")).encode() if namespace == _NAMESPACE else service
 
 
-def _without_instances(catalog: Catalog, view: ServiceView, rtype: int) -> LookupResult:
-    """Look up a virtual or external service that has no published instances."""
+def _service_records(catalog: Catalog, view: ServiceView, rtype: int) -> LookupResult:
+    """Look up a service without a tag, which needs no index of its instances. Instances override an external name."""
     ttl = view.ttl_cap(catalog.origin.settings.ttl)
     alias = view.external_name()
-    if alias is not None:
+    if alias is not None and not view.has_instances():
         return external_cname(alias, ttl)
-    return address_records(catalog.origin.settings, view.virtual, rtype, ttl, view)
+    addresses = view.virtual if view.is_virtual() else view.addresses
+    return address_records(catalog.origin.settings, addresses, rtype, ttl, view)
 
 
 def _group_records(

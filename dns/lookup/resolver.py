@@ -15,9 +15,10 @@ from discovery.dns.lookup.answer import resolve
 from discovery.dns.protocol import codes, presentation
 from discovery.dns.protocol.name import BadName, Labels, from_text, from_wire, to_text
 from discovery.dns.protocol.sections import RRSet
-from discovery.dns.zone.catalog import CONSUL_SWITCH, Origin, relative_name
-from discovery.dns.zone.instance import PublishedInstance, packed
+from discovery.dns.zone.catalog import CONSUL_SWITCH, Origin
+from discovery.dns.zone.instance import packed
 from discovery.dns.zone.networks import Networks
+from discovery.dns.zone.ptr_index import relative_name
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.service import ServiceType, ServiceView
 from discovery.dns.zone.settings import Settings
@@ -115,7 +116,7 @@ class StoreCatalog:
         ptr_names = PtrNames()
         for spec in self._published():
             if canonical in spec.addresses:
-                ptr_names.add(relative_name(PublishedInstance(spec)), spec.dns_ttl)
+                ptr_names.add(relative_name(spec).encode(), spec.dns_ttl)
         for service in self._virtual_services():
             if canonical in service.virtual_ips:
                 ptr_names.add(f"{service.name}.{service.namespace}".encode(), service.dns_ttl)

@@ -1,22 +1,21 @@
 """An undo log of recent zone changes, for consistent AXFR and for IXFR. No I/O.
 
-For each change, :class:`JournaledZone` stores a reference to the previous value. Published instances are immutable, so
-a snapshot is only a collection of references (:func:`snapshot`) and can be taken a few services at a time. Any state
-back to ``oldest_serial`` can be reconstructed.
+For each change, :class:`JournaledZone` stores a reference to the previous value. Instances and packed services are
+immutable, so a snapshot is only a collection of references (:func:`snapshot`) and can be taken a few services at a
+time. Any state back to ``oldest_serial`` can be reconstructed.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Container, Generator, Iterable
-from typing import Final
+from collections.abc import Container, Generator, Iterable, Sequence
 
 import msgspec
 
 from discovery import limits
+from discovery.dns.zone import packing
 from discovery.dns.zone.catalog import Origin, Zone
-from discovery.dns.zone.instance import PublishedInstance
-from discovery.dns.zone.service import ServiceType, ServiceView
+from discovery.dns.zone.service import ServiceType, ServiceView, is_published
 from discovery.model import Instance, Service
 
 ServiceKey = tuple[str, str]
@@ -24,23 +23,26 @@ ServiceKey = tuple[str, str]
 
 
 class ServiceState(msgspec.Struct, gc=False):
-    """A snapshot of one service: its settings and its published instances by ID."""
+    """A snapshot of one service: its settings and the result of :meth:`ServiceView.snapshot`."""
 
     settings: Service | None
-    published: dict[str, PublishedInstance]
+    instances: bytes | Sequence[Instance]
+
+    def published(self) -> dict[str, Instance]:
+        """Return the published instances by ID."""
+        specs = packing.unpack(self.instances) if isinstance(self.instances, bytes) else self.instances
+        return {spec.id: spec for spec in specs if is_published(spec, self.settings)}
 
     def build_view(self, origin: Origin, key: ServiceKey) -> Generator[None, None, ServiceView]:
         """Build a private view in a deterministic order, yielding after every 32 instances."""
         view = ServiceView(*key, origin.wire)
         view.configure(self.settings)
-        for number, id in enumerate(sorted(self.published)):
-            view.put(self.published[id].spec, self.published[id])
+        published = self.published()
+        for number, id in enumerate(sorted(published)):
+            view.put(published[id])
             if number % 32 == 31:
                 yield
         return view
-
-
-EMPTY_STATE: Final = ServiceState(None, {})
 
 
 class UndoEntry(msgspec.Struct, frozen=True, gc=False):
@@ -52,7 +54,7 @@ class UndoEntry(msgspec.Struct, frozen=True, gc=False):
     serial: int
     key: ServiceKey
     id: str
-    previous: PublishedInstance | Service | None
+    previous: Instance | Service | None
 
 
 Row = tuple[bytes, int, int, bytes]
@@ -76,8 +78,8 @@ class JournaledZone(Zone):
         last_delta: the most recent IXFR result, cached for the next secondary.
     """
 
-    def __init__(self, origin: Origin) -> None:
-        super().__init__(origin)
+    def __init__(self, origin: Origin, index_bytes_max: int = limits.DNS_INDEX_BYTES_MAX) -> None:
+        super().__init__(origin, index_bytes_max)
         self.oldest_serial = 0
         self.change_count = 0
         self.last_delta = Delta((-1, -1), [], [])
@@ -90,12 +92,12 @@ class JournaledZone(Zone):
 
     def keys(self) -> list[ServiceKey]:
         """Return all services of the main zone. The namespace ``""`` holds data for the Consul zone and is skipped."""
-        return [key for key in self._services if key[0]]
+        return [view.key for view in self.views() if view.namespace]
 
     def state(self, key: ServiceKey) -> ServiceState:
         """Return a snapshot of one service."""
-        view = self._services.get(key)
-        return EMPTY_STATE if view is None else ServiceState(view.settings, dict(view.published))
+        view = self._view(*key)
+        return ServiceState(view.settings, view.snapshot())
 
     def changes_since(self, serial: int) -> list[UndoEntry]:
         """Return the changes made since the zone had ``serial``, newest first."""
@@ -125,49 +127,30 @@ class JournaledZone(Zone):
 
     # Changes received from the node
 
-    def put_instance(self, spec: Instance) -> None:
+    def put_instance(self, spec: Instance) -> Instance | None:
         """Add or replace an instance, and log the change."""
-        key = (spec.namespace, spec.service)
-        previous = self._published(key, spec.id)
-        super().put_instance(spec)
-        self._append(key, spec.id, previous)
+        previous = super().put_instance(spec)
+        self._append((spec.namespace, spec.service), spec.id, previous)
+        return previous
 
-    def drop_instance(self, namespace: str, service: str, instance_id: str) -> None:
+    def drop_instance(self, namespace: str, service: str, instance_id: str) -> Instance | None:
         """Remove an instance, and log the change."""
-        key = (namespace, service)
-        previous = self._published(key, instance_id)
-        super().drop_instance(namespace, service, instance_id)
-        self._append(key, instance_id, previous)
+        previous = super().drop_instance(namespace, service, instance_id)
+        self._append((namespace, service), instance_id, previous)
+        return previous
 
-    def put_service(self, spec: Service) -> None:
-        """Set a service's settings, and log the change."""
-        key = (spec.namespace, spec.name)
-        previous = self._state_before(key)
-        super().put_service(spec)
-        self._append_settings(key, previous)
+    def _configure(self, view: ServiceView, settings: Service | None) -> tuple[list[Instance], list[Instance]]:
+        """Log a change of settings, and every instance that it unpublished or published."""
+        key = view.key
+        self._append(key, "", view.settings)
+        removed, added = super()._configure(view, settings)
+        for spec in removed:
+            self._append(key, spec.id, spec)
+        for spec in added:
+            self._append(key, spec.id, None)
+        return removed, added
 
-    def drop_service(self, namespace: str, service: str) -> None:
-        """Remove a service's settings, and log the change."""
-        previous = self._state_before((namespace, service))
-        super().drop_service(namespace, service)
-        self._append_settings((namespace, service), previous)
-
-    def _published(self, key: ServiceKey, id: str) -> PublishedInstance | None:
-        view = self._services.get(key) if self._journal is not None else None
-        return None if view is None else view.published.get(id)
-
-    def _state_before(self, key: ServiceKey) -> ServiceState:
-        return EMPTY_STATE if self._journal is None else self.state(key)
-
-    def _append_settings(self, key: ServiceKey, previous: ServiceState) -> None:
-        """Log a change of settings, and every instance that it published or unpublished."""
-        if self._journal is None:
-            return
-        self._append(key, "", previous.settings)
-        for id in previous.published.keys() ^ self.state(key).published.keys():
-            self._append(key, id, previous.published.get(id))
-
-    def _append(self, key: ServiceKey, id: str, previous: PublishedInstance | Service | None) -> None:
+    def _append(self, key: ServiceKey, id: str, previous: Instance | Service | None) -> None:
         entries = self._journal
         if entries is None or not key[0]:
             return
@@ -179,16 +162,16 @@ class JournaledZone(Zone):
 
 def undo(state: ServiceState, changes: Iterable[UndoEntry]) -> ServiceState:
     """Return the state of a service before ``changes``, which are ordered newest first."""
-    published = dict(state.published)
+    published = state.published()
     settings = state.settings
     for entry in changes:
         if not entry.id:
             settings = entry.previous if isinstance(entry.previous, Service) else None
-        elif isinstance(entry.previous, PublishedInstance):
+        elif isinstance(entry.previous, Instance):
             published[entry.id] = entry.previous
         else:
             published.pop(entry.id, None)
-    return ServiceState(settings, published)
+    return ServiceState(settings, list(published.values()))
 
 
 def snapshot(zone: JournaledZone, keys: Iterable[ServiceKey]) -> Generator[None, None, dict[ServiceKey, ServiceState]]:
@@ -213,7 +196,7 @@ def snapshot(zone: JournaledZone, keys: Iterable[ServiceKey]) -> Generator[None,
     for entry in zone.changes_since(zone.serial):
         to_undo.setdefault(entry.key, []).append(entry)
     for key, changes in to_undo.items():
-        states[key] = undo(zone.state(key), changes)
+        states[key] = undo(zone.state(key), changes) if changes else zone.state(key)
     return states
 
 

@@ -16,7 +16,6 @@ import os
 import socket
 from collections import deque
 from collections.abc import Callable, Iterator
-from itertools import islice
 from typing import Final
 
 from discovery import limits
@@ -32,7 +31,7 @@ SLICE_S: Final = 0.001
 RECONNECT_S: Final = 0.05
 _READ_BYTES: Final = 64 * 1024  # from 128 KiB on, malloc would map and unmap memory for every frame
 _BACKLOG_FRAMES: Final = 64  # the socket is not read while this many frames are queued
-_STEPS_PER_CLOCK_CHECK: Final = 8
+_CHANGES_PER_STEP: Final = 8
 _OUT_BYTES_MAX: Final = 1024 * 1024
 
 
@@ -168,7 +167,7 @@ class FeedClient:
         """Apply frames for about ``slice_s`` seconds. Afterward, :attr:`pending` shows whether any remain."""
         end = self._clock() + slice_s
         try:
-            while self._sock is not None and self.pending:
+            while self._sock is not None and (self._work is not None or self._bodies):
                 if self._work is None:
                     self._work = self._apply(frames.decode_from_node(self._bodies.popleft()))
                 if not self._advance(self._work, end):
@@ -187,7 +186,7 @@ class FeedClient:
 
     def _advance(self, work: Iterator[None], end: float) -> bool:
         """Run ``work`` until it finishes or time ``end`` passes. Return whether it finished."""
-        while len(list(islice(work, _STEPS_PER_CLOCK_CHECK))) == _STEPS_PER_CLOCK_CHECK:
+        for _ in work:  # noqa: SIM110 (a generator expression would cost more than most frames' only step)
             if self._clock() >= end:
                 return False
         return True
@@ -274,24 +273,26 @@ class FeedClient:
             self._events = events
             self._loop.modify(self._sock.fileno(), events)
 
-    # Frame handlers. Generators yield after each change, so that a frame can be applied in time slices.
+    # Frame handlers. Generators yield between changes, so that a frame can be applied in time slices.
 
     def _apply(self, frame: frames.FromNode) -> Iterator[None]:
+        """Apply a frame, or return the steps that do so."""
+        if isinstance(frame, frames.Changes):
+            return self._on_changes(frame)
         match frame:
-            case frames.Changes():
-                yield from self._on_changes(frame)
             case frames.State():
                 self._on_state(frame)
             case frames.Begin():
                 self._on_begin(frame)
             case frames.Items():
-                yield from self._on_items(frame)
+                return self._on_items(frame)
             case frames.End():
                 self._on_end(frame)
             case frames.Resume():
                 self._on_resume(frame)
             case frames.Updated():
                 self._finish_update(frame)
+        return iter(())
 
     def _on_begin(self, frame: frames.Begin) -> None:
         if frame.history == self.history and frame.revision < self.revision:
@@ -310,9 +311,7 @@ class FeedClient:
         for service in frame.services:
             zone.put_service(service.spec)
             yield
-        for instance in frame.instances:
-            zone.put_instance(instance.spec)
-            yield
+        yield from zone.load([record.spec for record in frame.instances])
 
     def _on_end(self, frame: frames.End) -> None:
         if self._building is None or self._building[0].revision != frame.revision:
@@ -339,12 +338,13 @@ class FeedClient:
         if zone is None or self._building is not None:
             raise frames.FeedError("received Changes before the full sync was complete")
         if frame.revision > self.revision:
-            for change in frame.changes:
+            for number, change in enumerate(frame.changes, 1):
                 origin = zone.origin
                 _apply_change(zone, change)
                 if zone.origin is not origin:  # the Consul zone was switched on or off
                     self._responder.install(zone)
-                yield
+                if number % _CHANGES_PER_STEP == 0:
+                    yield
             zone.serial = frame.serial
             self.revision = frame.revision
         if self._has_leader:
@@ -361,12 +361,11 @@ class FeedClient:
 
 
 def _apply_change(zone: Zone, change: frames.ViewChange) -> None:
-    match change:
-        case frames.PutInstance(record=record):
-            zone.put_instance(record.spec)
-        case frames.DropInstance():
-            zone.drop_instance(change.namespace, change.service, change.id)
-        case frames.PutService(record=settings):
-            zone.put_service(settings.spec)
-        case frames.DropService():
-            zone.drop_service(change.namespace, change.service)
+    if isinstance(change, frames.PutInstance):
+        zone.put_instance(change.record.spec)
+    elif isinstance(change, frames.DropInstance):
+        zone.drop_instance(change.namespace, change.service, change.id)
+    elif isinstance(change, frames.PutService):
+        zone.put_service(change.record.spec)
+    else:
+        zone.drop_service(change.namespace, change.service)

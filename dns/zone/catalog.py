@@ -7,25 +7,31 @@ only on the :class:`Catalog` protocol, so that the node can also run it on its o
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Sequence
-from functools import lru_cache
+import weakref
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, groupby
+from operator import attrgetter
 from typing import Final, Protocol
 
 from msgspec.structs import replace
 
+from discovery import limits
 from discovery.core import consul_names
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.zone import reverse
-from discovery.dns.zone.instance import Addresses, PublishedInstance, address_rdata, rdata
-from discovery.dns.zone.reverse import AddressSet, Prefix, PtrNames
+from discovery.dns.zone.budget import IndexBudget
+from discovery.dns.zone.instance import Addresses, address_rdata, rdata
+from discovery.dns.zone.ptr_index import PtrIndex
+from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.rotation import RoundRobin
-from discovery.dns.zone.service import ServiceType, ServiceView
+from discovery.dns.zone.service import ServiceType, ServiceView, is_published
 from discovery.dns.zone.settings import Settings
 from discovery.feed import consul_keys
 from discovery.model import Instance, Service
 
 _SOA_TIMES: Final = struct.Struct("!IIIII")
+_SERVICE_OF: Final = attrgetter("namespace", "service")
 REFRESH_S: Final = 7200
 RETRY_S: Final = 1800
 EXPIRE_S: Final = 86400
@@ -159,18 +165,22 @@ class Zone:
     """A DNS worker's catalog. Changes from the node are applied with the ``put_*`` and ``drop_*`` methods.
 
     A change of the cluster settings can replace ``origin``. Cached responses are invalid after that.
+
+    Args:
+        index_bytes_max: the budget of the indexes that queries build for packed services.
     """
 
-    def __init__(self, origin: Origin) -> None:
+    def __init__(self, origin: Origin, index_bytes_max: int = limits.DNS_INDEX_BYTES_MAX) -> None:
         self._configured = origin
         self.origin = origin.for_cluster(consul_zone=False)
         self.serial = 0
-        self._services: dict[tuple[str, str], ServiceView] = {}
-        self._names: dict[bytes, dict[bytes, ServiceView]] = {}  # only services that exist in DNS
+        self.budget: Final = IndexBudget(index_bytes_max)
+        self._names: dict[bytes, dict[bytes, ServiceView]] = {}  # the services that exist in DNS
+        self._absent: dict[tuple[bytes, bytes], ServiceView] = {}  # the others, such as those with no ready instance
         self._types: dict[bytes, dict[ServiceType, RoundRobin[ServiceView]]] = {}  # by namespace
-        # Keyed by address RDATA. Nearly all addresses have one name and no TTL, which is stored as plain bytes.
-        self._ptr_names: dict[bytes, bytes | PtrNames] = {}
-        self._addresses = {size: AddressSet() for size in ADDRESS_SIZES.values()}
+        self._ptr_index = PtrIndex()
+        # Views and their budget refer to each other, and a worker excludes its zone from garbage collection.
+        weakref.finalize(self, self.budget.clear).atexit = False
 
     def find(self, namespace: bytes, service: bytes) -> ServiceView | None:
         """Return the service if its name exists in DNS."""
@@ -192,40 +202,56 @@ class Zone:
 
     def ptr_names(self, address: bytes) -> PtrNames | None:
         """Return the PTR targets of an address."""
-        entry = self._ptr_names.get(rdata(address))
-        return PtrNames.of(entry) if isinstance(entry, bytes) else entry
+        return self._ptr_index.names(address)
 
     def has_address_below(self, prefix: Prefix) -> bool:
         """Return whether any address within ``prefix`` has a PTR record."""
-        shift, size = prefix.address_bits - prefix.bits, prefix.address_bits // 8
-        low = prefix.value << shift
-        first, last = (rdata(value.to_bytes(size, "big")) for value in (low, low | (1 << shift) - 1))
-        return self._addresses[len(first)].any_between(first, last)
+        return self._ptr_index.has_address_below(prefix)
+
+    def views(self) -> Iterator[ServiceView]:
+        """Iterate over all services, including those whose name does not exist."""
+        return chain(*[services.values() for services in self._names.values()], self._absent.values())
 
     def start_journal(self) -> None:
         """Mark the end of the full sync. Only :class:`discovery.dns.primary.journal.JournaledZone` acts on it."""
 
-    def put_instance(self, spec: Instance) -> None:
-        """Add or replace an instance."""
-        view = self._view(spec.namespace, spec.service)
-        if spec.networks and self.origin.settings.networks:
-            view.add_network_views(spec, self.origin.settings.networks)
-        old, new = view.put(spec)
-        for network_view in view.network_views.values():
-            network_view.put(spec, new)
-        if old is None or new is None or not old.has_same_ptr(new):
-            self._remove_ptr(old)
-            self._add_ptr(new)
-        self._reindex(view)
+    def load(self, specs: Iterable[Instance]) -> Iterator[None]:
+        """Add distinct instances during a full sync, yielding often. It is fastest if they are grouped by service."""
+        for (namespace, service), group in groupby(specs, _SERVICE_OF):
+            view, instances = self._view(namespace, service), list(group)
+            types = view.types()
+            published = view.load(instances, self.origin.settings.networks)
+            if published is None:
+                for spec in instances:
+                    self.put_instance(spec)
+                    yield
+            else:
+                self._ptr_index.add_instances(published)
+                self._reindex(view, types)
+                yield
 
-    def drop_instance(self, namespace: str, service: str, instance_id: str) -> None:
-        """Remove an instance. An unknown one is ignored, because the node may repeat a change after a reconnect."""
-        view = self._services.get((namespace, service))
-        if view is not None:
-            self._remove_ptr(view.drop(instance_id))
-            for network_view in view.network_views.values():
-                network_view.drop(instance_id)
-            self._reindex(view)
+    def put_instance(self, spec: Instance) -> Instance | None:
+        """Add or replace an instance. Return its previous version if that was published."""
+        view = self._view(spec.namespace, spec.service)
+        types = view.types()
+        if spec.networks:
+            view.add_network_views(spec, self.origin.settings.networks)
+        old = view.put(spec)
+        self._ptr_index.replace_instance(old, spec if is_published(spec, view.settings) else None)
+        self._reindex(view, types)
+        return old
+
+    def drop_instance(self, namespace: str, service: str, instance_id: str) -> Instance | None:
+        """Remove an instance, and return it if it was published.
+
+        An unknown one is ignored, because the node may repeat a change after a reconnect.
+        """
+        view = self._view(namespace, service)
+        types = view.types()
+        old = view.drop(instance_id)
+        self._ptr_index.replace_instance(old, None)
+        self._reindex(view, types)
+        return old
 
     def put_service(self, spec: Service) -> None:
         """Set a service's settings."""
@@ -233,111 +259,58 @@ class Zone:
 
     def drop_service(self, namespace: str, service: str) -> None:
         """Remove a service's settings."""
-        view = self._services.get((namespace, service))
-        if view is not None:
-            self._configure(view, None)
+        self._configure(self._view(namespace, service), None)
 
     def _view(self, namespace: str, service: str) -> ServiceView:
-        view = self._services.get((namespace, service))
-        if view is None:
-            view = self._services[namespace, service] = self.origin.new_view(namespace, service)
-        return view
+        """Return a service's view, or a new one that :meth:`_reindex` stores if it is no longer empty."""
+        namespace_label, label = namespace.encode(), service.encode()
+        view = self.find(namespace_label, label) or self._absent.get((namespace_label, label))
+        return view or ServiceView(namespace, service, self.origin.wire, budget=self.budget)
 
-    def _configure(self, view: ServiceView, settings: Service | None) -> None:
-        self._update_virtual_ptr(view.settings, add=False)
+    def _configure(self, view: ServiceView, settings: Service | None) -> tuple[list[Instance], list[Instance]]:
+        """Change the settings. Return the instances that this unpublished and those that it published."""
+        types = view.types()
+        self._ptr_index.replace_service(view.settings, settings)
         removed, added = view.configure(settings)
-        for network_view in view.network_views.values():
-            network_view.configure(settings)
-        self._update_virtual_ptr(settings, add=True)
-        for instance in removed:
-            self._remove_ptr(instance)
-        for instance in added:
-            self._add_ptr(instance)
-        self._reindex(view)
+        for spec in removed:
+            self._ptr_index.replace_instance(spec, None)
+        self._ptr_index.add_instances(added)
+        self._reindex(view, types)
+        return removed, added
 
-    def _reindex(self, view: ServiceView) -> None:
-        """Update the indexes by name and by type. A view is indexed by name exactly while its name exists."""
-        if not view.namespace and (view.namespace, view.name) == CONSUL_SWITCH:
-            self.origin = self._configured.for_cluster(consul_zone=view.exists())
-        if view.types_changed:
-            self._reindex_types(view)
-        if view.exists():
-            self._names.setdefault(view.namespace, {})[view.name] = view
+    def _reindex(self, view: ServiceView, previous_types: frozenset[ServiceType]) -> None:
+        """Update the indexes by name and by type after a change."""
+        namespace, exists = view.namespace, view.exists()
+        if not namespace and (namespace, view.name) == CONSUL_SWITCH:
+            self.origin = self._configured.for_cluster(consul_zone=exists)
+        if (types := view.types()) is not previous_types:
+            self._reindex_types(view, previous_types, types)
+        services = self._names.get(namespace)
+        if exists and services is not None and view.name in services:
             return
-        services = self._names.get(view.namespace)
+        self._absent.pop((namespace, view.name), None)
+        if exists:
+            self._names.setdefault(namespace, {})[view.name] = view
+            return
         if services is not None and services.pop(view.name, None) is not None and not services:
-            del self._names[view.namespace]
-        if view.is_empty():
-            self._services.pop((view.namespace.decode(), view.name.decode()), None)
+            del self._names[namespace]
+        if not view.is_empty():
+            self._absent[namespace, view.name] = view
 
-    def _reindex_types(self, view: ServiceView) -> None:
-        """Index the view under its current service types."""
-        view.types_changed = False
-        before, view.indexed_types = view.indexed_types, _intern(view.types())
+    def _reindex_types(self, view: ServiceView, old: frozenset[ServiceType], new: frozenset[ServiceType]) -> None:
         types = self._types.setdefault(view.namespace, {})
-        for key in sorted(before - view.indexed_types):
+        for key in sorted(old - new):
             types[key].remove(view, None)
             if not types[key]:
                 del types[key]
-        for key in sorted(view.indexed_types - before):
+        for key in sorted(new - old):
             if key not in types:
                 types[key] = RoundRobin()
             types[key].add(view, None)
         if not types:
             del self._types[view.namespace]
 
-    def _add_ptr(self, instance: PublishedInstance | None) -> None:
-        if instance is not None and instance.spec.namespace:  # nodes from Consul's catalog API get no PTR records
-            text = relative_name(instance)
-            for data in instance.addresses:
-                self._add_ptr_name(data, text, instance.spec.dns_ttl)
-
-    def _remove_ptr(self, instance: PublishedInstance | None) -> None:
-        if instance is not None and instance.spec.namespace:
-            text = relative_name(instance)
-            for data in instance.addresses:
-                self._remove_ptr_name(data, text, instance.spec.dns_ttl)
-
-    def _update_virtual_ptr(self, settings: Service | None, *, add: bool) -> None:
-        if settings is None or settings.type != "virtual":
-            return
-        change = self._add_ptr_name if add else self._remove_ptr_name
-        for address in settings.virtual_ips:
-            change(address_rdata(address), f"{settings.name}.{settings.namespace}".encode(), settings.dns_ttl)
-
-    def _add_ptr_name(self, data: bytes, text: bytes, ttl: int | None) -> None:
-        entry = self._ptr_names.get(data)
-        if entry is None:
-            self._addresses[len(data)].add(data)
-            if ttl is None:
-                self._ptr_names[data] = text
-                return
-        if not isinstance(entry, PtrNames):
-            entry = self._ptr_names[data] = PtrNames.of(entry)
-        entry.add(text, ttl)
-
-    def _remove_ptr_name(self, data: bytes, text: bytes, ttl: int | None) -> None:
-        entry = self._ptr_names[data]
-        if isinstance(entry, PtrNames):
-            entry.remove(text, ttl)
-            if entry:
-                return
-        del self._ptr_names[data]
-        self._addresses[len(data)].remove(data)
-
-
-@lru_cache(1024)
-def _intern(types: frozenset[ServiceType]) -> frozenset[ServiceType]:
-    """Return a shared copy, so that services with the same types use one set."""
-    return types
-
-
-def relative_name(instance: PublishedInstance) -> bytes:
-    """Return an instance's name without ``svc`` and the zone, such as ``web-0.web.default``."""
-    spec = instance.spec
-    return b"%b.%b.%b" % (instance.host, spec.service.encode(), spec.namespace.encode())
-
 
 def ptr_target(text: bytes, origin: Origin) -> Labels:
-    """Return the full name for a result of :func:`relative_name`."""
+    """Return the full name for a result of :func:`discovery.dns.zone.ptr_index.relative_name`."""
     return (*text.split(b"."), b"svc", *origin.labels)

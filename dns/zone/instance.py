@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import ipaddress
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from typing import Final
 
@@ -22,6 +22,7 @@ _SRV: Final = struct.Struct("!HHHH")
 Dependency = int | bytes
 """The part of a service that a cached response depends on: :data:`ENTIRE_SERVICE`, A, AAAA or a host label."""
 ENTIRE_SERVICE: Final = 0
+_OCTETS: Final = {str(value): bytes((value,)) for value in range(256)}
 
 
 def rdata(data: bytes) -> bytes:
@@ -31,16 +32,24 @@ def rdata(data: bytes) -> bytes:
 
 def packed(address: str) -> bytes:
     """Return the 4 or 16 bytes of an IP address given in canonical form."""
-    if ":" in address:
-        return ipaddress.IPv6Address(address).packed
-    return bytes(map(int, address.split(".")))
+    return address_rdata(address)[2:]
 
 
 def address_rdata(address: str) -> bytes:
     """Return the length-prefixed A or AAAA RDATA of an IP address given in canonical form."""
     if ":" in address:
-        return b"\0\x10" + packed(address)
-    return b"\0\4" + bytes(map(int, address.split(".")))
+        return b"\0\x10" + bytes.fromhex(ipv6_digits(address))
+    first, second, third, fourth = address.split(".")
+    return b"".join((b"\0\4", _OCTETS[first], _OCTETS[second], _OCTETS[third], _OCTETS[fourth]))
+
+
+def ipv6_digits(address: str) -> str:
+    """Return the 32 hexadecimal digits of an IPv6 address given in canonical form."""
+    if "." in address:
+        return ipaddress.IPv6Address(address).packed.hex()
+    head, _, tail = address.partition("::")  # several times faster than ``ipaddress``
+    first = "".join([group.zfill(4) for group in head.split(":")])
+    return first + "".join([group.zfill(4) for group in tail.split(":") if group]).zfill(32 - len(first))
 
 
 def srv_rdata(priority: int, weight: int, port: int, target: bytes) -> bytes:
@@ -59,6 +68,20 @@ class Addresses:
 
     def __init__(self) -> None:
         self.v4 = self.v6 = self.aliases = _NO_RECORDS
+
+    @classmethod
+    def of(cls, addresses: Iterable[str]) -> Addresses:
+        """Return the records of IP addresses with equal priority and no TTL. The result must not be modified."""
+        v4: dict[bytes, None] = {}
+        v6: dict[bytes, None] = {}
+        for address in addresses:
+            (v6 if ":" in address else v4)[address_rdata(address)] = None
+        records = cls()
+        if v4:
+            records.v4 = PriorityRoundRobin.of(v4)
+        if v6:
+            records.v6 = PriorityRoundRobin.of(v6)
+        return records
 
     def is_alias(self) -> bool:
         """Return whether the name is a CNAME. It cannot also have addresses (RFC 1034 section 3.6.2), so those win."""
@@ -83,6 +106,17 @@ class Addresses:
             self.aliases.remove(instance.alias, spec.dns_ttl, spec.priority)
             if not self.aliases:
                 self.aliases = _NO_RECORDS
+
+    def replace_instance(self, old: PublishedInstance, new: PublishedInstance) -> None:
+        """Replace an instance with a version for which :meth:`PublishedInstance.can_replace` holds."""
+        old_ttl, new_ttl, priority = old.spec.dns_ttl, new.spec.dns_ttl, new.spec.priority
+        old_address, new_address = old.addresses[0], new.addresses[0]
+        if len(old_address) != len(new_address):
+            self.remove(old_address, old_ttl, priority)
+            self.add(new_address, new_ttl, priority)
+        elif old_address != new_address or old_ttl != new_ttl:
+            records = self.v4 if len(old_address) == 6 else self.v6
+            records.replace(old_address, new_address, old_ttl, new_ttl, priority)
 
     def add(self, data: bytes, ttl: int | None, priority: int = 0) -> None:
         """Add one occurrence of a record."""
@@ -129,6 +163,18 @@ def visible_addresses(network: str | None, spec: Instance) -> tuple[str, ...]:
     return spec.addresses if len(visible) == len(reachable) else tuple(visible)
 
 
+def dependencies(old: Instance | None, new: Instance | None) -> frozenset[Dependency]:
+    """Return the parts of a service that two versions of a published instance with IP addresses contribute to."""
+    parts: list[Dependency] = [ENTIRE_SERVICE]
+    for spec in (old, new):
+        if spec is not None:
+            parts.append(name.hostname(spec).encode())
+            for address in spec.addresses:
+                parts.append(codes.AAAA if ":" in address else codes.A)
+            instance_id = spec.id
+    return frozenset((*parts, name.unique_label(instance_id)))
+
+
 class PublishedInstance:
     """An instance that appears in DNS, with its records pre-encoded.
 
@@ -170,17 +216,15 @@ class PublishedInstance:
         """The two labels under which the instance resolves."""
         return self.host, self.unique_label
 
-    def dependencies(self) -> set[Dependency]:
-        """Return the parts of the service that this instance contributes to."""
-        types = {codes.A if len(data) == 6 else codes.AAAA for data in self.addresses}
-        return {ENTIRE_SERVICE, *types, *self.labels}
+    def can_replace(self, old: PublishedInstance) -> bool:
+        """Return whether this version of an instance keeps the hostname and the priority, and both have one address.
 
-    def has_same_ptr(self, other: PublishedInstance) -> bool:
-        """Return whether both instances have the same addresses, labels and TTL, and thus the same PTR records."""
+        Nearly all changes are of this kind, and replacing takes a third of the time of removing and adding.
+        """
         return (
-            self.addresses == other.addresses
-            and self.labels == other.labels
-            and self.spec.dns_ttl == other.spec.dns_ttl
+            len(old.addresses) == len(self.addresses) == 1
+            and old.host == self.host
+            and old.spec.priority == self.spec.priority
         )
 
     def port_numbers(self, protocol: bytes | None, port: bytes | None) -> Iterator[int]:

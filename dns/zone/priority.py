@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Iterable
 from operator import itemgetter
 from typing import Final
 
@@ -25,6 +26,13 @@ class PriorityRoundRobin(RoundRobin[T]):
         self._first_priority = 0
         self._tiers: list[tuple[int, RoundRobin[T]]] | None = None  # sorted by priority
         self._tiers_rotated = 0
+
+    @classmethod
+    def of(cls, items: Iterable[T]) -> PriorityRoundRobin[T]:
+        """Return a set of distinct elements with equal priority and no TTL. It must not be modified."""
+        rotation = cls()
+        rotation._items = list(items)
+        return rotation
 
     @property
     def has_mixed_priorities(self) -> bool:

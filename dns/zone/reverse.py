@@ -1,4 +1,4 @@
-"""Reverse DNS names and the index of registered addresses (RFC 1035 section 3.5, RFC 3596 section 2.5). No I/O.
+"""Reverse DNS names (RFC 1035 section 3.5, RFC 3596 section 2.5). No I/O.
 
 ``7.0.0.10.in-addr.arpa`` stands for the address 10.0.0.7, and ``0.10.in-addr.arpa`` for the prefix 10.0.0.0/16.
 """
@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import ipaddress
-from bisect import bisect_left, insort
+from bisect import insort
 from collections.abc import Iterable
 from typing import Final
 
@@ -20,7 +20,6 @@ V6: Final[Labels] = (b"ip6", b"arpa")
 _OCTETS: Final = {str(value).encode(): value for value in range(256)}  # no leading zero, no sign
 _NIBBLES: Final = {f"{value:x}".encode(): value for value in range(16)}
 _FAMILIES: Final[dict[Labels, tuple[int, int, dict[bytes, int]]]] = {V4: (8, 4, _OCTETS), V6: (4, 32, _NIBBLES)}
-_BUCKET_SIZE: Final = 512
 
 
 class Prefix(msgspec.Struct, frozen=True, gc=False):
@@ -88,15 +87,6 @@ class PtrNames:
         self._names: list[bytes] = []  # sorted, with duplicates: two instances may share a hostname and an address
         self.ttls = TtlSet()
 
-    @classmethod
-    def of(cls, *texts: bytes | None) -> PtrNames:
-        """Create a set of the given names without TTLs, skipping ``None``."""
-        names = cls()
-        for text in texts:
-            if text is not None:
-                names.add(text, None)
-        return names
-
     def __len__(self) -> int:
         return len(self._names)
 
@@ -104,11 +94,6 @@ class PtrNames:
         """Add one occurrence of a name."""
         insort(self._names, text)
         self.ttls.add(ttl)
-
-    def remove(self, text: bytes, ttl: int | None) -> None:
-        """Remove one occurrence of a name that was added before."""
-        del self._names[bisect_left(self._names, text)]
-        self.ttls.remove(ttl)
 
     def first(self, count_max: int) -> list[bytes]:
         """Return the first ``count_max`` distinct names in sorted order."""
@@ -119,59 +104,3 @@ class PtrNames:
                     break
                 names.append(text)
         return names
-
-
-class AddressSet:
-    """A sorted set of addresses for range queries. It uses small sorted buckets, so a change takes about 1 us.
-
-    All addresses are byte strings of equal length, so they sort numerically. The zone passes in its RDATA objects,
-    which need no extra memory.
-    """
-
-    __slots__ = ("_buckets", "_lower_bounds")
-
-    def __init__(self) -> None:
-        self._buckets: list[list[bytes]] = []
-        self._lower_bounds: list[bytes] = []  # the smallest value that each bucket has ever held
-
-    def add(self, value: bytes) -> None:
-        """Add an address that is not in the set."""
-        if not self._buckets:
-            self._buckets.append([value])
-            self._lower_bounds.append(value)
-            return
-        index = self._bucket(value)
-        bucket = self._buckets[index]
-        insort(bucket, value)
-        # A value may be below the first bucket's bound. The bounds must stay sorted when that bucket splits.
-        self._lower_bounds[index] = min(self._lower_bounds[index], value)
-        if len(bucket) > _BUCKET_SIZE:
-            half = bucket[_BUCKET_SIZE // 2 :]
-            del bucket[_BUCKET_SIZE // 2 :]
-            self._buckets.insert(index + 1, half)
-            self._lower_bounds.insert(index + 1, half[0])
-
-    def remove(self, value: bytes) -> None:
-        """Remove an address that is in the set."""
-        index = self._bucket(value)
-        bucket = self._buckets[index]
-        del bucket[bisect_left(bucket, value)]
-        if not bucket:
-            del self._buckets[index], self._lower_bounds[index]
-
-    def any_between(self, first: bytes, last: bytes) -> bool:
-        """Return whether the set has an address in the inclusive range from ``first`` to ``last``."""
-        if not self._buckets:
-            return False
-        for index in range(self._bucket(first), len(self._buckets)):
-            bucket = self._buckets[index]
-            position = bisect_left(bucket, first)
-            if position < len(bucket):
-                return bucket[position] <= last
-        return False
-
-    def _bucket(self, value: bytes) -> int:
-        index = bisect_left(self._lower_bounds, value)
-        if index < len(self._lower_bounds) and self._lower_bounds[index] == value:
-            return index
-        return max(0, index - 1)

@@ -1,18 +1,25 @@
 """The DNS view of one service: its published instances, their names and their records. No I/O.
 
 An instance is *published* if it appears in DNS: it is ready, or it is not ready and the service sets
-``publish_not_ready``. All indexes are updated incrementally, in a few microseconds per change.
+``publish_not_ready``.
+
+A small service is *packed* (:mod:`discovery.dns.zone.packing`). Its indexes are built when a query needs them, and are
+dropped when the service changes or the zone's budget runs out. A large service would take too long to index during a
+query, so it is *resident*: its indexes are permanent and are updated incrementally. See ``docs/internals/dns-zone.md``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import lru_cache
+from sys import intern
 from types import MappingProxyType
 from typing import Final
 
 from msgspec.structs import replace
 
-from discovery.dns.protocol import name
+from discovery.dns.zone import packing
+from discovery.dns.zone.budget import IndexBudget
 from discovery.dns.zone.instance import (
     NO_ADDRESSES,
     Addresses,
@@ -20,90 +27,132 @@ from discovery.dns.zone.instance import (
     HostGroup,
     PublishedInstance,
     address_rdata,
+    dependencies,
     intern_ports,
     visible_addresses,
 )
+from discovery.dns.zone.instance_index import ByPort, InstanceIndex
 from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.dns.zone.tag_index import TagIndex
-from discovery.model import Instance, Service
+from discovery.model import Instance, Port, Service, host_name
 
 ServiceType = tuple[bytes, bytes]
 """A DNS-SD service type: protocol and port name (RFC 6763 section 7)."""
 DNSSD_PROTOCOLS: Final = frozenset({b"tcp", b"udp"})  # RFC 6763 section 4.1.2 allows no others
 OnChange = Callable[["ServiceView", "frozenset[Dependency] | None"], None]
 _NO_NETWORK_VIEWS: Final[Mapping[str, ServiceView]] = MappingProxyType({})  # shared by most services
+_NO_TYPES: Final[frozenset[ServiceType]] = frozenset()
 VIRTUAL_PRIORITY: Final = 0
 VIRTUAL_WEIGHT: Final = 1  # the default weight of an instance
+# A service that exceeds either limit becomes resident. They bound the time that a query spends on indexing.
+PACKED_INSTANCES_MAX: Final = 64
+PACKED_BYTES_MAX: Final = 16 * 1024
+# Upper estimates of the memory of indexes, in bytes.
+_ADDRESSES_BYTES: Final = 400
+_PLAIN_RECORD_BYTES: Final = 56  # an address without a TTL or a priority of its own
+_INDEX_BYTES: Final = 1_500
+_INSTANCE_BYTES: Final = 400
+_ITEM_BYTES: Final = 400  # an address, port, tag or metadata pair of an instance
+
+
+def is_published(spec: Instance, settings: Service | None) -> bool:
+    """Return whether an instance of a service with these settings appears in DNS."""
+    status = spec.status
+    return status == "ready" or (status == "not_ready" and settings is not None and settings.publish_not_ready)
 
 
 class ServiceView:
     """A service's settings and instances, indexed for lookups.
 
     The response cache sets ``on_change``. It is called on every change to the published data, before the next query is
-    served. Its argument is the set of dependencies that may be affected, or ``None`` for all.
+    served. Its argument is the set of dependencies that may be affected, or ``None`` for all. Dropping an index is not
+    a change.
 
     If clients on some networks see different addresses, ``network_views`` holds a view for each such network
-    (:meth:`add_network_views`). The caller must apply every change to those views too.
+    (:meth:`add_network_views`). This view passes every change on to them.
+
+    Args:
+        zone: the zone's wire name.
+        network: the network of the view's clients, or ``None`` for all clients.
+        budget: accounts for the indexes while the service is packed. Without it, the view is resident from the start.
     """
 
     __slots__ = (
-        "_network",
-        "_text_names",
-        "addresses",
-        "hosts",
-        "indexed_types",
-        "name",
-        "namespace",
-        "network_views",
-        "on_change",
-        "ports",
-        "published",
-        "settings",
-        "tag_index",
-        "types_changed",
-        "unpublished",
-        "virtual",
-        "wire",
-        "with_named_ports",
-        "with_ports",
+        "_addresses", "_budget", "_count", "_generation", "_had_alias", "_index", "_network", "_packed", "_types",
+        "_unpublished", "name", "namespace", "network_views", "on_change", "settings", "virtual", "wire",
     )  # fmt: skip
 
-    def __init__(self, namespace: str, service: str, zone: bytes, network: str | None = None) -> None:
-        """Create an empty view for clients on ``network``, or for all clients if that is ``None``."""
-        self._network = network
-        self._text_names = (namespace, service)
-        self.namespace = namespace.encode()
+    def __init__(
+        self, namespace: str, service: str, zone: bytes, network: str | None = None, budget: IndexBudget | None = None
+    ) -> None:
+        self.namespace = label = _shared_label(namespace)
         self.name = service.encode()
-        self.wire = name.to_wire((self.name, self.namespace, b"svc"))[:-1] + zone
+        self.wire = b"%c%b%c%b\3svc%b" % (len(self.name), self.name, len(label), label, zone)
         self.settings: Service | None = None
         self.on_change: OnChange | None = None
-        self.published: dict[str, PublishedInstance] = {}
-        self.unpublished: dict[str, Instance] = {}
-        self.addresses = Addresses()  # of all published instances
         self.virtual = NO_ADDRESSES  # the service's virtual IPs
-        self.with_named_ports: PriorityRoundRobin[PublishedInstance] = PriorityRoundRobin()
-        self.with_ports = self.with_named_ports  # the same object until an instance has only unnamed ports
-        self.ports: dict[bytes, dict[bytes, PriorityRoundRobin[PublishedInstance]]] = {}  # by protocol and port name
-        self.hosts: dict[bytes, PublishedInstance | HostGroup] = {}
-        self.tag_index: TagIndex | None = None  # see index()
         self.network_views: Mapping[str, ServiceView] = _NO_NETWORK_VIEWS
-        self.types_changed = True  # whether ``types()`` may differ from ``indexed_types``
-        self.indexed_types: frozenset[ServiceType] = frozenset()  # maintained by the zone
+        self._network = network
+        self._budget = budget
+        self._count = 0  # of published instances
+        self._types = _NO_TYPES  # of published instances
+        self._had_alias = False
+        self._generation = 0  # how often the indexes were dropped
+        self._addresses: Addresses | None = None
+        self._index: InstanceIndex | None = None
+        self._packed = packing.EMPTY  # all instances while packed
+        self._unpublished: dict[str, Instance] | None = None  # a dictionary exactly if resident
+        if budget is None:
+            self._make_resident()
 
-    def types(self) -> frozenset[ServiceType]:
-        """Return the DNS-SD service types: the named ports of the instances, or of a virtual service itself."""
-        if self.is_virtual():
-            ports = self.settings.ports if self.settings is not None else ()
-            keys = [(port.protocol.encode(), port.name.encode()) for port in ports if port.name]
-        else:
-            keys = [(protocol, port) for protocol, names in self.ports.items() for port in names]
-        return frozenset([key for key in keys if key[0] in DNSSD_PROTOCOLS])
+    # Lookups
+
+    @property
+    def key(self) -> tuple[str, str]:
+        """The namespace and the name as text."""
+        return self.namespace.decode(), self.name.decode()
+
+    @property
+    def addresses(self) -> Addresses:
+        """The addresses of all published instances. They are indexed separately, because most queries need no more."""
+        return self._addresses or self._build_addresses()
+
+    @property
+    def published(self) -> dict[str, PublishedInstance]:
+        """The published instances by ID."""
+        return (self._index or self._build_index()).published
+
+    @property
+    def hosts(self) -> dict[bytes, PublishedInstance | HostGroup]:
+        """The published instances by hostname and by unique label."""
+        return (self._index or self._build_index()).hosts
+
+    @property
+    def ports(self) -> ByPort:
+        """The published instances by protocol and port name."""
+        return (self._index or self._build_index()).ports
+
+    @property
+    def with_ports(self) -> PriorityRoundRobin[PublishedInstance]:
+        """The published instances that have a port."""
+        return (self._index or self._build_index()).with_ports
+
+    @property
+    def with_named_ports(self) -> PriorityRoundRobin[PublishedInstance]:
+        """The published instances that have a named port."""
+        return (self._index or self._build_index()).with_named_ports
 
     def index(self) -> TagIndex:
         """Return the index that the Consul zone uses. It is built on first use, so other services do not pay for it."""
-        if self.tag_index is None:
-            self.tag_index = TagIndex(self.published.values())
-        return self.tag_index
+        index = self._index or self._build_index()
+        if index.tags is None:
+            index.tags = TagIndex(index.published.values(), self._charge if self._unpublished is None else _ignore)
+        return index.tags
+
+    def types(self) -> frozenset[ServiceType]:
+        """Return the DNS-SD service types: the named ports of the instances, or of a virtual service itself."""
+        settings = self.settings
+        return _port_types(settings.ports) if settings is not None and settings.type == "virtual" else self._types
 
     def external_name(self) -> str | None:
         """Return the CNAME target of an external service, else ``None``."""
@@ -116,250 +165,25 @@ class ServiceView:
 
     def exists(self) -> bool:
         """Return whether the name exists. A headless service needs a published instance (Kubernetes spec 2.4.1)."""
-        return bool(self.published) or (self.settings is not None and self.settings.type != "headless")
+        return self._count > 0 or (self.settings is not None and self.settings.type != "headless")
+
+    def has_instances(self) -> bool:
+        """Return whether any instance is published."""
+        return self._count > 0
 
     def is_empty(self) -> bool:
         """Return whether the view has no settings and no instances, and can be discarded."""
-        return self.settings is None and not self.published and not self.unpublished
+        return self.settings is None and not self._count and not self._unpublished and self._packed == packing.EMPTY
 
     def ttl_cap(self, cap: int) -> int:
         """Return the maximum TTL in seconds: the lower of ``cap`` and the service's own TTL."""
         service_ttl = self.settings.dns_ttl if self.settings is not None else None
         return cap if service_ttl is None else min(cap, service_ttl)
 
-    def _notify_change(self, old: PublishedInstance | None, new: PublishedInstance | None) -> None:
-        """Call ``on_change`` with the parts of the service that a change of one instance affects.
-
-        The first instance creates the service's name and the last one removes it, so those changes affect all parts.
-        So does any change next to an alias, because it can turn the name into a CNAME.
-        """
-        callback = self.on_change
-        if callback is None:
-            return
-        old_parts, new_parts = (set() if instance is None else instance.dependencies() for instance in (old, new))
-        affects_all = len(self.published) <= (old is not None) and (old is None or new is None)
-        has_alias = self.addresses.aliases or (new is not None and new.alias)
-        callback(self, None if affects_all or has_alias else frozenset(old_parts | new_parts))
-
-    def configure(self, settings: Service | None) -> tuple[list[PublishedInstance], list[PublishedInstance]]:
-        """Set or remove the settings. Return the instances that this unpublished and those that it published."""
-        published_not_ready = self._publishes_not_ready()
-        if self.on_change is not None:
-            self.on_change(self, None)
-        self.settings = settings
-        self.types_changed = True
-        self.virtual = Addresses() if self.is_virtual() else NO_ADDRESSES
-        for address in settings.virtual_ips if settings is not None and settings.type == "virtual" else ():
-            self.virtual.add(address_rdata(address), settings.dns_ttl if settings is not None else None)
-        return ([], []) if published_not_ready == self._publishes_not_ready() else self._republish()
-
-    def _publishes_not_ready(self) -> bool:
-        return self.settings is not None and self.settings.publish_not_ready
-
-    def _publishes(self, spec: Instance) -> bool:
-        return spec.status == "ready" or (spec.status == "not_ready" and self._publishes_not_ready())
-
-    def _republish(self) -> tuple[list[PublishedInstance], list[PublishedInstance]]:
-        removed = [instance for instance in self.published.values() if not self._publishes(instance.spec)]
-        added = [spec for spec in self.unpublished.values() if self._publishes(spec)]
-        for instance in removed:
-            self.put(instance.spec)
-        return removed, [instance for instance in (self.put(spec)[1] for spec in added) if instance is not None]
-
-    def add_network_views(self, spec: Instance, networks: Iterable[str]) -> None:
-        """Create a view for each of ``networks`` whose clients see only some addresses of ``spec``.
-
-        Call this before :meth:`put`. Until now those clients were served from this view, and :meth:`put` invalidates
-        their cached responses. A network view is built once (about 6 us per instance) and lasts until the service is
-        removed.
-        """
-        missing = [
-            network
-            for network in networks
-            if network not in self.network_views and visible_addresses(network, spec) is not spec.addresses
-        ]
-        if missing:
-            self.network_views = {
-                **self.network_views,
-                **{network: self._build_network_view(network) for network in missing},
-            }
-
-    def _build_network_view(self, network: str) -> ServiceView:
-        view = ServiceView(*self._text_names, b"", network)
-        view.wire = self.wire
-        view.configure(self.settings)
-        for instance in self.published.values():
-            view.put(instance.spec, instance)
-        for spec in self.unpublished.values():
-            view.put(spec)
-        return view
-
-    def put(
-        self, spec: Instance, shared: PublishedInstance | None = None
-    ) -> tuple[PublishedInstance | None, PublishedInstance | None]:
-        """Add or replace an instance. Return its previous and its new published form; either may be ``None``.
-
-        A network view gets the main view's object as ``shared``, and reuses it if the visible addresses are the same.
-        """
-        old = self.published.get(spec.id)
-        if not self._publishes(spec):
-            self.drop(spec.id)
-            self.unpublished[spec.id] = spec
-            return old, None
-        instance = self._new_instance(spec, old) if shared is None else self._share_or_copy(shared, old)
-        self._notify_change(old, instance)
-        self.published[spec.id] = instance
-        if (
-            old is not None
-            and len(old.addresses) == len(instance.addresses) == 1
-            and old.labels == instance.labels
-            and old.spec.priority == spec.priority
-        ):
-            self._replace(old, instance)
-            return old, instance
-        if old is not None:
-            self._remove(old)
-        else:
-            self.unpublished.pop(spec.id, None)
-        self._add(instance)
-        return old, instance
-
-    def _new_instance(self, spec: Instance, old: PublishedInstance | None) -> PublishedInstance:
-        namespace, service = self._text_names  # reuse these strings instead of keeping a copy per instance
-        spec = replace(spec, namespace=namespace, service=service, ports=intern_ports(spec.ports)[0])
-        return PublishedInstance(spec, old, self._network)
-
-    def _share_or_copy(self, shared: PublishedInstance, old: PublishedInstance | None) -> PublishedInstance:
-        spec = shared.spec
-        return (
-            shared
-            if visible_addresses(self._network, spec) is spec.addresses
-            else PublishedInstance(spec, old, self._network)
-        )
-
-    def drop(self, instance_id: str) -> PublishedInstance | None:
-        """Remove an instance, if present. Return its published form, or ``None``."""
-        self.unpublished.pop(instance_id, None)
-        instance = self.published.get(instance_id)
-        if instance is None:
-            return None
-        self._notify_change(instance, None)
-        del self.published[instance_id]
-        self._remove(instance)
-        return instance
-
-    def _add(self, instance: PublishedInstance) -> None:
-        self.addresses.add_instance(instance)
-        for host in instance.labels:
-            self._index_host(host, instance)
-        self._index_ports(instance)
-        if self.tag_index is not None:
-            self.tag_index.add(instance)
-
-    def _remove(self, instance: PublishedInstance) -> None:
-        self.addresses.remove_instance(instance)
-        for host in instance.labels:
-            self._unindex_host(host, instance)
-        self._unindex_ports(instance)
-        if self.tag_index is not None:
-            self.tag_index.remove(instance)
-
-    def _replace(self, old: PublishedInstance, new: PublishedInstance) -> None:
-        """Replace an instance that keeps its labels and priority and has one address.
-
-        Nearly all changes are of this kind, and this takes a third of the time of removing and adding.
-        """
-        old_ttl, new_ttl, priority = old.spec.dns_ttl, new.spec.dns_ttl, new.spec.priority
-        old_address, new_address = old.addresses[0], new.addresses[0]
-        if len(old_address) != len(new_address):
-            self.addresses.remove(old_address, old_ttl, priority)
-            self.addresses.add(new_address, new_ttl, priority)
-        elif old_address != new_address or old_ttl != new_ttl:
-            (self.addresses.v4 if len(old_address) == 6 else self.addresses.v6).replace(
-                old_address, new_address, old_ttl, new_ttl, priority
-            )
-        for host in new.labels:
-            if self.hosts[host] is old:
-                self.hosts[host] = new
-            elif self.hosts[host] is not new:  # the hostname may equal the instance's unique label
-                self._unindex_host(host, old)
-                self._index_host(host, new)
-        if self.tag_index is not None:
-            self.tag_index.remove(old)
-            self.tag_index.add(new)
-        if old.ports is not new.ports or bool(old.spec.ports) != bool(new.spec.ports):
-            self._unindex_ports(old)
-            self._index_ports(new)
-        elif new.spec.ports:
-            self.with_ports.replace(old, new, old_ttl, new_ttl, priority)
-            if new.ports and self.with_ports is not self.with_named_ports:
-                self.with_named_ports.replace(old, new, old_ttl, new_ttl, priority)
-            for protocol, port, _ in new.ports:
-                self.ports[protocol][port].replace(old, new, old_ttl, new_ttl, priority)
-
-    def _index_ports(self, instance: PublishedInstance) -> None:
-        if not instance.spec.ports:
-            return
-        if not instance.ports and self.with_ports is self.with_named_ports:
-            self.with_ports = PriorityRoundRobin()
-            for other in self.published.values():
-                if other.ports:
-                    self.with_ports.add(other, other.spec.dns_ttl, other.spec.priority)
-        self.with_ports.add(instance, instance.spec.dns_ttl, instance.spec.priority)
-        if instance.ports and self.with_ports is not self.with_named_ports:
-            self.with_named_ports.add(instance, instance.spec.dns_ttl, instance.spec.priority)
-        for protocol, port, _ in instance.ports:
-            names = self.ports.setdefault(protocol, {})
-            rotation = names.get(port)
-            if rotation is None:
-                rotation = names[port] = PriorityRoundRobin()
-                self.types_changed = True
-            rotation.add(instance, instance.spec.dns_ttl, instance.spec.priority)
-
-    def _unindex_ports(self, instance: PublishedInstance) -> None:
-        if not instance.spec.ports:
-            return
-        self.with_ports.remove(instance, instance.spec.dns_ttl, instance.spec.priority)
-        if instance.ports and self.with_ports is not self.with_named_ports:
-            self.with_named_ports.remove(instance, instance.spec.dns_ttl, instance.spec.priority)
-        for protocol, port, _ in instance.ports:
-            names = self.ports[protocol]
-            names[port].remove(instance, instance.spec.dns_ttl, instance.spec.priority)
-            if not names[port]:
-                del names[port]
-                self.types_changed = True
-            if not names:
-                del self.ports[protocol]
-
-    def _index_host(self, host: bytes, instance: PublishedInstance) -> None:
-        entry = self.hosts.get(host)
-        if entry is None and len(instance.addresses) == 1:
-            self.hosts[host] = instance  # the common case needs no group, which saves memory
-            return
-        if not isinstance(entry, HostGroup):
-            group = self.hosts[host] = HostGroup(host)
-            if entry is not None:
-                group.add(entry)
-            entry = group
-        if instance not in entry.instances:  # the hostname may equal the instance's unique label
-            entry.add(instance)
-
-    def _unindex_host(self, host: bytes, instance: PublishedInstance) -> None:
-        entry = self.hosts.get(host)
-        if isinstance(entry, HostGroup):
-            if instance in entry.instances:
-                entry.remove(instance)
-            if not entry.instances:
-                del self.hosts[host]
-        elif entry is instance:
-            del self.hosts[host]
-
     def target(self, instance: PublishedInstance) -> bytes:
         """Return the label for an SRV target: the instance's hostname if that is not shared, else its unique label."""
-        host, unique = instance.labels
-        entry = self.hosts[host]
-        is_unshared = entry is instance or (isinstance(entry, HostGroup) and len(entry.instances) == 1)
-        return host if is_unshared else unique
+        entry = self.hosts[instance.host]
+        return instance.unique_label if isinstance(entry, HostGroup) and len(entry.instances) > 1 else instance.host
 
     def target_name(self, instance: PublishedInstance) -> bytes:
         """Return the wire name for an SRV or SVCB target. It is never one of the zone's CNAMEs (RFC 2782)."""
@@ -367,3 +191,292 @@ class ServiceView:
             return instance.alias
         label = self.target(instance)
         return bytes((len(label),)) + label + self.wire
+
+    def snapshot(self) -> bytes | list[Instance]:
+        """Return the packed form, or the published instances of a resident service. Later changes affect neither."""
+        return self._packed if self._unpublished is None else [instance.spec for instance in self.published.values()]
+
+    # The indexes of a packed service
+
+    def _build_addresses(self) -> Addresses:
+        specs = self._unpack_published()
+        texts: list[str] = []
+        is_plain = not self._had_alias and self._network is None
+        for spec in specs:
+            texts += spec.addresses
+            is_plain = is_plain and spec.dns_ttl is None and spec.priority == specs[0].priority
+        if is_plain:  # the common case takes a fifth of the time
+            addresses = Addresses.of(texts)
+        else:
+            addresses = Addresses()
+            for spec in specs:
+                addresses.add_instance(PublishedInstance(spec, None, self._network))
+        self._addresses = addresses
+        self._charge(_ADDRESSES_BYTES + len(texts) * (_PLAIN_RECORD_BYTES if is_plain else _ITEM_BYTES))
+        return addresses
+
+    def _build_index(self) -> InstanceIndex:
+        index, items = InstanceIndex(), 0
+        for spec in self._unpack_published():
+            index.add(PublishedInstance(spec, None, self._network))
+            has_tiers = spec.priority or spec.dns_ttl is not None
+            items += (len(spec.addresses) + len(spec.ports)) * (3 if has_tiers else 1) + len(spec.tags) + len(spec.meta)
+        self._index = index
+        self._charge(_INDEX_BYTES + self._count * _INSTANCE_BYTES + items * _ITEM_BYTES + len(self._packed))
+        return index
+
+    def _unpack_published(self) -> list[Instance]:
+        """Return the published instances, shuffled anew each time the indexes were dropped.
+
+        A new index starts its rotations again. In a fixed order, a service that is rebuilt between queries would send
+        all clients to the same instance.
+        """
+        specs = packing.unpack(self._packed)
+        if len(specs) != self._count:
+            specs = [spec for spec in specs if is_published(spec, self.settings)]
+        if generation := self._generation:
+            specs = [specs[position] for position in _shuffled(len(specs), generation)]
+        return specs
+
+    def _charge(self, size: int) -> None:
+        if self._budget is not None:
+            self._budget.charge(self, size)
+
+    def drop_indexes(self) -> None:
+        """Drop the indexes of a packed service."""
+        if self._addresses is not None or self._index is not None:
+            self._addresses = self._index = None
+            self._generation += 1
+            if self._budget is not None:
+                self._budget.release(self)
+
+    def _make_resident(self) -> None:
+        specs = packing.unpack(self._packed)
+        self.drop_indexes()
+        self._packed, self._unpublished = packing.EMPTY, {}
+        self._addresses, self._index = Addresses(), InstanceIndex()
+        for spec in specs:
+            self._put_resident(spec, self._unpublished)
+
+    # Changes
+
+    def _instances(self) -> list[Instance]:
+        """Return all instances, published or not."""
+        if self._unpublished is None:
+            return packing.unpack(self._packed)
+        return [*(instance.spec for instance in self.published.values()), *self._unpublished.values()]
+
+    def configure(self, settings: Service | None) -> tuple[list[Instance], list[Instance]]:
+        """Set or remove the settings. Return the instances that this unpublished and those that it published."""
+        for view in self.network_views.values():
+            view.configure(settings)
+        if self.on_change is not None:
+            self.on_change(self, None)
+        previous, self.settings = self.settings, settings
+        self.virtual = NO_ADDRESSES
+        if settings is not None and settings.type == "virtual":
+            self.virtual = Addresses()
+            for address in settings.virtual_ips:
+                self.virtual.add(address_rdata(address), settings.dns_ttl)
+        publishes = settings is not None and settings.publish_not_ready
+        if publishes == (previous is not None and previous.publish_not_ready):
+            return [], []
+        specs = self._instances()
+        affected = [spec for spec in specs if spec.status == "not_ready"]
+        if self._unpublished is None:
+            self.drop_indexes()
+        else:
+            for spec in affected:
+                self._put_resident(spec, self._unpublished)
+        self._summarize([spec for spec in specs if is_published(spec, settings)])
+        return ([], affected) if publishes else (affected, [])
+
+    def add_network_views(self, spec: Instance, networks: Iterable[str]) -> None:
+        """Create a view for each of ``networks`` whose clients see only some addresses of ``spec``.
+
+        Call this before :meth:`put`. Until now those clients were served from this view, and :meth:`put` invalidates
+        their cached responses. A network view is built once and lasts until the service is removed.
+        """
+        for network in networks:
+            if network not in self.network_views and visible_addresses(network, spec) is not spec.addresses:
+                view = ServiceView(*self.key, b"", network, self._budget)
+                view.wire = self.wire
+                view.configure(self.settings)
+                for other in self._instances():
+                    view.put(other, self._resident_instance(other.id))
+                self.network_views = {**self.network_views, network: view}
+
+    def load(self, specs: Sequence[Instance], networks: Collection[str]) -> list[Instance] | None:
+        """Pack the first instances of a service at once, and return the published ones.
+
+        Return ``None`` without any change if they must be added with :meth:`put`.
+        """
+        is_new = self._packed == packing.EMPTY and self._unpublished is None and not self.network_views
+        if not is_new or len(specs) > PACKED_INSTANCES_MAX or (networks and any(spec.networks for spec in specs)):
+            return None
+        packed = packing.pack(specs)
+        if len(packed) > PACKED_BYTES_MAX:
+            return None
+        self.drop_indexes()
+        self._packed = packed
+        published = [spec for spec in specs if is_published(spec, self.settings)]
+        self._summarize(published)
+        return published
+
+    def put(self, spec: Instance, shared: PublishedInstance | None = None) -> Instance | None:
+        """Add or replace an instance. Return its previous version if that was published.
+
+        A network view gets the main view's object as ``shared``, and reuses it if the visible addresses are the same.
+        """
+        if self._unpublished is not None:
+            old = self._put_resident(spec, self._unpublished, shared)
+        else:
+            packed, old = packing.put(self._packed, spec)
+            if old is not None and not is_published(old, self.settings):
+                old = None
+            if packed == self._packed:
+                return old
+            self._packed = packed
+            self.drop_indexes()
+            if len(packed) > PACKED_BYTES_MAX or packed.count(b"\n") > PACKED_INSTANCES_MAX + 1:
+                self._make_resident()
+        self._on_replaced(old, spec if is_published(spec, self.settings) else None)
+        if self.network_views:
+            for view in self.network_views.values():
+                view.put(spec, self._resident_instance(spec.id))
+        return old
+
+    def drop(self, instance_id: str) -> Instance | None:
+        """Remove an instance, if present. Return it if it was published."""
+        if self._unpublished is not None:
+            self._unpublished.pop(instance_id, None)
+            old = self._unpublish_resident(instance_id)
+        else:
+            self._packed, old = packing.drop(self._packed, self.namespace.decode(), self.name.decode(), instance_id)
+            if old is not None and not is_published(old, self.settings):
+                old = None
+            self.drop_indexes()
+        self._on_replaced(old, None)
+        if self.network_views:
+            for view in self.network_views.values():
+                view.drop(instance_id)
+        return old
+
+    def _summarize(self, published: Sequence[Instance]) -> None:
+        """Compute what the view knows about its published instances without an index."""
+        self._count = len(published)
+        self._types, self._had_alias = _NO_TYPES, False
+        ports = None
+        for spec in published:
+            if spec.ports != ports:
+                ports = spec.ports
+                self._add_types(_port_types(ports))
+            if host_name(spec) is not None:
+                self._had_alias = True
+
+    def _on_replaced(self, old: Instance | None, new: Instance | None) -> None:
+        """Update the summary and call ``on_change`` after a published instance was added, replaced or removed.
+
+        The first instance creates the service's name and the last one removes it, so those changes affect all parts.
+        So does any change in a service that has had an alias, because it can turn the name into a CNAME.
+        """
+        if old is None and new is None:
+            return
+        had_instances = self._count > 0
+        self._count += (new is not None) - (old is not None)
+        if new is not None and host_name(new) is not None:
+            self._had_alias = True
+        if old is None or new is None or old.ports != new.ports:
+            added = _NO_TYPES if new is None else _port_types(new.ports)
+            self._add_types(added)
+            if old is not None and (removed := _port_types(old.ports)) is not added:
+                self._remove_types(removed - added)
+        if self.on_change is None:
+            return
+        if self._had_alias or not had_instances or not self._count:
+            self.on_change(self, None)
+        else:
+            self.on_change(self, dependencies(old, new))
+
+    def _add_types(self, types: frozenset[ServiceType]) -> None:
+        if not types <= self._types:
+            self._types = _intern(self._types | types) if self._types else types
+
+    def _remove_types(self, types: frozenset[ServiceType]) -> None:
+        """Remove those of ``types`` that no published instance has."""
+        if self._unpublished is not None:
+            types = frozenset([key for key in types if key[1] not in self.ports.get(key[0], ())])
+        elif types:
+            for spec in packing.scan(self._packed):
+                if is_published(spec, self.settings) and not (types := types - _port_types(spec.ports)):
+                    break
+        if types:
+            self._types = _intern(self._types - types)
+
+    # The indexes of a resident service
+
+    def _resident_instance(self, instance_id: str) -> PublishedInstance | None:
+        return None if self._unpublished is None else self.published.get(instance_id)
+
+    def _put_resident(
+        self, spec: Instance, unpublished: dict[str, Instance], shared: PublishedInstance | None = None
+    ) -> Instance | None:
+        if not is_published(spec, self.settings):
+            unpublished[spec.id] = spec
+            return self._unpublish_resident(spec.id)
+        index, addresses = self._index or self._build_index(), self.addresses
+        old = index.published.get(spec.id)
+        if shared is None:  # share equal values instead of keeping a copy per instance
+            ports = intern_ports(spec.ports)[0]
+            spec = replace(spec, namespace=intern(spec.namespace), service=intern(spec.service), ports=ports)
+            new = PublishedInstance(spec, old, self._network)
+        elif visible_addresses(self._network, spec) is spec.addresses:
+            new = shared
+        else:
+            new = PublishedInstance(shared.spec, old, self._network)
+        if old is not None and new.can_replace(old):
+            addresses.replace_instance(old, new)
+            index.replace(old, new)
+            return old.spec
+        if old is None:
+            unpublished.pop(spec.id, None)
+        else:
+            self._unpublish_resident(spec.id)
+        addresses.add_instance(new)
+        index.add(new)
+        return None if old is None else old.spec
+
+    def _unpublish_resident(self, instance_id: str) -> Instance | None:
+        index = self._index or self._build_index()
+        instance = index.published.get(instance_id)
+        if instance is None:
+            return None
+        self.addresses.remove_instance(instance)
+        index.remove(instance)
+        return instance.spec
+
+
+def _ignore(size: int) -> None:
+    """Charge nothing, because the indexes of a resident service cannot be dropped."""
+
+
+def _shuffled(count: int, seed: int) -> list[int]:
+    """Return the numbers below ``count`` in a pseudo-random order that is the same in every process."""
+    return sorted(range(count), key=lambda position: hash((seed, position, seed)))
+
+
+@lru_cache(1024)
+def _shared_label(namespace: str) -> bytes:
+    return namespace.encode()
+
+
+@lru_cache(1024)
+def _port_types(ports: tuple[Port, ...]) -> frozenset[ServiceType]:
+    keys = [(port.protocol.encode(), port.name.encode()) for port in ports if port.name]
+    return _intern(frozenset([key for key in keys if key[0] in DNSSD_PROTOCOLS]))
+
+
+@lru_cache(1024)
+def _intern(types: frozenset[ServiceType]) -> frozenset[ServiceType]:
+    """Return a shared copy, so that services with the same types use one set."""
+    return types

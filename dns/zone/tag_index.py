@@ -7,7 +7,7 @@ the instances that have their rarest trait.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Final, NamedTuple
 
 from discovery.dns.zone.instance import Addresses, PublishedInstance
@@ -18,6 +18,10 @@ CRITERIA_MAX: Final = 64  # sets of criteria cached per service; the least recen
 Trait = tuple[str, str]
 """A property of an instance: ``("tag", "v2")``, ``("meta", "key=value")``, ``("node", "n1")`` or :data:`PASSING`."""
 PASSING: Final[Trait] = ("passing", "")
+# Upper estimates of memory, in bytes.
+_GROUP_BYTES: Final = 900
+_RECORD_BYTES: Final = 100  # an instance or an address in a group
+_TRAIT_BYTES: Final = 450
 _ByTrait = dict[Trait, dict[PublishedInstance, None]]
 
 
@@ -59,6 +63,13 @@ class InstanceGroup:
         self.addresses.remove_instance(instance)
         self._nodes = None
 
+    def size(self) -> int:
+        """Return the estimated memory in bytes."""
+        addresses = self.addresses
+        records = len(self.instances) + len(addresses.v4) + len(addresses.v6) + len(addresses.aliases)
+        has_tiers = self.instances.has_mixed_priorities
+        return _GROUP_BYTES + records * _RECORD_BYTES * (4 if has_tiers else 1)
+
     def as_nodes(self) -> frozenset[Trait]:
         """Return, for a group of Consul nodes, the traits of the instances on them. It is cached until a change."""
         if self._nodes is None:
@@ -67,12 +78,18 @@ class InstanceGroup:
 
 
 class TagIndex:
-    """The groups of one service's instances. ``all`` holds every instance."""
+    """The groups of one service's instances. ``all`` holds every instance.
 
-    __slots__ = ("_by_criteria", "_by_tag", "_by_trait", "all")
+    Args:
+        charge: receives the estimated size in bytes of each part that is built.
+    """
 
-    def __init__(self, instances: Iterable[PublishedInstance]) -> None:
+    __slots__ = ("_by_criteria", "_by_tag", "_by_trait", "_charge", "all")
+
+    def __init__(self, instances: Iterable[PublishedInstance], charge: Callable[[int], None]) -> None:
         self.all = InstanceGroup(instances)
+        self._charge = charge
+        charge(self.all.size())
         self._by_tag: dict[bytes, InstanceGroup] | None = None
         self._by_criteria: dict[Criteria, InstanceGroup] | None = None
         self._by_trait: _ByTrait | None = None
@@ -85,6 +102,7 @@ class TagIndex:
             self._by_tag = {}
             for instance in self.all.instances:
                 _add_tags(self._by_tag, instance)
+            self._charge(sum([group.size() + len(key) for key, group in self._by_tag.items()]))
         return self._by_tag.get(tag)
 
     def matching(self, criteria: Criteria) -> InstanceGroup | None:
@@ -93,12 +111,14 @@ class TagIndex:
             self._by_trait, self._by_criteria = {}, {}
             for instance in self.all.instances:
                 _add_traits(self._by_trait, instance)
+            self._charge(sum([_size(trait) + len(having) * _RECORD_BYTES for trait, having in self._by_trait.items()]))
         if not all(trait in self._by_trait for trait in criteria.required):
             return None
         key = criteria._replace(excluded=frozenset(filter(self._by_trait.__contains__, criteria.excluded)))
         group = self._by_criteria.pop(key, None)
         if group is None:
             group = InstanceGroup(filter(key.match, _candidates(self._by_trait, key, self.all)))
+            self._charge(group.size() + _GROUP_BYTES + sum(map(_size, key.required | key.excluded)))
             if len(self._by_criteria) >= CRITERIA_MAX:
                 del self._by_criteria[next(iter(self._by_criteria))]
         self._by_criteria[key] = group
@@ -131,6 +151,10 @@ class TagIndex:
         for criteria, group in (self._by_criteria or {}).items():
             if criteria.match(instance):
                 group.remove(instance)
+
+
+def _size(trait: Trait) -> int:
+    return _TRAIT_BYTES + len(trait[1])
 
 
 def _add_tags(groups: dict[bytes, InstanceGroup], instance: PublishedInstance) -> None:

@@ -190,12 +190,16 @@ def test_consul_zone_is_refused_unless_configured() -> None:
     check(server, Case("web.service.consul A", rcode="REFUSED", authoritative=False))
 
 
-def test_only_services_queried_in_consul_zone_are_indexed() -> None:
+def test_only_services_that_need_a_tag_index_get_one() -> None:
     server = responder(sample_registry(), SETTINGS)
-    for name in ("two.default.svc.cluster.local", "web.service.consul"):
-        server.handle_datagram(query_packet(name))
-    views = server.catalog._services.values()  # type: ignore[union-attr]
-    assert [view.name for view in views if view.tag_index is not None] == [b"web"]
+    for name, rtype in (
+        ("two.default.svc.cluster.local", "SRV"),
+        ("two.service.consul", "A"),
+        ("web.service.consul", "SRV"),
+    ):
+        server.handle_datagram(query_packet(name, rtype))
+    views = server.catalog.views()  # type: ignore[union-attr]
+    assert [view.name for view in views if view._index and view._index.tags] == [b"web"]
 
 
 @pytest.mark.parametrize(

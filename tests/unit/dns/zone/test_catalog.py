@@ -169,9 +169,10 @@ def test_zone_is_empty_after_removing_everything(steps: list[Instance | Service 
     for namespace, service in list(registry.settings):
         apply(zone, registry, (namespace, service, ""))
     empty = Zone(ORIGIN)
-    for attribute in ("_services", "_names", "_ptr_names", "_types"):
+    for attribute in ("_absent", "_names", "_types"):
         assert getattr(zone, attribute) == getattr(empty, attribute) == {}
-    assert not any(addresses.any_between(0, 1 << 128) for addresses in zone._addresses.values())
+    assert zone._ptr_index._targets.first("") is zone._ptr_index._ttls.first("") is None
+    assert zone.budget.bytes == 0
 
 
 @settings(max_examples=60, deadline=None)

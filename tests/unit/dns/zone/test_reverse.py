@@ -10,8 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from discovery.dns.protocol.name import from_text
-from discovery.dns.zone import reverse
-from discovery.dns.zone.reverse import AddressSet, Prefix, PtrNames
+from discovery.dns.zone import ptr_index, reverse
+from discovery.dns.zone.instance import packed
+from discovery.dns.zone.ptr_index import PtrIndex, SortedLines
+from discovery.dns.zone.reverse import Prefix, PtrNames
+from harness.fakes.dns_case import instance
 
 
 @given(st.ip_addresses())
@@ -56,57 +59,49 @@ def test_networks_become_zones(network: str, zones: list[str]) -> None:
     assert list(reverse.zones([network])) == [from_text(zone) for zone in zones]
 
 
-def packed(value: int) -> bytes:
-    return value.to_bytes(4, "big")
-
-
-@given(st.lists(st.tuples(st.booleans(), st.integers(0, 3000)), max_size=1500), st.data())
-def test_addresses_below_a_prefix_are_found(steps: list[tuple[bool, int]], data: st.DataObject) -> None:
-    addresses, naive = AddressSet(), set()
-    for put, value in steps:
-        if put and value not in naive:
-            addresses.add(packed(value))
-            naive.add(value)
-        elif not put and naive:
-            removed = min(naive, key=lambda other: (abs(other - value), other))
-            addresses.remove(packed(removed))
-            naive.remove(removed)
-    for _ in range(20):
-        first = data.draw(st.integers(0, 3005))
-        last = first + data.draw(st.integers(0, 64))
-        actual = addresses.any_between(packed(first), packed(last))
-        assert actual == any(first <= value <= last for value in naive)
-
-
-def test_many_addresses_split_into_buckets_and_go_again() -> None:
-    addresses = AddressSet()
-    for value in [*range(0, 5000, 2), *range(4999, 0, -2)]:
-        addresses.add(packed(value))
-    assert addresses.any_between(packed(4999), packed(4999))
-    for value in range(5000):
-        addresses.remove(packed(value))
-        assert not addresses.any_between(packed(0), packed(value))
+@given(st.lists(st.sampled_from([0, 0, 1, 0xA0, 0xFFFF]), min_size=8, max_size=8))
+def test_canonical_ipv6_address_is_packed(groups: list[int]) -> None:
+    address = ipaddress.IPv6Address(b"".join(group.to_bytes(2, "big") for group in groups))
+    assert packed(str(address)) == address.packed
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_addresses_added_in_random_order_are_all_found(seed: int) -> None:
-    """More than a bucket of addresses below all earlier ones must not break the order of the bucket bounds."""
-    rng = random.Random(seed)
-    addresses, present = AddressSet(), set(range(3000, 3100))
-    for value in present:
-        addresses.add(packed(value))
-    for value in rng.sample(range(3000), 3000):
-        addresses.add(packed(value))
-        present.add(value)
-        if rng.random() < 0.3:
-            removed = rng.choice(sorted(present))
-            addresses.remove(packed(removed))
-            present.remove(removed)
-    for value in range(3100):
-        assert addresses.any_between(packed(value), packed(value)) == (value in present)
-    for value in rng.sample(sorted(present), len(present)):
-        addresses.remove(packed(value))
-    assert not addresses.any_between(packed(0), packed(4000))
+def test_sorted_lines_match_a_list(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Buckets split while the set grows, and are removed while it shrinks."""
+    monkeypatch.setattr(ptr_index, "_BUCKET_CHARS_MAX", 30)
+    rng, lines, naive = random.Random(seed), SortedLines(), list[str]()
+    for step in range(1200):
+        if naive and rng.random() < (0.2 if step % 600 < 250 else 0.9):
+            lines.remove(naive.pop(rng.randrange(len(naive))))
+        else:
+            naive.append(str(rng.randrange(2000)))
+            lines.add(naive[-1])
+        prefix, start = (str(rng.randrange(2000))[: rng.randrange(3)] for _ in range(2))
+        rests = [line[len(prefix) :] for line in naive if line.startswith(prefix) and line >= prefix + start]
+        assert lines.first(prefix, start) == min(rests, default=None)
+
+
+def test_shared_address_has_first_names_and_lowest_ttl() -> None:
+    index = PtrIndex()
+    index.add_instances(instance("web", f"w{n}", "10.0.0.1", hostname=f"h{n % 10}", dns_ttl=n + 9) for n in range(500))
+    index.add_instances([instance("web", "z", "10.0.0.1", dns_ttl=3), instance("web", "a", "10.0.0.10", dns_ttl=1)])
+    names = index.names(bytes((10, 0, 0, 1)))
+    assert names is not None
+    assert names.first(99) == [b"h%d.web.default" % n for n in range(8)]
+    assert names.ttls.minimum(60) == 3
+
+
+@pytest.mark.parametrize(
+    ("prefix", "found"),
+    [("", True), ("10.", True), ("1.", False), ("20.10.", True), ("2.10.", False), ("3.0.20.10.", False)],
+)
+def test_addresses_below_a_prefix_are_found(prefix: str, found: bool) -> None:
+    index, parsed = PtrIndex(), reverse.parse(from_text(f"{prefix}in-addr.arpa"))
+    assert parsed is not None
+    index.add_instances([instance("web", "a", "fd00::1")])
+    assert not index.has_address_below(parsed)
+    index.add_instances([instance("web", "b", "10.20.0.30")])
+    assert index.has_address_below(parsed) == found
 
 
 def test_ptr_names_are_sorted_and_distinct() -> None:
@@ -114,7 +109,4 @@ def test_ptr_names_are_sorted_and_distinct() -> None:
     for text in (b"c", b"a", b"b", b"a"):
         ptr_names.add(text, None)
     assert ptr_names.first(2) == [b"a", b"b"]
-    ptr_names.remove(b"a", None)
     assert ptr_names.first(8) == [b"a", b"b", b"c"]
-    ptr_names.remove(b"a", None)
-    assert ptr_names.first(8) == [b"b", b"c"]
