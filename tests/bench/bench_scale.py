@@ -2,7 +2,7 @@
 
 docs/internals/benchmarks.md describes the method.
 
-    bench_scale.py                              run everything (about ten minutes, 8 GiB) and print the tables
+    bench_scale.py                              run everything (about six minutes, 8 GiB) and print the tables
     bench_scale.py "1000 " edges                run only the rows with these prefixes
     bench_scale.py --page docs/performance.md   also update the tables in that page
 """
@@ -12,25 +12,31 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+import socket
 import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
+from statistics import median
+from typing import NamedTuple
 
 import aiohttp
+import dnslib
 import uvloop
 
 from discovery.drill.workload import session
-from harness.bench.dataset import address_of, populate_in_subprocess, service_of
-from harness.bench.dns_load import on_cpu_s, quantile, rss_mib
+from harness.bench.cpu import node_pss_mib
+from harness.bench.dataset import PER_SERVICE, address_of, populate, service_of
+from harness.bench.dns_load import on_cpu_s, quantile
 from harness.bench.http_clients import Connection
 from harness.bench.http_clusters import Request
 from harness.bench.http_pool import connect_clients, send_all
-from harness.bench.report import Report
+from harness.bench.release import previous_release
+from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, publishing
 from harness.cluster.edges import Edge
 from harness.cluster.nodes import Node, eventually
@@ -39,10 +45,22 @@ COUNTS = (1_000, 10_000, 100_000, 1_000_000)
 EDGES = (1, 10, 100)
 EDGE_INSTANCES = 1_000
 HEARTBEATS, CHANGES, CLIENTS = 20_000, 2_000, 16
-PROPAGATIONS, IDLE_S, WATCH_S = 100, 20.0, 60.0
-START_BATCH = 10
+PROPAGATIONS, IDLE_S, WATCH_S = 100, 5.0, 60.0
+START_BATCH, QUERY_BATCH = 10, 32
+GOAL_COUNT, ROUNDS = 100_000, 3  # larger registries restart only once of each kind
+STARTED_MIB_MAX, WARM_MIB_MAX, RESTART_RATIO_MAX = 200, 280, 0.55
+# Linear growth gives 1 and quadratic growth 10. The margins cover noise, CPU caches and the steps of hash tables.
+MEMORY_GROWTH_MAX, TIME_GROWTH_MAX = 1.25, 1.5
 SIZES, COSTS, EDGE_COSTS = "Memory, disk and restart time", "CPU time and backup pause", "Edges following one node"
-SIZE_COLUMNS = ("node process", "DNS worker", "disk", "backup", "edge's initial sync", "restart (CPU)")
+SIZE_COLUMNS = (
+    "memory after start",
+    "memory, warm",
+    "disk",
+    "backup",
+    "edge's initial sync",
+    "restart after a stop (CPU)",
+    "restart after a crash (CPU)",
+)
 COST_COLUMNS = (
     "CPU per heartbeat",
     "core usage at one heartbeat per 10 s",
@@ -70,29 +88,78 @@ def change_port(number: int, port: int) -> Request:
     return Request("PUT", path(number), json.dumps(body).encode())
 
 
-class PopulatedNode:
-    """One node with ``count`` instances."""
+class Start(NamedTuple):
+    """The elapsed and the CPU seconds until DNS resolved an instance, and the node's memory once it was ready."""
 
-    def __init__(self, folder: Path, count: int) -> None:
+    elapsed_s: float
+    cpu_s: float
+    memory_mib: float
+
+    @classmethod
+    def median(cls, starts: list[Start]) -> Start:
+        """Return the median of each field."""
+        return cls(*map(median, zip(*starts, strict=True)))
+
+    def __str__(self) -> str:
+        return f"{self.elapsed_s:.1f} s ({self.cpu_s:.1f} s)"
+
+
+class Costs(NamedTuple):
+    """The results for one number of instances that must grow no faster than that number, or not at all."""
+
+    totals: dict[str, float]
+    per_request: dict[str, float]
+
+
+class PopulatedNode:
+    """One node with ``count`` instances, at first in the data directory that a crash leaves."""
+
+    def __init__(self, node: Node, count: int) -> None:
+        populate(node.data, count, prefix=node.prefix)
         self.count = count
-        self.node = Node("n1", folder)
+        self.node = node
         self._random = random.Random(count)
 
-    def start(self) -> tuple[float, float]:
-        """Start the node and return the elapsed and the CPU seconds until DNS resolves an instance."""
+    def start(self) -> Start:
+        """Start the node and wait until it is ready."""
         started, number = time.monotonic(), self.count - 1
 
         def resolves() -> bool:
             with suppress(OSError):
-                return address_of(number) in self.node.query(f"{service_of(number)}.default", timeout_s=0.2).addresses
+                return address_of(number) in self.node.query(f"{service_of(number)}.default", timeout_s=0.02).addresses
             return False
 
         self.node.start()
         eventually(resolves, 600, "a DNS answer")
         elapsed_s = time.monotonic() - started
-        cpu = on_cpu_s([self.node.supervisor])
+        cpu_s = on_cpu_s([self.node.supervisor])
         self.node.wait_ready(600)
-        return elapsed_s, cpu
+        return Start(elapsed_s, cpu_s, node_pss_mib(self.node))
+
+    def stop(self) -> None:
+        """Stop the node gracefully."""
+        code = self.node.terminate()
+        assert code == 0, self.node.log()
+
+    def start_after_crash(self) -> Start:
+        """Kill the node if it runs, and start it."""
+        self.node.close()
+        return self.start()
+
+    def query_every_service(self) -> None:
+        """Send an A and an AAAA query for every service, as a stub resolver does."""
+        names = (f"{service_of(number)}.default.svc.cluster.local" for number in range(0, self.count, PER_SERVICE))
+        queries = [dnslib.DNSRecord.question(name, qtype).pack() for name in names for qtype in ("A", "AAAA")]
+        addresses = 0
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            sock.settimeout(WATCH_S)
+            sock.connect(self.node.dns)
+            for start in range(0, len(queries), QUERY_BATCH):
+                batch = queries[start : start + QUERY_BATCH]
+                for query in batch:
+                    sock.send(query)
+                addresses += sum(int.from_bytes(sock.recv(4096)[6:8]) for _ in batch)  # ANCOUNT
+        assert addresses == self.count, f"DNS returned {addresses} of {self.count} addresses"
 
     def cpu_per_request_us(self, requests: list[Request]) -> tuple[float, float]:
         """Send the requests and return the CPU time per request of the node process and of the DNS worker."""
@@ -165,33 +232,104 @@ def probing_latency(node: Node) -> Iterator[list[float]]:
         thread.join()
 
 
-def measure_instances(report: Report, count: int) -> None:
-    """Measure a node with ``count`` instances."""
-    with tempfile.TemporaryDirectory() as folder:
+def measure_instances(report: Report, costs: dict[int, Costs], count: int) -> None:
+    """Measure a node with ``count`` instances, and add the results to ``costs``."""
+    rounds = ROUNDS if count <= GOAL_COUNT else 1
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         progress(f"{count:,}: registering")
-        populate_in_subprocess(Path(folder) / "n1", count)
-        subject = PopulatedNode(Path(folder), count)
-        try:
-            wall_s, cpu_s = subject.start()
-            node, workers = subject.node.node_process(), subject.node.worker_processes()
-            memory = rss_mib([node]), rss_mib(workers)
-            backup_s, backup_mib, longest_ms = subject.backup()
-            heartbeat_us, (change_us, worker_us) = subject.heartbeat_us(), subject.change_us()
-            sizes = subject.disk_mib(), backup_mib, subject.state_mib()
-        finally:
-            subject.node.close()
-    cells = [f"{mib:,.0f} MiB" for mib in memory] + [f"{mib:,.1f} MiB" for mib in sizes]
-    report.row(SIZES, f"{count:,}", *cells, f"{wall_s:.1f} s ({cpu_s:.1f} s)")
+        subject = PopulatedNode(Node("n1", Path(folder), options=("--dns-rate-limit", "0")), count)
+        stack.callback(subject.node.close)
+        baseline = None
+        if count == GOAL_COUNT:
+            baseline = PopulatedNode(previous_release(Path(folder)), count)
+            stack.callback(baseline.node.close)
+            baseline.start()  # compiles its modules
+            baseline.stop()
+        crashes = [subject.start_after_crash() for _ in range(rounds)]
+        stops, baseline_stops = restart_after_stops(subject, baseline, rounds)
+        subject.query_every_service()
+        warm_mib = node_pss_mib(subject.node)
+        backup_s, backup_mib, longest_ms = subject.backup()
+        heartbeat_us, (change_us, worker_us) = subject.heartbeat_us(), subject.change_us()
+        sizes = subject.disk_mib(), backup_mib, subject.state_mib()
+    crash, stop = Start.median(crashes), Start.median(stops)
+    started_mib = max(crash.memory_mib, stop.memory_mib)
+    cells = [f"{started_mib:,.0f} MiB", f"{warm_mib:,.0f} MiB", *(f"{mib:,.1f} MiB" for mib in sizes)]
+    report.row(SIZES, f"{count:,}", *cells, str(stop), str(crash))
     core_usage = f"{100 * count / 10 * heartbeat_us / 1e6:,.1f} %"
     cpu_cells = [f"{heartbeat_us:.0f} us", core_usage, f"{change_us:.0f} us", f"{worker_us:.0f} us"]
     report.row(COSTS, f"{count:,}", *cpu_cells, f"{backup_s:.1f} s", f"{longest_ms:.0f} ms")
-    progress(f"{count:,}: {cells} {wall_s:.1f} s; {cpu_cells}; {backup_s:.1f} s, {longest_ms:.0f} ms")
+    progress(f"{count:,}: {cells} {stop}, {crash}; {cpu_cells}; {backup_s:.1f} s, {longest_ms:.0f} ms")
+    costs[count] = Costs(
+        {"memory after start": stop.memory_mib, "warm memory": warm_mib, "restart CPU": stop.cpu_s, "backup": backup_s},
+        {"heartbeat": heartbeat_us, "change": change_us + worker_us},
+    )
+    if baseline is not None:
+        check_node_goals(report, crashes, stops, baseline_stops, warm_mib)
+
+
+def restart_after_stops(
+    subject: PopulatedNode, baseline: PopulatedNode | None, rounds: int
+) -> tuple[list[Start], list[Start]]:
+    """Stop and start the running ``subject``, in turns with ``baseline``. Only one of them runs at a time."""
+    stops, baseline_stops = [], []
+    for _ in range(rounds):
+        subject.stop()
+        if baseline is not None:
+            baseline_stops.append(baseline.start())
+            baseline.stop()
+        stops.append(subject.start())
+    return stops, baseline_stops
+
+
+def check_node_goals(
+    report: Report, crashes: list[Start], stops: list[Start], baseline: list[Start], warm_mib: float
+) -> None:
+    """Check the memory and the restart time of a node with :data:`GOAL_COUNT` instances."""
+    size = f"{GOAL_COUNT:,} instances"
+    for cause, starts in (("a stop", stops), ("a crash", crashes)):
+        memory = Range.of([start.memory_mib for start in starts])
+        report.check_goal(f"{size}: memory when started after {cause}", memory, STARTED_MIB_MAX, " MiB")
+    report.check_goal(f"{size}: warm memory", Range.of([warm_mib]), WARM_MIB_MAX, " MiB")
+    restart = Range.of_ratios([start.elapsed_s for start in stops], [start.elapsed_s for start in baseline])
+    report.check_goal(f"{size}: restart after a stop vs. 0.1.0", restart, RESTART_RATIO_MAX)
+    report.compare(f"restart, {size}", "0.1.0", restart.inverse())
+    memory = Range.of_ratios([start.memory_mib for start in baseline], [start.memory_mib for start in stops])
+    report.compare(f"memory, {size}", "0.1.0", memory)
+    report.row(SIZES, f"{GOAL_COUNT:,}, version 0.1.0", *baseline_cells(Start.median(baseline)))
+
+
+def baseline_cells(start: Start) -> list[str]:
+    """Return the cells of :data:`SIZE_COLUMNS` for a release of which only the restart after a stop is measured."""
+    return [f"{start.memory_mib:,.0f} MiB", "", "", "", "", str(start), ""]
+
+
+def check_growth_goals(report: Report, costs: dict[int, Costs]) -> None:
+    """Check that an instance and a request cost no more in the largest registry than in the two before it.
+
+    The cost of an instance is that of an *added* one, so that the fixed costs of a node cannot hide growth.
+    """
+    if len(costs) < 3:
+        return
+    small, medium, large = sorted(costs)[-3:]
+
+    def per_added_instance(name: str, low: int, high: int) -> float:
+        return (costs[high].totals[name] - costs[low].totals[name]) / (high - low)
+
+    for name in costs[large].totals:
+        growth = per_added_instance(name, medium, large) / per_added_instance(name, small, medium)
+        goal = MEMORY_GROWTH_MAX if "memory" in name else TIME_GROWTH_MAX
+        title = f"{name} per added instance, up to {large:,} vs. up to {medium:,}"
+        report.check_goal(title, Range.of([growth]), goal, invalid="" if growth > 0 else "noise exceeds the cost")
+    for name, cost in costs[large].per_request.items():
+        growth = cost / costs[small].per_request[name]
+        report.check_goal(f"CPU per {name}, {large:,} vs. {small:,} instances", Range.of([growth]), TIME_GROWTH_MAX)
 
 
 def measure_edges(report: Report, count: int) -> None:
     """Measure a node with ``count`` complete edges, each with its own processes and DNS worker."""
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
-        populate_in_subprocess(Path(folder) / "n1", EDGE_INSTANCES)
+        populate(Path(folder) / "n1", EDGE_INSTANCES)
         node = Node("n1", Path(folder))
         stack.callback(node.close)
         node.start().wait_ready()
@@ -205,7 +343,7 @@ def measure_edges(report: Report, count: int) -> None:
                 edge.wait_ready(600)
         added_idle = idle_percent(node) - baseline
         delays, cpu_us = measure_propagation(node, edges)
-        memory = sum(rss_mib([edge.supervisor]) for edge in edges) / count
+        memory = sum(node_pss_mib(edge) for edge in edges) / count
     spread = [f"{1000 * quantile(delays, share):.0f} ms" for share in (0.5, 0.99, 1.0)]
     cells = [f"{added_idle:.2f} %", f"{cpu_us:.0f} us", *spread, f"{memory:.0f} MiB"]
     report.row(EDGE_COSTS, str(count), *cells)
@@ -254,21 +392,20 @@ async def _wait_for_line(watch: aiohttp.ClientResponse, marker: bytes) -> float:
     return time.monotonic()
 
 
-ROWS: dict[str, Callable[[Report], None]] = {
-    **{f"{count} instances": partial(measure_instances, count=count) for count in COUNTS},
-    **{f"edges {count}": partial(measure_edges, count=count) for count in EDGES},
-}
-
-
 def main() -> None:
-    options, report = parse_options("The scale benchmark.", ROWS), Report()
+    report = Report()
+    costs: dict[int, Costs] = {}
+    rows = {f"{count} instances": partial(measure_instances, report, costs, count) for count in COUNTS}
+    rows |= {f"edges {count}": partial(measure_edges, report, count) for count in EDGES}
+    options = parse_options("The scale benchmark.", rows)
     report.table(SIZES, "instances", *SIZE_COLUMNS)
     report.table(COSTS, "instances", *COST_COLUMNS)
     report.table(EDGE_COSTS, "edges", *EDGE_COLUMNS)
     with publishing("scale", report, options.page):
-        for title, row in ROWS.items():
+        for title, row in rows.items():
             if options.selects(title):
-                row(report)
+                row()
+        check_growth_goals(report, costs)
 
 
 if __name__ == "__main__":

@@ -26,7 +26,7 @@ async def test_dns_answers_soon_after_a_restart_with_100_000_instances(
     tmp_path: Path, times: int, print_result: PrintResult
 ) -> None:
     count = 100_000
-    await populate(tmp_path / "n1", "n1", count, times)
+    await asyncio.to_thread(populate, tmp_path / "n1", count, times=times)
     files = sorted((tmp_path / "n1" / "raft").iterdir())
     assert any(file.name.startswith("snapshot-") for file in files) or times == 1
     size = sum(file.stat().st_size for file in files) / 2**20

@@ -1,29 +1,30 @@
 """Create a data directory with many instances, without going through HTTP.
 
 The instances are grouped in services of :data:`PER_SERVICE` and have one-hour leases, as if clients had registered
-them. Creating a million takes over a gigabyte of memory, so use :func:`populate_in_subprocess` for large counts.
+them. This module uses only names that 0.1.0 exports too, so that each release can write its own data directory.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import subprocess
 import sys
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from discovery.command import Register, encode
-from discovery.feed import server
+from discovery.command import Failure, Found, Meta, Register, encode
 from discovery.model import Instance, Port
-from discovery.raft.node import Raft, RaftConfig
-from discovery.registry import service
-from harness.checkers.guarantees import wait_until
-from harness.cluster.nodes import HOST
+from discovery.raft import Raft, RaftConfig
+from discovery.store import Store
 
-PER_SERVICE: Final = 20
+PER_SERVICE: Final = 5
 ZONE: Final = "cluster.local"
+_HOST: Final = "127.0.0.1"
 _BATCH_SIZE: Final = 5_000
+_TIMEOUT_S: Final = 120.0
 
 
 def service_of(number: int) -> str:
@@ -36,21 +37,58 @@ def address_of(number: int) -> str:
     return f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}"
 
 
-async def populate(folder: Path, node: str, count: int, times: int = 1) -> None:
-    """Register ``count`` instances ``times`` times in ``folder``, the data directory of a single-node cluster."""
-    registry = service.Registry(node, server.FeedHub(), history=lambda: "0123456789abcdef")
-    raft = Raft(RaftConfig(node, ZONE, folder, {}, f"{HOST}:1"), registry)
-    registry.attach(raft)
-    await registry.start()
-    with socket.create_server((HOST, 0)) as sock:
-        await raft.start([sock])
-        await wait_until(lambda: bool(registry.store.history), "the bootstrap")
-        for generation in range(times):
-            for start in range(0, count, _BATCH_SIZE):
-                commands = (_register(number, generation) for number in range(start, min(count, start + _BATCH_SIZE)))
-                await asyncio.gather(*(raft.propose(encode(command), 30) for command in commands))
-        await registry.stop()
-        await raft.stop()
+class _StoreMachine:
+    """A state machine that has only the store, without lease clocks and DNS workers."""
+
+    def __init__(self) -> None:
+        self._store = Store()
+        self.leading = asyncio.Event()
+
+    @property
+    def time_ms(self) -> int:
+        return self._store.time_ms
+
+    def apply(self, command: bytes, meta: Meta) -> object:
+        return self._store.apply(command, meta).result
+
+    def snapshot(self) -> Callable[[], Iterator[bytes]]:
+        return self._store.snapshot().chunks
+
+    def load(self, chunks: Iterator[bytes]) -> Store:
+        return Store.load(chunks)
+
+    def install(self, state: Store) -> None:
+        self._store = state
+
+    def role(self, role: str, term: int, leader: str | None, ready: bool) -> None:
+        if ready:
+            self.leading.set()
+
+
+def populate(folder: Path, count: int, *, times: int = 1, prefix: Sequence[str] = ()) -> None:
+    """Create the data directory of a single node that crashed after it had registered ``count`` instances.
+
+    Args:
+        folder: the directory. Its name is the node ID.
+        times: how often each instance is registered.
+        prefix: prepended to the command line of the writing process, as for a node of an earlier release.
+    """
+    subprocess.run([*prefix, sys.executable, "-P", __file__, str(folder), str(count), str(times)], check=True)  # noqa: S603
+
+
+async def _write_and_crash(folder: Path, count: int, times: int) -> None:
+    machine = _StoreMachine()
+    raft = Raft(RaftConfig(folder.name, ZONE, folder, {}, f"{_HOST}:1"), machine)
+    await raft.start([socket.create_server((_HOST, 0))])
+    await asyncio.wait_for(machine.leading.wait(), _TIMEOUT_S)
+    await raft.propose(encode(Found("0123456789abcdef")), _TIMEOUT_S)
+    for generation in range(times):
+        for start in range(0, count, _BATCH_SIZE):
+            commands = (_register(number, generation) for number in range(start, min(count, start + _BATCH_SIZE)))
+            results = await asyncio.gather(*(raft.propose(encode(command), _TIMEOUT_S) for command in commands))
+            failures = [result for result in results if isinstance(result, Failure)]
+            assert not failures, failures[0]
+    os._exit(0)
 
 
 def _register(number: int, generation: int) -> Register:
@@ -61,11 +99,5 @@ def _register(number: int, generation: int) -> Register:
     return Register(instance, status_given=False, ttl_ms=3_600_000, ttl_given=True, join=0, holder=0, new_lease=lease)
 
 
-def populate_in_subprocess(folder: Path, count: int) -> None:
-    """Run :func:`populate` in a child process. The folder's name is used as the node ID."""
-    subprocess.run([sys.executable, "-P", "-m", __spec__.name, str(folder), str(count)], check=True)  # noqa: S603
-
-
 if __name__ == "__main__":
-    data_dir = Path(sys.argv[1])
-    asyncio.run(populate(data_dir, data_dir.name, int(sys.argv[2])))
+    asyncio.run(_write_and_crash(Path(sys.argv[1]), *map(int, sys.argv[2:])))
