@@ -7,20 +7,21 @@ Source: Envoy, "xDS REST and gRPC protocol" and envoy.config.endpoint.v3.
   or failover. A client that has this version gets 304.
 - The request lists all of Envoy's extensions (77 KB), which are ignored.
 
-:mod:`.envoy_endpoints` builds the resources. :mod:`discovery.api.xds` pushes the same resources over gRPC.
+:mod:`.envoy_assignment` encodes the resources. :mod:`discovery.api.xds` pushes the same resources over gRPC.
 """
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 import msgspec
 from aiohttp import web
 
 from discovery import limits
-from discovery.api.handlers.envoy_endpoints import TYPE, ResourceName, assignment, parse
+from discovery.api.handlers.envoy_assignment import EncodedAssignment, cache_of
+from discovery.api.handlers.envoy_endpoints import TYPE, ResourceName, parse
+from discovery.api.handlers.envoy_groups import Chunks, Encoding, digest
 from discovery.api.http import read_budget
 from discovery.api.request.coalescing import ResponseReady
 from discovery.api.request.context import JSON, Call
@@ -68,11 +69,12 @@ async def _response(call: Call, request: _Request) -> web.Response:
     if not store.history:  # empty until the node has the cluster's state
         raise Unavailable("this node has no cluster state yet; keep the current endpoints and retry")
     resources = await _resources(store, await _parse_names(call, request.resource_names))
-    version = digest(resources)
+    version = f"{digest(codec.encode([resource.digest for resource in resources])):016x}"
     if version == request.version_info:
         return call.app.respond(304, None, JSON)
-    document = {"version_info": version, "type_url": TYPE, "resources": resources}
-    return call.app.respond(200, codec.encode(document), JSON)
+    chunks = [chunk for resource in resources for chunk in resource.chunks]
+    document = _item({"version_info": version, "type_url": TYPE}, "resources", chunks)
+    return call.app.respond(200, b"".join(_without_comma(document)), JSON)
 
 
 async def _parse_names(call: Call, names: list[str]) -> dict[ResourceName, str]:
@@ -91,22 +93,33 @@ async def _parse_names(call: Call, names: list[str]) -> dict[ResourceName, str]:
     return resources
 
 
-async def _resources(store: Store, names: dict[ResourceName, str]) -> list[msgspec.Raw]:
+async def _resources(store: Store, names: dict[ResourceName, str]) -> list[EncodedAssignment]:
     """Encode the assignments one at a time, so that an oversized request fails before all of them are built."""
-    encoded: list[msgspec.Raw] = []
-    size = 0
+    encoded: list[EncodedAssignment] = []
+    cache, size = cache_of(store), 0
     async for resource, name in in_slices(names.items()):
-        data = codec.encode(await assignment(store, name, resource, _encoded))
-        size += len(data)
-        if encoded and size > limits.ENVOY_ANSWER_BYTES_MAX:
+        encoded.append(await cache.encode(store, name, resource, ENCODING))
+        size += encoded[-1].size
+        if len(encoded) > 1 and size > limits.ENVOY_ANSWER_BYTES_MAX:
             raise TooLarge(f"the response would exceed {limits.ENVOY_ANSWER_BYTES_MAX} bytes; request fewer services")
-        encoded.append(msgspec.Raw(data))
         await read_budget.checkpoint()
     return encoded
 
 
-def _encoded(endpoint: object) -> msgspec.Raw:
-    return msgspec.Raw(codec.encode(endpoint))
+def _item(fields: Mapping[str, Any], array: str, items: Chunks) -> Chunks:
+    """Encode an object with ``fields`` and an array of encoded items. Every item starts with a comma."""
+    return [b',%b,"%b":[' % (codec.encode(fields)[:-1], array.encode()), *_without_comma(items), b"]}"]
+
+
+def _without_comma(items: Chunks) -> Chunks:
+    return [items[0][1:], *items[1:]] if items else []
+
+
+ENCODING: Final = Encoding(
+    endpoint=lambda endpoint: b"," + codec.encode(endpoint),
+    group=lambda group, endpoints: _item(group, "lb_endpoints", endpoints),
+    assignment=lambda name, groups: _item({"@type": TYPE, "cluster_name": name}, "endpoints", groups),
+)
 
 
 def _request(body: bytes) -> _Request:
@@ -119,8 +132,3 @@ def _request(body: bytes) -> _Request:
     if len(request.resource_names) > limits.ENVOY_RESOURCES_MAX:
         codec.reject("resource_names", f"must hold at most {limits.ENVOY_RESOURCES_MAX} items")
     return request
-
-
-def digest(resources: Sequence[msgspec.Raw]) -> str:
-    """Return the version of a response, which is equal for equal resources."""
-    return hashlib.blake2b(codec.encode(resources), digest_size=8).hexdigest()

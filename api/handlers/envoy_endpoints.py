@@ -1,4 +1,4 @@
-"""Convert a service to Envoy endpoints (EDS), for both REST (:mod:`.envoy`) and gRPC (:mod:`discovery.api.xds`).
+"""Parse Envoy resource names, and convert a service to Envoy endpoints (EDS). No I/O.
 
 Source: envoy.config.endpoint.v3 in its JSON form. Resources are named as in DNS: ``web.default`` or
 ``web.default.svc.cluster.local``, and ``_http._tcp.web.default`` to select one of several ports. The endpoints are
@@ -8,19 +8,15 @@ those that DNS returns for the name. The prefix ``_instances.`` selects the inst
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
 
 from discovery import model
 from discovery.api.handlers.endpoints import Owners, Rank, dual_stack_groups
-from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec
 from discovery.model import InstanceRecord, Port, Service, Status
-from discovery.store import Store
 
 TYPE: Final = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
 _HEALTH: Final[dict[Status, str]] = {
@@ -33,8 +29,13 @@ _HEALTH_RANKS: Final = {"HEALTHY": 0, "DRAINING": 1, "UNHEALTHY": 2}
 _PREFIXES: Final = ("_instances", "_ipv6")
 _PROTOCOL_LABELS: Final = ("_tcp", "_udp", "_sctp")
 _DEFAULT_PORT_NAME: Final = "http"
-_PRIORITIES_MAX: Final = 128  # per cluster; Envoy rejects the entire response if there are more
-Convert = Callable[[dict[str, Any]], object]
+
+Endpoint = tuple[str, dict[str, Any]]
+"""A locality and an LbEndpoint.
+
+Only an endpoint with additional addresses has a locality, which is named after them. Envoy identifies an endpoint by
+its first address and ignores changes to the others, but it replaces an endpoint whose locality changes.
+"""
 
 
 class ResourceName(msgspec.Struct, frozen=True):
@@ -52,38 +53,6 @@ class ResourceName(msgspec.Struct, frozen=True):
     protocol: str | None = None
     instances: bool = False
     ipv6: bool = False
-
-
-class _Groups:
-    """The endpoint groups (LocalityLbEndpoints) of one assignment.
-
-    The endpoints of a priority share a group, except those with additional addresses. Envoy identifies an endpoint by
-    its first address and ignores changes to the others, but it replaces an endpoint whose locality changes. Such an
-    endpoint therefore has a locality that is named after its additional addresses.
-    """
-
-    def __init__(self, convert: Convert) -> None:
-        self._convert: Final = convert
-        self._by_priority: Final[dict[int, dict[str, list[object]]]] = defaultdict(lambda: defaultdict(list))
-
-    def add(self, priority: int, addresses: Sequence[str], endpoint: dict[str, Any]) -> None:
-        """Add the endpoint that has these addresses."""
-        self._by_priority[priority][",".join(addresses[1:])].append(self._convert(endpoint))
-
-    async def ranked(self) -> list[dict[str, Any]]:
-        """Return the groups, with priorities from 0 without gaps. Priorities beyond Envoy's limit share the last."""
-        tiers = [self._by_priority[priority] for priority in sorted(self._by_priority)]
-        async for tier in in_slices(tiers[_PRIORITIES_MAX:]):
-            for locality, endpoints in tier.items():
-                tiers[_PRIORITIES_MAX - 1][locality].extend(endpoints)
-        groups = []
-        for rank, tier in enumerate(tiers[:_PRIORITIES_MAX]):
-            async for locality, endpoints in in_slices(tier.items()):
-                group = {"priority": rank, "lb_endpoints": endpoints}
-                if locality:
-                    group["locality"] = {"sub_zone": locality}
-                groups.append(group)
-        return groups
 
 
 def parse(field: str, name: str, zone: str) -> ResourceName:
@@ -104,61 +73,53 @@ def parse(field: str, name: str, zone: str) -> ResourceName:
     return ResourceName(labels[1], labels[0], port, protocol, "_instances" in prefixes, "_ipv6" in prefixes)
 
 
-async def assignment(
-    store: Store,
-    name: str,
-    resource: ResourceName,
-    convert: Convert = lambda endpoint: endpoint,
-) -> dict[str, Any]:
-    """Return a ClusterLoadAssignment.
+class Selector:
+    """The rules that turn a service with these settings into the endpoints of a resource.
 
-    The result reflects the state at the time of the call, although a large service yields to the event loop between
-    endpoints. ``convert`` is applied to each endpoint.
+    Attributes:
+        is_virtual: the endpoints are the virtual IPs. As in DNS, they do not depend on the instances.
     """
-    record = store.service(resource.namespace, resource.service)
-    settings = None if record is None else record.spec
-    groups = _Groups(convert)
-    # Virtual IPs without any port cannot be endpoints. An external service has neither ports nor instances.
-    if settings is not None and settings.type == "virtual" and settings.ports and not resource.instances:
-        _add_virtual_ips(groups, settings, resource)
-    else:
-        await _add_instances(groups, store, resource, bool(settings and settings.publish_not_ready))
-    return {"@type": TYPE, "cluster_name": name, "endpoints": await groups.ranked()}
 
+    def __init__(self, resource: ResourceName, settings: Service | None) -> None:
+        self._resource: Final = resource
+        self._settings: Final = settings
+        self._health: Final = _HEALTH | {"not_ready": "HEALTHY"} if settings and settings.publish_not_ready else _HEALTH
+        # Virtual IPs without any port cannot be endpoints. An external service has neither ports nor instances.
+        self.is_virtual: Final = bool(
+            settings and settings.type == "virtual" and settings.ports and not resource.instances
+        )
 
-def _add_virtual_ips(groups: _Groups, settings: Service, resource: ResourceName) -> None:
-    """Add the virtual IPs as healthy endpoints. As in DNS, they do not depend on the instances."""
-    if port := _port(settings.ports, resource):
-        for addresses in dual_stack_groups(settings.virtual_ips, resource.ipv6):
-            groups.add(0, addresses, _endpoint(addresses, port, "HEALTHY"))
+    def virtual_endpoints(self) -> Iterator[Endpoint]:
+        """Yield the virtual IPs as healthy endpoints, if the resource selects them."""
+        if self.is_virtual and self._settings and (port := _port(self._settings.ports, self._resource)):
+            for addresses in dual_stack_groups(self._settings.virtual_ips, self._resource.ipv6):
+                yield _endpoint(addresses, port, "HEALTHY")
 
-
-async def _add_instances(groups: _Groups, store: Store, resource: ResourceName, publish_not_ready: bool) -> None:
-    """Add each address and port of the instances once, because Envoy ignores all occurrences but the first."""
-    by_id = store.instances(resource.namespace, resource.service)
-    records = [by_id[id] for id in store.instance_ids(resource.namespace, resource.service)]
-    health = (_HEALTH | {"not_ready": "HEALTHY"}) if publish_not_ready else _HEALTH
-    owners = Owners(partial(_rank, health))
-    ports: list[Port | None] = []
-    async for record in in_slices(records):
-        # EDS carries only IP addresses. Envoy would reject the entire response if it contained a host name.
-        port = _port(record.spec.ports, resource) if model.host_name(record.spec) is None else None
-        ports.append(port)
-        if port is not None:
-            owners.claim(record, record.spec.addresses, port.port)
-    async for record, port in in_slices(zip(records, ports, strict=True)):
-        if port is None:
-            continue
+    def rank(self, record: InstanceRecord) -> Rank:
+        """Rank by health, priority and weight. Then prefer more addresses, which keeps a dual-stack server together."""
         spec = record.spec
-        for addresses in dual_stack_groups(owners.owned(record, spec.addresses, port.port), resource.ipv6):
-            endpoint = _endpoint(addresses, port, health[spec.status], spec.weight, spec.hostname)
-            groups.add(spec.priority, addresses, endpoint)
+        return _HEALTH_RANKS[self._health[spec.status]], spec.priority, -spec.weight, -len(spec.addresses)
 
+    def sockets(self, record: InstanceRecord) -> tuple[str, ...]:
+        """Return a key for each address and port that :meth:`claim` claims."""
+        port = self._instance_port(record)
+        return () if port is None else tuple([f"{address} {port.port}" for address in record.spec.addresses])
 
-def _rank(health: Mapping[Status, str], record: InstanceRecord) -> Rank:
-    """Rank by health, priority and weight. Then prefer more addresses, which keeps a dual-stack server in one piece."""
-    spec = record.spec
-    return _HEALTH_RANKS[health[spec.status]], spec.priority, -spec.weight, -len(spec.addresses)
+    def claim(self, owners: Owners, record: InstanceRecord) -> None:
+        """Claim the addresses of an instance. Envoy ignores all occurrences of an address and port but the first."""
+        if (port := self._instance_port(record)) is not None:
+            owners.claim(record, record.spec.addresses, port.port)
+
+    def endpoints(self, owners: Owners, record: InstanceRecord) -> Iterator[Endpoint]:
+        """Yield the endpoints of the addresses that an instance owns. Call this after all claims."""
+        spec = record.spec
+        if (port := self._instance_port(record)) is not None:
+            for addresses in dual_stack_groups(owners.owned(record, spec.addresses, port.port), self._resource.ipv6):
+                yield _endpoint(addresses, port, self._health[spec.status], spec.weight, spec.hostname)
+
+    def _instance_port(self, record: InstanceRecord) -> Port | None:
+        # EDS carries only IP addresses. Envoy would reject the entire response if it contained a host name.
+        return _port(record.spec.ports, self._resource) if model.host_name(record.spec) is None else None
 
 
 def _port(ports: Sequence[Port], resource: ResourceName) -> Port | None:
@@ -176,11 +137,11 @@ def _port(ports: Sequence[Port], resource: ResourceName) -> Port | None:
 
 def _endpoint(
     addresses: Sequence[str], port: Port, health: str, weight: int = 1, hostname: str | None = None
-) -> dict[str, Any]:
+) -> Endpoint:
     endpoint: dict[str, Any] = {"address": _address(addresses[0], port), "hostname": hostname or ""}
     if len(addresses) > 1:
         endpoint["additional_addresses"] = [{"address": _address(address, port)} for address in addresses[1:]]
-    return {
+    return ",".join(addresses[1:]), {
         "endpoint": endpoint,
         "health_status": health,
         "load_balancing_weight": weight or 1,  # Envoy rejects 0, which in SRV means "rarely"

@@ -6,25 +6,23 @@ envoy.config.cluster.v3, envoy.config.core.v3, google.protobuf (Any, UInt32Value
 
 from __future__ import annotations
 
-import hashlib
 from typing import Any, Final
 
 import msgspec
 
 from discovery import limits
+from discovery.api.handlers.envoy_groups import Chunks, Encoding, digest
 from discovery.api.xds.protobuf import (
-    Encoder,
     Malformed,
     decode_string,
     embedded,
+    enclose,
     enum,
     fields,
     integer,
     message,
-    pre_encoded,
     repeated,
     string,
-    varint,
 )
 
 CLUSTER: Final = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
@@ -54,16 +52,11 @@ _endpoint: Final = message(
 )
 _health: Final = enum(2, {"HEALTHY": 1, "UNHEALTHY": 2, "DRAINING": 3})
 _weight: Final = embedded(4, integer(1))
-endpoint: Final[Encoder] = embedded(
+_lb_endpoint: Final = embedded(
     2, message({"endpoint": embedded(1, _endpoint), "health_status": _health, "load_balancing_weight": _weight})
 )
-"""Encodes an LbEndpoint as a field of its LocalityLbEndpoints."""
-_locality: Final = embedded(1, message({"sub_zone": string(3)}))
-group: Final[Encoder] = embedded(
-    2, message({"locality": _locality, "lb_endpoints": pre_encoded, "priority": integer(5)})
-)
-"""Encodes a LocalityLbEndpoints, whose endpoints are already encoded, as a field of its ClusterLoadAssignment."""
-_assignment: Final = message({"cluster_name": string(1), "endpoints": pre_encoded})
+_group: Final = message({"locality": embedded(1, message({"sub_zone": string(3)})), "priority": integer(5)})
+_name: Final = string(1)  # the cluster_name of a ClusterLoadAssignment, and the type_url of an Any
 
 _version: Final = enum(6, {"V3": 2})
 _service: Final = message({"envoy_grpc": embedded(1, message({"cluster_name": string(1)}))})
@@ -85,7 +78,6 @@ _cluster: Final = message(
         "common_lb_config": embedded(27, message({"healthy_panic_threshold": embedded(1, message({}))})),
     }
 )
-_ENCODERS: Final[dict[str, Encoder]] = {ENDPOINTS: _assignment, CLUSTER: _cluster}
 
 
 class EncodedResource(msgspec.Struct, frozen=True, gc=False):
@@ -95,20 +87,22 @@ class EncodedResource(msgspec.Struct, frozen=True, gc=False):
     digest: int
 
 
-def encode_resource(resource: dict[str, Any]) -> EncodedResource:
-    """Encode a resource from its JSON form, which includes ``@type``, as an ``Any`` field of a response."""
-    type_url = resource["@type"]
-    body = _ENCODERS[type_url]({name: value for name, value in resource.items() if name != "@type"})
-    digest = int.from_bytes(hashlib.blake2b(body, digest_size=8).digest())
-    return EncodedResource(_any({"type_url": type_url, "value": body}), digest)
+def encode_cluster(cluster: dict[str, Any]) -> EncodedResource:
+    """Encode a Cluster from its JSON form as a field of a response."""
+    body = _cluster({name: value for name, value in cluster.items() if name != "@type"})
+    return EncodedResource(b"".join(_any(CLUSTER, [body])), digest(body))
 
 
-def _bytes_field(number: int) -> Encoder:
-    tag = varint(number << 3 | 2)
-    return lambda value: b"%b%b%b" % (tag, varint(len(value)), value)
+def _any(type_url: str, body: Chunks) -> Chunks:
+    return enclose(2, [_name(type_url), *enclose(2, body)])
 
 
-_any: Final = embedded(2, message({"type_url": string(1), "value": _bytes_field(2)}))
+ENCODING: Final = Encoding(
+    endpoint=_lb_endpoint,
+    group=lambda group, endpoints: enclose(2, [_group(group), *endpoints]),
+    assignment=lambda name, groups: _any(ENDPOINTS, [_name(name), *groups]),
+)
+
 _response: Final = message(
     {
         "version_info": string(1),

@@ -6,7 +6,7 @@ each field name to a function that encodes the tag and the value. Decoding yield
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 Encoder = Callable[[Any], bytes]
@@ -94,9 +94,9 @@ def repeated(number: int, write: Encoder) -> Encoder:
     return lambda values: b"".join(map(each, values))
 
 
-def pre_encoded(parts: Iterable[bytes]) -> bytes:
-    """Join ``repeated`` messages that are already encoded with their tags."""
-    return b"".join(parts)
+def enclose(number: int, chunks: list[bytes]) -> list[bytes]:
+    """Return an embedded message field whose content is already encoded. The chunks are not copied."""
+    return [varint(number << 3 | LENGTH) + varint(sum(map(len, chunks))), *chunks]
 
 
 # Decoding

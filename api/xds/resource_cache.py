@@ -13,6 +13,7 @@ from typing import Final, Protocol
 
 from discovery import limits
 from discovery.api.handlers import envoy_endpoints
+from discovery.api.handlers.envoy_assignment import EncodedAssignment, cache_of
 from discovery.api.handlers.envoy_endpoints import ResourceName
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
@@ -58,7 +59,7 @@ class Resource:
     def __init__(self, name: str, query: ResourceName) -> None:
         self.name: Final = name
         self.query: Final = query
-        self.encoded: EncodedResource | None = None
+        self.encoded: EncodedAssignment | None = None
         self.changes = 0
         self.subscribers: Final[dict[Subscriber, None]] = {}
 
@@ -85,9 +86,7 @@ class ClusterSet:
         if present == (service in self.parts):
             return False
         if present:
-            encoded = self.parts[service] = messages.encode_resource(
-                cluster(f"{service[1]}.{service[0]}", self._source)
-            )
+            encoded = self.parts[service] = messages.encode_cluster(cluster(f"{service[1]}.{service[0]}", self._source))
         else:
             encoded = self.parts.pop(service)
         self.version ^= encoded.digest
@@ -206,7 +205,7 @@ class ResourceCache:
 
     # Encoding
 
-    async def endpoints(self, resource: Resource) -> EncodedResource:
+    async def endpoints(self, resource: Resource) -> EncodedAssignment:
         """Return the encoded endpoints. If they changed during encoding, the subscribers have been notified again."""
         if resource.encoded is not None:
             return resource.encoded
@@ -214,11 +213,8 @@ class ResourceCache:
             if resource.encoded is not None:
                 return resource.encoded
             changes = resource.changes
-            assignment = await envoy_endpoints.assignment(
-                self._node.store, resource.name, resource.query, messages.endpoint
-            )
-            groups = [messages.group(group) async for group in in_slices(assignment["endpoints"])]
-            encoded = messages.encode_resource(assignment | {"endpoints": groups})
+            store = self._node.store
+            encoded = await cache_of(store).encode(store, resource.name, resource.query, messages.ENCODING)
             if changes == resource.changes:
                 resource.encoded = encoded
             return encoded

@@ -146,9 +146,9 @@ class EndpointSubscription:
             if previous != encoded.digest:
                 self._sent_digests[resource] = encoded.digest
                 self._version ^= encoded.digest ^ (previous or 0)
-                parts.append(encoded.data)
+                parts += encoded.chunks
                 last.append(resource)
-                size += len(encoded.data)
+                size += encoded.size
                 if self._isolated.pop(resource, False):
                     break
             examined += 1
@@ -275,7 +275,7 @@ class ClusterSubscription:
         async for name, query in in_slices(list(self._named.items())):
             service = (query.namespace, query.service)
             if service in self._all.parts and self._access.allows("read", AccessTarget(*service)):
-                encoded = messages.encode_resource(cluster(name, self._source))
+                encoded = messages.encode_cluster(cluster(name, self._source))
                 version ^= encoded.digest
                 parts.append(encoded.data)
         return Update(version, parts)

@@ -58,9 +58,9 @@ def reference() -> Iterator[Reference]:
         stdin.close()
 
 
-def as_sent(reference: Reference, resource: dict[str, Any]) -> str:
+def as_sent(reference: Reference, resource: dict[str, Any], encoded: bytes) -> str:
     """Encode a response with one resource, decode it with the library, and return the resource's body."""
-    data = messages.envelope(resource["@type"], "v", "7", "n1") + messages.encode_resource(resource).data
+    data = messages.envelope(resource["@type"], "v", "7", "n1") + encoded
     response = reference("read", base64.b64encode(data).decode())
     [[type_url, body]] = response.pop("resources")
     assert type_url == resource["@type"]
@@ -72,17 +72,19 @@ def as_sent(reference: Reference, resource: dict[str, Any]) -> str:
 @given(strings, st.lists(groups, max_size=3))
 def test_encoded_endpoints_match_their_json_form(reference: Reference, name: str, groups: list[dict[str, Any]]) -> None:
     resource = {"@type": ENDPOINTS, "cluster_name": name, "endpoints": groups}
-    encoded = [
-        messages.group(item | {"lb_endpoints": list(map(messages.endpoint, item["lb_endpoints"]))}) for item in groups
-    ]
-    assert reference("same", resource, as_sent(reference, resource | {"endpoints": encoded})) is True
+    encoding, chunks = messages.ENCODING, []
+    for group in groups:
+        fields = {field: value for field, value in group.items() if field != "lb_endpoints"}
+        chunks += encoding.group(fields, list(map(encoding.endpoint, group["lb_endpoints"])))
+    encoded = b"".join(encoding.assignment(name, chunks))
+    assert reference("same", resource, as_sent(reference, resource, encoded)) is True
 
 
 @pytest.mark.system
 @pytest.mark.parametrize("source", ["", "discovery"])
 def test_encoded_cluster_matches_its_json_form(reference: Reference, source: str) -> None:
     resource = cluster("web.default", source)
-    assert reference("same", resource, as_sent(reference, resource)) is True
+    assert reference("same", resource, as_sent(reference, resource, messages.encode_cluster(resource).data)) is True
 
 
 @pytest.mark.system

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 from collections import defaultdict
 from typing import Any
@@ -9,7 +10,9 @@ from typing import Any
 import pytest
 
 from discovery.api.handlers.endpoints import FAMILIES, Owners, dual_stack_groups, preferred
-from discovery.api.handlers.envoy_endpoints import ResourceName, assignment
+from discovery.api.handlers.envoy import ENCODING
+from discovery.api.handlers.envoy_assignment import AssignmentCache
+from discovery.api.handlers.envoy_endpoints import ResourceName
 from discovery.command import Register, SetService
 from discovery.dns.zone.service import ServiceView
 from discovery.model import STATUSES, Instance, InstanceRecord, Port, Service
@@ -76,7 +79,8 @@ async def test_healthy_envoy_endpoints_are_those_that_dns_publishes(registry: An
         for address in spec.addresses:
             published[address, spec.ports[0].port].append((spec.priority, -max(1, spec.weight)))
 
-    groups = (await assignment(registry.store, "web.default", ResourceName("default", "web")))["endpoints"]
+    encoded = await AssignmentCache().encode(registry.store, "web.default", ResourceName("default", "web"), ENCODING)
+    groups = json.loads(b"".join(encoded.chunks).removeprefix(b","))["endpoints"]
     sent, healthy, ranks = [], {}, set()
     for group, member in ((item, member) for item in groups for member in item["lb_endpoints"]):
         endpoint = member["endpoint"]

@@ -1,0 +1,262 @@
+"""Encode the ClusterLoadAssignment of a service, for both REST (:mod:`.envoy`) and gRPC (:mod:`discovery.api.xds`).
+
+A large service keeps its encoded endpoints in a cache. Each use first brings them up to the store's revision, so the
+cache needs no invalidation. Only the instances that changed, and those that share an address and port with them, are
+encoded again. The result does not depend on the client, which the caller must authorize.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterable, Mapping
+from itertools import chain, islice
+from types import MappingProxyType
+from typing import Final, cast
+from weakref import WeakKeyDictionary
+
+import msgspec
+
+from discovery import limits
+from discovery.api.handlers.endpoints import Owners
+from discovery.api.handlers.envoy_endpoints import Endpoint, ResourceName, Selector
+from discovery.api.handlers.envoy_groups import Chunks, Encoding, Tier, digest
+from discovery.api.http import read_budget
+from discovery.api.request.pagination import in_slices
+from discovery.model import InstanceRecord, Service
+from discovery.store import Store
+
+CACHED_INSTANCES_MIN: Final = 32  # a smaller service is encoded in less time than a request takes
+_PRIORITIES_MAX: Final = 128  # per cluster; Envoy rejects the entire response if there are more
+_COMPARE_STEP: Final = 10_000  # instances that take about a millisecond to compare
+_ITEM_BYTES: Final = 250  # memory per instance and per socket, besides IDs and encodings
+_LOCALITY_BYTES: Final = 700
+_TIER_BYTES: Final = 1_500
+
+
+class EncodedAssignment(msgspec.Struct, frozen=True, gc=False):
+    """An assignment encoded as an item of a response, with its size in bytes and a digest of its content."""
+
+    chunks: Chunks
+    size: int
+    digest: int
+
+
+class _Member(msgspec.Struct, frozen=True, gc=False):
+    """What one instance contributes to an assignment.
+
+    Args:
+        sockets: each of its addresses with the selected port, even if another instance represents it.
+        localities: the groups that have its endpoints.
+    """
+
+    sockets: tuple[str, ...]
+    priority: int
+    localities: tuple[str, ...]
+
+
+class _Assignment:
+    """The encoded endpoints of one resource, for one history and one version of the service's settings."""
+
+    def __init__(self, store: Store, name: str, query: ResourceName, encoding: Encoding) -> None:
+        self._name: Final = name
+        self._service: Final = query.namespace, query.service
+        self._encoding: Final = encoding
+        self._history: Final = store.history
+        self._settings: Final = _settings(store, self._service)
+        self._selector: Final = Selector(query, self._settings)
+        self._revision = 0  # of the store at the last update
+        self._revisions: Final[dict[str, int]] = {}  # of each instance
+        self._members: Final[dict[str, _Member]] = {}
+        self._claims: Final[dict[str, int]] = {}  # the number of instances that have each socket
+        self._tiers: Final[dict[int, Tier]] = {}
+        self._id_bytes = 0
+        self._encoded: EncodedAssignment | None = None
+        if self._selector.is_virtual:
+            self._put("", (), 0, self._selector.virtual_endpoints())
+
+    def can_update(self, store: Store) -> bool:
+        """Return whether the store still has the same history and settings."""
+        return store.history == self._history and _settings(store, self._service) == self._settings
+
+    @property
+    def size(self) -> int:
+        """The estimated memory in bytes. An endpoint is held alone, in a block, and possibly in a locality."""
+        size = (len(self._members) + len(self._claims)) * _ITEM_BYTES + self._id_bytes
+        size += sum(_TIER_BYTES + tier.locality_count * _LOCALITY_BYTES for tier in self._tiers.values())
+        return size + (0 if self._encoded is None else 3 * self._encoded.size)
+
+    async def update(self, store: Store) -> EncodedAssignment:
+        """Return the assignment at the store's current revision. If this raises, the object must be discarded."""
+        previous, self._revision = self._revision, store.revision
+        if not self._selector.is_virtual and (not previous or store.index_of_service(*self._service) > previous):
+            records = cast("MappingProxyType[str, InstanceRecord]", store.instances(*self._service)).copy()
+            if changed := await self._changed(store, previous, records):
+                await self._update_members(records, changed)
+                self._encoded = None
+        if self._encoded is None:
+            self._encoded = await self._encode()
+        return self._encoded
+
+    async def _changed(self, store: Store, since: int, records: Mapping[str, InstanceRecord]) -> Collection[str]:
+        """Return the IDs of the instances that changed: from the change log if that is shorter, else by comparison."""
+        known = self._revisions
+        if since >= store.floor and store.revision - since < len(known):
+            changes = (change for group in store.changes_since(since) for change in group.changes)
+            return {c.name for c in changes if (c.namespace, c.service) == self._service and c.resource == "instance"}
+        items, changed = iter(records.items()), list(known.keys() - records.keys())
+        for start in range(0, len(records), _COMPARE_STEP):
+            if start:
+                await read_budget.checkpoint()
+            changed += [id for id, record in islice(items, _COMPARE_STEP) if known.get(id) != record.mod_revision]
+        return changed
+
+    async def _update_members(self, records: Mapping[str, InstanceRecord], changed: Collection[str]) -> None:
+        """Encode the changed instances, and the others whose sockets they have taken or given up."""
+        released: set[str] = set()
+        async for id in in_slices(changed):
+            released.update(self._remove(id))
+        sockets = {id: self._selector.sockets(records[id]) async for id in in_slices(changed) if id in records}
+        async for id in in_slices(await self._claimants(chain(released, *sockets.values()))):
+            sockets[id] = self._remove(id)
+        rivals = await self._claimants(chain(*sockets.values()))  # unaffected, but they may own the other sockets
+        owners = Owners(self._selector.rank)
+        async for id in in_slices([*sockets, *rivals]):
+            self._selector.claim(owners, records[id])
+        async for id, own in in_slices(sockets.items()):
+            record = records[id]
+            self._revisions[id] = record.mod_revision
+            self._put(id, own, record.spec.priority, self._selector.endpoints(owners, record))
+
+    async def _claimants(self, sockets: Iterable[str]) -> list[str]:
+        """Return the members that have any of the sockets. Usually there is none, and nothing is scanned."""
+        shared = set(filter(self._claims.__contains__, sockets))
+        if not shared:
+            return []
+        return [id async for id, member in in_slices(self._members.items()) if not shared.isdisjoint(member.sockets)]
+
+    def _put(self, id: str, sockets: tuple[str, ...], priority: int, endpoints: Iterable[Endpoint]) -> None:
+        localities: dict[str, bytes] = {}
+        for locality, endpoint in endpoints:
+            localities[locality] = localities.get(locality, b"") + self._encoding.endpoint(endpoint)
+        if localities and priority not in self._tiers:
+            self._tiers[priority] = Tier(self._encoding)
+        for locality, encoded in localities.items():
+            self._tiers[priority].add(locality, id, encoded)
+        self._members[id] = _Member(sockets, priority, tuple(localities))
+        self._id_bytes += len(id)
+        for socket in sockets:
+            self._claims[socket] = self._claims.get(socket, 0) + 1
+
+    def _remove(self, id: str) -> tuple[str, ...]:
+        """Remove a member if it exists, and return its sockets."""
+        member = self._members.pop(id, None)
+        if member is None:
+            return ()
+        del self._revisions[id]
+        self._id_bytes -= len(id)
+        for locality in member.localities:
+            self._tiers[member.priority].remove(locality, id)
+        if member.localities and not self._tiers[member.priority]:
+            del self._tiers[member.priority]
+        for socket in member.sockets:
+            self._claims[socket] -= 1
+            if not self._claims[socket]:
+                del self._claims[socket]
+        return member.sockets
+
+    async def _encode(self) -> EncodedAssignment:
+        """Encode the groups, with priorities from 0 without gaps. Priorities beyond Envoy's limit share the last."""
+        tiers = [self._tiers[priority] for priority in sorted(self._tiers)]
+        for rank, tier in enumerate(tiers):
+            await _prepare(tier, min(rank, _PRIORITIES_MAX - 1))
+        if len(tiers) > _PRIORITIES_MAX:
+            tiers[_PRIORITIES_MAX - 1 :] = [await self._merge(tiers[_PRIORITIES_MAX - 1 :])]
+        groups: Chunks = []
+        digests = []
+        for tier in tiers:
+            chunks, tier_digest = tier.encoded()
+            groups += chunks
+            digests.append(tier_digest)
+        chunks = self._encoding.assignment(self._name, groups)
+        return EncodedAssignment(chunks, sum(map(len, chunks)), digest(f"{self._name} {digests}".encode()))
+
+    async def _merge(self, tiers: list[Tier]) -> Tier:
+        """Return the last tier, with the endpoints of all these, in their order."""
+        merged = Tier(self._encoding)
+        items = ((number, *item) for number, tier in enumerate(tiers) for item in tier.items())
+        async for number, locality, id, endpoints in in_slices(items):
+            merged.add(locality, f"{number:05} {id}", endpoints)
+        await _prepare(merged, _PRIORITIES_MAX - 1)
+        return merged
+
+
+async def _prepare(tier: Tier, rank: int) -> None:
+    async for _ in in_slices(tier.prepare(rank)):
+        pass
+
+
+_Key = tuple[str, ResourceName, Encoding]
+
+
+class _Entry:
+    """A place in the cache, and the bytes that it counts for. Its lock lets concurrent requests share one update."""
+
+    def __init__(self) -> None:
+        self.lock: Final = asyncio.Lock()
+        self.assignment: _Assignment | None = None
+        self.size = 0
+
+
+class AssignmentCache:
+    """The most recently used assignments of one store, up to ``limits.ENVOY_CACHE_BYTES_MAX``."""
+
+    def __init__(self) -> None:
+        self._entries: Final[dict[_Key, _Entry]] = {}
+        self.bytes = 0
+
+    async def encode(self, store: Store, name: str, query: ResourceName, encoding: Encoding) -> EncodedAssignment:
+        """Return an assignment that reflects one revision, which is not older than the call."""
+        key = name, query, encoding
+        if len(store.instances(query.namespace, query.service)) < CACHED_INSTANCES_MIN:
+            self._drop(key)
+            return await _Assignment(store, *key).update(store)
+        entry = self._entries[key] = self._entries.pop(key, None) or _Entry()
+        async with entry.lock:
+            assignment, entry.assignment = entry.assignment, None  # an interrupted update leaves it unusable
+            if assignment is None or not assignment.can_update(store):
+                assignment = _Assignment(store, *key)
+            try:
+                encoded = await assignment.update(store)
+            except BaseException:
+                self._drop(key)
+                raise
+            entry.assignment = assignment
+            if self._entries.get(key) is entry:
+                self._resize(key, max(entry.size, assignment.size))  # a dict keeps its size after deletions
+            return encoded
+
+    def _resize(self, key: _Key, size: int) -> None:
+        entry = self._entries[key]
+        self.bytes += size - entry.size
+        entry.size = size
+        if size > limits.ENVOY_CACHE_BYTES_MAX:
+            self._drop(key)
+        while self.bytes > limits.ENVOY_CACHE_BYTES_MAX:
+            self._drop(next(iter(self._entries)))
+
+    def _drop(self, key: _Key) -> None:
+        if (entry := self._entries.pop(key, None)) is not None:
+            self.bytes -= entry.size
+
+
+def _settings(store: Store, service: tuple[str, str]) -> Service | None:
+    record = store.service(*service)
+    return None if record is None else record.spec
+
+
+_caches: Final[WeakKeyDictionary[Store, AssignmentCache]] = WeakKeyDictionary()
+
+
+def cache_of(store: Store) -> AssignmentCache:
+    """Return the cache that the REST and gRPC servers share. A replaced store takes its cache with it."""
+    return _caches.get(store) or _caches.setdefault(store, AssignmentCache())

@@ -1,0 +1,184 @@
+"""Compare the CPU time of one change in a large service with release 0.1.0, over gRPC and REST. Run by ``make bench``.
+
+Each release runs as one node. The figure is the CPU time of its node process for the write and for the response that
+shows it to one client. docs/internals/benchmarks.md describes the method.
+
+    bench_xds.py                              run everything (under half a minute) and print the tables
+    bench_xds.py grpc                         run only the rows with these prefixes
+    bench_xds.py --page docs/performance.md   also update the tables in that page
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
+from http.client import HTTPConnection
+from pathlib import Path
+
+import uvloop
+from h2.connection import H2Connection
+from h2.events import DataReceived
+from h2.settings import SettingCodes
+
+from discovery.api.xds.messages import ENDPOINTS
+from discovery.api.xds.protobuf import fields, message, string
+from discovery.api.xds.server import AGGREGATED
+from harness.bench.dns_load import on_cpu_s
+from harness.bench.http_clients import Connection
+from harness.bench.http_clusters import Request
+from harness.bench.http_pool import connect_clients, send_all
+from harness.bench.release import previous_release
+from harness.bench.report import Range, Report
+from harness.bench.runner import parse_options, progress, publishing
+from harness.cluster.nodes import HOST, Node, free_port
+
+INSTANCES = 10_000
+CHANGES = 15
+RESOURCE = "web.default"
+WINDOW_BYTES = 256 * 2**20  # Envoy's default
+COST_MAX = 0.1
+PREVIOUS = "release 0.1.0"
+TABLE = f"CPU time of one change in a service of {INSTANCES:,} instances"
+
+encode_request = message({"version": string(1), "name": string(3), "type_url": string(4), "nonce": string(5)})
+
+
+def address(number: int) -> str:
+    return f"10.{100 + number // 10_000}.{100 + number // 100 % 100}.{100 + number % 100}"
+
+
+def registration(number: int, host: int) -> Request:
+    body = json.dumps({"address": address(host), "ports": {"http": 8080}, "ttl": None}).encode()
+    return Request("PUT", f"/api/v1/namespaces/default/services/web/instances/i{number}", body)
+
+
+class GrpcClient:
+    """An aggregated stream that acknowledges each response, as Envoy does."""
+
+    def __init__(self, server: Server) -> None:
+        self._sock = socket.create_connection((HOST, server.xds_port), 60)
+        self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._http = H2Connection()
+        self._http.initiate_connection()
+        self._http.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES})
+        self._http.increment_flow_control_window(WINDOW_BYTES)
+        headers = {":method": "POST", ":path": AGGREGATED, ":scheme": "http", ":authority": "discovery"}
+        self._http.send_headers(1, [*headers.items(), ("content-type", "application/grpc"), ("te", "trailers")])
+        self._request("", "")
+
+    def _request(self, version: str, nonce: str) -> None:
+        data = encode_request({"version": version, "name": RESOURCE, "type_url": ENDPOINTS, "nonce": nonce})
+        self._http.send_data(1, b"\0" + len(data).to_bytes(4) + data)
+        self._sock.sendall(self._http.data_to_send())
+
+    def receive(self) -> bytes:
+        """Return the next response."""
+        data = bytearray()
+        while len(data) < 5 + int.from_bytes(data[1:5]):
+            received = self._sock.recv(2**20)
+            if not received:
+                raise ConnectionError("the node closed the xDS connection")
+            data += b"".join(item.data for item in self._http.receive_data(received) if isinstance(item, DataReceived))
+            self._sock.sendall(self._http.data_to_send())
+        response = {number: value for number, value in fields(bytes(data[5:]), 10) if isinstance(value, bytes)}
+        self._request(response[1].decode(), response[5].decode())
+        return response[2]
+
+    def close(self) -> None:
+        self._sock.close()
+
+
+class RestClient:
+    """A client that polls once after each change, on one connection."""
+
+    def __init__(self, server: Server) -> None:
+        self._connection = HTTPConnection(HOST, server.node.http_port, timeout=60)
+
+    def receive(self) -> bytes:
+        """Return the current endpoints."""
+        self._connection.request("POST", "/v3/discovery:endpoints", json.dumps({"resource_names": [RESOURCE]}).encode())
+        return self._connection.getresponse().read()
+
+    def close(self) -> None:
+        self._connection.close()
+
+
+class Server:
+    """A node with the large service."""
+
+    def __init__(self, make_node: Callable[..., Node]) -> None:
+        self.xds_port = free_port()
+        self.node = make_node(options=("--xds", f"{HOST}:{self.xds_port}"))
+        self._hosts = iter(range(INSTANCES, 10 * INSTANCES))
+
+    @contextmanager
+    def running(self) -> Iterator[Server]:
+        """Start the node and register the service."""
+        try:
+            self.node.start().wait_ready()
+            uvloop.run(self._fill())
+            yield self
+        finally:
+            self.node.kill()
+
+    async def _fill(self) -> None:
+        clients = await connect_clients([self.node.http_port], 64)
+        await send_all(clients, (registration(number, number) for number in range(INSTANCES)))
+        for client in clients:
+            client.close()
+
+    def change_ms(self, writer: Connection, client: GrpcClient | RestClient, turn: int) -> float:
+        """Add an instance or, on odd turns, move one. Return the CPU time until the client has the new address."""
+        host, pids = next(self._hosts), [self.node.node_process()]
+        before = on_cpu_s(pids)
+        writer.call(registration(turn * 601 if turn % 2 else host, host))
+        response = client.receive()
+        used_s = on_cpu_s(pids) - before
+        if address(host).encode() not in response or response.count(b"10.100.1") < INSTANCES - 2 * CHANGES:
+            raise RuntimeError("the response lacks the change or other endpoints")
+        return 1000 * used_s
+
+
+ROWS: dict[str, tuple[str, Callable[[Server], GrpcClient | RestClient]]] = {
+    "grpc": ("xDS over gRPC", GrpcClient),
+    "rest": ("xDS over REST", RestClient),
+}
+
+
+def compare(report: Report, servers: list[Server], row: str) -> None:
+    """Change the service on both nodes in turn, and report the costs."""
+    title, connect = ROWS[row]
+    costs: list[list[float]] = [[] for _ in servers]
+    with ExitStack() as stack:
+        writers = [stack.enter_context(Connection(server.node.http_port)) for server in servers]
+        clients = [stack.enter_context(closing(connect(server))) for server in servers]
+        for client in clients:
+            client.receive()
+        for turn in range(CHANGES):
+            for server, writer, client, own in zip(servers, writers, clients, costs, strict=True):
+                own.append(server.change_ms(writer, client, turn))
+    ratio = Range.of_ratios(*costs)
+    cells = [*(f"{Range.of(own).median:.1f} ms" for own in costs), str(ratio)]
+    progress(title, " ".join(cells))
+    report.row(TABLE, title, *cells)
+    report.check_goal(f"{title}, one change: CPU relative to {PREVIOUS}", ratio, COST_MAX)
+    report.compare(f"{title}, CPU per change", PREVIOUS, ratio.inverse())
+
+
+def main() -> None:
+    options, report = parse_options("The xDS benchmark.", ROWS), Report()
+    report.table(TABLE, "protocol", "discovery", PREVIOUS, "ratio")
+    with publishing("xds", report, options.page), ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        nodes = (partial(Node, "n1", folder / "new"), partial(previous_release, folder))
+        servers = [stack.enter_context(Server(make_node).running()) for make_node in nodes]
+        for row in filter(options.selects, ROWS):
+            compare(report, servers, row)
+
+
+if __name__ == "__main__":
+    main()
