@@ -220,7 +220,7 @@ class AssignmentCache:
         if len(store.instances(query.namespace, query.service)) < CACHED_INSTANCES_MIN:
             self._drop(key)
             return await _Assignment(store, *key).update(store)
-        entry = self._entries[key] = self._entries.pop(key, None) or _Entry()
+        entry = self._entries[key] = self._entries.pop(key, _Entry())
         async with entry.lock:
             assignment, entry.assignment = entry.assignment, None  # an interrupted update leaves it unusable
             if assignment is None or not assignment.can_update(store):
