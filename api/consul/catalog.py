@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 from aiohttp import web
@@ -40,6 +40,8 @@ from discovery.api.http import read_budget
 from discovery.api.request.pagination import SCAN_STEP, in_slices
 from discovery.model import Instance, InstanceRecord, Port
 from discovery.registry.topics import Topic
+
+_QUEUED_PARAMETERS: Final = ("index", "wait", "consistent", "filter")  # a read with one of these may wait or be costly
 
 
 def server_entries(reader: CatalogReader) -> list[ServiceEntry]:
@@ -121,24 +123,37 @@ async def service(request: ConsulRequest) -> web.StreamResponse:
 async def list_service(
     request: ConsulRequest, format: Format, fields: Fields, *, only_passing: bool = False
 ) -> web.StreamResponse:
-    """Return the selected instances of the service in the path. ``fields`` are the selectors that a filter may use."""
-    name = request.call.parameters["name"]
-    index = await wait_for_index(request, *service_topics(request, name))
-    expression = request.param("filter")
-    predicate = parse(expression, fields)
-    instances: list[ListedInstance] = []
-    if name == SERVER_SERVICE:
-        reader = CatalogReader.for_request(request)
-        instances += (listed(reader, entry, format) for entry in server_entries(reader))
-    instances += await CatalogLists(request).instances(
-        stored_label(request.call.store, name), format, lambda entry: _matches(request, entry.tags, entry.node.meta)
-    )
+    """Return the selected instances of the service in the path. ``fields`` are the selectors that a filter may use.
+
+    A short list that is entirely cached skips the read queue, because queueing would cost more than the response.
+    """
+    name, lists = request.call.parameters["name"], CatalogLists(request)
+    watched, predicate = service_topics(request, name), None
+    instances = None
+    if name != SERVER_SERVICE and not any(map(request.has, _QUEUED_PARAMETERS)):
+        instances = lists.short_list(stored_label(request.call.store, name), format)
+    if instances is not None:
+        index = request.index(*watched)
+    else:
+        index = await wait_for_index(request, *watched)
+        predicate = parse(request.param("filter"), fields) if request.has("filter") else None
+        instances = await _instances(request, lists, name, format)
     if request.has("tag") or request.has("node-meta"):
         instances = [item async for item in in_slices(instances) if _matches(request, item.tags, item.node_meta)]
     parts = [item.json for item in instances if item.passing or not only_passing]
-    if expression:
+    if predicate is not None:
         parts = [part async for part in in_slices(parts) if predicate(msgspec.json.decode(part))]
     return request.respond_encoded(_json_array(parts), index)
+
+
+async def _instances(request: ConsulRequest, lists: CatalogLists, name: str, format: Format) -> list[ListedInstance]:
+    """Return at least the matching instances of a service. The ``consul`` service also includes the cluster members."""
+    servers = []
+    if name == SERVER_SERVICE:
+        reader = CatalogReader.for_request(request)
+        servers = [listed(reader, entry, format) for entry in server_entries(reader)]
+    label = stored_label(request.call.store, name)
+    return servers + await lists.instances(label, format, lambda entry: _matches(request, entry.tags, entry.node.meta))
 
 
 def _json_array(parts: list[bytes]) -> bytes:

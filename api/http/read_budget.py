@@ -1,7 +1,8 @@
 """The read budget: the time that all reads together may take in one iteration of the event loop.
 
 Raft, heartbeats and writes never wait here. However many clients read, they delay an iteration by at most
-``limits.READ_TURN_S_MAX`` plus the one step that was running when that time ran out.
+``limits.READ_TURN_S_MAX`` plus the one step that was running when that time ran out. A few reads
+that cost less than queueing skip the budget; :mod:`.arrivals` limits their number in an iteration.
 
 Reads wait in lanes, one per request path. Lanes are served round-robin, so a popular service does not hold up the
 others. Within a lane the oldest read runs first, so few responses are half built at any time.

@@ -11,17 +11,19 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.api.consul.backend.catalog_cache import ListedInstance, TagLists
+from discovery.api.consul.backend.catalog_cache import ListedInstance, TagLists, View
 from discovery.api.consul.backend.catalog_index import CatalogIndex, service_topic
 from discovery.api.consul.backend.catalog_reader import CatalogReader, ServiceEntry
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.request import ConsulRequest, local_address
 from discovery.api.http import read_budget
+from discovery.api.http.chunked import SINGLE_WRITE_BYTES
 from discovery.api.request.pagination import SCAN_STEP
 from discovery.core import acl
 from discovery.store import Store
 
 _RESCANNED_INSTANCES_MAX: Final = 32  # the tags of a larger service are also cached by instance
+_SHORT_LIST_MAX: Final = 64  # about as many instances as fit one write
 _encode: Final = msgspec.json.Encoder().encode
 
 Format = Callable[[CatalogReader, ServiceEntry], dict[str, Any]]
@@ -64,6 +66,20 @@ class CatalogLists:
         """Return whether an instance follows from the store alone, so that it can be cached."""
         return not (instance.unless_member and self._reader().is_member(instance.node))
 
+    def _view(self, format: Format | None) -> View:
+        return format and (format, self._address, self._datacenter)
+
+    def short_list(self, label: str, format: Format) -> list[ListedInstance] | None:
+        """Return the instances of a service if all are cached and their JSON fits one write, or else ``None``."""
+        store = self._call.store
+        count = store.counts(names.NAMESPACE, label)[0]
+        if not 0 < count <= _SHORT_LIST_MAX or not self._call.can_read(names.NAMESPACE, label):
+            return None
+        cached = self._index.cache.get(label, self._view(format), store.instance_ids(names.NAMESPACE, label))
+        instances = [instance for instance in cached if instance is not None and not instance.unless_member]
+        fits = sum([len(instance.json) for instance in instances]) < SINGLE_WRITE_BYTES
+        return instances if fits and len(instances) == count else None
+
     async def instances(
         self,
         label: str,
@@ -80,7 +96,7 @@ class CatalogLists:
         """
         if not self._call.can_read(names.NAMESPACE, label):
             return []
-        view = format and (format, self._address, self._datacenter)
+        view = self._view(format)
         ids, instances = self._call.store.instance_ids(names.NAMESPACE, label), []
         for start in range(0, len(ids), SCAN_STEP):
             if start:

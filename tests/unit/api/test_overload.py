@@ -217,6 +217,21 @@ async def test_woken_blocking_queries_stay_within_the_budget(
     assert list(calls.values()) == [calls_per_response] * 30
 
 
+async def test_only_short_cached_health_lists_skip_the_queue(client: Any, registry: Any, connect: Any) -> None:
+    short, long = await connect(client, 2)
+    await register(registry, 0)
+    expected = (await client.request("GET", HEALTH)).body
+    with saturated():
+        short.send(HEALTH)
+        assert await short.response() == (200, expected)
+    await register(registry, *range(1, INSTANCES))
+    await client.request("GET", HEALTH)
+    with saturated():
+        long.send(HEALTH)
+        await until(lambda: client.server.app.coalescer.queued == 1)
+    assert (await long.response())[0] == 200
+
+
 @pytest.mark.parametrize("path", FORMATTERS)
 async def test_identical_reads_share_a_response(client: Any, web: None, connect: Any, path: str) -> None:
     readers = await connect(client, 12)
