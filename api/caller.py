@@ -130,11 +130,11 @@ async def forwarded_caller(call: Call, trusted: bool) -> Caller:
         raise missing_permission()
     if not is_label(name):
         raise BadRequest(f"{AGENT} must be the name of an edge, which is a DNS label")
-    members = (own.name, names.CLUSTER_NODE, *(member.id for member in call.registry.status().members))
-    if name not in members and _node_record(call, name) is None:
+    is_reserved = name in (own.name, names.CLUSTER_NODE) or call.registry.is_member(name)
+    if not is_reserved and _node_record(call, name) is None:
         await call.registry.barrier()  # the edge may just have registered at another node
     record = _node_record(call, name)
-    if name in members or (record is not None and record.role != "edge"):
+    if is_reserved or (record is not None and record.role != "edge"):
         raise Forbidden(f"{name} is the name of a cluster member or a catalog node; give the edge another --id")
     return Caller(name, "" if record is None else record.address, address, locality)
 

@@ -154,7 +154,7 @@ async def register_service(request: ConsulRequest) -> web.Response:
     fields = await request.body(known=known_fields.SERVICE)
     parsed = parsing.service(AgentScope.of(request).node, fields, datacenter=request.datacenter)
     registration = replace(parsed, checks=tuple(_admitted(request, check) for check in parsed.checks))
-    await catalog_writer(request).request(
+    await catalog_writer(request).register(
         lambda catalog: AgentScope.of(request).register(catalog, registration, replace_checks=replace_checks)
     )
     return request.respond_empty()

@@ -221,7 +221,7 @@ class AgentScope:
             candidates = OwnerIndex(plan, "service", id).of_origin(client.origin)
             own = ownership.predecessor(candidates, client, ownership.endpoint(address, registration.port))
         clusterwide = _service(plan, CLUSTER, id)
-        adopted = clusterwide if clusterwide and self._may_adopt(plan.store, clusterwide, registration) else None
+        adopted = clusterwide if clusterwide and self._may_adopt(plan, clusterwide, registration) else None
         if self.node == CLUSTER:
             node = own.node if own is not None and clusterwide is not None and adopted is None else CLUSTER
         else:
@@ -231,10 +231,9 @@ class AgentScope:
             return node, _service(plan, own.node, id)
         return node, None if node == CLUSTER else adopted
 
-    def _may_adopt(self, store: Store, record: ServiceRecord, registration: ServiceRegistration) -> bool:
+    def _may_adopt(self, plan: Plan, record: ServiceRecord, registration: ServiceRegistration) -> bool:
         """Return whether an entry on the cluster node is this client's."""
-        spec = _spec(store, record)
-        if spec is None or record.origin == self._client.origin:
+        if record.origin == self._client.origin or (spec := _spec(plan.store, record)) is None:
             return True
         address = spec.addresses[0]
         if _is_loopback(address) and not record.origin and not registration.address:

@@ -9,7 +9,7 @@ An item of ``None`` in a list marks a skipped entry. It lets a long scan pause, 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -31,6 +31,7 @@ from discovery.api.consul.backend.catalog_reader import (
     service_topics,
     stored_label,
 )
+from discovery.api.consul.backend.write_locks import WriteLocks
 from discovery.api.consul.protocol import known_fields, names, parsing
 from discovery.api.consul.protocol.filter import Fields, parse
 from discovery.api.consul.protocol.filter_fields import CATALOG, NODE, SERVICE
@@ -210,15 +211,15 @@ async def _node_response(request: ConsulRequest, by_id: bool) -> web.Response:
 
 def require_writable_node(request: ConsulRequest, name: str) -> None:
     """Reject a catalog write to the cluster node, or to a member that is not registered as an agent."""
-    is_member = any(member.id == name for member in request.call.registry.status().members)
-    node = node_named(name, request.call.store.key(names.key(names.NODES, name)))
+    is_member = request.call.registry.is_member(name)
+    node = node_named(name, request.call.store.key(names.key(names.NODES, name))) if is_member else None
     if name == names.CLUSTER_NODE or (is_member and not (node and node.role)):
         reject(f"Node name {name} is reserved for the cluster: choose another name")
 
 
 def require_removable_node(request: ConsulRequest, name: str) -> None:
     """Reject the deregistration of a cluster member."""
-    is_member = any(member.id == name for member in request.call.registry.status().members)
+    is_member = request.call.registry.is_member(name)
     node = node_named(name, request.call.store.key(names.key(names.NODES, name)))
     if is_member and (node is None or node.role):
         reject(f"Node {name} is a member of the cluster: remove it with `discovery members remove`")
@@ -256,8 +257,19 @@ async def register(request: ConsulRequest) -> web.Response:
         else:
             catalog.put_service(msgspec.structs.replace(registration, checks=tuple(checks.values())), keep_status=False)
 
-    await catalog_writer(request).request(operation)
+    await _register_on_node(request, node.name, operation)
     return request.respond_json(True)
+
+
+async def _register_on_node(request: ConsulRequest, node: str, operation: Callable[[CatalogPlan], None]) -> None:
+    """Run a registration. Of several that would create the same node, one goes first, because the others would fail."""
+    call, key = request.call, names.key(names.NODES, node)
+    if call.store.key(key) is None:
+        async with WriteLocks(call.registry, "node", [(node,)]):
+            if call.store.key(key) is None:
+                await catalog_writer(request).register(operation)
+                return
+    await catalog_writer(request).register(operation)
 
 
 def _require_object(value: object, name: str) -> Mapping[str, Any]:

@@ -93,6 +93,9 @@ class Registry(NodeStats, Protocol):
     async def tokens(self) -> None:
         """Wait until this node knows every token created before this call. Raises Unavailable."""
 
+    def is_member(self, node: str) -> bool:
+        """Return whether ``node`` is a member of the cluster."""
+
     def readiness(self) -> Sequence[Problem]:
         """Return the reasons why this node is not ready."""
 

@@ -128,6 +128,10 @@ class Replica:
         """The feature level that the node last reported."""
         return self._node_state.level
 
+    def is_member(self, node: str) -> bool:
+        """Return whether ``node`` is among the members that the node last reported."""
+        return any(member.id == node for member in self._node_state.members)
+
     def status(self) -> RaftStatus:
         """Return the cluster status that the node last reported, without a leader if the report is stale."""
         state = self._node_state

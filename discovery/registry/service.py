@@ -436,6 +436,10 @@ class Registry:
             self._level = self.consensus().status().level
         return self._level
 
+    def is_member(self, node: str) -> bool:
+        """Return whether ``node`` is a member of the cluster. This is much cheaper than :meth:`status`."""
+        return self.consensus().is_member(node)
+
     def status(self) -> RaftStatus:
         """Return the cluster status as this node sees it, including the disk errors of its peers."""
         return self._disk_health.annotate_status(self.consensus().status())

@@ -330,8 +330,9 @@ class CatalogPlan:
 
     def _has_default_id(self, record: ServiceRecord) -> bool:
         location = (record.label, instance_of(record))
-        stored = self.plan.store.instance(names.NAMESPACE, *location)
-        spec = self.instances.specs.get(location, stored.spec if stored else None)
+        spec = self.instances.specs.get(location)
+        if spec is None and (stored := self.plan.store.instance(names.NAMESPACE, *location)):
+            spec = stored.spec
         return is_default_id(record.id, record.name, _port(spec) if spec else 0)
 
     def detach(self, check: CheckRecord) -> None:
@@ -528,9 +529,12 @@ class CatalogPlan:
 
     def _enforce(self, check: CheckRecord) -> None:
         """Apply a critical check even if it is unchanged: an interrupted request may have left its instances ready."""
-        instance = self.plan.store.instance(names.NAMESPACE, check.label, check.instance)
-        if check.status == "critical" and (not check.label or (instance and instance.spec.status == "ready")):
-            self.instances.affected.add((check.label, check.instance))
+        location = (check.label, check.instance)
+        if check.status != "critical" or location in self.instances.affected:
+            return
+        instance = self.plan.store.instance(names.NAMESPACE, *location)
+        if not check.label or (instance and instance.spec.status == "ready"):
+            self.instances.affected.add(location)
 
     def _leased(self, check: CheckRecord, old: CheckRecord | None) -> CheckRecord:
         """Return the check with the lease it needs, and plan that lease's renewal or grant."""

@@ -2,6 +2,9 @@
 
 The command carries *guards*: it is applied only if the data that the plan read is unchanged. After a conflict the
 request is planned again. Below feature level ``ATOMIC``, which adds the ``Batch`` command, it takes several commands.
+
+A registration skips the read barrier if its guards cover all that it read: the command is then applied only to a state
+from which the same plan would follow. An error, or a plan without changes, is returned only after a barrier.
 """
 
 from __future__ import annotations
@@ -10,14 +13,17 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Callable
-from typing import Final, Protocol, TypeVar
+from typing import Final, Generic, Protocol, TypeVar
+
+import msgspec
 
 from discovery import limits
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.plan import separate_commands
+from discovery.api.consul.backend.write_locks import WriteLocks
 from discovery.api.consul.protocol.request import ConsulError
 from discovery.command import Batch, Command, TxnDone, Written, encode
-from discovery.core import acl, feature_levels
+from discovery.core import acl, consul_names, feature_levels
 from discovery.core.failure_text import to_exception
 from discovery.errors import (
     ClientError,
@@ -48,6 +54,9 @@ class Registry(Protocol):
     def level(self) -> int:
         """The feature level in force."""
 
+    def has_leader(self) -> bool:
+        """Return whether a leader is known."""
+
     def status(self) -> RaftStatus:
         """Return the members."""
 
@@ -62,6 +71,16 @@ class Registry(Protocol):
 
     async def visible(self, result: Written | TxnDone) -> tuple[bool, list[str]]:
         """Wait until local DNS shows a write."""
+
+
+class _Draft(msgspec.Struct, Generic[T], frozen=True):
+    """A planned operation with its result, and the state that it was planned on."""
+
+    result: T
+    catalog: CatalogPlan
+    batch: Batch
+    store: Store
+    revision: int
 
 
 class CatalogWriter:
@@ -87,18 +106,66 @@ class CatalogWriter:
     async def request(self, operation: Callable[[CatalogPlan], None]) -> None:
         """Run a client's operation on current state, and wait until this node's DNS shows the result."""
         await self._registry.barrier()
-        await self.run(operation)
-        await self._registry.visible(Written(self._registry.store.revision, self._has_effect, dns=self._dns_revision))
+        await self._complete(operation, None)
+
+    async def register(self, operation: Callable[[CatalogPlan], None]) -> None:
+        """Run a registration like :meth:`request`, but without a read barrier if its guards make that unnecessary.
+
+        The operation must read the state only through its plan. It may also depend on the cluster settings.
+        """
+        draft = self._draft(operation, validate=False)
+        if draft is None or not self._needs_no_barrier(draft):
+            draft = await self._catch_up(draft)
+        await self._complete(operation, draft)
 
     async def heartbeat(self, operation: Callable[[CatalogPlan], None]) -> None:
         """Run a check report like :meth:`request`, but renew first: a lagging node must not let the check expire.
 
         This is safe on stale state, because a check that was removed, moved or failed never uses that lease again.
         """
-        with contextlib.suppress(ClientError, ConsulError, Overloaded):  # decided again after the barrier
-            _, catalog, _ = self._plan(operation)
-            await self._renew(catalog)
-        await self.request(operation)
+        draft = self._draft(operation, validate=True)
+        if draft is not None:
+            with contextlib.suppress(ClientError, Overloaded):  # decided again after the barrier
+                await self._renew(draft.catalog)
+        await self._complete(operation, await self._catch_up(draft))
+
+    def _draft(self, operation: Callable[[CatalogPlan], None], *, validate: bool) -> _Draft[None] | None:
+        """Plan an operation on state that may be stale. Return ``None`` if it fails on that state."""
+
+        def with_settings(catalog: CatalogPlan) -> None:
+            catalog.plan.key(consul_names.SETTINGS)  # they determine the scope of IDs
+            operation(catalog)
+
+        try:
+            return self._plan(with_settings, validate=validate)
+        except (ClientError, ConsulError, Overloaded):
+            return None
+
+    def _needs_no_barrier(self, draft: _Draft[None]) -> bool:
+        """Return whether a draft can be sent at once, and its guards and validation be left to the state machine."""
+        plan = draft.catalog.plan
+        return (
+            plan.fully_guarded
+            and not (plan.empty or plan.full)
+            and draft.catalog.level >= feature_levels.AGENTS  # a lower level may be stale, and changes the plan
+            and self._registry.has_leader()  # otherwise a barrier fails sooner, and with a known outcome
+            and self._locks(draft.catalog).are_free
+        )
+
+    async def _catch_up(self, draft: _Draft[None] | None) -> _Draft[None] | None:
+        """Run a read barrier. Return the draft if it changes nothing and is still right."""
+        registry = self._registry
+        await registry.barrier()
+        if draft is None or not draft.catalog.plan.empty or draft.catalog.level != registry.level:
+            return None
+        if draft.store is registry.store and draft.revision == registry.store.revision:
+            return draft
+        plan, store = draft.catalog.plan, registry.store
+        return draft if plan.fully_guarded and not store.refusal(draft.batch, self._actor, registry.level) else None
+
+    async def _complete(self, operation: Callable[[CatalogPlan], None], draft: _Draft[None] | None) -> None:
+        await self._run(operation, draft)
+        await self._registry.visible(Written(self._registry.store.revision, self._has_effect, dns=self._dns_revision))
 
     async def run(self, operation: Callable[[CatalogPlan], T]) -> T:
         """Plan an operation on local state and commit it; return the operation's result.
@@ -107,10 +174,14 @@ class CatalogWriter:
             ClientError, ConsulError: nothing was changed.
             ServerError: the operation may be repeated.
         """
+        return await self._run(operation, None)
+
+    async def _run(self, operation: Callable[[CatalogPlan], T], draft: _Draft[T] | None) -> T:
         try:
-            result, catalog = await self._commit(operation)
+            first = await self._commit(operation, draft)
+            catalog = first.catalog
             while catalog.remainder is not None or self._recheck:
-                _, catalog = await self._commit(catalog.remainder or (lambda _: None))
+                catalog = (await self._commit(catalog.remainder or (lambda _: None), None)).catalog
         except (ClientError, ConsulError) as error:
             if self._has_effect:
                 raise OutcomeUnknown("a concurrent change interrupted the request: send it again") from error
@@ -119,40 +190,56 @@ class CatalogWriter:
             if self._has_effect:
                 raise OutcomeUnknown(f"the request was applied only in part: {error.detail}") from error
             raise
-        return result
+        return first.result
 
-    async def _commit(self, operation: Callable[[CatalogPlan], T]) -> tuple[T, CatalogPlan]:
+    def _locks(self, catalog: CatalogPlan) -> WriteLocks:
+        return WriteLocks(self._registry, "service", () if catalog.plan.empty else catalog.instances.affected)
+
+    async def _commit(self, operation: Callable[[CatalogPlan], T], draft: _Draft[T] | None) -> _Draft[T]:
+        """Commit one plan of an operation, starting with ``draft`` if there is one, and return that plan."""
         clock = asyncio.get_running_loop().time
         deadline, backoff_s = clock() + limits.WRITE_TIMEOUT_S, BACKOFF_S_MIN
-        while True:
-            result, catalog, batch = self._plan(operation)
-            try:
-                await self._send(catalog, batch)
-                await self._renew(catalog)
-            except (PreconditionFailed, NotFound):
-                pass  # a guard failed, or a lease has just expired
-            except Overloaded as error:
-                if not error.errors:  # only a quota names a field; the next plan takes it into account
-                    raise
-            else:
-                self._resume_after = catalog.instances.resume_after
-                return result, catalog
-            if clock() > deadline:
-                raise OutcomeUnknown("timed out waiting for concurrent writes to the same service: try again")
-            await asyncio.sleep(random.uniform(0, backoff_s))  # noqa: S311
-            backoff_s = min(2 * backoff_s, BACKOFF_S_MAX)
-            await self._registry.barrier()
+        draft = draft or self._plan(operation)
+        locks = self._locks(draft.catalog)
+        async with locks:
+            if locks.waited:
+                draft = self._plan(operation)
+            started = clock()
+            while not await self._attempt(draft):
+                if clock() > deadline:
+                    raise OutcomeUnknown("timed out waiting for concurrent writes to the same service: try again")
+                await asyncio.sleep(random.uniform(0, backoff_s))  # noqa: S311
+                backoff_s = min(2 * backoff_s, BACKOFF_S_MAX)
+                await self._registry.barrier()
+                draft, started = self._plan(operation), clock()
+            # Other nodes learn of this write later. Without a pause, their writes would always lose to the next one.
+            locks.release_delay_s = min(random.uniform(0, 2 * (clock() - started)), BACKOFF_S_MAX)  # noqa: S311
+        self._resume_after = draft.catalog.instances.resume_after
+        return draft
+
+    async def _attempt(self, draft: _Draft[T]) -> bool:
+        """Write a plan and renew its leases. Return false if the operation must be planned again."""
+        try:
+            await self._send(draft.catalog, draft.batch)
+            await self._renew(draft.catalog)
+        except (PreconditionFailed, NotFound):
+            return False  # a guard failed, or a lease has just expired
+        except Overloaded as error:
+            if not error.errors:  # only a quota names a field; the next plan takes it into account
+                raise
+            return False
+        return True
 
     def _plan(
-        self, operation: Callable[[CatalogPlan], T], *, store_outputs: bool = True
-    ) -> tuple[T, CatalogPlan, Batch]:
+        self, operation: Callable[[CatalogPlan], T], *, store_outputs: bool = True, validate: bool = True
+    ) -> _Draft[T]:
         """Plan and validate an operation.
 
         If the store is full, try again without check outputs. A plan that only changes health may then use the part of
         the quota that is reserved for this.
         """
-        level = self._registry.level
-        catalog = CatalogPlan(self._registry.store, self._access, level=level, store_outputs=store_outputs)
+        store = self._registry.store
+        catalog = CatalogPlan(store, self._access, level=self._registry.level, store_outputs=store_outputs)
         catalog.instances.affected |= self._recheck
         catalog.instances.resume_after |= self._resume_after
         result = operation(catalog)
@@ -160,13 +247,13 @@ class CatalogWriter:
         catalog.plan.use_reserve = not store_outputs and not catalog.changes_definitions
         batch = catalog.plan.batch()
         try:
-            if not catalog.plan.empty:
+            if validate and not catalog.plan.empty:
                 self._validate(batch)
         except Overloaded:
             if not store_outputs:
                 raise
             return self._plan(operation, store_outputs=False)
-        return result, catalog, batch
+        return _Draft(result, catalog, batch, store, store.revision)
 
     def _validate(self, batch: Batch) -> None:
         if len(encode(batch, None, self._actor)) > limits.COMMAND_BYTES_MAX:

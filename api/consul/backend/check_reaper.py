@@ -25,7 +25,7 @@ from discovery.command import Command, TxnDone, Written
 from discovery.core import feature_levels
 from discovery.errors import ClientError, Conflict, NotFound, RegistryError
 from discovery.lease.leadership import Leadership
-from discovery.model import Group, Instance, InstanceRecord
+from discovery.model import Group, InstanceRecord
 from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.waiters import ChangeNotifier
 
@@ -94,7 +94,7 @@ class CheckReaper:
             if change.resource == "key" and change.name.startswith((names.ALIVE, names.CHECKS)):
                 self._queue_check(change.name, change.kind == "delete")
             elif isinstance(change.record, InstanceRecord) and change.namespace == names.NAMESPACE:
-                self._queue_instance(change.record.spec)
+                self._queue_instance(change.record)
 
     def _queue_check(self, key: str, deleted: bool) -> None:
         if key.startswith(names.CHECKS):
@@ -103,13 +103,15 @@ class CheckReaper:
             self._due[names.CHECKS + key.removeprefix(names.ALIVE)] = True
         self._wake.set()
 
-    def _queue_instance(self, spec: Instance) -> None:
+    def _queue_instance(self, instance: InstanceRecord) -> None:
         """Queue a Consul service that became ready.
 
-        If ``/api/v1`` ended its drain, its checks decide its status again.
+        If ``/api/v1`` ended its drain, its checks decide its status again. A command that also wrote the service's
+        record is a Consul registration, which has already derived the status from the checks.
         """
-        key = names.key(names.SERVICES, spec.service, spec.id)
-        if spec.status == "ready" and self._registry.store.key(key) is not None:
+        key = names.key(names.SERVICES, instance.spec.service, instance.spec.id)
+        record = self._registry.store.key(key)
+        if instance.spec.status == "ready" and record is not None and record.mod_revision != instance.mod_revision:
             self._due[key] = True
             self._wake.set()
 

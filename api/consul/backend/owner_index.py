@@ -51,12 +51,12 @@ class OwnerIndex:
     def of_origin(self, origin: str) -> list[Owner]:
         """Return the owners with this origin."""
         prefix = self._key(origin, "")
-        stored = self._plan.store.keys(prefix)
+        stored = self._plan.sample(prefix)
         return self._owners(stored if len(stored) > GUARDED_OWNERS_MAX else self._plan.keys(prefix))
 
     def sample(self) -> list[Owner]:
         """Return a few owners: all if the ID is not shared, otherwise enough to show that it is."""
-        stored = self._owners(self._plan.store.keys(self._prefix, None, 2))
+        stored = self._owners(self._plan.sample(self._prefix, 2))
         return stored if any(owner.shared for owner in stored) else self._owners(self._plan.keys(self._prefix))
 
     def put(self, owner: Owner) -> None:

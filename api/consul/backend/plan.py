@@ -28,7 +28,7 @@ class Plan:
     """
 
     def __init__(self, store: Store) -> None:
-        self.store = store
+        self._store = store
         self.use_reserve = False
         self._key_guards: dict[str, int] = {}
         self._prefix_guards: dict[str, tuple[int, int]] = {}
@@ -37,6 +37,19 @@ class Plan:
         self._keys: dict[str, KeyRecord | None] = {}
         self._instances: dict[tuple[str, str, str], Register | SetStatus | Deregister] = {}
         self._bytes = 0
+        self._store_exposed = False
+        self._sampled_prefixes: set[str] = set()
+
+    @property
+    def store(self) -> Store:
+        """The store, for reads that add no guard. A plan that uses it is not :attr:`fully_guarded`."""
+        self._store_exposed = True
+        return self._store
+
+    @property
+    def fully_guarded(self) -> bool:
+        """Whether the guards cover every read, so that the plan is right for any state in which they hold."""
+        return not self._store_exposed and self._sampled_prefixes <= self._prefix_guards.keys()
 
     @property
     def empty(self) -> bool:
@@ -60,7 +73,7 @@ class Plan:
         """Read a key."""
         if key in self._keys:
             return self._keys[key]
-        record = self.store.key(key)
+        record = self._store.key(key)
         if key not in self._key_guards:
             self._count(key)
             self._key_guards[key] = record.mod_revision if record else 0
@@ -68,15 +81,20 @@ class Plan:
 
     def keys(self, prefix: str) -> list[tuple[str, KeyRecord]]:
         """Read all keys with a prefix."""
-        stored = self.store.keys(prefix)
+        stored = self._store.keys(prefix)
         self._count(prefix)
         self._prefix_guards[prefix] = (len(stored), max((record.mod_revision for _, record in stored), default=0))
         merged = dict(stored) | {key: record for key, record in self._keys.items() if key.startswith(prefix)}
         return [(key, record) for key, record in merged.items() if record is not None]
 
+    def sample(self, prefix: str, limit: int | None = None) -> list[tuple[str, KeyRecord]]:
+        """Read the first stored keys with a prefix. This adds no guard; a call of :meth:`keys` can add it later."""
+        self._sampled_prefixes.add(prefix)
+        return self._store.keys(prefix, None, limit)
+
     def instance(self, label: str, instance_id: str) -> InstanceRecord | None:
         """Read an instance as it is stored."""
-        record = self.store.instance(names.NAMESPACE, label, instance_id)
+        record = self._store.instance(names.NAMESPACE, label, instance_id)
         self._count(label + instance_id)
         self._instance_guards[names.NAMESPACE, label, instance_id] = record.mod_revision if record else 0
         return record
@@ -88,7 +106,7 @@ class Plan:
 
     def ensure(self, key: str, value: bytes, lease: int = 0) -> bool:
         """Write a key unless it already has this value and lease; return whether it is written."""
-        record = self._keys.get(key, self.store.key(key))
+        record = self._keys.get(key, self._store.key(key))
         if record is not None and (record.value, record.lease) == (value, lease):
             self.key(key)  # only a skipped write depends on the old value
             return False

@@ -6,24 +6,19 @@ unchanged) is therefore returned only after a read barrier. This makes every tra
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final
-from weakref import WeakValueDictionary
 
 import msgspec
 
-from discovery import limits
 from discovery.api.consul.backend import lock_delay
 from discovery.api.consul.backend.txn_plan import Op, OpError, OpResult, RecordedView, TxnPlan
+from discovery.api.consul.backend.write_locks import WriteLocks
 from discovery.api.consul.protocol.request import ConsulRequest, reject
 from discovery.command import Command, TxnDone, Written
-from discovery.errors import Unavailable
 from discovery.store import Store
 
 ATTEMPTS_MAX: Final = 64
-_KEY_LOCKS: Final[WeakValueDictionary[tuple[int, str], asyncio.Lock]] = WeakValueDictionary()
 
 
 class TxnOutcome(msgspec.Struct, frozen=True):
@@ -118,18 +113,5 @@ async def execute_txn(request: ConsulRequest, ops: Sequence[Op]) -> TxnOutcome:
 
     Writes to the same key through the same node are serialized to avoid conflicts.
     """
-    async with _lock_keys(request, sorted({op.key for op in ops})):
+    async with WriteLocks(request.call.app, "key", [(op.key,) for op in ops]):
         return await executor_for(request).execute(ops)
-
-
-@contextlib.asynccontextmanager
-async def _lock_keys(request: ConsulRequest, keys: Sequence[str]) -> AsyncIterator[None]:
-    node = id(request.call.app)
-    async with contextlib.AsyncExitStack() as stack:
-        try:
-            async with asyncio.timeout(limits.WRITE_TIMEOUT_S):
-                for key in keys:
-                    await stack.enter_async_context(_KEY_LOCKS.setdefault((node, key), asyncio.Lock()))
-        except TimeoutError:
-            raise Unavailable("timed out waiting for concurrent writes to the same key") from None
-        yield

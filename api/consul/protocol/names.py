@@ -37,7 +37,6 @@ QUERIES: Final = consul_names.QUERIES
 QUERY_GUARD: Final = "consul/query-count"  # a single key, rewritten with every prepared query to detect conflicts
 
 _INVALID_ID_CHARS: Final = re.compile(r"[^A-Za-z0-9._:-]+")
-_NEEDS_ESCAPE: Final = re.compile(r"[%/\x00]")
 _ESCAPE_SEQUENCE: Final = re.compile(r"%(25|2F|00|2E)")
 
 
@@ -69,8 +68,13 @@ def service_ids_prefix(node: str) -> str:
 
 def escape(part: str) -> str:
     """Escape text for use as one key segment, which cannot contain a slash or NUL, or be ``.`` or ``..``."""
-    text = _NEEDS_ESCAPE.sub(lambda match: f"%{ord(match[0]):02X}", part)
-    return f"%2E{text[1:]}" if text in (".", "..") else text
+    if "/" in part or "%" in part or "\0" in part:
+        return _escape_chars(part)
+    return f"%2E{part[1:]}" if part in (".", "..") else part
+
+
+def _escape_chars(text: str) -> str:
+    return text.replace("%", "%25").replace("/", "%2F").replace("\0", "%00")
 
 
 def unescape(segment: str) -> str:
@@ -90,7 +94,7 @@ def parts(key: str, prefix: str) -> list[str]:
 
 def kv_key(key: str) -> str:
     """Return the stored key for a Consul key. Only text that the store does not allow is escaped."""
-    return KV + "/".join(escape(segment) for segment in key.split("/"))
+    return KV + "/".join(map(escape, key.split("/")))
 
 
 def kv_name(key: str) -> str:
@@ -106,7 +110,7 @@ def kv_prefixes(prefix: str) -> list[str]:
     """
     *parents, last = prefix.split("/")
     head = KV + "".join(f"{escape(segment)}/" for segment in parents)
-    plain = head + _NEEDS_ESCAPE.sub(lambda match: f"%{ord(match[0]):02X}", last)
+    plain = head + _escape_chars(last)
     return [plain, head + escape(last)] if last in (".", "..") else [plain]
 
 

@@ -174,6 +174,9 @@ class FakeRegistry:
     def has_leader(self) -> bool:
         return self.status().leader is not None
 
+    def is_member(self, node: str) -> bool:
+        return any(member.id == node for member in self.status().members)
+
     def status(self) -> Status:
         members = [Member("n1", "127.0.0.1:8300", "http://127.0.0.1:8500", "leader", True, 0, 7)]
         return Status("n1", 1, 7, 7, members, level=self.level)

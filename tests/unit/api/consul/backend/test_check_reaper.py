@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 from urllib.parse import quote
 
 import pytest
 
 from discovery import errors
+from discovery.api.consul.backend import write_locks
 from discovery.api.consul.backend.check_reaper import BATCH_SIZE, CheckReaper
 from discovery.api.consul.protocol import names
 from discovery.command import Batch, Deregister, Evict, Register, SetStatus, Txn, encode
@@ -52,14 +54,15 @@ def expire(registry: Any) -> None:
 
 
 def interrupt(registry: Any, kind: type, action: Any) -> None:
-    """Run ``action`` once, just before the first batch or command of this kind is written."""
+    """Run ``action`` once, as if on another node, just before the first batch or command of this kind is written."""
     write = registry.write
     done: list[int] = []
 
     async def interrupted(command: Any, **options: Any) -> Any:
         if isinstance(command, kind | Batch) and not done:
             done.append(1)
-            await action()
+            with mock.patch.object(write_locks, "_WAITERS", {}):
+                await action()
         return await write(command, **options)
 
     registry.write = interrupted

@@ -1,0 +1,172 @@
+"""The commits of a registration: one command without a barrier, right on stale state, and fair under contention."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import itertools
+import random
+import re
+
+import msgspec
+import pytest
+
+from discovery import errors
+from discovery.core.agents import NEW_CLUSTER, ClusterSettings
+from discovery.store import Store
+
+pytestmark = pytest.mark.usefixtures("agent_scope")
+
+AGENT = "/v1/agent/service/register"
+CATALOG = "/v1/catalog/register"
+CHECK = {"TTL": "30s", "Status": "passing"}
+
+
+def external(id, node="host"):
+    return {"Node": node, "Address": "10.0.0.9", "Service": {"Service": "web", "ID": id}}
+
+
+async def put_all(client, path, bodies):
+    responses = await asyncio.gather(*(client.request("PUT", path, body) for body in bodies))
+    assert [response.body for response in responses if response.status != 200] == []
+
+
+def slow_writes(registry):
+    """Make writes take a moment, so that concurrent requests overlap. Return the list of their commands."""
+    commands, write, log = [], registry.write, asyncio.Lock()
+
+    async def delayed(command, **options):
+        commands.append(command)
+        async with log:
+            await asyncio.sleep(0.002)
+            return await write(command, **options)
+
+    registry.write = delayed
+    return commands
+
+
+@pytest.mark.parametrize(
+    ("path", "bodies"),
+    [
+        (CATALOG, [external(f"web-{number}") for number in range(5)]),
+        (AGENT, [{"Name": "web", "ID": f"web-{number}", "Check": CHECK} for number in range(5)]),
+    ],
+)
+async def test_concurrent_registrations_take_one_command_each_and_no_barrier(client, registry, path, bodies):
+    await put_all(client, AGENT, [{"Name": "first"}])
+    commands, barriers = slow_writes(registry), registry.barriers
+    await put_all(client, path, bodies)
+    assert (len(commands), registry.barriers) == (5, barriers)
+    assert registry.store.counts("default", "web") == (5, 5)
+
+
+async def test_registration_without_a_leader_is_not_proposed(client, registry):
+    commands = slow_writes(registry)
+    registry.has_leader, registry.failure = lambda: False, errors.Unavailable("no quorum")
+    assert ((await client.request("PUT", CATALOG, external("a"))).status, commands) == (500, [])
+
+
+async def test_writers_of_one_cluster_wide_id_do_not_conflict(client, registry):
+    registry.enable_agents(ClusterSettings("cluster"))
+    commands = slow_writes(registry)
+    await put_all(client, AGENT, [{"Name": "web", "Port": port, "Check": CHECK} for port in range(1, 33)])
+    assert len(commands) == 32
+
+
+async def test_writers_on_the_leader_do_not_starve_another_node(client, registry, node):
+
+    registry.enable_agents(ClusterSettings("cluster"))
+    follower, ports = copy.copy(registry), itertools.count(1)
+    slow_writes(registry)
+
+    async def forward(command, **options):
+        for _ in range(10):  # long enough for the leader to plan its next write
+            await asyncio.sleep(0)
+        return await registry.write(command, **options)
+
+    follower.write = forward
+
+    async def register(client):
+        await put_all(client, AGENT, [{"Name": "web", "Port": next(ports)}])
+
+    async def keep_registering():
+        while not done.is_set():
+            await register(client)
+
+    done = asyncio.Event()
+    async with node(follower) as other, asyncio.TaskGroup() as writers:
+        for _ in range(8):
+            writers.create_task(keep_registering())
+        try:
+            for _ in range(3):
+                await register(other)
+        finally:
+            done.set()
+
+
+def random_request(rng):
+    """Return a write to one of a few services, nodes and checks."""
+    id, host, name = rng.choice("ab"), rng.choice(("h1", "h2")), rng.choice(("web", "web", "db"))
+    status, address = rng.choice(("passing", "critical")), rng.choice(("10.0.0.1", "10.0.0.2", "not an address"))
+    fields = {"ID": id, "Port": rng.choice((80, 81)), **rng.choice(({}, {"Address": "10.0.0.3"}))}
+    check = {"TTL": rng.choice(("30s", "40s")), "Status": status}
+    registrations = [
+        (CATALOG, {"Node": host, "Address": address, "Service": {"Service": name, **fields}}),
+        (CATALOG, {"Node": host, "Address": address, "Check": {"Name": "disk", "Status": status}}),
+        (CATALOG, {"Node": host, "Address": address, "Check": {"Name": "c", "ServiceID": id, "Status": status}}),
+        (AGENT, {"Name": name, **fields}),
+        (AGENT, {"Name": name, **fields, "Check": check}),
+    ]
+    others = [
+        ("/v1/catalog/deregister", {"Node": host, **rng.choice(({}, {"ServiceID": id}))}),
+        (f"/v1/agent/service/deregister/{id}", None),
+        (f"/v1/agent/check/{rng.choice(('pass', 'fail'))}/service:{id}?note={rng.choice('xy')}", None),
+        ("/api/v1/settings", msgspec.to_builtins(rng.choice((NEW_CLUSTER, ClusterSettings("cluster"))))),
+    ]
+    return rng.choice(registrations * 2 + others)
+
+
+def lag(registry, stale):
+    """Show ``stale`` until the next barrier or write."""
+    current, registry.store = registry.store, stale
+
+    def catching_up(method):
+        async def call(*args, **options):
+            registry.store = current
+            return await method(registry, *args, **options)
+
+        return call
+
+    registry.barrier, registry.write = catching_up(type(registry).barrier), catching_up(type(registry).write)
+
+
+async def test_lagging_node_does_not_overlook_a_service_that_inherits_the_address(client, registry):
+    await put_all(client, CATALOG, [{"Node": "host", "Address": "10.0.0.9"}])
+    stale = Store.load(registry.store.snapshot().chunks())
+    await put_all(client, CATALOG, [external("a")])
+    lag(registry, stale)
+    assert (await client.request("PUT", CATALOG, {"Node": "host", "Address": "not an address"})).status == 400
+
+
+def contents(store):
+    """Return the instances and keys, without the random lease IDs."""
+    instances = {(record.spec.service, record.spec.id): record.spec for record in store.all_instances()}
+    return instances, {key: re.sub(rb'"lease":[0-9]+', b"lease", record.value) for key, record in store.keys("")}
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_lagging_node_has_the_same_effects_as_a_current_one(client, registry, node, seed):
+    rng, reference, snapshots = random.Random(seed), type(registry)(), []
+    reference.enable_agents()
+    reference.has_leader = lambda: False  # forces a barrier before every write
+    async with node(reference) as expected:
+        for step in range(150):
+            path, body = random_request(rng)
+            snapshots.append(list(registry.store.snapshot().chunks()))
+            if path != "/api/v1/settings":
+                lag(registry, Store.load(iter(rng.choice(snapshots[-6:]))))
+            outcomes = []
+            for target, state in ((client, registry), (expected, reference)):
+                response = await target.request("PUT", path, body)
+                outcomes.append((response.status, response.body, contents(state.store)))
+            assert outcomes[0] == outcomes[1], (step, path, body)
