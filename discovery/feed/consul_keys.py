@@ -53,6 +53,9 @@ class _Query(msgspec.Struct):
     remove_empty_tags: bool = False
 
 
+_node_decoder: Final = msgspec.json.Decoder(_Node)
+
+
 def dns_location(key: str) -> tuple[str, str] | None:
     """Return the namespace and service under which DNS workers store a key, or ``None`` if they do not need it."""
     if not key.startswith((NODES, QUERIES, SETTINGS)):
@@ -78,11 +81,11 @@ def _zone_switch(key: str, value: bytes) -> model.Instance | None:
 
 def _node(key: str, value: bytes) -> model.Instance | None:
     """Convert a node. One with an IP address also gets its tagged LAN address of the other family."""
-    node = msgspec.json.decode(value, type=_Node)
+    node = _node_decoder.decode(value)
     if not node.name:
         return None
     addresses = _valid_host(node.address)
-    if addresses and not model.is_host_name(addresses[0]):
+    if addresses and node.tagged_addresses and not model.is_host_name(addresses[0]):
         tagged = (host for tag in _FAMILY_ADDRESSES for host in _valid_host(node.tagged_addresses.get(tag, "")))
         others = [host for host in tagged if not model.is_host_name(host) and (":" in host) != (":" in addresses[0])]
         addresses += tuple(others[:1])
@@ -98,6 +101,8 @@ def _node(key: str, value: bytes) -> model.Instance | None:
 
 def _valid_host(text: str) -> tuple[str, ...]:
     """Return an IP address or host name in canonical form, or nothing if ``text`` is neither."""
+    if not text:
+        return ()
     host = validation.canonical_host(text)
     return (host,) if validation.host_rule(host) is None else ()
 

@@ -56,6 +56,7 @@ FORMAT: Final = 1
 ITEMS_PER_FRAME: Final = 256
 _FORMAT_0_CRITERIA: Final = frozenset({"service", "tag", "meta"})
 _LENGTH: Final = struct.Struct("!I")
+_LENGTH_BYTES: Final = _LENGTH.size
 _Record = TypeVar("_Record", InstanceRecord, ServiceRecord)
 
 
@@ -278,25 +279,25 @@ class Splitter:
 
     def push(self, data: bytes) -> list[bytes]:
         """Consume bytes and return the completed bodies. Raises :class:`FeedError` for an oversized frame."""
-        self._buffer += data
+        buffer = self._buffer
+        buffer += data
         bodies: list[bytes] = []
-        start = 0
-        while len(self._buffer) - start >= _LENGTH.size:
-            (length,) = _LENGTH.unpack_from(self._buffer, start)
+        start, size = 0, len(buffer)
+        while (body_start := start + _LENGTH_BYTES) <= size:
+            (length,) = _LENGTH.unpack_from(buffer, start)
             if length > self._frame_bytes_max:
                 raise FeedError(f"a feed frame of {length} bytes exceeds the limit of {self._frame_bytes_max}")
-            end = start + _LENGTH.size + length
-            if len(self._buffer) < end:
+            if size < body_start + length:
                 break
-            bodies.append(bytes(self._buffer[start + _LENGTH.size : end]))
-            start = end
-        del self._buffer[:start]
+            start = body_start + length
+            bodies.append(bytes(buffer[body_start:start]))
+        del buffer[:start]
         return bodies
 
 
 def view_changes(changes: Iterable[Change]) -> tuple[ViewChange, ...]:
     """Return the changes that affect a DNS view. These include the keys of :data:`consul_keys.DNS_LOCATIONS`."""
-    return tuple(view for change in changes if (view := _view_change(change)) is not None)
+    return tuple(filter(None, map(_view_change, changes)))
 
 
 def _view_change(change: Change) -> ViewChange | None:

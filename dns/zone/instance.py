@@ -195,13 +195,10 @@ class PublishedInstance:
         self.alias: bytes
         self.ports: tuple[tuple[bytes, bytes, int], ...]
         self.unique_label: bytes = previous.unique_label if previous is not None else name.unique_label(spec.id)
-        self.host = name.hostname(spec).encode()
-        if (
-            previous is not None
-            and previous.spec.addresses == spec.addresses
-            and previous.spec.networks == spec.networks
-        ):
-            self.addresses, self.alias = previous.addresses, previous.alias
+        same = previous if previous is not None and previous.spec.addresses == spec.addresses else None
+        self.host: bytes = same.host if same and same.spec.hostname == spec.hostname else name.hostname(spec).encode()
+        if same is not None and same.spec.networks == spec.networks:
+            self.addresses, self.alias = same.addresses, same.alias
         elif (alias := host_name(spec)) is not None:
             self.addresses, self.alias = (), name.to_wire(name.from_text(alias))
         else:

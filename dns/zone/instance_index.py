@@ -47,7 +47,7 @@ class InstanceIndex:
     def replace(self, old: PublishedInstance, new: PublishedInstance) -> None:
         """Replace an instance with a version for which :meth:`PublishedInstance.can_replace` holds."""
         old_ttl, new_ttl, priority = old.spec.dns_ttl, new.spec.dns_ttl, new.spec.priority
-        for host in new.labels:
+        for host in (new.host, new.unique_label):
             if self.hosts[host] is old:
                 self.hosts[host] = new
             elif self.hosts[host] is not new:  # the hostname may equal the instance's unique label

@@ -384,13 +384,13 @@ class ServiceView:
             return
         had_instances = self._count > 0
         self._count += (new is not None) - (old is not None)
-        if new is not None and host_name(new) is not None:
+        if new is not None and (old is None or old.addresses != new.addresses) and host_name(new) is not None:
             self._had_alias = True
         if old is None or new is None or old.ports != new.ports:
-            added = _NO_TYPES if new is None else _port_types(new.ports)
-            self._add_types(added)
-            if old is not None and (removed := _port_types(old.ports)) is not added:
-                self._remove_types(removed - added)
+            if new is not None:
+                self._add_types(_port_types(new.ports))
+            if old is not None and old.ports:
+                self._remove_types(old.ports)
         if self.on_change is None:
             return
         if self._had_alias or not had_instances or not self._count:
@@ -402,16 +402,21 @@ class ServiceView:
         if not types <= self._types:
             self._types = _intern(self._types | types) if self._types else types
 
-    def _remove_types(self, types: frozenset[ServiceType]) -> None:
-        """Remove those of ``types`` that no published instance has."""
-        if self._unpublished is not None:
-            types = frozenset([key for key in types if key[1] not in self.ports.get(key[0], ())])
-        elif types:
+    def _remove_types(self, ports: tuple[Port, ...]) -> None:
+        """Remove the types of ``ports`` that no published instance has."""
+        lost = _port_types(ports)
+        if not self._count:
+            self._types = _NO_TYPES
+        elif self._unpublished is None:
             for spec in packing.scan(self._packed):
-                if is_published(spec, self.settings) and not (types := types - _port_types(spec.ports)):
-                    break
-        if types:
-            self._types = _intern(self._types - types)
+                if is_published(spec, self.settings) and (spec.ports == ports or not (lost := lost - _port_types(spec.ports))):
+                    return
+            self._types = _intern(self._types - lost)
+        else:
+            by_port = self.ports
+            for key in lost:
+                if key[1] not in by_port.get(key[0], ()):
+                    self._types = _intern(self._types - {key})
 
     # The indexes of a resident service
 
