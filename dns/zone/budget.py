@@ -10,11 +10,11 @@ class Indexed(Protocol):
     """An owner of indexes that it can rebuild."""
 
     def drop_indexes(self) -> None:
-        """Drop the indexes, and release them with :meth:`IndexBudget.release`."""
+        """Drop the indexes."""
 
 
 class IndexBudget:
-    """Accounts for indexes by their estimated size. Above ``bytes_max``, it drops those that were built first.
+    """Accounts for indexes by their estimated size. Above ``bytes_max``, it drops those that have not grown for longest.
 
     Attributes:
         bytes: the estimated size of all indexes.
@@ -31,7 +31,9 @@ class IndexBudget:
         total = sizes[owner] = sizes.pop(owner, 0) + size
         self.bytes += size
         while self.bytes > self._bytes_max and self.bytes > total:
-            next(iter(sizes)).drop_indexes()
+            oldest = next(iter(sizes))
+            self.release(oldest)
+            oldest.drop_indexes()
 
     def release(self, owner: Indexed) -> None:
         """Close an owner's account, if it has one."""
@@ -40,4 +42,5 @@ class IndexBudget:
     def clear(self) -> None:
         """Drop all indexes."""
         for owner in list(self._sizes):
+            self.release(owner)
             owner.drop_indexes()

@@ -409,7 +409,9 @@ class ServiceView:
             self._types = _NO_TYPES
         elif self._unpublished is None:
             for spec in packing.scan(self._packed):
-                if is_published(spec, self.settings) and (spec.ports == ports or not (lost := lost - _port_types(spec.ports))):
+                if is_published(spec, self.settings) and (
+                    spec.ports == ports or not (lost := lost - _port_types(spec.ports))
+                ):
                     return
             self._types = _intern(self._types - lost)
         else:

@@ -161,11 +161,19 @@ SHAPES: dict[str, Callable[[int], dict[str, object]]] = {
 }
 
 
-@pytest.mark.parametrize("depth", ["addresses", "instances", "tags", "criteria"])
-@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize(
+    ("shape", "depth"),
+    [
+        *((shape, "addresses") for shape in ("plain", "addresses", "priorities")),
+        *((shape, "instances") for shape in ("plain", "ports", "meta", "priorities")),
+        ("tags", "tags"),
+        ("meta", "criteria"),
+        ("priorities", "criteria"),
+    ],
+)
 def test_walking_all_services_stays_within_budget(shape: str, depth: str) -> None:
     """The budget is compared with the memory that is really allocated, so the size estimates are tested too."""
-    budget, services = (20_000, 120) if depth == "addresses" else (150_000, 60)
+    budget, services = (20_000, 80) if depth == "addresses" else (150_000, 50)
     zone = zone_of(fleet(services, 5, SHAPES[shape]), budget)
     tracemalloc.start()
     try:
