@@ -241,6 +241,20 @@ def test_cached_response_outlives_its_index_but_not_a_change() -> None:
     assert content(server.handle_datagram(first))[1][0].endswith("10.9.9.9")
 
 
+@pytest.mark.parametrize("is_loaded", [True, False])
+def test_removing_last_address_beside_alias_invalidates_other_family(is_loaded: bool) -> None:
+    specs = [instance("web", "a", "10.0.0.1"), instance("web", "b", "db.example")]
+    zone, server = zone_of(specs if is_loaded else []), make_responder(Settings(), "")
+    for spec in specs:
+        zone.put_instance(spec)
+    server.install(zone)
+    server.handle_datagram(query_packet(f"other.{SVC}", "AAAA"))  # the fast path then handles this kind of query
+    packet = query_packet(f"web.{SVC}", "AAAA")
+    assert content(server.handle_datagram(packet))[1] == []
+    zone.drop_instance("default", "web", "a")
+    assert content(server.handle_datagram(packet))[1][0].endswith("db.example.")
+
+
 @pytest.mark.parametrize("each", [2, 5, 20])
 def test_every_instance_comes_first_when_index_is_rebuilt_for_each_query(each: int) -> None:
     zone = zone_of(fleet(2, each), 0)
