@@ -141,11 +141,7 @@ class CatalogIndex:
             if self._revision < store.floor:
                 self._reset(store)
             for group in store.changes_since(self._revision):
-                for change in group.changes:
-                    if change.resource == "key":
-                        self._key_changed(store, change, group.revision)
-                    elif change.namespace == names.NAMESPACE:
-                        self._instance_changed(store, change.service, change.name, group.revision, ALL_SERVICES)
+                self._read(store, group)
             self._revision = store.revision
 
     def _reset(self, store: Store) -> None:
@@ -161,7 +157,20 @@ class CatalogIndex:
     # What a change affects. The store may be ahead of the change. A service that has moved or vanished since then
     # has a later change, so the resulting indexes are the same.
 
-    def _key_changed(self, store: Store, change: Change, revision: int) -> None:
+    def _read(self, store: Store, group: Group) -> None:
+        revision = group.revision
+        instances: set[tuple[str, str]] = set()
+        for change in group.changes:
+            if change.resource == "key":
+                self._key_changed(store, change, revision, instances)
+            elif change.namespace == names.NAMESPACE:
+                instances.add((change.service, change.name))
+                self._mark_lists(revision, ALL_SERVICES)
+        for label, id in instances:
+            self._instance_changed(store, label, id, revision)
+
+    def _key_changed(self, store: Store, change: Change, revision: int, instances: set[tuple[str, str]]) -> None:
+        """Note what a key affects. Add the label and ID of its instance, if it has one, to ``instances``."""
         key = change.name
         if key == consul_names.SETTINGS:
             self._mark_service(consul_names.SERVER_SERVICE, revision)
@@ -173,12 +182,14 @@ class CatalogIndex:
             return
         match folder, names.parts(key, folder):
             case names.SERVICES, [label, id]:
-                self._instance_changed(store, label, id, revision, ALL_SERVICES)
+                instances.add((label, id))
+                self._mark_lists(revision, ALL_SERVICES)
             case names.CHECKS, ["", node, _]:
                 self._node_changed(store, node, _stored_node(store, node), revision)
                 self._mark_lists(revision, ALL_CHECKS)
             case names.CHECKS, [label, id, _]:
-                self._instance_changed(store, label, id, revision, ALL_CHECKS)
+                instances.add((label, id))
+                self._mark_lists(revision, ALL_CHECKS)
             case names.OUTPUTS, ["", node, _]:  # a new output is visible at once, but changes no index
                 for label in _labels_on(store, node):
                     self._cache.drop_node(label, node)
@@ -187,10 +198,9 @@ class CatalogIndex:
             case names.NODES, [node]:
                 self._node_record_changed(store, node, change, revision)
 
-    def _instance_changed(self, store: Store, label: str, id: str, revision: int, listed_in: Topic) -> None:
+    def _instance_changed(self, store: Store, label: str, id: str, revision: int) -> None:
         self._cache.drop_instance(label, id)
         self._mark_service(label, revision)
-        self._mark_lists(revision, listed_in)
         stored = store.key(names.key(names.SERVICES, label, id))
         record = None if stored is None else decode(stored.value, ServiceRecord)
         if record is not None:

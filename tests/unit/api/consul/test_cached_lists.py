@@ -17,7 +17,7 @@ from discovery.api.consul.backend.catalog_cache import CatalogCache
 from discovery.api.consul.backend.catalog_index import CatalogIndex
 from discovery.api.consul.backend.catalog_reader import CatalogReader, catalog_json
 from discovery.api.consul.health import health_json
-from discovery.command import Register, Revoke
+from discovery.command import Put, Register, Revoke
 from discovery.core import feature_levels
 from discovery.model import Instance
 from discovery.security import tokens
@@ -153,11 +153,14 @@ async def test_change_during_a_paused_read_is_not_lost(
     assert await get(client, path) == uncached(registry)[path]
 
 
-async def test_replaced_state_empties_the_cache(client: Any, registry: Any) -> None:
+async def test_replaced_state_empties_the_cache(client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """An edge that replaces a corrupt state gets other content at the same revision."""
     other = type(registry)()
     await register(registry, "web", "a", "old")
     await register(other, "web", "a", "new")
+    monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 1)  # so that neither log mentions the instance
+    for each in (registry, other):
+        await each.write(Put("filler", b""))
     for _ in range(2):
         for path, body in uncached(registry).items():
             assert await get(client, path) == body
