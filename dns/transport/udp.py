@@ -6,6 +6,7 @@ import contextlib
 import logging
 import socket
 import struct
+import time
 from typing import Any, Final, Protocol
 
 from discovery import limits
@@ -17,6 +18,7 @@ log: Final = logging.getLogger(__name__)
 
 BATCH: Final = mmsg.SLOTS
 _BATCHES_PER_EVENT: Final = 4  # about a millisecond; then registry changes, TCP and timers are handled
+_EVENT_S: Final = 0.005  # expensive queries end the event after fewer batches
 DRAIN_BATCHES_MAX: Final = 256  # batches still served while a socket is being closed
 RECEIVE_BUFFER_BYTES: Final = 4 * 1024 * 1024  # the kernel's default buffer holds only 256 queries
 _IP_PKTINFO: Final = 8  # linux/in.h; not in Python's socket module before 3.14
@@ -184,8 +186,9 @@ class UdpSocket:
             return 0
 
     def _on_event(self, events: int) -> None:
+        end = time.monotonic() + _EVENT_S
         for _ in range(_BATCHES_PER_EVENT):
-            if self._run_batch() < BATCH:
+            if self._run_batch() < BATCH or time.monotonic() >= end:
                 break
 
     def close(self) -> None:
