@@ -4,17 +4,23 @@ TTLs count down while a response is cached (RFC 1035 section 4.1.3). Negative re
 section 5, and resolution failures briefly (RFC 9520 section 3.2). An expired response stays for
 :data:`limits.DNS_FORWARD_STALE_S_MAX` and is served only when no upstream responds (RFC 8767). The cache is bounded by
 entries and by bytes, and evicts the least recently used entry.
+
+An entry can also hold its response in encoded form, by the bytes of the query. That form has a placeholder for the TTLs
+and exists once for each order of the addresses, so a hit only has to insert the remaining TTL.
 """
 
 from __future__ import annotations
 
+import math
+from collections import OrderedDict
+from collections.abc import Callable, Container
 from typing import Final, NamedTuple
 
 import msgspec
 
 from discovery import limits
 from discovery.dns.forward.message import is_negative
-from discovery.dns.protocol import codes
+from discovery.dns.protocol import codes, message
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import Response, RRSet
 
@@ -22,6 +28,12 @@ STALE_TTL_S: Final = 30  # RFC 8767 section 4
 _ENTRY_BYTES: Final = 800  # approximate overhead of an entry
 _RECORD_BYTES: Final = 60
 _SET_BYTES: Final = 150
+_ENCODED_BYTES: Final = 600  # of the encoded responses to one query, with a copy of the key
+_REPLY_BYTES: Final = 50
+_ROTATIONS_MAX: Final = 16  # a response with more orders of its addresses is encoded for each query
+_FORMS_MAX: Final = 16  # queries per entry that have encoded responses; they differ in flags and EDNS size
+_PLACEHOLDER_TTL: Final = 0xFFFEFDFC  # its bytes differ, so two occurrences cannot overlap
+_PLACEHOLDER: Final = _PLACEHOLDER_TTL.to_bytes(4, "big")
 _ADDRESS_TYPES: Final = frozenset({codes.A, codes.AAAA})
 
 
@@ -36,13 +48,28 @@ class CacheKey(NamedTuple):
 
 
 class _Entry(msgspec.Struct):
-    """A cached response, with its estimated size in bytes."""
+    """A cached response, with its estimated size in bytes and the queries for which it has been encoded."""
 
     response: Response
     stored_at: float
-    expires_at: float
+    ttl: int
     size: int
     hits: int = 0
+    queries: tuple[bytes, ...] = ()
+    encoded_size: int = 0
+
+    @property
+    def expires_at(self) -> float:
+        """The time at which the response becomes stale."""
+        return self.stored_at + self.ttl
+
+
+class _Encoded(msgspec.Struct, gc=False):
+    """The responses to one query, one per rotation. There are none if the entry cannot be served in encoded form."""
+
+    key: CacheKey
+    entry: _Entry
+    replies: tuple[bytes, ...]
 
 
 class ForwardCache:
@@ -56,7 +83,8 @@ class ForwardCache:
         self.bytes = 0
         self._entries_max = entries_max
         self._bytes_max = bytes_max
-        self._entries: dict[CacheKey, _Entry] = {}  # least recently used first
+        self._entries: OrderedDict[CacheKey, _Entry] = OrderedDict()  # least recently used first
+        self._encoded: dict[bytes, _Encoded] = {}  # by the query without its ID
         self._failures: dict[CacheKey, float] = {}
 
     def __len__(self) -> int:
@@ -90,10 +118,52 @@ class ForwardCache:
         size = _estimated_size(key, response)
         if ttl <= 0 or size > self._bytes_max // 8:
             return
-        self._entries[key] = _Entry(_with_ttl_cap(response, ttl), now, now + ttl, size)
+        capped = _copy(response, 0, lambda own: min(own, ttl))  # clients must not cache it longer than this server
+        self._entries[key] = _Entry(capped, now, ttl, size)
         self.bytes += size
-        while len(self._entries) > self._entries_max or self.bytes > self._bytes_max:
-            self._remove(next(iter(self._entries)))
+        self._evict()
+
+    @property
+    def encoded_queries(self) -> Container[bytes]:
+        """The queries that :meth:`get_encoded` accepts. A live view."""
+        return self._encoded
+
+    def get_encoded(self, query: bytes, now: float) -> bytes | None:
+        """Like :meth:`get`, for one of :attr:`encoded_queries`. The query and the response have no ID."""
+        encoded = self._encoded[query]
+        entry, replies = encoded.entry, encoded.replies
+        ttl = entry.ttl - int(now - entry.stored_at)
+        if ttl <= 0 or not replies:
+            return None
+        self._entries.move_to_end(encoded.key)
+        entry.hits += 1
+        return replies[entry.hits % len(replies)].replace(_PLACEHOLDER, ttl.to_bytes(4, "big"))
+
+    def put_encoded(self, key: CacheKey, query: bytes, encode: Callable[[Response], bytes], now: float) -> None:
+        """Encode the unexpired response for ``key``, if there is one. It is removed together with its entry.
+
+        Args:
+            query: the query without its ID.
+            encode: returns the message, including an ID, that responds to this query.
+        """
+        entry = self._entries.get(key)
+        if entry is None or now >= entry.expires_at or query in self._encoded or len(entry.queries) >= _FORMS_MAX:
+            return
+        replies = _encode_rotations(entry, encode)
+        self._encoded[query] = _Encoded(key, entry, replies)
+        size = _ENCODED_BYTES + 2 * len(query) + sum(_REPLY_BYTES + len(reply) for reply in replies)
+        entry.queries += (query,)
+        entry.encoded_size += size
+        self.bytes += size
+        self._evict()
+
+    def clear_encoded(self) -> None:
+        """Remove all encoded responses, but keep their entries."""
+        for encoded in self._encoded.values():
+            entry = encoded.entry
+            self.bytes -= entry.encoded_size
+            entry.queries, entry.encoded_size = (), 0
+        self._encoded.clear()
 
     def put_failure(self, key: CacheKey, now: float) -> None:
         """Record that no upstream responded, which suppresses retries for ``DNS_FORWARD_FAILURE_S``."""
@@ -112,40 +182,60 @@ class ForwardCache:
     def _remove(self, key: CacheKey) -> None:
         entry = self._entries.pop(key, None)
         if entry is not None:
-            self.bytes -= entry.size
+            self.bytes -= entry.size + entry.encoded_size
+            for query in entry.queries:
+                del self._encoded[query]
+
+    def _evict(self) -> None:
+        while len(self._entries) > self._entries_max or self.bytes > self._bytes_max:
+            self._remove(next(iter(self._entries)))
 
     def _serve(self, key: CacheKey, entry: _Entry, age: int | None) -> Response:
         """Return a copy of the entry with its addresses rotated by one. ``age`` is in seconds, or ``None`` if stale."""
-        self._entries[key] = self._entries.pop(key)
+        self._entries.move_to_end(key)
         entry.hits += 1
-        cached = entry.response
-        return Response(
-            rcode=cached.rcode,
-            answer=[_with_age(rrset, age, entry.hits) for rrset in cached.answer],
-            authority=[_with_age(rrset, age, 0) for rrset in cached.authority],
-            additional=[_with_age(rrset, age, 0) for rrset in cached.additional],
-            authoritative=False,
-        )
+        if age is None:
+            return _copy(entry.response, entry.hits, lambda ttl: min(ttl, STALE_TTL_S))
+        return _copy(entry.response, entry.hits, lambda ttl: max(0, ttl - age))
 
 
-def _with_age(rrset: RRSet, age: int | None, rotation: int) -> RRSet:
-    ttl = min(rrset.ttl, STALE_TTL_S) if age is None else max(0, rrset.ttl - age)
+def _copy(cached: Response, rotation: int, new_ttl: Callable[[int], int]) -> Response:
+    """Return a copy with other TTLs, and with the addresses of the answer section rotated."""
+
+    def copy(sets: list[RRSet], rotation: int) -> list[RRSet]:
+        return [RRSet(rrset.rtype, new_ttl(rrset.ttl), _rotated(rrset, rotation), rrset.owner) for rrset in sets]
+
+    sections = copy(cached.answer, rotation), copy(cached.authority, 0), copy(cached.additional, 0)
+    return Response(cached.rcode, *sections, authoritative=False)
+
+
+def _rotated(rrset: RRSet, rotation: int) -> list[bytes]:
     data = rrset.data
     if len(data) > 1 and rotation and rrset.rtype in _ADDRESS_TYPES:  # many programs use only the first address
         start = rotation % len(data)
-        data = data[start:] + data[:start]
-    return RRSet(rrset.rtype, ttl, data, rrset.owner)
+        return data[start:] + data[:start]
+    return data
 
 
-def _with_ttl_cap(response: Response, ttl: int) -> Response:
-    """Cap every TTL at ``ttl``, so that clients do not cache the response longer than this server does."""
-    longest = max(ttl, 1)
+def _encode_rotations(entry: _Entry, encode: Callable[[Response], bytes]) -> tuple[bytes, ...]:
+    """Return every rotation without its ID, with the placeholder for its TTLs.
 
-    def cap(sets: list[RRSet]) -> list[RRSet]:
-        return [RRSet(rrset.rtype, min(rrset.ttl, longest), rrset.data, rrset.owner) for rrset in sets]
-
-    parts = cap(response.answer), cap(response.authority), cap(response.additional)
-    return Response(response.rcode, parts[0], parts[1], parts[2], authoritative=False)
+    Return none if the TTLs differ, there are too many rotations, the response is truncated, or its data happens to
+    contain the placeholder.
+    """
+    cached = entry.response
+    rotations = math.lcm(*(len(rrset.data) for rrset in cached.answer if rrset.rtype in _ADDRESS_TYPES))
+    sets = (*cached.answer, *cached.authority, *cached.additional)
+    if rotations > _ROTATIONS_MAX or any(rrset.ttl != entry.ttl for rrset in sets):
+        return ()
+    replies = []
+    for rotation in range(rotations):
+        reply = encode(_copy(cached, rotation, lambda _: _PLACEHOLDER_TTL))[2:]
+        expected = encode(_copy(cached, rotation, lambda _: 0))[2:]
+        if reply[0] & message.TC >> 8 or reply.replace(_PLACEHOLDER, bytes(4)) != expected:
+            return ()
+        replies.append(reply)
+    return tuple(replies)
 
 
 def _estimated_size(key: CacheKey, response: Response) -> int:

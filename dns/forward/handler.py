@@ -3,17 +3,21 @@
 The responder returns no response for a query that :class:`discovery.dns.forward.policy.ForwardPolicy` selects for
 forwarding. This module forwards such a query without blocking and sends the response when it arrives (a *deferred*
 response). Queries for the local zone are not affected.
+
+Once a query has been answered from the cache, the responder gets its later responses from
+:meth:`ForwardHandler.cached_reply`, without parsing.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import logging
 import secrets
 import socket
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from pathlib import Path
 from typing import Any, Final, Protocol
 
@@ -29,12 +33,14 @@ from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.message import CD, RA, RD, Query, QueryRejected, error_response, parse_query
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import Response, RRSet
+from discovery.dns.server.cache import cache_key, common_form
 from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
 from discovery.dns.transport.mmsg import SLOTS, Slots
 from discovery.dns.transport.sockaddr import decode_sender
 from discovery.dns.transport.tcp import ReplyChannel
+from discovery.dns.zone import reverse
 from discovery.dns.zone.catalog import Origin
 from discovery.feed import frames
 
@@ -86,6 +92,25 @@ class ForwardHandler:
         self.forwarder = Forwarder(pools, ForwardCache(), sockets, random, _server_id(listen))
         sockets.receiver = self.forwarder
         responder.should_forward, responder.ra_flag = self._should_forward, RA
+        responder.use_forwarded(self)
+
+    @property
+    def cached_queries(self) -> Container[bytes]:
+        """The queries, without their IDs, that :meth:`cached_reply` accepts. A live view."""
+        return self.forwarder.cache.encoded_queries
+
+    def cached_reply(self, body: bytes, client: bytes) -> bytes | None:
+        """Return the response without its ID, or ``None`` if it has expired or the client may not use forwarding."""
+        if not self._policy.allows(client):
+            return None
+        forwarder = self.forwarder
+        reply = forwarder.cache.get_encoded(body, self._clock())
+        forwarder.cache_hits += reply is not None
+        return reply
+
+    def clear_replies(self) -> None:
+        """Discard the encoded responses, because their names may now be local."""
+        self.forwarder.cache.clear_encoded()
 
     def _should_forward(self, query: Query, response: Response) -> bool:
         """Return whether the responder should leave this query to :meth:`handle`.
@@ -145,7 +170,7 @@ class ForwardHandler:
         target = self._target(query, response)
         if target is None:
             return None
-        if not self._policy.allows(host):
+        if not self._policy.allows(query.client):
             self.refused += 1
             return self.responder.encode(query, _prohibited(response, query))
         return self._forward(query, packet, response, target, host, send)
@@ -167,7 +192,18 @@ class ForwardHandler:
         immediate = self.forwarder.resolve(
             key, path, query.question, client, now, lambda response: send(finish(response))
         )
-        return b"" if immediate is None else finish(immediate)
+        if immediate is None:
+            return b""
+        if not local.answer and not reverse.is_reverse(target):  # else the response also depends on the registry
+            self._cache_encoded(query, key, now)
+        return finish(immediate)
+
+    def _cache_encoded(self, query: Query, key: CacheKey, now: float) -> None:
+        """Encode the cached response for later queries with the same bytes. Those also have the RD bit."""
+        common = common_form(query)
+        if common is not None:
+            encode = functools.partial(self.responder.encode_for_cache, common)
+            self.forwarder.cache.put_encoded(key, cache_key(common), encode, now)
 
     def handle_stream(self, message: bytes, channel: ReplyChannel) -> bool:
         """Handle a message from a TCP, TLS or HTTPS connection. Return false if it gets no response."""

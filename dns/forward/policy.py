@@ -11,6 +11,7 @@ import ipaddress
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from discovery import limits
 from discovery.dns.lookup.answer import is_in_zone
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
@@ -84,7 +85,7 @@ class ForwardPolicy:
         self._origin = origin
         self._routes = routes
         self._networks = [ipaddress.ip_network(text) for text in clients]
-        self._allowed: dict[str, bool] = {}
+        self._allowed: dict[bytes, bool] = {}
 
     def target(self, labels: Labels, rtype: int, response: Response) -> Labels | None:
         """Return the name to forward, or ``None`` if the local ``response`` is final.
@@ -116,17 +117,17 @@ class ForwardPolicy:
         """Return whether a name outside the zone has upstreams or is special-use."""
         return self._routes.zone(labels) is not None or is_special_use(labels)
 
-    def allows(self, host: str) -> bool:
-        """Return whether a client may use forwarding."""
-        allowed = self._allowed.get(host)
+    def allows(self, client: bytes) -> bool:
+        """Return whether a client may use forwarding. ``client`` has 4 or 16 bytes, or none if it is unknown."""
+        allowed = self._allowed.get(client)
         if allowed is None:
-            if len(self._allowed) >= 4096:
+            if len(self._allowed) >= limits.DNS_ASKERS_MAX:
                 self._allowed.clear()
-            allowed = self._allowed[host] = self._in_allowed_networks(host)
+            allowed = self._allowed[client] = bool(client) and self._in_allowed_networks(client)
         return allowed
 
-    def _in_allowed_networks(self, host: str) -> bool:
-        address = ipaddress.ip_address(host.partition("%")[0])
+    def _in_allowed_networks(self, client: bytes) -> bool:
+        address = ipaddress.ip_address(client)
         if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped is not None:
             address = address.ipv4_mapped
         return any(address in network for network in self._networks)

@@ -103,7 +103,7 @@ class TsigHandler:
         self._writers = frozenset(key.removesuffix(".").lower() for key in writers)
         self._starting: ActiveTransfer | None = None
         self._active: deque[ActiveTransfer] = deque()
-        responder.on_rejected, responder.tsig_enabled = self.handle_rejected, True
+        responder.on_rejected = self.handle_rejected
 
     def set_keys(self, keys: Mapping[str, Key]) -> None:
         """Replace the TSIG keys."""

@@ -1,9 +1,9 @@
 """DNS cookies (RFC 7873) in the interoperable format of RFC 9018. No I/O.
 
 A valid cookie proves that the client's source address is not spoofed. The server cookie holds a version, a timestamp,
-and a hash of both together with the client cookie and the client's address. The server keeps no state per client. The
+and a hash of both together with the client cookie and the client's address. The server needs no state per client. The
 hash key is derived from a shared secret and the day of the timestamp, so it rotates daily on all workers and nodes
-without coordination.
+without coordination. Recent cookies are cached only because the hash is slow in Python.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import hashlib
 import struct
 from typing import Final
 
+from discovery import limits
 from discovery.dns.protocol.siphash import KEY_BYTES, siphash24
 
 CLIENT_BYTES: Final = 8
@@ -35,6 +36,8 @@ class Cookies:
     def __init__(self, secret: bytes) -> None:
         self._secret = secret[: hashlib.blake2b.MAX_KEY_SIZE]
         self._keys: dict[int, bytes] = {}
+        # By received cookie and client address: the cookie for the response, and the Unix time in it.
+        self._issued: dict[tuple[bytes, bytes], tuple[bytes, int]] = {}
 
     def is_valid(self, cookie: bytes, client: bytes, now_s: int) -> bool:
         """Return whether ``cookie`` was issued to this client with this secret and has not expired.
@@ -46,16 +49,30 @@ class Cookies:
         if len(cookie) != FULL_BYTES or cookie[8:12] != b"\1\0\0\0":
             return False
         time_s = int.from_bytes(cookie[12:16], "big")
-        age_s = _age(time_s, now_s)
-        return -AHEAD_S_MAX <= age_s <= AGE_S_MAX and self._make(cookie[:CLIENT_BYTES], client, time_s) == cookie
+        if not -AHEAD_S_MAX <= _age(time_s, now_s) <= AGE_S_MAX:
+            return False
+        issued = self._issued.get((cookie, client))
+        return (issued is not None and issued[0] == cookie) or self._make(
+            cookie[:CLIENT_BYTES], client, time_s
+        ) == cookie
 
     def issue(self, cookie: bytes, client: bytes, now_s: int) -> bytes:
-        """Return the cookie for the response: the received one if it is valid and recent, otherwise a new one."""
-        if self.is_valid(cookie, client, now_s):
-            age_s = _age(int.from_bytes(cookie[12:16], "big"), now_s)
-            if age_s <= RENEW_AFTER_S:
-                return cookie
-        return self._make(cookie[:CLIENT_BYTES], client, now_s & 0xFFFFFFFF)
+        """Return the cookie for the response: the received one if it is valid and recent, otherwise a new one.
+
+        A client that repeats its cookie gets the same result until that is due for renewal.
+        """
+        issued = self._issued.get((cookie, client))
+        if issued is None or not -AHEAD_S_MAX <= now_s - issued[1] <= RENEW_AFTER_S:
+            if len(self._issued) >= limits.DNS_ASKERS_MAX:
+                self._issued.clear()
+            issued = self._issued[cookie, client] = self._keep_or_renew(cookie, client, now_s)
+        return issued[0]
+
+    def _keep_or_renew(self, cookie: bytes, client: bytes, now_s: int) -> tuple[bytes, int]:
+        age_s = _age(int.from_bytes(cookie[12:16], "big"), now_s)
+        if age_s <= RENEW_AFTER_S and self.is_valid(cookie, client, now_s):
+            return cookie, now_s - age_s
+        return self._make(cookie[:CLIENT_BYTES], client, now_s & 0xFFFFFFFF), now_s
 
     def _make(self, client_cookie: bytes, client: bytes, time_s: int) -> bytes:
         prefix = client_cookie + _HEAD.pack(_VERSION, time_s)

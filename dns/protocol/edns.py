@@ -24,6 +24,13 @@ _TTL_DO: Final = 0x8000
 _OPTION: Final = struct.Struct("!HH")
 _OPT: Final = struct.Struct("!BHHIH")  # root name, type, class = size, TTL = flags, RDLENGTH
 _EDE_OPTION: Final = struct.Struct("!HHH")
+_NO_OPTIONS: Final = b"\0\0"  # the RDLENGTH that ends an OPT record without options
+_HEAD: Final = struct.Struct("!HHH")  # RDLENGTH, and the code and length of the first option
+_CLIENT_COOKIE_HEAD: Final = _HEAD.pack(_OPTION.size + cookies.CLIENT_BYTES, COOKIE, cookies.CLIENT_BYTES)
+_FULL_COOKIE_HEAD: Final = _HEAD.pack(_OPTION.size + cookies.FULL_BYTES, COOKIE, cookies.FULL_BYTES)
+_COOKIE_AND_EDE_HEAD: Final = _HEAD.pack(
+    _OPTION.size + cookies.FULL_BYTES + _EDE_OPTION.size, COOKIE, cookies.FULL_BYTES
+)
 
 
 class Edns(msgspec.Struct, frozen=True, gc=False):
@@ -88,6 +95,31 @@ def _read_options(options: bytes) -> dict[int, bytes]:
     if offset != len(options):
         raise BadOptions("option extends past the end of the OPT record")
     return by_code
+
+
+def trailing_cookie(packet: bytes) -> bytes:
+    """Return the cookie if the message seems to end with an OPT record that has no other option, else ``b""``.
+
+    This does not parse the message. It finds client cookies, and server cookies of the size that this server issues.
+    """
+    if packet[-30:-24] == _FULL_COOKIE_HEAD:
+        return packet[-24:]
+    return packet[-8:] if packet[-14:-8] == _CLIENT_COOKIE_HEAD else b""
+
+
+def without_cookie(packet: bytes, cookie: bytes) -> bytes:
+    """Remove the cookie that :func:`trailing_cookie` found."""
+    return packet[: -_HEAD.size - len(cookie)] + _NO_OPTIONS
+
+
+def with_cookie(packet: bytes, cookie: bytes) -> bytes:
+    """Add a cookie of 24 bytes to a message that ends with an OPT record.
+
+    The record must have no options, or only an extended error other than 0.
+    """
+    if packet[-1]:
+        return packet[: -2 - _EDE_OPTION.size] + _COOKIE_AND_EDE_HEAD + cookie + packet[-_EDE_OPTION.size :]
+    return packet[:-2] + _FULL_COOKIE_HEAD + cookie
 
 
 def option(code: int, data: bytes) -> bytes:

@@ -28,7 +28,6 @@ _RR_HEADER: Final = struct.Struct("!HHIH")  # TYPE, CLASS, TTL, RDLENGTH
 _COUNTS: Final = struct.Struct("!HHHH")
 _TIMES: Final = struct.Struct("!HIH")  # 48 bits of seconds, fudge
 _AFTER_MAC: Final = struct.Struct("!HHH")  # original id, error, length of other data
-_TSIG_MARKER: Final = struct.pack("!HHI", codes.TSIG, _ANY_CLASS, 0)
 _ARCOUNT_AT: Final = 10
 
 
@@ -48,11 +47,6 @@ class Record(msgspec.Struct, frozen=True, gc=False):
     ident: int
     error: int
     other: bytes
-
-
-def may_be_signed(body: bytes) -> bool:
-    """Cheaply test whether a message, given without its ID, may have a TSIG record. There are no false negatives."""
-    return body[8:10] != b"\0\0" and _TSIG_MARKER in body
 
 
 def split(packet: bytes) -> Record | None:

@@ -10,8 +10,8 @@ The key is the entire query after the ID, so a hit has the right RD, CD and EDNS
 networks are configured, the key starts with a byte that identifies the network
 (:mod:`discovery.dns.server.network_responder`).
 
-To withstand floods, the cache is bounded and stores only common queries (:func:`is_cacheable`) for names that exist.
-See ``docs/internals/dns-fast-path.md``.
+To withstand floods, the cache stores only common queries (:func:`common_form`) for names that exist. It is bounded in
+bytes, and holds no reference to a view. See ``docs/internals/dns-fast-path.md``.
 """
 
 from __future__ import annotations
@@ -20,8 +20,12 @@ from collections.abc import Callable
 from itertools import chain, cycle, repeat
 from typing import Final
 
+import msgspec
+from msgspec.structs import replace
+
 from discovery import limits
 from discovery.dns.protocol import codes, edns, message
+from discovery.dns.protocol.edns import Edns
 from discovery.dns.protocol.message import Query
 from discovery.dns.zone.instance import ENTIRE_SERVICE, Dependency
 from discovery.dns.zone.rotation import SMALL_SET_MAX
@@ -31,26 +35,41 @@ ROTATIONS_MAX: Final = SMALL_SET_MAX
 # An RRset of more than 8 records is cached in only 8 rotations. They expire after this many hits, so that the load does
 # not stay on the same 8 instances.
 LARGE_SET_USES: Final = 64
-_ENTRY_BYTES: Final = 600  # approximate overhead of an entry
+SERIAL_FROM_END: Final = 20  # an SOA ends with serial, refresh, retry, expire and minimum (RFC 1035 section 3.3.13)
 _COMMON_FLAGS: Final = message.RD | message.AD | message.CD
-_SERIAL_FROM_END: Final = 20  # an SOA ends with serial, refresh, retry, expire and minimum (RFC 1035 section 3.3.13)
+_EVICTED_SHARE: Final = 128  # a full cache frees 1/128 of its size at once, which takes about a millisecond
+# The memory that CPython needs besides the bytes of queries and responses.
+_STRING_BYTES: Final = 41  # the header of a bytes object, and its alignment
+_INDEX_BYTES: Final = 280  # the dictionary of one service or one dependency, and its slot in the level above
+_NEGATIVE_BYTES: Final = 210  # the supplier of a negative response, and its slots in ``ready`` and in the index
+_POSITIVE_BYTES: Final = 340  # the same for a positive response
 
 NextReply = Callable[[], bytes]
 
 
-def is_cacheable(query: Query) -> bool:
-    """Return whether a query has a common form: lower case, a known type and EDNS size, and no EDNS options."""
+def common_form(query: Query) -> Query | None:
+    """Return the form under which a query is cached: in lower case and without its cookie.
+
+    Return ``None`` for a query over TCP, and for unusual flags, types, EDNS sizes or options.
+    """
+    if query.flags & ~_COMMON_FLAGS or query.rtype not in codes.TYPE_TEXT or query.rclass != codes.IN:
+        return None
+    if query.idle_s is not None:
+        return None
     query_edns = query.edns
-    return (
-        not query.flags & ~_COMMON_FLAGS
-        and query.rtype in codes.TYPE_TEXT
-        and query.rclass == codes.IN
-        and (
-            query_edns is None
-            or (query_edns.size in edns.COMMON_SIZES and not query_edns.has_options and not query_edns.has_unused_bits)
-        )
-        and query.question[:-4] == query.question[:-4].lower()
-    )
+    if query_edns is not None:
+        if query_edns.size not in edns.COMMON_SIZES or query_edns.has_unused_bits:
+            return None
+        if query_edns.has_options and query_edns.cookie is None:
+            return None
+        query_edns = Edns(query_edns.size, 0, query_edns.dnssec_ok, has_options=False)
+    return replace(query, question=query.question[:-4].lower() + query.question[-4:], edns=query_edns)
+
+
+def cache_key(query: Query) -> bytes:
+    """Encode a result of :func:`common_form`, without its ID. Its only record, if any, is an OPT without options."""
+    opt = b"" if query.edns is None else edns.write(query.edns.size, 0, query.edns.dnssec_ok, None)
+    return message.HEADER.pack(0, query.flags, 1, 0, 0, 1 if opt else 0)[2:] + query.question + opt
 
 
 def set_size(records: int, max_answers: int) -> int:
@@ -62,58 +81,48 @@ def set_size(records: int, max_answers: int) -> int:
     return records if records < max_answers else max(records, ROTATIONS_MAX + 1)
 
 
-class _Entry:
-    """The cached responses to one query, one per rotation."""
+class _Negative(msgspec.Struct, gc=False):
+    """A NODATA response, split around the serial of its SOA."""
 
-    __slots__ = ("dependency", "large", "replies", "rotations", "size", "view")
+    before: bytes
+    serial: bytearray
+    after: bytes
 
-    def __init__(self, view: ServiceView, dependency: Dependency, records: int) -> None:
-        self.view = view
-        self.dependency = dependency
-        self.replies: list[bytes] = []
-        self.rotations = max(1, min(records, ROTATIONS_MAX))
-        self.large = records > ROTATIONS_MAX
-        self.size = _ENTRY_BYTES
-
-    def supplier(self) -> NextReply:
-        """Return a function that cycles through the responses.
-
-        For a large RRset, it raises ``StopIteration`` after :data:`LARGE_SET_USES` calls.
-        """
-        if self.large:
-            rounds = repeat(self.replies, LARGE_SET_USES // len(self.replies))
-            return chain.from_iterable(rounds).__next__
-        return (repeat(self.replies[0]) if len(self.replies) == 1 else cycle(self.replies)).__next__
+    def reply(self) -> bytes:
+        """Return the response with the current serial."""
+        return self.before + self.serial + self.after
 
 
 class ResponseCache:
-    """A cache of UDP responses. It is cleared when it reaches ``limits.DNS_CACHE_BYTES_MAX``.
+    """A cache of UDP responses. When it is full, it evicts the entries of the services that were cached first.
 
     Attributes:
         ready: maps a query to a function that returns the next response, both without the ID. If the function raises
             ``StopIteration``, the caller must :meth:`remove` the entry and build a new response.
-        serial: the zone's serial in wire format. It must be set before queries are served.
+        serial: the zone's serial in wire format, shared with the negative entries. It must be overwritten in place
+            before queries are served.
+        size: the memory that the entries and their index use, in bytes.
     """
 
     def __init__(self, bytes_max: int = limits.DNS_CACHE_BYTES_MAX) -> None:
         self.ready: dict[bytes, NextReply] = {}
-        self.serial = bytes(4)
-        self._entries: dict[bytes, _Entry] = {}
-        self._keys_by_view: dict[ServiceView, dict[Dependency, set[bytes]]] = {}
-        self._bytes = 0
+        self.serial: Final = bytearray(4)
+        self.size = 0
+        self._incomplete: dict[bytes, list[bytes]] = {}  # entries that still lack rotations
+        # The size of each entry, by the wire name of its service, its dependency and its key.
+        self._index: dict[bytes, dict[Dependency, dict[bytes, int]]] = {}
         self._bytes_max = bytes_max
+        self._on_change = self._on_view_change  # one bound method for all views
 
     def __len__(self) -> int:
-        return len(self._entries)
+        return len(self.ready) + len(self._incomplete)
 
     def clear(self) -> None:
         """Remove all entries."""
-        for view in self._keys_by_view:
-            view.on_change = None
-        self._keys_by_view.clear()
-        self._entries.clear()
+        self._index.clear()
+        self._incomplete.clear()
         self.ready.clear()
-        self._bytes = 0
+        self.size = 0
 
     def put(
         self, key: bytes, view: ServiceView, records: int, reply: bytes, dependency: Dependency = ENTIRE_SERVICE
@@ -127,68 +136,90 @@ class ResponseCache:
             reply: the response without its ID.
             dependency: the part of the view that the response depends on. Other changes do not invalidate it.
         """
-        entry = self._entry(key, view, dependency, records)
-        entry.replies.append(reply)
-        self._grow(entry, len(reply))
-        if len(entry.replies) == entry.rotations:
-            self.ready[key] = entry.supplier()
+        replies = [*self._incomplete.pop(key, ()), reply]
+        if len(replies) < min(records, ROTATIONS_MAX):
+            self._incomplete[key] = replies
+        elif records > ROTATIONS_MAX:
+            self.ready[key] = chain.from_iterable(repeat(replies, LARGE_SET_USES // len(replies))).__next__
+        else:
+            self.ready[key] = _cycle(replies)
+        self._add_to_index(key, view, dependency, _POSITIVE_BYTES + _memory(replies))
 
     def put_all(
         self, key: bytes, view: ServiceView, replies: list[bytes], dependency: Dependency = ENTIRE_SERVICE
     ) -> None:
         """Store all rotations of a positive response, at most :data:`ROTATIONS_MAX`, and serve them at once."""
-        self.remove(key)
-        entry = self._entry(key, view, dependency, len(replies))
-        entry.replies = replies
-        self._grow(entry, len(replies) * len(replies[0]))
-        self.ready[key] = entry.supplier()
+        self._incomplete.pop(key, None)
+        self.ready[key] = _cycle(replies)
+        self._add_to_index(key, view, dependency, _POSITIVE_BYTES + _memory(replies))
 
     def put_negative(
         self, key: bytes, view: ServiceView, reply: bytes, opt_bytes: int, dependency: Dependency = ENTIRE_SERVICE
     ) -> None:
         """Store a NODATA response. It must end with the zone's SOA, followed by an OPT record of ``opt_bytes``."""
-        offset = len(reply) - opt_bytes - _SERIAL_FROM_END
-        before, after = reply[:offset], reply[offset + 4 :]
-        self._grow(self._entry(key, view, dependency, 1), len(reply))
-        self.ready[key] = lambda: before + self.serial + after
+        offset = len(reply) - opt_bytes - SERIAL_FROM_END
+        self.ready[key] = _Negative(reply[:offset], self.serial, reply[offset + 4 :]).reply
+        self._add_to_index(key, view, dependency, _NEGATIVE_BYTES + 2 * _STRING_BYTES + len(reply))
 
     def remove(self, key: bytes) -> None:
-        """Remove an entry, if present."""
-        entry = self._entries.pop(key, None)
+        """Stop serving an entry, if present. Its size counts until it is replaced, invalidated or evicted."""
         self.ready.pop(key, None)
-        if entry is not None:
-            self._bytes -= entry.size
+        self._incomplete.pop(key, None)
 
-    def _entry(self, key: bytes, view: ServiceView, dependency: Dependency, records: int) -> _Entry:
-        entry = self._entries.get(key)
-        if entry is not None:
-            return entry
-        if self._bytes >= self._bytes_max:
-            self.clear()
-        entry = self._entries[key] = _Entry(view, dependency, records)
-        dependencies = self._keys_by_view.get(view)
+    def invalidate(self, service: bytes, changed: frozenset[Dependency] | None) -> None:
+        """Remove the entries that depend on the ``changed`` parts of a service, or on any part if that is ``None``.
+
+        Args:
+            service: the service's name in wire format, see :attr:`ServiceView.wire`.
+        """
+        dependencies = self._index.get(service)
         if dependencies is None:
-            dependencies = self._keys_by_view[view] = {}
-            view.on_change = self._invalidate
-        keys = dependencies.get(dependency)
-        if keys is None:
-            dependencies[dependency] = {key}
-        else:
-            keys.add(key)
-        self._bytes += entry.size
-        self._grow(entry, len(key))
-        return entry
-
-    def _grow(self, entry: _Entry, size: int) -> None:
-        entry.size += size
-        self._bytes += size
-
-    def _invalidate(self, view: ServiceView, changed: frozenset[Dependency] | None) -> None:
-        """Remove the entries that depend on the ``changed`` parts of a view, or on any part if that is ``None``."""
-        dependencies = self._keys_by_view[view]
+            return
         for dependency in list(dependencies) if changed is None else changed & dependencies.keys():
-            for key in dependencies.pop(dependency):
+            sizes = dependencies.pop(dependency)
+            self.size -= _INDEX_BYTES + sum(sizes.values())
+            for key in sizes:
                 self.remove(key)
         if not dependencies:
-            del self._keys_by_view[view]
-            view.on_change = None
+            del self._index[service]
+            self.size -= _INDEX_BYTES + _STRING_BYTES + len(service)
+
+    def _on_view_change(self, view: ServiceView, changed: frozenset[Dependency] | None) -> None:
+        self.invalidate(view.wire, changed)
+
+    def _add_to_index(self, key: bytes, view: ServiceView, dependency: Dependency, size: int) -> None:
+        """Record a new or replaced entry that needs ``size`` bytes besides its key, and evict if the cache is full."""
+        view.on_change = self._on_change
+        dependencies = self._index.get(view.wire)
+        if dependencies is None:
+            dependencies = self._index[view.wire] = {}
+            self.size += _INDEX_BYTES + _STRING_BYTES + len(view.wire)
+        sizes = dependencies.get(dependency)
+        if sizes is None:
+            sizes = dependencies[dependency] = {}
+            self.size += _INDEX_BYTES
+        size += _STRING_BYTES + len(key)
+        self.size += size - sizes.get(key, 0)
+        sizes[key] = size
+        if self.size > self._bytes_max:
+            self._evict()
+
+    def _evict(self) -> None:
+        """Remove the oldest services. Several go at once, because finding the first key of a dictionary is not O(1)."""
+        excess = self.size - self._bytes_max + self._bytes_max // _EVICTED_SHARE
+        oldest = []
+        for service, dependencies in self._index.items():
+            oldest.append(service)
+            excess -= sum(_INDEX_BYTES + sum(sizes.values()) for sizes in dependencies.values())
+            if excess <= 0:
+                break
+        for service in oldest:
+            self.invalidate(service, None)
+
+
+def _cycle(replies: list[bytes]) -> NextReply:
+    return (repeat(replies[0]) if len(replies) == 1 else cycle(replies)).__next__
+
+
+def _memory(replies: list[bytes]) -> int:
+    return _STRING_BYTES * len(replies) + sum(map(len, replies))

@@ -26,11 +26,17 @@ class EdnsOptions:
         self._node = node.encode()
         self._wall_clock = wall_clock
 
-    def has_valid_cookie(self, query_edns: Edns, client: bytes) -> bool:
-        """Return whether the query has a valid server cookie, which proves its source address."""
-        if query_edns.cookie is None or self.cookies is None:
+    def is_valid_cookie(self, cookie: bytes | None, client: bytes) -> bool:
+        """Return whether ``cookie`` holds a valid server cookie, which proves the client's source address."""
+        if not cookie or self.cookies is None:
             return False
-        return self.cookies.is_valid(query_edns.cookie, client, int(self._wall_clock()))
+        return self.cookies.is_valid(cookie, client, int(self._wall_clock()))
+
+    def add_cookie(self, reply: bytes, cookie: bytes, client: bytes) -> bytes:
+        """Add the response to the client's ``cookie`` to a message, see :func:`edns.with_cookie`."""
+        if self.cookies is None or not client:
+            return reply
+        return edns.with_cookie(reply, self.cookies.issue(cookie, client, int(self._wall_clock())))
 
     def encode(self, query: Query, query_edns: Edns) -> bytes:
         """Return the encoded options that respond to those of the query."""

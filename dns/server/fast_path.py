@@ -95,13 +95,13 @@ class FastPath:
 
     Attributes:
         noerror_count: NOERROR responses built.
-        nxdomain_cache: NXDOMAIN responses, reused for other nonexistent services.
+        nxdomain_cache: NXDOMAIN responses, reused for names with another first label.
     """
 
     def __init__(self, cache: ResponseCache) -> None:
         self._nxdomain_count = 0
         self.noerror_count = 0
-        self.nxdomain_cache: Final = NxdomainCache()
+        self.nxdomain_cache: Final = NxdomainCache(cache.serial)
         self._cache = cache
         self._templates: dict[bytes, Template] = {}
         self._origin: Origin | None = None
@@ -126,19 +126,20 @@ class FastPath:
         serial = catalog.serial
         if serial == self._serial and catalog.origin is self._origin:
             return
+        if catalog.origin is not self._origin:
+            self.nxdomain_cache.clear()
         origin = self._origin = catalog.origin
         self._serial = serial
-        self.nxdomain_cache.clear()  # its entries contain the SOA
         self._suffix = origin.wire
         self._apex = _Apex(origin, serial)
         self._consul = None if origin.consul is None else _Apex(origin.consul, serial)
-        self._cache.serial = (serial & 0xFFFFFFFF).to_bytes(4, "big")
+        self._cache.serial[:] = (serial & 0xFFFFFFFF).to_bytes(4, "big")
 
-    def add_template(self, packet: bytes, query: Query, opt: bytes, bytes_max: int) -> None:
-        """Create the template for a parsed query that :func:`discovery.dns.server.cache.is_cacheable` accepts.
+    def add_template(self, body: bytes, query: Query, opt: bytes, bytes_max: int) -> None:
+        """Create the template for a query in its :func:`discovery.dns.server.cache.common_form`.
 
         Args:
-            packet: the query, including its ID.
+            body: the encoded query without its ID.
             opt: the OPT record of the response, or ``b""``.
             bytes_max: the size limit of the response, including its ID.
         """
@@ -148,8 +149,7 @@ class FastPath:
         additional = 1 if opt else 0
         nxdomain_header = _AFTER_ID.pack(flags | codes.NXDOMAIN, 1, 0, 1, additional)
         nodata_header = _AFTER_ID.pack(flags, 1, 0, 1, additional)
-        name_end = message.HEADER_BYTES + len(query.question) - _TYPE_BYTES
-        key = packet[2 : message.HEADER_BYTES] + packet[name_end:]
+        key = body[:_NAME_AT] + body[_NAME_AT + len(query.question) - _TYPE_BYTES :]
         self._templates[key] = Template(query.rtype, flags, nxdomain_header, nodata_header, opt, bytes_max - 2)
 
     def respond(self, catalog: Catalog, body: bytes, end: int, tag: bytes = b"") -> bytes | None:
@@ -181,17 +181,24 @@ class FastPath:
             if len(labels) == 3 and labels[2] == b"svc" and catalog.has_namespace(labels[1]):
                 self._remember_namespace(body[label_end:end], labels[1])
         if is_absent:
-            reply = self._negative(self._apex, template, template.nxdomain_header, body, end)
-            self._nxdomain_count += reply is not None
-            if reply is not None and namespace is not None:
-                self.nxdomain_cache.put(namespace, body, reply)
-            return reply
+            return self._nxdomain(catalog, labels, template, body, end)
         build = _BY_LABEL_COUNT.get(len(labels))
         view = catalog.find(labels[-2], labels[-3]) if build is not None else None
         if build is None or view is None or view.external_name() is not None:
             return None
         reply = build(self, _Request(tag + body, body, end, template, labels, view, catalog.origin.settings))
         self.noerror_count += reply is not None
+        return reply
+
+    def _nxdomain(
+        self, catalog: Catalog, labels: list[bytes], template: Template, body: bytes, end: int
+    ) -> bytes | None:
+        """Build NXDOMAIN for a name in the main zone, and cache it unless the name is below an existing service."""
+        reply = self._negative(self._apex, template, template.nxdomain_header, body, end)
+        if reply is not None:
+            self._nxdomain_count += 1
+            if len(labels) <= 3 or labels[-1] != b"svc" or catalog.find(labels[-2], labels[-3]) is None:
+                self.nxdomain_cache.put(labels, body, end + _TYPE_BYTES, reply, len(template.opt))
         return reply
 
     def _consul_nxdomain(

@@ -204,12 +204,15 @@ class RateLimitedServer:
         """Handle a query above the limit.
 
         Return a TC or BADCOOKIE response, ``b""`` to drop the query, or ``None`` to let it through because its cookie
-        is valid. The query is parsed only if it gets such a response or may have a cookie.
+        is valid. The query is parsed only if it gets such a response or may have a cookie among other options.
         """
+        is_valid, cookie = self._responder.options.is_valid_cookie, edns.trailing_cookie(packet)
+        if is_valid(cookie, client):
+            return None
         needs_parsing = action is Action.SLIP or packet[_ARCOUNT] != b"\0\0"
         query = _parse(packet) if needs_parsing else None
         query_edns = query.edns if query is not None else None
-        if query_edns is not None and self._responder.options.has_valid_cookie(query_edns, client):
+        if query_edns is not None and query_edns.cookie != cookie and is_valid(query_edns.cookie, client):
             return None
         if query is None or action is Action.DROP:
             self._limiter.dropped += 1

@@ -1,10 +1,13 @@
 """The responder, which turns the bytes of a query into the bytes of its response. No I/O.
 
-It tries three paths, each slower and more general than the previous one:
+It tries these paths, each slower and more general than the previous one:
 
 1. the response cache (:mod:`discovery.dns.server.cache`);
-2. the fast path (:mod:`discovery.dns.server.fast_path`);
-3. the general path, which parses, resolves and encodes any query.
+2. the caches of NXDOMAIN responses (:mod:`discovery.dns.server.nxdomain_cache`) and of forwarded responses;
+3. the fast path (:mod:`discovery.dns.server.fast_path`);
+4. the general path, which parses, resolves and encodes any query.
+
+The first three see a query in lower case and without its cookie. Both are then added to the response.
 
 ``serve`` and ``serve_slots`` take entire batches, so that counters are updated once per batch. A *slot* is the part of
 the ``recvmmsg`` buffer that holds one datagram, and a *body* is a message without its 2-byte ID. See
@@ -16,7 +19,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Any, Final, Protocol, TypeVar
 
 from discovery import limits
@@ -26,8 +29,7 @@ from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.protocol.message import Query
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import Response, RRSet
-from discovery.dns.protocol.tsig import may_be_signed
-from discovery.dns.server.cache import ResponseCache, is_cacheable, set_size
+from discovery.dns.server.cache import ResponseCache, cache_key, common_form, set_size
 from discovery.dns.server.edns_options import EdnsOptions, packed_address
 from discovery.dns.server.fast_path import FastPath
 from discovery.dns.zone.catalog import Catalog
@@ -41,8 +43,9 @@ _VERSION_NAMES: Final = frozenset({(b"version", b"bind"), (b"version", b"server"
 _NODE_NAMES: Final = frozenset({(b"id", b"server"), (b"hostname", b"bind")})
 _Address = TypeVar("_Address")
 _NAME_AT: Final = message.HEADER_BYTES - 2  # this and the next two offsets are relative to the end of the ID
-_QDCOUNT_AT: Final = 2
+_RCODE_AT: Final = 1
 _NSCOUNT_AT: Final = 6
+_UDP_SIZE: Final = slice(-8, -6)  # in a query that ends with an OPT record without options
 SLOT_BYTES: Final = limits.DNS_UDP_BYTES_MAX
 
 
@@ -65,6 +68,20 @@ class Slots(Protocol):
         """Return the datagram's source address, 4 or 16 bytes."""
 
 
+class ForwardedReplies(Protocol):
+    """Encoded responses for forwarded names, see :class:`discovery.dns.forward.handler.ForwardHandler`."""
+
+    @property
+    def cached_queries(self) -> Container[bytes]:
+        """The queries, without their IDs, for which :meth:`cached_reply` may have a response. A live view."""
+
+    def cached_reply(self, body: bytes, client: bytes) -> bytes | None:
+        """Return the response without its ID, or ``None`` if it has expired or the client may not use forwarding."""
+
+    def clear_replies(self) -> None:
+        """Discard the responses, because their names may now be local."""
+
+
 class Responder:
     """Responds to queries from a catalog.
 
@@ -76,16 +93,15 @@ class Responder:
 
     Attributes:
         catalog: ``None`` before the first sync. Queries then get SERVFAIL, never NXDOMAIN.
-        responses: responses of the general path by RCODE, see :meth:`responses_by_rcode`.
+        responses: responses of the general path and forwarded responses by RCODE, see :meth:`responses_by_rcode`.
         general_queries: queries handled by the general path.
-        cache_hits, lowercase_hits: cache hits for the query as received, and after lower-casing its name.
+        cache_hits, lowercase_hits: cache hits for the name as received, and after lower-casing it.
         dropped: messages that got no response.
         options: builds the EDNS options of responses.
         errors: queries that caused an internal error.
         should_forward: if set, decides whether to leave a query to the forwarder instead of responding.
         ra_flag: ``RA`` if forwarding is enabled, else 0.
         on_rejected: returns the response to a message that the parser rejected with an RCODE.
-        tsig_enabled: whether ``on_rejected`` verifies signatures, so that signed queries must keep their case.
     """
 
     def __init__(
@@ -107,11 +123,13 @@ class Responder:
         self.should_forward: Callable[[Query, Response], bool] | None = None
         self.ra_flag = 0
         self.on_rejected: Callable[[bytes, int, float | None], bytes | None] = self.error_response
-        self.tsig_enabled = False
+        self._forwarded: ForwardedReplies | None = None
+        self._forwarded_queries: Container[bytes] = ()
+        self._forwarded_hits = 0
         self._stale = False
         self.options = EdnsOptions(settings.node, cookies, wall_clock)
         self._address_of: Callable[[Any], bytes] = packed_address  # returns the packed address of ``_sender``
-        self._sender: Any = None  # the current client: a socket address or a slot
+        self._sender: Any = ("",)  # the current client: a socket address or a slot
         self._key_prefix = b""  # prefix of cache keys; identifies the client's network
         self._cache = ResponseCache()
         self._fast_path = FastPath(self._cache)
@@ -124,6 +142,12 @@ class Responder:
         """Serve from ``catalog`` and clear the response cache."""
         self.catalog = catalog
         self._cache.clear()
+        if self._forwarded is not None:
+            self._forwarded.clear_replies()
+
+    def use_forwarded(self, replies: ForwardedReplies) -> None:
+        """Serve the forwarder's cached responses without parsing the query."""
+        self._forwarded, self._forwarded_queries = replies, replies.cached_queries
 
     @property
     def queries(self) -> int:
@@ -132,6 +156,7 @@ class Responder:
             self.general_queries
             + self.cache_hits
             + self.lowercase_hits
+            + self._forwarded_hits
             + self._fast_path.nxdomain_count
             + self._fast_path.noerror_count
         )
@@ -231,49 +256,83 @@ class Responder:
         return self._on_miss(body)
 
     def _on_miss(self, body: bytes) -> bytes:
-        """Handle a cache miss. Return the response without its ID, or ``b""`` if there is none.
-
-        The name is converted to lower case and looked up again. That is safe for length octets, which are never
-        letters, but not for the type, which is left alone. The response repeats the name in its original case.
-        """
+        """Handle a miss of the response cache. Return the response without its ID, or ``b""`` if there is none."""
         try:
-            nxdomain = self._fast_path.nxdomain_cache.get(self.catalog, body)
+            cookie = edns.trailing_cookie(body) if body[_NAME_AT - 1 : _NAME_AT] == b"\1" else b""
+            reply = self._with_cookie(body, cookie) if cookie else self._without_parsing(body)
         except Exception:
             return self._internal_error(b"\0\0" + body)[2:]
-        if nxdomain is not None:
-            return nxdomain
+        return reply or (self._general_path_guarded(b"\0\0" + body) or b"")[2:]
+
+    def _with_cookie(self, body: bytes, cookie: bytes) -> bytes | None:
+        """Respond to the query without its cookie, and add a cookie for this client. No cache ever holds one.
+
+        The caches and templates have only valid queries in which OPT is the last record. A match therefore proves that
+        the bytes that look like a cookie are one.
+        """
+        plain = edns.without_cookie(body, cookie)
+        reply = self._from_cache(plain)
+        if reply:
+            self.cache_hits += 1
+        else:
+            reply = self._without_parsing(plain)
+            if not reply:
+                return None
+        reply = self.options.add_cookie(reply, cookie, self._address_of(self._sender))
+        size = len(reply) + 2
+        if size <= edns.SIZE_MIN or size <= self._udp_bytes_max(int.from_bytes(plain[_UDP_SIZE], "big")):
+            return reply
+        self.general_queries -= 1  # the general path omits records to make it fit, and counts the query again
+        self.responses[reply[_RCODE_AT] & 0xF] -= 1
+        return None
+
+    def _without_parsing(self, body: bytes) -> bytes | None:
+        """Respond to a query that is not in the response cache, or return ``None`` if it needs the general path.
+
+        A name with capitals is looked up again in lower case. That is safe for length octets, which are never letters,
+        but not for the type, which is left alone. The response repeats the name in its original case.
+        """
+        if body in self._forwarded_queries:
+            return self._from_forwarder(body)
+        reply = self._fast_path.nxdomain_cache.get(self.catalog, body)
+        if reply is not None:
+            return reply
         end = body.find(0, _NAME_AT) + 1
         name = body[_NAME_AT:end]
         lower = name.lower()
-        if lower == name or (self.tsig_enabled and may_be_signed(body)):
-            return self._build_reply(body, end)
-        normalized = b"".join((body[:_NAME_AT], lower, body[end:]))
-        reply = self._from_cache(normalized) or self._build_reply(normalized, end)
-        has_question = reply[_QDCOUNT_AT : _QDCOUNT_AT + 2] == b"\0\1"  # an error response may have none
-        return b"".join((reply[:_NAME_AT], name, reply[end:])) if has_question else reply
+        if lower == name:
+            return self._from_fast_path(body, end)
+        body = b"".join((body[:_NAME_AT], lower, body[end:]))
+        reply = self._from_cache(body)
+        if reply:
+            self.lowercase_hits += 1
+        else:
+            reply = self._from_forwarder(body) if body in self._forwarded_queries else self._from_fast_path(body, end)
+        return b"".join((reply[:_NAME_AT], name, reply[end:])) if reply else None
 
-    def _from_cache(self, body: bytes) -> bytes:
+    def _from_cache(self, body: bytes) -> bytes | None:
         key = self._key_prefix + body
         next_reply = self._cache.ready.get(key)
         if next_reply is None:
-            return b""
+            return None
         try:
-            reply = next_reply()
+            return next_reply()
         except StopIteration:
             self._cache.remove(key)
-            return b""
-        self.lowercase_hits += 1
+            return None
+
+    def _from_forwarder(self, body: bytes) -> bytes | None:
+        assert self._forwarded is not None
+        reply = self._forwarded.cached_reply(body, self._address_of(self._sender))
+        if reply is not None:
+            self._forwarded_hits += 1
+            self.responses[reply[_RCODE_AT] & 0xF] += 1
         return reply
 
-    def _build_reply(self, body: bytes, end: int) -> bytes:
-        if end and self.catalog is not None:
-            try:
-                reply = self._fast_path.respond(self.catalog, body, end, self._key_prefix)
-            except Exception:
-                reply = self._internal_error(b"\0\0" + body)[2:]
-            if reply is not None:
-                return reply
-        return (self._general_path_guarded(b"\0\0" + body) or b"")[2:]
+    def _from_fast_path(self, body: bytes, end: int) -> bytes | None:
+        if not end or self.catalog is None:
+            return None
+        return self._fast_path.respond(self.catalog, body, end, self._key_prefix)
 
     def handle_message(self, packet: bytes, client: str = "", idle_s: float | None = 0.0) -> bytes | None:
         """Return the response to a message received over TCP, or ``None``. Never raises.
@@ -319,21 +378,37 @@ class Responder:
         response = self._resolve(self._annotate(query, idle_s))
         if self.should_forward is not None and self.should_forward(query, response):
             return None
-        opt = self._opt(query, response)
-        reply = self._encode_and_count(query, response, opt)
-        if idle_s is None and self.catalog is not None and is_cacheable(query):
-            if response.ede is None:
-                self._fast_path.add_template(packet, query, opt, self._bytes_max(query))
-            self._store(self._key_prefix + packet[2:], response, reply[2:], len(opt))
+        reply = self.encode(query, response)
+        common = common_form(query)
+        if common is not None and self.catalog is not None:
+            self._remember(common, response, reply if common == query else None)
         return reply
+
+    def _remember(self, query: Query, response: Response, reply: bytes | None) -> None:
+        """Fill the templates and the cache for a query in its common form. ``reply`` is encoded here if ``None``."""
+        body, opt = cache_key(query), self._opt(query, response)
+        if response.ede is None:
+            self._fast_path.add_template(body, query, opt, self._bytes_max(query))
+        key, view = self._key_prefix + body, response.view
+        if view is None or response.rcode != codes.NOERROR or key in self._cache.ready:
+            return
+        reply = (reply or self.encode_for_cache(query, response))[2:]
+        if not response.negative:
+            self._cache.put(key, view, set_size(len(response.answer[0].data), self.settings.max_answers), reply)
+        elif reply[_NSCOUNT_AT : _NSCOUNT_AT + 2] == b"\0\1":  # the SOA fit in the response
+            self._cache.put_negative(key, view, reply, len(opt))
 
     def resolve_locally(self, query: Query) -> Response:
         """Resolve a query from local data, without forwarding."""
         return self._resolve(query)
 
     def encode(self, query: Query, response: Response) -> bytes:
-        """Encode and count a response that was produced elsewhere, such as by the forwarder."""
+        """Encode and count a response, which may have been produced elsewhere, such as by the forwarder."""
         return self._encode_and_count(query, response, self._opt(query, response))
+
+    def encode_for_cache(self, query: Query, response: Response) -> bytes:
+        """Like :meth:`encode`, without counting the response."""
+        return message.encode_response(query, response, self._bytes_max(query), self._opt(query, response))
 
     def respond_locally(self, query: Query, idle_s: float | None, reserved_bytes: int) -> bytes:
         """Respond to the current client from local data, leaving ``reserved_bytes`` free for a signature."""
@@ -351,23 +426,14 @@ class Responder:
             self.truncated += 1
         return reply
 
-    def _store(self, key: bytes, response: Response, reply: bytes, opt_bytes: int) -> None:
-        if response.view is None or response.rcode != codes.NOERROR:
-            return
-        if not response.negative:
-            self._cache.put(
-                key, response.view, set_size(len(response.answer[0].data), self.settings.max_answers), reply
-            )
-        elif reply[_NSCOUNT_AT : _NSCOUNT_AT + 2] == b"\0\1":  # the SOA fit in the response
-            self._cache.put_negative(key, response.view, reply, opt_bytes)
-
     def _bytes_max(self, query: Query) -> int:
         """Return the response size limit. For UDP it is 512 without EDNS, else the client's size up to ``udp_max``."""
         if query.idle_s is not None:
             return message.TCP_BYTES_MAX
-        if query.edns is None:
-            return edns.SIZE_MIN
-        return max(edns.SIZE_MIN, min(query.edns.size, self.settings.udp_max, SLOT_BYTES))
+        return edns.SIZE_MIN if query.edns is None else self._udp_bytes_max(query.edns.size)
+
+    def _udp_bytes_max(self, client_size: int) -> int:
+        return max(edns.SIZE_MIN, min(client_size, self.settings.udp_max, SLOT_BYTES))
 
     def _opt(self, query: Query, response: Response) -> bytes:
         """Return the OPT record for the response, or ``b""`` if the query had none."""

@@ -126,10 +126,11 @@ class Slots:
         self._recvmmsg, self._sendmmsg = libc.recvmmsg, libc.sendmmsg
         self._control = control
         self._lay_out(_NAME_BYTES[socket.AddressFamily(sock.family)])
-        self._address_at, self._address_end = _ADDRESS[socket.AddressFamily(sock.family)]
-        self.address_bytes = self._address_end - self._address_at
+        start, end = _ADDRESS[socket.AddressFamily(sock.family)]
+        self.address_bytes = end - start
+        self._clients = [self._addresses[slot * _NAME_STRIDE :][start:end] for slot in range(SLOTS)]
         words = self._addresses.cast("I") if self.address_bytes == 4 else self._addresses.cast("Q")
-        self._prefixes = words[self._address_at // words.itemsize :: _NAME_STRIDE // words.itemsize]
+        self._prefixes = words[start // words.itemsize :: _NAME_STRIDE // words.itemsize]
 
     def _lay_out(self, name_bytes: int) -> None:
         """Build the header arrays for receiving and for sending.
@@ -187,15 +188,14 @@ class Slots:
     def address_prefixes(self, count: int) -> list[int]:
         """Return the first 4 (IPv4) or 8 (IPv6) bytes of the first ``count`` source addresses.
 
-        They are integers in native byte order. This takes 15 ns per address, while :meth:`client` takes 200 ns.
+        They are integers in native byte order. This is several times cheaper per address than :meth:`client`.
         """
         prefixes: list[int] = self._prefixes[:count].tolist()
         return prefixes
 
     def client(self, slot: int) -> bytes:
         """Return the datagram's source address, 4 or 16 bytes."""
-        offset = slot * _NAME_STRIDE
-        return bytes(self._addresses[offset + self._address_at : offset + self._address_end])
+        return self._clients[slot].tobytes()
 
     def is_truncated(self, slot: int) -> bool:
         """Return whether the datagram was longer than a slot. Its prefix may look valid but must not be used."""

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from discovery import limits
+from discovery.dns.protocol import edns
 from harness.bench.dns_load import Generator, measure_latencies, median_round_latencies, quantile, rss_mib
 from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import eventually
@@ -23,7 +24,7 @@ SERVICES = 300
 SUFFIX = (b"default", b"svc", b"cluster", b"local")
 MANY = [query_packet(f"svc{number}.default.svc.cluster.local") for number in range(SERVICES)]
 UNCACHEABLE_MIB_MAX = 8
-CACHED_MIB_MAX = 30  # the cache's own accounting stops at 16 MiB; without a limit the growth would be 37 MiB
+CACHED_MIB_MAX = 60  # the cache stops at 48 MiB
 TCP_MIB_MAX = 64
 CONNECTIONS, CLIENTS = 2000, 40
 SLOWDOWN_MAX, EXTRA_LATENCY_S_MAX = 30, 0.1
@@ -88,12 +89,13 @@ def test_uncacheable_query_flood_does_not_grow_memory(worker: DnsWorker, measure
 
 @also_measured
 def test_cacheable_query_flood_stays_within_cache_limit(worker: DnsWorker, measured: bool) -> None:
-    """Existing names with common types, sizes and flags add up to three times the cache's capacity."""
+    """When memory is measured, existing names with common types, sizes and flags add up to twice the cache's limit."""
     pid = (worker.process.pid,)
     before = rss_mib(pid)
     packets = []
-    for size in (None, 512, 1232, 1400, 1452, 4096):
-        for rtype in ("A", "AAAA", "TXT", "HTTPS", "SRV"):
+    types = ("A", "AAAA", "TXT", "HTTPS", "SRV", "NS", "SOA", "PTR", "MX", "CNAME")
+    for size in (None, *sorted(edns.COMMON_SIZES)) if measured else (None, 1232):
+        for rtype in types:
             sample = query_packet("x", rtype, edns=size)
             for number in range(SERVICES):
                 name = b"".join(bytes((len(label),)) + label for label in (b"svc%d" % number, *SUFFIX)) + b"\0"

@@ -10,6 +10,7 @@ from discovery.dns.forward.policy import ForwardPolicy, Routes, is_special_use, 
 from discovery.dns.lookup.answer import is_in_zone, resolve
 from discovery.dns.protocol import codes, message, name
 from discovery.dns.protocol.name import Labels
+from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.settings import FORWARD_CLIENTS, Settings
@@ -164,13 +165,13 @@ def test_names_in_zone_are_never_forwarded(below: Labels, rtype: int) -> None:
     [
         ("127.0.0.1", True), ("::1", True), ("10.1.2.3", True), ("172.31.0.1", True), ("192.168.9.9", True),
         ("fd00::1", True), ("fe80::1%eth0", True), ("::ffff:10.0.0.1", True), ("169.254.1.1", True),
-        ("8.8.8.8", False), ("172.32.0.1", False), ("2001:db8::1", False), ("::ffff:8.8.8.8", False),
+        ("8.8.8.8", False), ("172.32.0.1", False), ("2001:db8::1", False), ("::ffff:8.8.8.8", False), ("", False),
     ],
 )  # fmt: skip
 def test_only_loopback_and_private_clients_are_allowed(server: str, allowed: bool) -> None:
     rules = policy(".")
-    assert rules.allows(server) is allowed
-    assert rules.allows(server) is allowed
+    assert rules.allows(packed_address((server,))) is allowed
+    assert rules.allows(packed_address((server,))) is allowed
 
 
 def test_quota_key_groups_ipv6_by_64() -> None:

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from discovery import limits
 from discovery.dns.protocol.cookies import AGE_S_MAX, AHEAD_S_MAX, FULL_BYTES, KEY_LIFETIME_S, RENEW_AFTER_S, Cookies
 from discovery.dns.protocol.siphash import siphash24
 
@@ -66,6 +67,34 @@ def test_cookie_is_bound_to_address_and_secret() -> None:
     full_cookie = Cookies(b"secret").issue(CLIENT_COOKIE, CLIENT, NOW)
     assert not Cookies(b"secret").is_valid(full_cookie, bytes((198, 51, 100, 101)), NOW)
     assert not Cookies(b"another").is_valid(full_cookie, CLIENT, NOW)
+
+
+def test_remembered_cookie_is_bound_to_address_and_expires() -> None:
+    cookies, other = Cookies(b"secret"), bytes((198, 51, 100, 101))
+    full_cookie = cookies.issue(CLIENT_COOKIE, CLIENT, NOW)
+    assert cookies.issue(full_cookie, CLIENT, NOW) == full_cookie
+    assert not cookies.is_valid(full_cookie, other, NOW)
+    assert not cookies.is_valid(full_cookie, CLIENT, NOW + AGE_S_MAX + 1)
+    for received in (CLIENT_COOKIE, full_cookie):
+        assert cookies.issue(received, other, NOW) == Cookies(b"secret").issue(CLIENT_COOKIE, other, NOW)
+        assert cookies.issue(received, CLIENT, NOW + RENEW_AFTER_S) == full_cookie
+        for now in (NOW + RENEW_AFTER_S + 1, NOW - AHEAD_S_MAX - 1):
+            assert cookies.issue(received, CLIENT, now) == Cookies(b"secret").issue(CLIENT_COOKIE, CLIENT, now)
+
+
+def test_replaced_cookie_does_not_become_valid() -> None:
+    cookies = Cookies(b"secret")
+    wrong = Cookies(b"another").issue(CLIENT_COOKIE, CLIENT, NOW)
+    assert cookies.issue(wrong, CLIENT, NOW) != wrong
+    assert not cookies.is_valid(wrong, CLIENT, NOW)
+
+
+def test_remembered_cookies_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "DNS_ASKERS_MAX", 10)
+    cookies = Cookies(b"secret")
+    for number in range(50):
+        cookies.issue(number.to_bytes(8, "big"), CLIENT, NOW)
+        assert len(cookies._issued) <= 10
 
 
 def test_keys_rotate_daily_and_few_are_cached() -> None:

@@ -167,8 +167,6 @@ def test_any_bytes_are_parsed_or_rejected(noise: bytes) -> None:
 def test_unsigned_message_has_no_tsig() -> None:
     plain = dns.message.make_query("web.default.svc.cluster.local", "A").to_wire()
     assert tsig.split(plain) is None
-    assert not tsig.may_be_signed(plain[2:])
-    assert tsig.may_be_signed(PACKET[2:])
 
 
 def test_signature_that_is_not_last_is_malformed() -> None:

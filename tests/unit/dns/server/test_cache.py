@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import tracemalloc
+
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -10,13 +13,13 @@ from discovery.dns.server import cache
 from discovery.dns.server.cache import ResponseCache
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Origin, Zone
-from discovery.dns.zone.instance import ENTIRE_SERVICE
 from discovery.dns.zone.service import ServiceView
 from discovery.dns.zone.settings import Settings
 from discovery.model import Service
 from harness.fakes.dns_case import Registry, content, instance, query_packet, responder
 
 WEB = "web.default.svc.cluster.local"
+CLIENT = ("127.0.0.1", 5353)
 ORIGIN = Origin("cluster.local", Settings())
 NAMES = [
     WEB,
@@ -126,8 +129,8 @@ def test_flood_of_unusual_queries_is_not_cached() -> None:
     assert len(server._cache) < 30
 
 
-def view() -> ServiceView:
-    return ServiceView("default", "web", b"\0")
+def view(name: str = "web") -> ServiceView:
+    return ServiceView("default", name, b"\0")
 
 
 def change(source: ServiceView) -> None:
@@ -147,13 +150,34 @@ def ready(response_cache: ResponseCache, key: bytes) -> bytes | None:
         return None
 
 
-def test_cache_is_cleared_when_full() -> None:
-    response_cache = ResponseCache(bytes_max=10_000)
+def test_full_cache_evicts_oldest_services_gradually() -> None:
+    response_cache = ResponseCache(bytes_max=200_000)
+    sizes = []
     for number in range(1000):
-        response_cache.put(b"%d" % number, view(), 1, b"x" * 100)
-        assert response_cache._bytes <= 10_000 + 800
-    assert 0 < len(response_cache) < 30
-    assert len(response_cache.ready) == len(response_cache)
+        response_cache.put(b"%d" % number, view(f"s{number}"), 1, b"x" * 100)
+        sizes.append(response_cache.size)
+    assert 190_000 < min(sizes[500:]) <= max(sizes) <= 200_000
+    assert list(response_cache.ready) == [b"%d" % number for number in range(1000 - len(response_cache), 1000)]
+
+
+@pytest.mark.parametrize("instances", [1, 5, 20])
+def test_cache_size_matches_allocated_memory(instances: int) -> None:
+    services = range(300)
+    specs = [instance(f"s{s}", f"i{n}", f"10.{n}.{s >> 8}.{s & 255}") for s in services for n in range(instances)]
+    server = responder(Registry().put(*specs))
+    packets = [query_packet(f"s{s}.default.svc.cluster.local", rtype) for s in services for rtype in ("A", "AAAA")]
+    server.serve([(packet, CLIENT) for packet in packets])  # builds whatever the zone builds on demand
+    server._cache.clear()
+    tracemalloc.start()
+    try:
+        server.serve([(packet, CLIENT) for packet in packets * 8])
+        used = tracemalloc.get_traced_memory()[0]
+        size = server._cache.size
+        server._cache.clear()
+        used -= tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+    assert 0.7 * size < used <= size
 
 
 def test_small_rrset_cycles_and_large_rrset_expires() -> None:
@@ -162,7 +186,8 @@ def test_small_rrset_cycles_and_large_rrset_expires() -> None:
         assert ready(response_cache, b"k") is None
         response_cache.put(b"k", small, 3, b"%d" % number)
     assert [ready(response_cache, b"k") for _ in range(4)] == [b"0", b"1", b"2", b"0"]
-    big = view()
+    big = view("big")
+    sizes = set()
     for _ in range(3):
         for number in range(cache.ROTATIONS_MAX):
             assert ready(response_cache, b"big") is None
@@ -171,7 +196,8 @@ def test_small_rrset_cycles_and_large_rrset_expires() -> None:
         while ready(response_cache, b"big") is not None:
             hits += 1
         assert hits == cache.LARGE_SET_USES
-    assert response_cache._keys_by_view[big] == {ENTIRE_SERVICE: {b"big"}}, "a rebuilt entry must be indexed only once"
+        sizes.add(response_cache.size)
+    assert len(sizes) == 1, "a rebuilt entry must be counted only once"
 
 
 def test_responses_not_tied_to_one_service_are_not_cached() -> None:
@@ -184,7 +210,7 @@ def test_responses_not_tied_to_one_service_are_not_cached() -> None:
 
 
 def test_change_invalidates_only_its_service() -> None:
-    response_cache, source, other = ResponseCache(), view(), view()
+    response_cache, source, other = ResponseCache(), view(), view("other")
     response_cache.put(b"k", source, 1, b"x")
     response_cache.put(b"half", source, 2, b"one rotation of two")
     response_cache.put(b"o", other, 1, b"z")
@@ -196,8 +222,8 @@ def test_change_invalidates_only_its_service() -> None:
     change(source)
     change(other)
     assert len(response_cache) == 0
-    assert response_cache._bytes == 0
-    assert response_cache._keys_by_view == {}
+    assert response_cache.size == 0
+    assert response_cache._index == {}
 
 
 def test_change_invalidates_only_dependent_entries() -> None:
@@ -237,18 +263,17 @@ def test_removed_names_leave_no_entries() -> None:
             for rtype in ("A", "AAAA"):
                 server.handle_datagram(query_packet(name, rtype))
         zone.drop_instance("default", "web", f"w{number}")
-    (by_dependency,) = server._cache._keys_by_view.values()
+    (by_dependency,) = server._cache._index.values()
     assert sum(map(len, by_dependency.values())) == len(server._cache) <= 6
     zone.drop_instance("default", "web", "stays")
-    assert (server._cache._keys_by_view, server._cache._bytes, len(server._cache)) == ({}, 0, 0)
+    assert (server._cache._index, server._cache.size, len(server._cache)) == ({}, 0, 0)
 
 
-def test_clear_unsubscribes_from_views() -> None:
+def test_change_after_clear_is_harmless() -> None:
     response_cache, source = ResponseCache(), view()
     response_cache.put(b"k", source, 1, b"x")
     response_cache.clear()
-    assert source.on_change is None
-    response_cache.put(b"k", view(), 1, b"y")
+    response_cache.put(b"k", view("other"), 1, b"y")
     change(source)
     assert ready(response_cache, b"k") == b"y"
 
@@ -256,10 +281,10 @@ def test_clear_unsubscribes_from_views() -> None:
 def test_negative_response_has_current_serial() -> None:
     response_cache, source = ResponseCache(), view()
     for opt in (b"", b"O" * 11):
-        response_cache.serial = b"old!"
+        response_cache.serial[:] = b"old!"
         response_cache.put_negative(b"k" + opt, source, b"before" + b"old!" + bytes(16) + opt, len(opt))
         assert ready(response_cache, b"k" + opt) == b"before" + b"old!" + bytes(16) + opt
-        response_cache.serial = b"new!"
+        response_cache.serial[:] = b"new!"
         assert ready(response_cache, b"k" + opt) == b"before" + b"new!" + bytes(16) + opt
     change(source)
     assert len(response_cache) == 0
@@ -275,10 +300,12 @@ def test_unused_opt_bits_create_no_entries() -> None:
     assert len(server._fast_path._templates) <= 1
 
 
-def test_is_cacheable() -> None:
-    common = message.parse_query(query_packet(WEB, rd=True))
+def test_common_form_is_lower_case_and_has_common_edns_size() -> None:
+    mixed = message.parse_query(query_packet(WEB.title(), rd=True, edns=1232))
+    assert mixed is not None
+    common = cache.common_form(mixed)
     assert common is not None
-    assert cache.is_cacheable(common)
+    assert cache.cache_key(common) == query_packet(WEB, rd=True, edns=1232)[2:]
     odd = message.parse_query(query_packet(WEB, edns=1231))
     assert odd is not None
-    assert not cache.is_cacheable(odd)
+    assert cache.common_form(odd) is None

@@ -290,6 +290,35 @@ def test_nxdomain_cache_never_denies_existing_names(label: bytes, edns: int | No
     assert fast.responses_by_rcode() == slow.responses_by_rcode()
 
 
+SEARCH_MISSES = [
+    "api.example.com.default.svc", "api.example.com.svc", "api.example.com", "web.com.svc", "web.com",
+    "w0.web.com.svc", "w1.web.com.svc", "_p._tcp.web.com.svc", "a.b.c.d.web.com.svc", "com.svc", "org.svc", "ns.dns",
+    "web.web.com.svc", "xx.dns", "svc", "xyz", "api.my_app.com.svc",
+]  # fmt: skip
+
+
+def test_search_list_misses_are_cached_until_their_service_exists() -> None:
+    registry = Registry().put(instance("db", "d0", "10.0.0.1"))
+    fast, slow = without_cache(responder(registry)), responder(registry)
+    packets = [query_packet(f"{text}.cluster.local") for text in SEARCH_MISSES]
+    services = [("com", "web"), ("com", "example"), ("default", "com"), ("com", "web")]
+    for serial, (namespace, service) in enumerate(services * 2, 2):
+        for packet in packets * 2 + packets[::-1]:
+            assert serve_batch(fast, [packet]) == [general(slow, packet)]
+        for server in (fast, slow):
+            zone = server.catalog
+            assert isinstance(zone, Zone)
+            zone.serial = serial
+            if zone.find(namespace.encode(), service.encode()) is None:
+                label = "w0" if service == "web" else "api"
+                zone.put_instance(instance(service, label, "10.0.0.2", namespace=namespace, ports={"p": 80}))
+            else:
+                zone.drop_instance(namespace, service, "w0" if service == "web" else "api")
+    hits = fast._fast_path.nxdomain_cache.hits
+    serve_batch(fast, packets[:3])
+    assert fast._fast_path.nxdomain_cache.hits == hits + 3, "a new serial must not discard the entries"
+
+
 def test_nxdomain_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(nxdomain_cache, "ENTRIES_MAX", 8)
     server = responder(web_registry(1))
