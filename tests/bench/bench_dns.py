@@ -1,10 +1,10 @@
-"""Compare one DNS worker with NSD, Knot and BIND on the same zone. Run by ``make bench``.
+"""Compare one DNS worker with NSD, Knot, BIND, Unbound and dnsmasq on the same zone. Run by ``make bench``.
 
 The main figure is the server's CPU time per response, which unlike the rate hardly depends on the load generator.
-docs/internals/benchmarks.md describes the method. Needs the Debian packages nsd, knot and bind9; a server that is not
-installed is skipped.
+docs/internals/benchmarks.md describes the method. Needs the Debian packages nsd, knot, bind9, unbound and dnsmasq-base;
+a server that is not installed is skipped. Forwarded queries go to a loopback server in this process.
 
-    bench_dns.py                              run everything (three to four minutes) and print the tables
+    bench_dns.py                              run everything (four to five minutes) and print the tables
     bench_dns.py A changes                    run only the rows with these prefixes
     bench_dns.py --page docs/performance.md   also update the tables in that page
 """
@@ -25,19 +25,24 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
+from discovery.dns.protocol import edns
 from discovery.feed import frames
-from harness.bench import http_load
-from harness.bench.dns_discovery import MINIMAL, ChangeGenerator, check_zone, running_workers
-from harness.bench.dns_load import Generator, measure_latencies, on_cpu_s, pin, quantile, rss_mib, user_system_s
-from harness.bench.dns_peers import REFERENCE_SERVERS, Server, running
+from harness.bench import dns_containers, http_load
+from harness.bench.cpu import pss_mib
+from harness.bench.dns_containers import Exchange, check_responses, with_cookies
+from harness.bench.dns_discovery import MINIMAL, ChangeGenerator, all_features, check_zone, forwarding, running_workers
+from harness.bench.dns_load import Generator, measure_latencies, on_cpu_s, pin, quantile, user_system_s
+from harness.bench.dns_peers import REFERENCE_SERVERS, RESOLVERS, Server, forwarding_to, running
 from harness.bench.dns_response_cost import response_costs
-from harness.bench.dns_sample import query_mixes, zone_file
+from harness.bench.dns_sample import SERVICES, query_mixes, zone_file
 from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, publishing
 from harness.cluster.nodes import Node
+from harness.fakes.dns_upstream import upstream
+from harness.fakes.dns_worker import FeedNode
 
 MANY_SERVICES = 20_000  # 100,000 instances
-ROUND_S, ROUNDS, WARM_S = 0.5, 7, 1.5
+ROUND_S, ROUNDS, WARM_S = 0.4, 7, 1.0
 CLOSE_ROUNDS = 11  # for two configurations of our worker, where the differences are small
 CPUS = sorted(os.sched_getaffinity(0))
 SERVER_CPU, GENERATOR_CPU = CPUS[0], CPUS[-1]
@@ -50,7 +55,8 @@ TCP_CONNECTIONS, TCP_CLIENTS, TCP_MORE_US = 2000, 40, 2000
 QUERIES = "CPU time per response"
 EFFECTS = "Effect of other activity"
 LATENCY = "Latency"
-MEMORY = "Resident memory"
+RESOLVING = "CPU time per response, as the resolver of containers"
+MEMORY = "Memory (PSS)"
 NONE = "\u2013"
 PARTS = "CPU time in the worker's own code, excluding the kernel"
 GOALS = {  # row: (label, the highest acceptable ratio of CPU time to that of each server)
@@ -62,7 +68,14 @@ GOALS = {  # row: (label, the highest acceptable ratio of CPU time to that of ea
     "random case": ("A, random letter case", {"NSD": 1.6}),
     "NXDOMAIN flood": ("NXDOMAIN, random names", {"NSD": 1.6}),
 }
-WORKERS_MAX, CHANGES_MAX, HTTP_MAX, TCP_MAX, MEMORY_MAX_MIB = 1.1, 1.3, 2.0, 3.0, 180
+HEADLINES = {"A": "DNS: A, 5 records", "NXDOMAIN flood": "DNS: NXDOMAIN flood"}  # the rows of the plot
+WORKERS_MAX, CHANGES_MAX, HTTP_MAX, TCP_MAX = 1.1, 1.3, 2.0, 3.0
+MEMORY_MAX_MIB, WARM_MEMORY_MAX_MIB = 60, 110
+PLAIN_HIT_MAX = 2.0  # the cost of a forwarded name or a cookie, relative to a plain cache hit
+NEW_COOKIES = 20  # per name; in total more than a worker remembers
+PLAIN, FORWARDED = "cached A", "cached forwarded A"
+CLIENT_COOKIE, SERVER_COOKIE = "A with a client cookie", "A with a valid server cookie"
+NEW_COOKIE = "A with a new client cookie in each query"
 
 BackgroundTask = Callable[[], None]
 
@@ -71,21 +84,27 @@ def do_nothing() -> None: ...
 
 
 class Contender(NamedTuple):
-    """A server to measure, and a task that the generator calls repeatedly during the measurement."""
+    """A server to measure, and a task that the generator calls repeatedly during the measurement.
+
+    ``packets``, if any, replace the queries of the comparison.
+    """
 
     name: str
     server: Server
     background: BackgroundTask = do_nothing
+    packets: Sequence[bytes] = ()
 
 
 class Flow(NamedTuple):
-    """The generator's number of sockets, and of outstanding queries per socket."""
+    """The generator's number of sockets, and of outstanding queries per socket. See :class:`Generator`."""
 
     sockets: int = 8
     outstanding: int = 16
+    source: str = ""
 
 
 DEFAULT_FLOW = Flow()
+ONE_CLIENT = Flow(source=dns_containers.CLIENT)
 MANY_OPEN = Flow(32, 16)  # enough sockets for the kernel to spread over two workers and fill their batches
 
 
@@ -104,7 +123,7 @@ class Result:
 
     def relative_to(self, other: Result) -> Range:
         """Return the ratios of CPU time in adjacent rounds, excluding the warm-up round."""
-        return Range.of([a / b for a, b in zip(self.us[1:], other.us[1:], strict=True)])
+        return Range.of_ratios(self.us[1:], other.us[1:])
 
     def __str__(self) -> str:
         share = 100 * self.system_s / max(self.user_s + self.system_s, 1e-9)
@@ -117,7 +136,7 @@ def measure(
     """Run one round and add it to ``result``."""
     pids = contender.server.pids
     start = random.randrange(len(packets))
-    generator = Generator(contender.server.port, packets, start, **flow._asdict(), networks=True)
+    generator = Generator(contender.server.port, packets, start, **flow._asdict(), networks=not flow.source)
     try:
         before, split_before, started = on_cpu_s(pids), user_system_s(pids), time.monotonic()
         responses = generator.run(seconds, contender.background)
@@ -143,7 +162,7 @@ def compare(
     results = {contender.name: Result() for contender in contenders}
     for seconds in (WARM_S, *[ROUND_S] * rounds):
         for contender in contenders:
-            measure(contender, packets, results[contender.name], seconds, flow)
+            measure(contender, contender.packets or packets, results[contender.name], seconds, flow)
     progress(title, " | ".join(f"{name} {result}" for name, result in results.items()))
     return results
 
@@ -158,8 +177,10 @@ class Bench:
 
     def __init__(self, stack: ExitStack, folder: Path, report: Report) -> None:
         self.stack, self.folder, self.report = stack, folder, report
-        self.server, self.feed = stack.enter_context(running_workers(folder))
-        minimal, _ = stack.enter_context(running_workers(folder, settings=MINIMAL))
+        self.upstream = stack.enter_context(upstream(dns_containers.answer_outside_names)).port
+        self.settings = all_features(self.upstream)
+        self.server, self.feed = stack.enter_context(running_workers(folder, self.settings))
+        minimal, _ = stack.enter_context(running_workers(folder, MINIMAL))
         servers = [
             stack.enter_context(running(peer, folder / peer.name, zone_file(), check_zone))
             for peer in REFERENCE_SERVERS
@@ -174,9 +195,11 @@ class Bench:
         names = [peer.name for peer in REFERENCE_SERVERS]
         columns = [f"relative to {name} (range)" if name == "NSD" else f"relative to {name}" for name in names]
         report.table(QUERIES, "queries", "discovery", *columns)
+        resolvers = [f"relative to {peer.name}" for peer in RESOLVERS]
+        report.table(RESOLVING, "queries", "discovery", "relative to a plain hit", *resolvers)
         report.table(EFFECTS, "comparison", "ratio (range)")
         report.table(LATENCY, "case", "p50", "p99", "p99.9", "lost")
-        report.table(MEMORY, "100,000 instances, 300,000 records", "MiB")
+        report.table(MEMORY, "100,000 instances", "MiB")
         report.table(PARTS, "response", "us")
 
     def queries(self, title: str) -> None:
@@ -187,7 +210,10 @@ class Bench:
         self._row(label, ours, results)
         if self.minimal.name in results:
             self._row(f"{label}, {self.minimal.name}", results[self.minimal.name], results)
-        dropped = self._dropped()
+        dropped = _dropped(self.feed)
+        if title in HEADLINES and not dropped:
+            for peer in self.peers:
+                self.report.compare(HEADLINES[title], peer.name, results[peer.name].relative_to(ours))
         for peer, goal in goals.items():
             if peer in results:
                 self.report.check_goal(
@@ -201,12 +227,84 @@ class Bench:
             cells.append(NONE if ratio is None else str(ratio) if name == "NSD" else f"{ratio.median:.2f}")
         self.report.row(QUERIES, label, f"{ours.median_us:.2f} us", *cells)
 
-    def _dropped(self) -> str:
-        """Return why the run is invalid if the rate limiter dropped queries, which costs less than a response."""
-        self.feed.discard_frames()
-        counts = {sample.name: sample.value for sample in self.feed.receive(frames.Stats).samples}
-        dropped = counts["dns_rate_dropped_total"] + counts["dns_rate_slipped_total"]
-        return f"{dropped:.0f} queries were rate-limited" if dropped else ""
+    @contextmanager
+    def _resolvers(self, services: int) -> Iterator[list[Server]]:
+        """Run those of Unbound and dnsmasq that are installed, with the zone as local data."""
+        first = dns_containers.service_queries()[:1]
+
+        def check(server: Server) -> None:
+            check_responses(server, first)
+
+        with ExitStack() as stack:
+            servers = []
+            for peer in RESOLVERS:
+                folder, data = self.folder / f"{peer.name}-{services}", dns_containers.local_data(peer.name, services)
+                server = stack.enter_context(running(forwarding_to(peer, self.upstream), folder, data, check))
+                if server is not None:
+                    pin(server.pids, SERVER_CPU)
+                    servers.append(server)
+            yield servers
+
+    def _resolver_row(self, label: str, ours: Result, plain: Result | None, others: dict[str, Result]) -> None:
+        ratios = {name: ours.relative_to(result) for name, result in others.items()}
+        cells = [str(ratios.get(peer.name, NONE)) for peer in RESOLVERS]
+        relative = NONE if plain is None else str(ours.relative_to(plain))
+        self.report.row(RESOLVING, label, f"{ours.median_us:.2f} us", relative, *cells)
+        for name, ratio in ratios.items():
+            self.report.compare(f"DNS: {label}", name, ratio.inverse())
+
+    def forwarded_and_cookies(self, title: str) -> None:
+        """Compare cached forwarded names and cookies with a plain cache hit, and with the resolvers."""
+        with running_workers(self.folder, forwarding(self.upstream)) as (ours, _), self._resolvers(SERVICES) as peers:
+            pin(ours.pids, SERVER_CPU)
+            loads = {PLAIN: dns_containers.service_queries(), FORWARDED: dns_containers.outside_queries()}
+            loads |= _cookie_loads(ours)
+            cases = [(ours, label) for label in loads]
+            cases += [(peer, label) for peer in peers for label in (FORWARDED, SERVER_COOKIE)]
+            for server, label in cases:
+                check_responses(server, loads[label][:SERVICES])
+            contenders = [
+                Contender(f"{server.name}: {label}", server, packets=_packets(loads[label])) for server, label in cases
+            ]
+            results = compare(title, (), contenders, ONE_CLIENT, rounds=5)
+            for server, label in cases:  # now from the caches
+                check_responses(server, loads[label][:SERVICES])
+        plain = results[f"discovery: {PLAIN}"]
+        for label in loads:
+            result = results[f"discovery: {label}"]
+            others = {peer.name: results[f"{peer.name}: {label}"] for peer in peers if (peer, label) in cases}
+            self._resolver_row(label, result, None if label == PLAIN else plain, others)
+            if label not in (PLAIN, NEW_COOKIE):
+                goal = f"CPU time relative to a plain cache hit: {label}"
+                self.report.check_goal(goal, result.relative_to(plain), PLAIN_HIT_MAX)
+
+    def containers(self, title: str) -> None:
+        """Compare with the resolvers on the traffic of containers, after each server has seen every query."""
+        mix, label = dns_containers.container_mix(MANY_SERVICES), "container mix, 20,000 services"
+        with (
+            running_workers(self.folder, forwarding(self.upstream), MANY_SERVICES) as (ours, _),
+            self._resolvers(MANY_SERVICES) as peers,
+        ):
+            pin(ours.pids, SERVER_CPU)
+            servers = [ours, *peers]
+            for server in servers:
+                check_responses(server, mix)
+            results = compare(title, _packets(mix), [Contender(server.name, server) for server in servers])
+            for server in servers:  # now from the caches
+                check_responses(server, mix[:5000])
+            memory_mib = {server.name: sum(map(pss_mib, server.pids)) for server in servers}
+        result = results.pop("discovery")
+        self._resolver_row(label, result, None, results)
+        if "Unbound" in results:
+            self.report.check_goal(f"CPU time relative to Unbound: {label}", result.relative_to(results["Unbound"]), 1)
+        self._memory_rows(title, "after the container mix", memory_mib, WARM_MEMORY_MAX_MIB)
+
+    def _memory_rows(self, title: str, state: str, memory_mib: dict[str, float], goal_mib: int) -> None:
+        for name, mib in memory_mib.items():
+            self.report.row(MEMORY, f"{name}, {state}", f"{mib:.0f}")
+        progress(title, " | ".join(f"{name} {mib:.0f} MiB" for name, mib in memory_mib.items()))
+        label = f"worker memory with 100,000 instances, {state}"
+        self.report.check_goal(label, Range.of([memory_mib["discovery"]]), goal_mib, " MiB")
 
     def _effect(self, label: str, ratio: Range, goal: float, invalid: str = "") -> None:
         self.report.row(EFFECTS, label, f"invalid: {invalid}" if invalid else str(ratio))
@@ -227,7 +325,7 @@ class Bench:
 
     def two_workers(self, title: str) -> None:
         """Compare two workers on one core with a single worker."""
-        with running_workers(self.folder, workers=2) as (both, _):
+        with running_workers(self.folder, self.settings, workers=2) as (both, _):
             pin(both.pids, SERVER_CPU)
             contenders = [Contender("two", both), Contender("one", self.server)]
             results = compare(title, self.loads["A"], contenders, MANY_OPEN, CLOSE_ROUNDS)
@@ -254,7 +352,7 @@ class Bench:
         )
         goal = max(TCP_MAX, 1 + TCP_MORE_US / statistics.median(baseline_us))
         label = f"UDP p99 with {TCP_CONNECTIONS:,} idle and slow TCP connections vs. none"
-        self._effect(label, _ratio(loaded_us, baseline_us), round(goal, 1))
+        self._effect(label, Range.of_ratios(loaded_us, baseline_us), round(goal, 1))
 
     def http(self, title: str) -> None:
         """Measure a real node, with its DNS worker on one core and its node process and HTTP clients on the other."""
@@ -269,7 +367,7 @@ class Bench:
         loaded = Case("HTTP under full load", node.dns_port, lambda: http_load.http_load(node.url, GENERATOR_CPU))
         quiet_us, loaded_us = self._latencies(title, [Case("HTTP idle", node.dns_port), loaded], packets, 5_000)
         os.sched_setaffinity(0, {GENERATOR_CPU})
-        self._effect("UDP p99 with HTTP under full load vs. idle", _ratio(loaded_us, quiet_us), HTTP_MAX)
+        self._effect("UDP p99 with HTTP under full load vs. idle", Range.of_ratios(loaded_us, quiet_us), HTTP_MAX)
 
     def _latencies(self, title: str, cases: Sequence[Case], packets: Sequence[bytes], rate: int) -> list[list[float]]:
         """Run the cases in alternating rounds, and return the p99 of each round of each case in microseconds."""
@@ -291,21 +389,16 @@ class Bench:
         return [[1e6 * quantile(latencies, 0.99) for latencies in rounds] for rounds in times]
 
     def memory(self, title: str) -> None:
-        """Measure each server's resident memory with 100,000 instances, after only a few queries."""
+        """Measure each server's memory with 100,000 instances, after only a few queries."""
         memory_mib = {}
-        with running_workers(self.folder, MANY_SERVICES) as (server, _):
-            memory_mib["discovery"] = rss_mib(server.pids)
+        with running_workers(self.folder, self.settings, MANY_SERVICES) as (server, _):
+            memory_mib["discovery"] = sum(map(pss_mib, server.pids))
         zone = zone_file(MANY_SERVICES)
         for peer in REFERENCE_SERVERS:
             with running(peer, self.folder / f"{peer.name}-many", zone, check_zone) as other:
                 if other is not None:
-                    memory_mib[peer.name] = rss_mib(other.pids)
-        for name, mib in memory_mib.items():
-            self.report.row(MEMORY, name, f"{mib:.0f}")
-        progress(title, " | ".join(f"{name} {mib:.0f} MiB" for name, mib in memory_mib.items()))
-        self.report.check_goal(
-            "worker memory with 100,000 instances", Range.of([memory_mib["discovery"]]), MEMORY_MAX_MIB, " MiB"
-        )
+                    memory_mib[peer.name] = sum(map(pss_mib, other.pids))
+        self._memory_rows(title, "after start", memory_mib, MEMORY_MAX_MIB)
 
     def parts(self, title: str) -> None:
         for kind, us in response_costs():
@@ -321,8 +414,28 @@ class Case(NamedTuple):
     setup: Callable[[], AbstractContextManager[None]] = nullcontext
 
 
-def _ratio(values: Sequence[float], baseline: Sequence[float]) -> Range:
-    return Range.of([a / b for a, b in zip(values, baseline, strict=True)])
+def _dropped(feed: FeedNode) -> str:
+    """Return why the run is invalid if the rate limiter dropped queries, which costs less than a response."""
+    feed.discard_frames()
+    counts = {sample.name: sample.value for sample in feed.receive(frames.Stats).samples}
+    dropped = counts["dns_rate_dropped_total"] + counts["dns_rate_slipped_total"]
+    return f"{dropped:.0f} queries were rate-limited" if dropped else ""
+
+
+def _packets(exchanges: Sequence[Exchange]) -> list[bytes]:
+    return [exchange.packet for exchange in exchanges]
+
+
+def _cookie_loads(server: Server) -> dict[str, list[Exchange]]:
+    """Return queries with cookies by name. Each service is queried with its own cookie, as if by its own client."""
+    plain = dns_containers.service_queries()
+    first = with_cookies(plain, [os.urandom(8) for _ in plain])
+    issued = [edns.trailing_cookie(reply) for reply in check_responses(server, first)]
+    valid = with_cookies(plain, issued)
+    if not all(issued) or [edns.trailing_cookie(reply) for reply in check_responses(server, valid)] != issued:
+        raise RuntimeError(f"{server.name} did not issue server cookies, or did not accept its own")
+    new = with_cookies(plain * NEW_COOKIES, [os.urandom(8) for _ in plain * NEW_COOKIES])
+    return {CLIENT_COOKIE: first, SERVER_COOKIE: valid, NEW_COOKIE: new}
 
 
 @contextmanager
@@ -342,6 +455,8 @@ ROWS: dict[str, Callable[[Bench, str], None]] = {
     "mixed": Bench.queries,
     "random case": Bench.queries,
     "NXDOMAIN flood": Bench.queries,
+    "forwarded and cookies": Bench.forwarded_and_cookies,
+    "containers": Bench.containers,
     "changes": Bench.changes,
     "workers": Bench.two_workers,
     "half load": Bench.latency,
@@ -355,7 +470,7 @@ ROWS: dict[str, Callable[[Bench, str], None]] = {
 def main() -> None:
     options, report = parse_options("The DNS benchmark.", ROWS), Report()
     os.sched_setaffinity(0, {GENERATOR_CPU})
-    programs = [peer.version() for peer in REFERENCE_SERVERS]
+    programs = [peer.version() for peer in (*REFERENCE_SERVERS, *RESOLVERS)]
     with (
         publishing("dns", report, options.page, *programs),
         tempfile.TemporaryDirectory() as folder,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 import socket
 import time
@@ -19,15 +20,20 @@ from harness.fakes.dns_worker import DnsWorker, FeedNode
 _NOERROR, _NXDOMAIN = 0, 3
 _PAUSE_S: Final = 0.3
 _RATE_LIMIT: Final = 5000  # per client network; each outstanding query has its own network and stays far below
-ALL_FEATURES: Final[dict[str, object]] = {
-    "log_level": "warning",
-    "node": "n1",
-    "rate_limit": _RATE_LIMIT,
-    "rate_exempt": ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "169.254.0.0/16", "fc00::/7", "fe80::/10"],
-    "forward": ["192.0.2.53", "corp.example=192.0.2.54"],
-}
-"""Worker settings with every feature on. The rate limiter counts the generator's queries but drops none."""
 MINIMAL: Final[dict[str, object]] = {"log_level": "warning", "rate_limit": 0}
+_feed_numbers: Final = itertools.count()
+
+
+def forwarding(upstream: int) -> dict[str, object]:
+    """Return the default worker settings, with forwarding to the loopback port ``upstream``."""
+    address = f"127.0.0.1:{upstream}"
+    return {"log_level": "warning", "node": "n1", "forward": [address, f"corp.example={address}"]}
+
+
+def all_features(upstream: int) -> dict[str, object]:
+    """Return worker settings with every feature on. The rate limiter counts the generator's queries but drops none."""
+    exempt = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "169.254.0.0/16", "fc00::/7", "fe80::/10"]
+    return forwarding(upstream) | {"rate_limit": _RATE_LIMIT, "rate_exempt": exempt}
 
 
 class ChangeGenerator:
@@ -86,14 +92,14 @@ def check_zone(server: Server) -> None:
 
 @contextmanager
 def running_workers(
-    folder: Path, services: int = SERVICES, workers: int = 1, settings: dict[str, object] = ALL_FEATURES
+    folder: Path, settings: dict[str, object], services: int = SERVICES, workers: int = 1
 ) -> Iterator[tuple[Server, FeedNode]]:
     """Run DNS workers that share one port and are fed by this process. Yield the server and the first worker's feed."""
     with ExitStack() as stack:
         started: list[DnsWorker] = []
         feeds: list[FeedNode] = []
         for index in range(workers):
-            node = FeedNode(folder / f"feed{services}-{workers}-{len(settings)}-{index}")
+            node = FeedNode(folder / f"feed{next(_feed_numbers)}")
             stack.callback(node.close)
             shared = started[0].listener.dup() if index else None
             worker = DnsWorker(node.path, settings=settings, index=index, listener=shared)

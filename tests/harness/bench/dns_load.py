@@ -34,6 +34,7 @@ class Generator:
         outstanding: number of outstanding queries per socket.
         networks: give each outstanding query its own /24 source network, to simulate that many clients. A query is then
             sent from the address that received the previous response. Otherwise each socket has one address.
+        source: the address of all sockets, for queries that are valid from only one address. Excludes ``networks``.
     """
 
     def __init__(
@@ -45,6 +46,7 @@ class Generator:
         sockets: int = 8,
         outstanding: int = 16,
         networks: bool = False,
+        source: str = "",
     ) -> None:
         self._socks = [socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) for _ in range(sockets)]
         self._outstanding = outstanding
@@ -54,7 +56,7 @@ class Generator:
         self._queries, self._position = queries, start
         self._poll = select.poll()
         for number, sock in enumerate(self._socks, 1):
-            sock.bind(("0.0.0.0" if networks else f"127.{number}.0.1", 0))  # noqa: S104 -- receives responses to all of 127/8
+            sock.bind(("0.0.0.0" if networks else source or f"127.{number}.0.1", 0))  # noqa: S104 -- receives responses to all of 127/8
             if networks:
                 sock.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
             self._slots.append(self._make_slots(sock, port, networks))

@@ -1,4 +1,4 @@
-"""Run NSD, Knot and BIND on a generated zone for comparison, each with one serving thread."""
+"""Run NSD, Knot, BIND, Unbound and dnsmasq on a generated zone for comparison, each with one serving thread."""
 
 from __future__ import annotations
 
@@ -43,9 +43,9 @@ class ReferenceServer(NamedTuple):
         program = _find_program(self)
         if program is None:
             return f"{self.name} (not installed)"
-        flag = "--version" if self.name == "Knot" else "-v"
+        flag = {"Knot": "--version", "Unbound": "-V"}.get(self.name, "-v")
         result = subprocess.run([program, flag], capture_output=True, text=True)  # noqa: S603 -- from PEERS
-        match = re.search(r"\d+\.\d+\.\d+", result.stdout + result.stderr)
+        match = re.search(r"\d+(\.\d+)+", result.stdout + result.stderr)
         return f"{self.name} {match.group() if match else '(unknown version)'}"
 
 
@@ -121,6 +121,62 @@ zone "cluster.local" {{ type primary; file "{folder}/zone"; }};
 """,
     ),
 )
+
+RESOLVERS: Final = (
+    ReferenceServer(
+        "Unbound",
+        "unbound",
+        "unbound",
+        ("-d", "-c", "{folder}/conf"),
+        """server:
+  interface: 127.0.0.1@{port}
+  outgoing-interface: 127.0.0.1
+  do-ip6: no
+  do-not-query-localhost: no
+  num-threads: 1
+  username: ""
+  chroot: ""
+  directory: "{folder}"
+  pidfile: "{folder}/pid"
+  use-syslog: no
+  module-config: "iterator"
+  msg-cache-size: 64m
+  rrset-cache-size: 64m
+  rrset-roundrobin: yes
+  minimal-responses: yes
+  include: "{folder}/zone"
+forward-zone:
+  name: "."
+  forward-addr: 127.0.0.1@%UPSTREAM%
+""",
+    ),
+    ReferenceServer(
+        "dnsmasq",
+        "dnsmasq-base",
+        "dnsmasq",
+        ("--keep-in-foreground", "--conf-file={folder}/conf"),
+        """port={port}
+listen-address=127.0.0.1
+bind-interfaces
+user=root
+pid-file=
+log-facility=-
+no-resolv
+no-hosts
+server=127.0.0.1#%UPSTREAM%
+cache-size=10000
+local=/cluster.local/
+local-ttl=5
+addn-hosts={folder}/zone
+""",
+    ),
+)
+"""Servers that have the zone as local data and forward other names. See :func:`forwarding_to`."""
+
+
+def forwarding_to(resolver: ReferenceServer, upstream: int) -> ReferenceServer:
+    """Configure one of :data:`RESOLVERS` to forward to the loopback port ``upstream``."""
+    return resolver._replace(conf=resolver.conf.replace("%UPSTREAM%", str(upstream)))
 
 
 _SECONDARIES: Final = {

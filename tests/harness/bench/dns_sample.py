@@ -21,10 +21,16 @@ ns.dns A 127.0.0.1
 """
 
 
+def address(service: int, number: int, moved: int = 0) -> str:
+    """Return the address of an instance. ``moved`` is the number of times it has changed."""
+    return f"10.{service >> 8}.{service & 255}.{number + 1 + 8 * (moved % 30)}"
+
+
 def record(service: int, number: int, moved: int = 0) -> InstanceRecord:
-    """Return one instance of a service. ``moved`` is the number of times its address has changed."""
-    address = f"10.{service >> 8}.{service & 255}.{number + 1 + 8 * (moved % 30)}"
-    return instance_record(instance(f"svc{service}", f"i{number}", address, ports={"http": 8080}))
+    """Return one instance of a service."""
+    return instance_record(
+        instance(f"svc{service}", f"i{number}", address(service, number, moved), ports={"http": 8080})
+    )
 
 
 def records(services: int = SERVICES) -> list[InstanceRecord]:
@@ -38,8 +44,8 @@ def zone_file(services: int = SERVICES) -> str:
     for service in range(services):
         for number in range(INSTANCES):
             host = f"i{number}.svc{service}.default.svc"
-            address = record(service, number).spec.addresses[0]
-            lines.append(f"svc{service}.default.svc A {address}\n{host} A {address}\n")
+            data = address(service, number)
+            lines.append(f"svc{service}.default.svc A {data}\n{host} A {data}\n")
             lines.append(f"_http._tcp.svc{service}.default.svc SRV 0 1 8080 {host}\n")
     return "".join(lines)
 
