@@ -14,7 +14,7 @@ class Indexed(Protocol):
 
 
 class IndexBudget:
-    """Accounts for indexes by their estimated size. Above ``bytes_max``, it drops those that have not grown for longest.
+    """An account of indexes by their estimated size. Above ``bytes_max``, it drops the oldest.
 
     Attributes:
         bytes: the estimated size of all indexes.
