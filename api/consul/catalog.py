@@ -225,7 +225,7 @@ def require_removable_node(request: ConsulRequest, name: str) -> None:
         reject(f"Node {name} is a member of the cluster: remove it with `discovery members remove`")
 
 
-async def register(request: ConsulRequest) -> web.Response:
+async def register(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/catalog/register``: register a node, and optionally a service and checks on it."""
     fields, datacenter = await request.body(known=known_fields.CATALOG_REGISTRATION), request.datacenter
     node = parsing.node(fields, datacenter)
@@ -258,7 +258,7 @@ async def register(request: ConsulRequest) -> web.Response:
             catalog.put_service(msgspec.structs.replace(registration, checks=tuple(checks.values())), keep_status=False)
 
     await _register_on_node(request, node.name, operation)
-    return request.respond_json(True)
+    return request.respond_bool(True)
 
 
 async def _register_on_node(request: ConsulRequest, node: str, operation: Callable[[CatalogPlan], None]) -> None:

@@ -231,7 +231,7 @@ def _collect_keys(store: Store, stored_prefix: str, *, folders: bool) -> list[st
 _CONDITIONS: Final[Mapping[str, Verb]] = {"cas": "cas", "acquire": "lock", "release": "unlock"}
 
 
-async def put(request: ConsulRequest) -> web.Response:
+async def put(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/kv/{key}`` with ``flags=`` and one of ``cas=``, ``acquire=``, ``release=``.
 
     The body of the response is ``true`` if the key was written, and ``false`` if the condition failed.
@@ -248,16 +248,17 @@ async def put(request: ConsulRequest) -> web.Response:
         request.call.require("register", AccessTarget(key=names.KV, prefix=True))
     flags, index = request.number("flags") or 0, request.number("cas") or 0
     value = check_value(await request.raw_body(limits.CONSUL_VALUE_BYTES_MAX))
-    return await _run_single(request, Op(verb, key, value, flags, index, session))
+    return request.respond_bool(await _run_single(request, Op(verb, key, value, flags, index, session)))
 
 
-async def _run_single(request: ConsulRequest, op: Op) -> web.Response:
+async def _run_single(request: ConsulRequest, op: Op) -> bool:
+    """Run one operation, and return whether its condition held."""
     check_level(request, op.key, op.value)
     outcome = await execute_txn(request, [op])
     for error in outcome.errors:
         if error.invalid_session:
             reject(error.text, 500)
-    return request.respond_json(not outcome.errors)
+    return not outcome.errors
 
 
 async def delete(request: ConsulRequest) -> web.Response:
@@ -267,7 +268,8 @@ async def delete(request: ConsulRequest) -> web.Response:
             reject("Conflicting flags: recurse, cas")
         return await _delete_tree(request, _check_prefix(key_in_path(request)))
     key, index = check_key(key_in_path(request)), request.number("cas")
-    return await _run_single(request, Op("delete", key) if index is None else Op("delete-cas", key, index=index))
+    op = Op("delete", key) if index is None else Op("delete-cas", key, index=index)
+    return request.respond_json(await _run_single(request, op))
 
 
 async def _delete_tree(request: ConsulRequest, prefix: str) -> web.Response:

@@ -28,7 +28,7 @@ from discovery.command import (
     TxnDone,
     Written,
     encode,
-    level_of,
+    format_level,
 )
 from discovery.core import feature_levels
 from discovery.core.failure_text import to_exception
@@ -308,7 +308,8 @@ class Registry:
             OutcomeUnknown: retry with the same idempotency key.
         """
         raft = self.consensus()
-        if level_of(command) > self.level:
+        level = self.level  # at the highest level, every value is allowed
+        if level < feature_levels.LEVEL or format_level(command) > level:
             require_feature_level(command, raft)
         data = encode(command, idempotency, actor)
         if len(data) > limits.COMMAND_BYTES_MAX:

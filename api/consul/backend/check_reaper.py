@@ -84,7 +84,7 @@ class CheckReaper:
     def applied(self, group: Group) -> None:
         """Queue the checks, instances and sessions affected by ``group``, the changes of one revision."""
         for change in group.changes:
-            if change.resource == "key":
+            if change.resource == "key" and change.name.startswith(names.CHECKS):
                 self._agents.key_changed(self._registry.store, change.name, self._clock())
         if not self._registry.lead.ready:
             return

@@ -83,9 +83,11 @@ class Plan:
         """Read all keys with a prefix."""
         stored = self._store.keys(prefix)
         self._count(prefix)
-        self._prefix_guards[prefix] = (len(stored), max((record.mod_revision for _, record in stored), default=0))
-        merged = dict(stored) | {key: record for key, record in self._keys.items() if key.startswith(prefix)}
-        return [(key, record) for key, record in merged.items() if record is not None]
+        self._prefix_guards[prefix] = (len(stored), max(record.mod_revision for _, record in stored) if stored else 0)
+        pending = {key: record for key, record in self._keys.items() if key.startswith(prefix)}
+        if not pending:
+            return stored
+        return [(key, record) for key, record in (dict(stored) | pending).items() if record is not None]
 
     def sample(self, prefix: str, limit: int | None = None) -> list[tuple[str, KeyRecord]]:
         """Read the first stored keys with a prefix. This adds no guard; a call of :meth:`keys` can add it later."""

@@ -7,6 +7,7 @@ other name becomes its valid characters plus a stable digest, and the original i
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import re
 from typing import Final
@@ -50,10 +51,18 @@ def instance_id(node: str, id: str) -> str:
 
 def qualified_id(node: str, id: str, attempt: int = 0) -> str:
     """Return an instance ID that differs for each node, service ID and attempt."""
+    is_short = len(node) + len(id) <= limits.INSTANCE_ID_CHARS_MAX  # bounds the size of the cache
+    return (_recent_qualified_id if is_short else _qualified_id)(node, id, attempt)
+
+
+def _qualified_id(node: str, id: str, attempt: int) -> str:
     text = id if node == CLUSTER_NODE else f"{node}.{id}"
     digest = consul_names.digest(f"{node}/{id}" + "\0" * attempt)
     stem = _INVALID_ID_CHARS.sub("-", text)[: limits.INSTANCE_ID_CHARS_MAX - len(digest) - 1]
     return f"{stem}-{digest}"
+
+
+_recent_qualified_id: Final = functools.lru_cache(maxsize=16)(_qualified_id)  # one write needs its ID many times
 
 
 def service_id_key(node: str, id: str) -> str:

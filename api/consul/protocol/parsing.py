@@ -22,6 +22,7 @@ from discovery.core import consul_names, inputs, validation
 
 _WEIGHT_MAX: Final = 65_535
 _DEFAULT_WEIGHTS: Final = (1, 1)
+_MESH_FIELDS: Final = frozenset({"kind", "connect", "proxy", "proxydestination", "ai"})
 
 
 class ServiceRegistration(msgspec.Struct, frozen=True):
@@ -52,7 +53,8 @@ def service(
     name = string_field(fields, "Service" if catalog else "Name")
     if not name:
         reject("Missing service name")
-    _reject_mesh(fields)
+    if not _MESH_FIELDS.isdisjoint(fields):
+        _reject_mesh(fields)
     id = string_field(fields, "ID") or name
     own_address = string_field(fields, "Address")
     passing, warning = _weights(fields, catalog=catalog)
@@ -95,6 +97,8 @@ def _reject_mesh(fields: Mapping[str, Any]) -> None:
 def _weights(fields: Mapping[str, Any], *, catalog: bool) -> tuple[int, int]:
     """Return the passing and the warning weight. The Go client sends zeros when its caller sets none."""
     weights = object_field(fields, "Weights")
+    if not weights:
+        return _DEFAULT_WEIGHTS
     passing, warning = (integer_field(weights, name, _WEIGHT_MAX, "Weights.") for name in ("Passing", "Warning"))
     if not passing and (catalog or not warning):
         return _DEFAULT_WEIGHTS
@@ -115,6 +119,8 @@ def _named_ports(fields: Mapping[str, Any]) -> list[dict[str, Any]]:
 def _extra_fields(fields: Mapping[str, Any], ports: list[dict[str, Any]]) -> dict[str, Any]:
     """Return the fields that are only stored and shown again, in Consul's JSON form."""
     locality = object_field(fields, "Locality")
+    if not (ports or locality or "socketpath" in fields):
+        return {}
     extra = {
         "Ports": ports,
         "SocketPath": check_name("SocketPath", string_field(fields, "SocketPath")),
@@ -124,6 +130,8 @@ def _extra_fields(fields: Mapping[str, Any], ports: list[dict[str, Any]]) -> dic
 
 
 def _service_checks(record: ServiceRecord, fields: Mapping[str, Any], *, catalog: bool) -> tuple[CheckRecord, ...]:
+    if "check" not in fields and "checks" not in fields:
+        return ()
     bodies = [object_field(fields, "Check"), *object_list(fields, "Checks")]
     bodies = [body for body in bodies if not check_definition.is_blank(body)]
     suffixes = [""] if len(bodies) == 1 else [f":{number + 1}" for number in range(len(bodies))]
@@ -230,6 +238,8 @@ def address(text: str, field: str = "address") -> str:
 
 def _bare_ip(text: str) -> str:
     """Return an IPv6 address without brackets, or as IPv4 if it is a mapped one. Other text stays as it is."""
+    if ":" not in text:
+        return text
     with contextlib.suppress(ValueError):
         ip = ipaddress.IPv6Address(text[1:-1] if text.startswith("[") and text.endswith("]") else text)
         return str(ip.ipv4_mapped or ip)
@@ -246,9 +256,11 @@ def check_name(name: str, text: str) -> str:
 def list_field(fields: Mapping[str, Any], name: str, items_max: int = limits.CONSUL_LIST_MAX) -> list[Any]:
     """Return a list field of a folded body, which may be one string or object. Raises :class:`ConsulError`."""
     value = fields.get(fold(name))
+    if value is None:
+        return []
     if isinstance(value, str) and "," in value:
         reject(f'Invalid {name}: is ambiguous; write a list, ["a", "b"] for two items or ["a,b"] for one')
-    value = inputs.one_or_many(value or None) if value is None or isinstance(value, str | dict) else value
+    value = inputs.one_or_many(value or None) if isinstance(value, str | dict) else value
     if not isinstance(value, list):
         reject(f"Request decode failed: {name} must be a list")
     if len(value) > items_max:
@@ -259,7 +271,7 @@ def list_field(fields: Mapping[str, Any], name: str, items_max: int = limits.CON
 def object_list(fields: Mapping[str, Any], name: str) -> list[Mapping[str, Any]]:
     """Return a list of objects, without its ``null`` items. Raises :class:`ConsulError`."""
     values = [value for value in list_field(fields, name) if value is not None]
-    if not all(isinstance(value, Mapping) for value in values):
+    if values and not all(isinstance(value, Mapping) for value in values):
         reject(f"Request decode failed: {name} must contain objects")
     return values
 
@@ -275,7 +287,8 @@ def string_list(fields: Mapping[str, Any], name: str) -> list[str]:
 def object_field(fields: Mapping[str, Any], name: str) -> Mapping[str, Any]:
     """Return an object field of a folded body, or an empty object. Raises :class:`ConsulError`."""
     value = fields.get(fold(name))
-    value = {} if value in (None, []) else value  # PHP and Lua encode an empty object as an empty list
+    if value is None or value == []:  # PHP and Lua encode an empty object as an empty list
+        return {}
     if not isinstance(value, Mapping):
         reject(f"Request decode failed: {name} must be an object")
     return value
@@ -283,7 +296,9 @@ def object_field(fields: Mapping[str, Any], name: str) -> Mapping[str, Any]:
 
 def string_map(fields: Mapping[str, Any], name: str) -> dict[str, str]:
     """Return a metadata field: an object of strings. ``null`` is an empty string. Raises :class:`ConsulError`."""
-    mapping = {key: "" if value is None else value for key, value in object_field(fields, name).items()}
+    if not (given := object_field(fields, name)):
+        return {}
+    mapping = {key: "" if value is None else value for key, value in given.items()}
     if not all(isinstance(value, str) for value in mapping.values()):
         reject(f"Request decode failed: {name} must contain strings")
     if errors := validation.meta(tuple(sorted(mapping.items()))):
@@ -318,7 +333,7 @@ def integer_field(fields: Mapping[str, Any], name: str, maximum: int, parent: st
 def bool_field(fields: Mapping[str, Any], name: str) -> bool:
     """Return a boolean field of a folded body, false by default. Raises :class:`ConsulError`."""
     value = fields.get(fold(name), False)
-    if not isinstance(value, bool | None):
+    if value is not None and not isinstance(value, bool):
         reject(f"Request decode failed: {name} must be true or false")
     return bool(value)
 

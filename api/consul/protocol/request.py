@@ -312,6 +312,12 @@ class ConsulRequest:
         """Return 200 without a body."""
         return self.call.app.respond(200, b"", TEXT)
 
+    def respond_bool(self, value: bool) -> web.StreamResponse:
+        """Return the ``true`` or ``false`` of a write whose body has been read, already serialized if possible."""
+        if "pretty" in self._values:
+            return self.respond_json(value)
+        return self.call.app.respond_json(self.call.request, 200, b"true" if value else b"false", {})
+
     def respond_json(self, value: object) -> web.Response:
         """Return a JSON response without the index headers of a read."""
         return self.call.app.respond(200, _encode(value), JSON)
@@ -440,10 +446,11 @@ def decode_object(data: bytes, known: KnownFields | None = None) -> dict[str, An
 def fold_keys(value: Any) -> Any:
     """Fold the field names of all nested objects, except inside :data:`DATA_FIELDS`. See :func:`fold`."""
     if isinstance(value, dict):
-        return {
-            key: item if key in DATA_FIELDS else fold_keys(item)
-            for key, item in ((fold(k), v) for k, v in value.items())
-        }
+        folded = {}
+        for name, item in value.items():
+            key = fold(name)
+            folded[key] = fold_keys(item) if isinstance(item, (dict, list)) and key not in DATA_FIELDS else item
+        return folded
     if isinstance(value, list):
         return [fold_keys(item) for item in value]
     return value
