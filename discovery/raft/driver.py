@@ -202,8 +202,8 @@ class Driver:
 
     def receive(self, peer: str, message: messages.RaftMessage) -> None:
         """Pass a Raft message to the engine."""
-        self._engine.receive(peer, message)
-        self.wake()
+        if self._engine.receive(peer, message):
+            self.wake()
 
     def connected(self, peer: str, incarnation: str = "") -> None:
         """Report a new connection to a node of this cluster. ``incarnation`` is the id of its data directory."""

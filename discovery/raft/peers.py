@@ -29,6 +29,7 @@ from discovery.security.cert_reloader import CertReloader
 
 _log: Final = logging.getLogger(__name__)
 _ANNOUNCE_RPC: Final = "raft.announce"
+_RPC_MESSAGES: Final = (messages.AppRequest, messages.AppResponse)
 _PING_RPC: Final = "raft.ping"
 _PING_TIMEOUT_S: Final = 2.0
 _RETRY_S: Final = 1.0
@@ -140,7 +141,7 @@ class PeerManager:
             self._reevaluate()
         elif peer not in self.accepted or self.running is None:
             return
-        elif isinstance(message, messages.AppRequest | messages.AppResponse):
+        elif isinstance(message, _RPC_MESSAGES):
             self.rpc.message(peer, message)
         else:
             self.running[1].receive(peer, message)

@@ -52,6 +52,7 @@ class Fakes:
 
     def receive(self, peer, message):
         self.order.append("receive")
+        return True
 
     def connected(self, peer, incarnation=""):
         self.order.append("connected")

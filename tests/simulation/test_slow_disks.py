@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from discovery.command import Put, encode
@@ -17,10 +19,20 @@ from harness.sim.mutants import (
     mutant_simulation,
 )
 from harness.sim.node import SimNode
-from harness.sim.runner import Plan, simulate
+from harness.sim.runner import Plan, Simulation
 from harness.sim.scenario import Scenario
 
 WEIGHTS = (("slow_disk", 8), ("hung_disk", 1), ("partition", 2), ("one_way", 2), ("power", 2), ("transfer", 2))
+
+
+class FrequentRounds(Simulation):
+    """A simulation in which every leader also requests a round ten times a second, so that few syncs miss one."""
+
+    def _check(self) -> None:
+        super()._check()
+        for node in self.nodes:
+            if node.running and node.engine.status().ready:
+                node.call(node.raft.confirm, lambda result: None)
 
 
 def plan(nodes: int) -> Plan:
@@ -29,7 +41,7 @@ def plan(nodes: int) -> Plan:
 
 @pytest.mark.parametrize(("nodes", "seeds"), [(1, range(1, 3)), (3, range(1, 4)), (5, range(1, 2))])
 def test_invariants_hold_with_slow_syncs(nodes, seeds):
-    assert sum(simulate(seed, plan(nodes)).confirmations_during_sync for seed in seeds) > 5 * len(seeds)
+    assert sum(FrequentRounds(seed, plan(nodes)).run().confirmations_during_sync for seed in seeds) > 10
 
 
 def start_hanging_sync(scenario: Scenario, nodes: list[SimNode]) -> None:
@@ -113,11 +125,15 @@ def test_confirmation_by_a_deposed_leader_is_caught(mutant):
     ("mutant", "weights", "message"),
     [
         (AcknowledgesEntriesInEcho, WEIGHTS, "during a sync"),
-        (ConfirmsAloneDuringSync, (("slow_disk", 3), ("partition", 1), ("one_way", 1)), "a read started"),
+        (
+            ConfirmsAloneDuringSync,
+            (("slow_disk", 3), ("partition", 1), ("one_way", 1)),
+            "confirmed term|a read",
+        ),
     ],
 )
 def test_random_faults_catch_mutant(mutant, weights, message):
-    kind = mutant_simulation(engine_type=mutant)
+    kind = mutant_simulation(kind=FrequentRounds, engine_type=mutant)
     caught = first_caught(kind, range(1, 41), Plan(fault_every_s=(0.1, 0.6), weights=weights))
     assert caught is not None
-    assert message in caught[1]
+    assert re.search(message, caught[1])

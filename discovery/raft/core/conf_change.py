@@ -155,6 +155,8 @@ class ConfChanges:
         if active.level < core.configurations.known_level and (level := self._common_level()) > active.level:
             self._append(active.raise_level(level))
             return
+        if len(active.members) == len(core.voters) + 1:
+            return
         learners = [peer for peer, member in active.members.items() if member.role == "learner"]
         for peer in learners:
             if not active.members[peer].incarnation:

@@ -29,8 +29,9 @@ class DiskFullHandler:
     def begin_pass(self) -> None:
         """Stop campaigning, stop voting if the log is blocked, and give up leadership."""
         core, disk_space = self._core, self._disk_space
-        self._prevote.may_campaign, self._prevote.may_vote = not disk_space.cause, not disk_space.log_blocked
-        if not disk_space.cause or core.state == FOLLOWER:
+        cause = disk_space.cause
+        self._prevote.may_campaign, self._prevote.may_vote = not cause, not (cause and disk_space.log_blocked)
+        if not cause or core.state == FOLLOWER:
             return
         if core.state == LEADER:
             self._transfer_leadership()
@@ -59,8 +60,7 @@ class DiskFullHandler:
 
     def reject_writes(self) -> None:
         """Reject the writes of local clients that are not in any log yet."""
-        if self._disk_space.cause:
-            self._proposals.reject_queued(DiskFull(self._disk_space.cause))
+        self._proposals.reject_queued(DiskFull(self._disk_space.cause))
 
     def on_append(self, peer: str, message: AppendEntries) -> None:
         """Handle an append while the log cannot be written: buffer its entries in memory, up to a limit.

@@ -101,7 +101,7 @@ class Engine:
         self._clock, self._random = clock, random
         self._inbox: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
         self._awaiting_sync = self._batch_pending = False
-        self._expected_at = self._flush_at = float("inf")
+        self._expected_at = self._flush_at = self._timer_at = float("inf")
         self._role: tuple[Role, int, str | None, bool] | None = None
         self._freeze_time()
         self._leaderless_since: float | None = frozen.now
@@ -148,7 +148,7 @@ class Engine:
         if not core.voters:
             core.election_deadline = frozen.now
         self._handlers = self._message_handlers()
-        self._log_end = (core.last_index, core.wal[-1][2])
+        self._log_end = core.wal.entries[-1][1:]
 
     def _restore(self, snapshot: SnapshotFile | None) -> None:
         """Load the snapshot, if there is one, and rebuild the configuration from it and the log."""
@@ -182,9 +182,23 @@ class Engine:
 
     # -- events: queued until the next pass -----------------------------------------------------------------------
 
-    def receive(self, peer: str, message: messages.RaftMessage) -> None:
-        """Queue a message that arrived on the peer's current connection."""
+    def receive(self, peer: str, message: messages.RaftMessage) -> bool:
+        """Accept a message that arrived on the peer's current connection, and return whether it needs a pass."""
+        if isinstance(message, messages.NextIndex) and not self._inbox and self._is_surplus(peer, message):
+            self._freeze_time()
+            self._deliver(peer, message)
+            return False
         self._inbox.append((self._deliver, (peer, message)))
+        return True
+
+    def _is_surplus(self, peer: str, message: messages.NextIndex) -> bool:
+        """Return whether a response comes after those of a majority, so that the leader only has to record it."""
+        core = self._core
+        if message.term != core.term or message.reset or message.next > core.commit + 1 or core.state != LEADER:
+            return False
+        if peer not in core.voters or self._rounds.awaits(message.round) or self._transfer.active:
+            return False
+        return core.next[core.nodes[peer]] > core.last_index
 
     def connected(self, peer: str, incarnation: str = "") -> None:
         """Queue a new connection to a node of this cluster. The configuration decides whether it is a member."""
@@ -265,7 +279,9 @@ class Engine:
         self._proposals.drop_bound(core.term if core.state == LEADER else None)
         self._prevote.tick()
         core.tick()
-        self._disk_full.reject_writes()
+        if self._disk_space.cause:
+            self._disk_full.reject_writes()
+            self._disk_space.retry_receive(frozen.now, self._installer.request_resend)
         self._leader_step() if core.state == LEADER else self._follower_step()
         self._snapshot_if_due()
         self._expire()
@@ -333,18 +349,19 @@ class Engine:
 
     def next_deadline(self) -> float:
         """Return the ``clock`` time at which the next pass is due if no event arrives; ``inf`` means never."""
-        if self._inbox or self._step_again:
-            return self._clock()
+        return self._clock() if self._inbox or self._step_again else self._timer_at
+
+    def _next_timer(self) -> float:
         core = self._core
-        timer = core.next_append if core.state == LEADER else core.election_deadline
-        deadlines = [
-            timer + _EPSILON_S,
-            self._flush_at,
-            self._proposals.next_deadline(),
-            self._reads.next_deadline(),
-            self._reads.retry_at(frozen.now),
-        ]
-        return min(*deadlines, self._transfer.next_deadline(), self._disk_space.next_deadline(frozen.now))
+        if core.state == LEADER:
+            timer = min(core.next_append + _EPSILON_S, self._replication.announce_at, self._transfer.next_deadline())
+        else:
+            timer = core.election_deadline + _EPSILON_S
+        if self._reads.waiting:
+            timer = min(timer, self._reads.next_deadline(), self._reads.retry_at(frozen.now))
+        if self._disk_space.cause:
+            timer = min(timer, self._disk_space.next_deadline(frozen.now))
+        return min(timer, self._flush_at, self._proposals.next_deadline())
 
     def _freeze_time(self) -> None:
         frozen.now, frozen.rng = self._clock(), self._random
@@ -354,7 +371,8 @@ class Engine:
         read = self._reads.take_local()
         if read is not None:
             self._rounds.enqueue(read)
-        self._advance_rounds()
+        if self._rounds.pending:
+            self._advance_rounds()
         self._transfer.tick()
         if not self._transfer.active:
             self._changes.tick()
@@ -366,14 +384,14 @@ class Engine:
         # A leader confirms rounds only after the no-op of its term is applied. Until then its commit index may be
         # stale.
         if self._core.ready and self._rounds.start(self._core.commit):
-            self._replication.round = self._rounds.number
+            self._replication.start_round(self._rounds.number)
         while (completed_round := self._rounds.finish()) is not None:
             index, waiters = completed_round
             for waiter in waiters:
                 self._complete_waiter(waiter, index)
             if not self._rounds.start(self._core.commit):
                 return
-            self._replication.round = self._rounds.number
+            self._replication.start_round(self._rounds.number)
 
     def _complete_waiter(self, waiter: Waiter, index: int) -> None:
         if isinstance(waiter, read_index.Confirmation):
@@ -387,8 +405,11 @@ class Engine:
     def _follower_step(self) -> None:
         core = self._core
         core.append_due = False
-        for waiter in self._rounds.abort():
-            self._fail_waiter(waiter)
+        if self._rounds.pending:
+            for waiter in self._rounds.abort():
+                self._fail_waiter(waiter)
+        if not (self._proposals.has_queued or self._reads.waiting):
+            return
         leader = core.leader
         if leader is None or leader not in core.links:
             return
@@ -405,9 +426,9 @@ class Engine:
 
     def _expire(self) -> None:
         self._proposals.expire(frozen.now, self._no_leader_reason)
-        self._reads.on_applied(self._core.applied)
-        self._reads.expire(frozen.now)
-        self._disk_space.retry_receive(frozen.now, self._installer.request_resend)
+        if self._reads.waiting:
+            self._reads.on_applied(self._core.applied)
+            self._reads.expire(frozen.now)
 
     def _no_leader_reason(self) -> str:
         """Explain why no leader accepted a write."""
@@ -424,10 +445,10 @@ class Engine:
         if role != self._role:
             self._role = role
             self._machine.role(*role)
-        if core.leader is not None:
-            self._leaderless_since = None
-        elif self._leaderless_since is None:
-            self._leaderless_since = frozen.now
+            if core.leader is not None:
+                self._leaderless_since = None
+            elif self._leaderless_since is None:
+                self._leaderless_since = frozen.now
 
     def _take_batch(self) -> bytes | None:
         """Return the next batch to write. The commit index gets its own batch if no other write stores it in time.
@@ -447,7 +468,7 @@ class Engine:
 
     def _output(self) -> Output:
         core = self._core
-        end = (core.last_index, core.wal[-1][2])  # an entry may be replaced by another at the same index
+        end = core.wal.entries[-1][1:]  # an entry may be replaced by another at the same index
         if end != self._log_end:
             self._log_end, self._log_changed_at = end, frozen.now
         log_blocked = self._disk_space.log_blocked
@@ -475,6 +496,7 @@ class Engine:
         self._step_again = self._step_again or (
             not core.voters and core.state == LEADER and core.commit < core.last_index
         )
+        self._timer_at = self._next_timer()
         self._expected_at = self.next_deadline()
         return output
 
@@ -500,15 +522,16 @@ class Engine:
 
     def _on_pack(self) -> None:
         """Pack queued commands into a few size-limited entries that share one batch (group commit)."""
-        if self._transfer.active:
-            return
         core, proposals, forwarded = self._core, self._proposals, self._forwarded
+        if not (proposals.has_queued or len(forwarded)) or self._transfer.active:
+            return
         budget, entry_limit = self._settings.window_bytes, self._settings.entry_bytes - 64 * 1024
         while budget > 0 and (proposals.has_queued or len(forwarded)):
             items = forwarded.take(entry_limit // 2)
-            used_bytes = sum(len(item[1]) + entries.ITEM_BYTES for item in items)
-            items += proposals.take(core.term, entry_limit - used_bytes)
-            self._append_packed(items)
+            used_bytes = sum(len(item[1]) + entries.ITEM_BYTES for item in items) if items else 0
+            self._append_packed(items + proposals.take(core.term, entry_limit - used_bytes))
+            if items:  # a follower's client waits until that follower learns of the commit
+                self._replication.announce_promptly(core.last_index)
             budget -= entry_limit
         self._step_again = self._step_again or proposals.has_queued or len(forwarded) > 0
 
@@ -528,7 +551,7 @@ class Engine:
         core, count = self._core, 0
         while core.applied < core.commit and count < _APPLY_MAX:
             index = core.applied + 1
-            entry = core.wal[index - core.first_index]
+            entry = core.wal.entries[index - core.first_index]
             term, level = entry[2], core.configurations.at(index).level
             if term > self._applied_term:
                 self._applied_term = term
@@ -698,10 +721,14 @@ class Engine:
     def _on_read_index(self, peer: str, message: messages.ReadIndex) -> None:
         core = self._core
         waiter = read_index.RemoteRead(peer, message.token)
-        if core.state == LEADER and message.term == core.term:
-            self._rounds.enqueue(waiter)
-        else:
+        if core.state != LEADER or message.term != core.term:
             self._fail_waiter(waiter)
+        elif core.ready and core.majority <= 2 and peer in core.voters and core.is_member(peer):
+            # The request shows that its sender was in this term after the read started, just as an echo would.
+            self._replication.announce_promptly(core.commit)
+            self._complete_waiter(waiter, core.commit)
+        else:
+            self._rounds.enqueue(waiter)
 
     def _on_read_reply(self, peer: str, message: messages.ReadIndexReply) -> None:
         term = self._reads.on_reply(message, frozen.now)
@@ -726,7 +753,10 @@ class Engine:
 
     def _snapshot_threshold_reached(self) -> bool:
         """Require as many log bytes as the last snapshot had, so that snapshot cost stays proportional to writes."""
-        written, latest = self._core.wal.bytes_written - self._bytes_at_snapshot, self._snapshots.latest()
+        written = self._core.wal.bytes_written - self._bytes_at_snapshot
+        if written < self._settings.snapshot_bytes and not self._stopping:
+            return False
+        latest = self._snapshots.latest()
         interval = max(self._settings.snapshot_bytes, 0 if latest is None else latest.size)
         early = self._stopping and not self._disk_space.cause
         return written >= interval * (_STOP_SNAPSHOT_FRACTION if early else 1)

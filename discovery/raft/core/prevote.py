@@ -69,7 +69,7 @@ class PreVoter:
         self._granted = set()
         self._tie_break_until = frozen.now + _TIE_BREAK_S
         # This node has adopted every term it has seen, so the next one is higher than all of them.
-        request = PreVote(core.term, core.term + 1, self._attempt, core.last_index, core.wal[-1][2])
+        request = PreVote(core.term, core.term + 1, self._attempt, core.last_index, core.last_term)
         for node in core.connected:
             if node.id in core.voters:
                 core.outbox.early.append((node.id, request))
@@ -100,7 +100,7 @@ class PreVoter:
     def _outranks(self, peer: str, message: PreVote) -> bool:
         """Break the tie between two simultaneous attempts, so that exactly one continues."""
         core = self._core
-        rank = (core.wal[-1][2], core.last_index, core.node_id)
+        rank = (core.last_term, core.last_index, core.node_id)
         return rank > (message.last_log_term, message.last_log_index, peer)
 
     def on_response(self, peer: str, message: PreVoteResponse) -> None:

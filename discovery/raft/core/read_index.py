@@ -10,6 +10,8 @@ A *token* is the caller's handle for a result.
 from __future__ import annotations
 
 from collections.abc import Hashable
+from itertools import chain
+from operator import itemgetter
 from typing import Final
 
 import msgspec
@@ -18,6 +20,7 @@ from discovery.errors import NotApplied, Unavailable
 from discovery.raft.protocol.messages import ReadIndex, ReadIndexReply
 
 _RETRY_S: Final = 0.05
+_DEADLINE: Final = itemgetter(-1)
 
 
 class Confirmation(msgspec.Struct, frozen=True):
@@ -67,6 +70,10 @@ class ConfirmationRounds:
         """Whether a round is in flight or has yet to start."""
         return bool(self._in_flight or self._waiting)
 
+    def awaits(self, number: int) -> bool:
+        """Return whether an echo of ``number`` counts toward the round in flight."""
+        return bool(self._in_flight) and number >= self.number
+
     def enqueue(self, waiter: Waiter) -> None:
         """Add a waiter to the next round."""
         self._waiting.append(waiter)
@@ -83,7 +90,7 @@ class ConfirmationRounds:
 
     def on_ack(self, peer: str, number: int) -> None:
         """Record that a voter echoed ``number`` in the current term."""
-        if self._in_flight and number >= self.number:
+        if self.awaits(number):
             self._acks.add(peer)
 
     def finish(self) -> tuple[int, list[Waiter]] | None:
@@ -113,6 +120,11 @@ class PendingReads:
         self._counter = counter
         self._not_before = float("-inf")
         self.readable: list[tuple[Hashable, int | Exception]] = []
+
+    @property
+    def waiting(self) -> bool:
+        """Whether any read has yet to complete."""
+        return bool(self._pending or self._requested or self._awaiting_apply)
 
     def enqueue(self, token: Hashable, deadline: float) -> None:
         """Add a read."""
@@ -180,10 +192,7 @@ class PendingReads:
 
     def next_deadline(self) -> float:
         """Return the earliest deadline of any read; ``inf`` if there is none."""
-        deadlines = [deadline for _, deadline in self._pending]
-        deadlines += [deadline for _, deadline in self._requested]
-        deadlines += [deadline for _, _, deadline in self._awaiting_apply]
-        return min(deadlines, default=float("inf"))
+        return min(map(_DEADLINE, chain(self._pending, self._requested, self._awaiting_apply)), default=float("inf"))
 
     def retry_at(self, now: float) -> float:
         """Return the time at which a refused request may be retried; ``inf`` if none is waiting."""

@@ -23,6 +23,8 @@ from discovery.raft.protocol.types import Settings, SnapshotFile, SnapshotStore
 
 _TRANSFER_TIMEOUT_S = 10.0
 """A snapshot transfer restarts if the follower does not respond for this long."""
+_ANNOUNCE_BURST = 16
+"""After a quiet period, this many commits are announced at once before ``announce_period_s`` applies."""
 
 
 class SnapshotTransfer:
@@ -97,19 +99,51 @@ class Progress(msgspec.Struct):
 
 
 class Replication:
-    """The sender of a leader's appends and snapshots. Every append carries ``round``, which the engine advances."""
+    """The sender of a leader's appends and snapshots.
+
+    Attributes:
+        round: the confirmation round that every append carries.
+        commit: the commit index that every append carries. In a steady stream of writes it advances once per
+            ``announce_period_s``, so that followers apply entries in batches.
+        announce_at: the time at which ``commit`` must catch up; ``inf`` if it is current.
+    """
 
     def __init__(self, core: Core, snapshots: SnapshotStore, settings: Settings) -> None:
         self._core = core
         self._snapshots = snapshots
         self._settings = settings
-        self.round = 0
+        self.round = self.commit = 0
+        self.announce_at = float("inf")
+        self._next_announcement = float("-inf")
+        self._prompt_until = 0
         self.progress: dict[Node, Progress] = {}
         self.on_elected()
 
     def on_elected(self) -> None:
         """Reset the state of all followers for a new leadership."""
         self.progress = {node: Progress(deque()) for node in self._core.nodes.values()}
+        self.announce_promptly(self._core.last_index)
+
+    def start_round(self, number: int) -> None:
+        """Put a new round number on the appends. They also carry the current commit index, which is its read index."""
+        self.round, self.commit = number, self._core.commit
+
+    def announce_promptly(self, index: int) -> None:
+        """Announce every commit without delay until ``index`` is announced, because a follower waits for it."""
+        self._prompt_until = max(self._prompt_until, index)
+
+    def _announce_commit(self) -> None:
+        """Advance :attr:`commit`, or set the time for that if there were many announcements lately."""
+        self.announce_at = float("inf")
+        if self.commit == self._core.commit:
+            return
+        if self.commit >= self._prompt_until:
+            if frozen.now < self._next_announcement:
+                self.announce_at = self._next_announcement
+                return
+            period_s = self._settings.announce_period_s
+            self._next_announcement = max(self._next_announcement, frozen.now - _ANNOUNCE_BURST * period_s) + period_s
+        self.commit = self._core.commit
 
     def members_changed(self) -> None:
         """Drop the state of removed members and create it for new ones."""
@@ -123,6 +157,7 @@ class Replication:
         core = self._core
         progress = self.progress[node]
         progress.reset()
+        self.announce_promptly(core.commit)  # the first append tells a starting node how far it must catch up
         if core.match.get(node):
             core.next[node] = core.match[node] + 1
         if progress.transfer is not None:
@@ -140,10 +175,12 @@ class Replication:
 
     def send_all(self, *, due: bool) -> None:
         """Send each connected follower what it needs, and at least a heartbeat if ``due``."""
+        self._announce_commit()
         shared: dict[int, AppendEntries] = {}
-        for node in self._core.nodes.values():
-            if node in self._core.connected:
-                self._send(node, self.progress[node], shared, due=due)
+        connected = self._core.connected
+        for node, progress in self.progress.items():
+            if node in connected:
+                self._send(node, progress, shared, due=due)
 
     def send_round(self) -> None:
         """Send a heartbeat to each connected follower that has not been sent the current round."""
@@ -155,25 +192,26 @@ class Replication:
 
     def _send(self, node: Node, progress: Progress, shared: dict[int, AppendEntries], *, due: bool) -> None:
         core = self._core
-        if core.next[node] <= core.first_index:
+        next_index, last_index = core.next[node], core.last_index
+        if next_index <= core.first_index:
             self._send_snapshot(node, progress)
             # Heartbeats continue during a transfer. They carry rounds and prevent an election (hazard 25).
             if due or progress.round != self.round:
-                self._send_append(node, progress, self._build_append(core.last_index + 1, {}, empty=True))
+                self._send_append(node, progress, self._build_append(last_index + 1, {}, empty=True))
             return
         progress.transfer = None
         sent = False
-        while core.next[node] <= core.last_index and progress.bytes < self._settings.window_bytes:
-            message = self._build_append(core.next[node], shared)
+        while next_index <= last_index and progress.bytes < self._settings.window_bytes:
+            message = self._build_append(next_index, shared)
             size = sum(len(entry[0]) for entry in message.entries)
             last = message.entries[-1][1]
-            core.next[node] = last + 1
+            next_index = core.next[node] = last + 1
             progress.batches.append((last, size))
             progress.bytes += size
             self._send_append(node, progress, message)
             sent = True
-        if not sent and (due or progress.commit != core.commit or progress.round != self.round):
-            self._send_append(node, progress, self._build_append(core.next[node], {}, empty=True))
+        if not sent and (due or progress.commit != self.commit or progress.round != self.round):
+            self._send_append(node, progress, self._build_append(next_index, {}, empty=True))
 
     def _build_append(self, next_index: int, shared: dict[int, AppendEntries], *, empty: bool = False) -> AppendEntries:
         """Return the append that starts at ``next_index``. Followers at the same index share one object."""
@@ -183,7 +221,7 @@ class Replication:
             entries = () if empty else core.entries_from(next_index, self._settings.batch_bytes)
             previous = next_index - 1
             term = core.term_at(previous)
-            message = AppendEntries(core.term, previous, term, core.commit, self.round, entries)
+            message = AppendEntries(core.term, previous, term, self.commit, self.round, entries)
             shared[next_index] = message
         return message
 

@@ -88,7 +88,11 @@ class Core(SyncObj):  # type: ignore[misc]
             wal.add(NO_OP, 1, 0)
         self.wal = wal
         self._initialized = False  # keeps the base constructor from zeroing term, vote and commit index
-        self._commit = 1
+        self._entries = wal.entries
+        self.commit = 1
+        self.applied = 1
+        self.state = FOLLOWER
+        """FOLLOWER, CANDIDATE or LEADER. It mirrors the base class, which changes it only through ``__setState``."""
         self._SyncObj__newAppendEntriesTime = 0.0
         self.hard_state_changed = False
         """Whether the term or vote changed in this pass. If so, nothing may be sent before the sync."""
@@ -116,8 +120,17 @@ class Core(SyncObj):  # type: ignore[misc]
         self._poller = NoPoller()
         self._SyncObj__raftLog = wal
         self._initialized = True
+        # The base class changes these containers only in place.
+        self.connected: set[Node] = self._SyncObj__connectedNodes
+        """The connected members."""
+        self.match: dict[Node, int] = self._SyncObj__raftMatchIndex
+        """Raft's matchIndex: the last index that is verified and durable on each peer (leader only)."""
+        self.next: dict[Node, int] = self._SyncObj__raftNextIndex
+        """Raft's nextIndex: the next index to send to each peer (leader only)."""
+        self.last_response: dict[Node, float] = self._SyncObj__lastResponseTime
+        """The time of each peer's last response, adjusted by :meth:`discount_stall` (leader only)."""
         # The stored commit index may point past entries that were lost in a crash (hazard 6).
-        self._commit = max(1, min(wal.getRaftCommitIndex(), self.last_index))
+        self.commit = max(1, min(wal.getRaftCommitIndex(), self.last_index))
         self._votes: set[str] = set()
         self._discounted: set[Node] = set()  # peers already credited by discount_stall()
         self._update_voters()
@@ -212,7 +225,7 @@ class Core(SyncObj):  # type: ignore[misc]
 
     @property
     def _SyncObj__raftCommitIndex(self) -> int:
-        return self._commit
+        return self.commit
 
     @_SyncObj__raftCommitIndex.setter
     def _SyncObj__raftCommitIndex(self, index: int) -> None:
@@ -224,11 +237,11 @@ class Core(SyncObj):  # type: ignore[misc]
         """
         if not self._initialized:
             return
-        if self._SyncObj__raftState == LEADER and index > self.durable:
+        if self.state == LEADER and index > self.durable:
             index = self.durable
-            if index > self._commit and self.term_at(index) != self.term:
+            if index > self.commit and self.term_at(index) != self.term:
                 return
-        self._commit = max(self._commit, index)
+        self.commit = max(self.commit, index)
 
     # -- accessors ----------------------------------------------------------------------------------------------
 
@@ -238,31 +251,10 @@ class Core(SyncObj):  # type: ignore[misc]
         return self.wal.term
 
     @property
-    def commit(self) -> int:
-        """Commit index."""
-        return self._commit
-
-    @property
-    def state(self) -> int:
-        """FOLLOWER, CANDIDATE or LEADER."""
-        state: int = self._SyncObj__raftState
-        return state
-
-    @property
     def leader(self) -> str | None:
         """The id of the current leader, which may be this node; ``None`` if no leader is known."""
         node = self._SyncObj__raftLeader
         return None if node is None else node.id
-
-    @property
-    def applied(self) -> int:
-        """Last applied index."""
-        index: int = self._SyncObj__raftLastApplied
-        return index
-
-    @applied.setter
-    def applied(self, index: int) -> None:
-        self._SyncObj__raftLastApplied = index
 
     @property
     def ready(self) -> bool:
@@ -285,30 +277,6 @@ class Core(SyncObj):  # type: ignore[misc]
         deadline: float = self._SyncObj__newAppendEntriesTime
         return deadline
 
-    @property
-    def connected(self) -> set[Node]:
-        """The connected members."""
-        nodes: set[Node] = self._SyncObj__connectedNodes
-        return nodes
-
-    @property
-    def match(self) -> dict[Node, int]:
-        """Raft's matchIndex: the last index that is verified and durable on each peer (leader only)."""
-        indices: dict[Node, int] = self._SyncObj__raftMatchIndex
-        return indices
-
-    @property
-    def next(self) -> dict[Node, int]:
-        """Raft's nextIndex: the next index to send to each peer (leader only)."""
-        indices: dict[Node, int] = self._SyncObj__raftNextIndex
-        return indices
-
-    @property
-    def last_response(self) -> dict[Node, float]:
-        """The time of each peer's last response, adjusted by :meth:`discount_stall` (leader only)."""
-        times: dict[Node, float] = self._SyncObj__lastResponseTime
-        return times
-
     def record_response(self, node: Node) -> None:
         """Record that a peer has just responded (leader only)."""
         self.last_response[node] = frozen.now
@@ -330,14 +298,17 @@ class Core(SyncObj):  # type: ignore[misc]
     @property
     def first_index(self) -> int:
         """Index of the first entry in the log. Its term is known; earlier entries are compacted."""
-        index: int = self.wal[0][1]
-        return index
+        return self._entries[0][1]
 
     @property
     def last_index(self) -> int:
         """Index of the last entry."""
-        index: int = self.wal[-1][1]
-        return index
+        return self._entries[-1][1]
+
+    @property
+    def last_term(self) -> int:
+        """Term of the last entry."""
+        return self._entries[-1][2]
 
     @property
     def caught_up(self) -> bool:
@@ -352,18 +323,17 @@ class Core(SyncObj):  # type: ignore[misc]
 
     def term_at(self, index: int) -> int:
         """Return the term of an entry that is in the log."""
-        term: int = self.wal[index - self.first_index][2]
-        return term
+        return self._entries[index - self._entries[0][1]][2]
 
     def entries_from(self, index: int, bytes_max: int) -> tuple[Entry, ...]:
         """Return the entries from ``index`` on: at least one, and up to about ``bytes_max`` bytes."""
         position = index - self.first_index
         end, size = position, 0
-        for end in range(position, len(self.wal)):
-            size += len(self.wal[end][0])
+        for end in range(position, len(self._entries)):
+            size += len(self._entries[end][0])
             if size >= bytes_max:
                 break
-        return tuple(self.wal[position : end + 1])
+        return tuple(self._entries[position : end + 1])
 
     def truncate(self, index: int) -> None:
         """Remove the entries from ``index`` on. Call this only for a proven conflict with the leader's log.
@@ -414,7 +384,7 @@ class Core(SyncObj):  # type: ignore[misc]
 
     def up_to_date(self, last_log_term: int, last_log_index: int) -> bool:
         """Return whether a candidate's log is at least as up to date as this node's (Raft section 5.4.1)."""
-        return (last_log_term, last_log_index) >= (self.wal[-1][2], self.last_index)
+        return (last_log_term, last_log_index) >= (self.last_term, self.last_index)
 
     def on_request_vote(self, peer: str, message: RequestVote) -> None:
         """Let PySyncObj decide the vote. A rejection carries our term, so that a stale candidate catches up."""
@@ -561,7 +531,10 @@ class Core(SyncObj):  # type: ignore[misc]
 
     def tick(self) -> None:
         """Run one PySyncObj tick: campaign, advance the commit index, check the quorum, apply, and pack proposals."""
-        self._onTick(0)
+        if self.state != LEADER and self.election_deadline >= frozen.now:
+            self.on_apply()  # the only step of the tick that concerns this node
+        else:
+            self._onTick(0)
 
     def mark_connected(self, node: Node) -> None:
         """Add a member to :attr:`connected`."""
@@ -580,7 +553,7 @@ class Core(SyncObj):  # type: ignore[misc]
 
     def _SyncObj__setState(self, state: int) -> None:
         before = self.state
-        self._SyncObj__raftState: int = state
+        self.state = self._SyncObj__raftState = state
         if before == LEADER and state != LEADER:
             self.on_deposed()
 

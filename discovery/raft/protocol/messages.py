@@ -33,7 +33,7 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag="append"):
     """The leader's entries that follow (``prev_index``, ``prev_term``). A heartbeat has none.
 
     Args:
-        commit: the leader's commit index.
+        commit: an index that is committed. It may be behind the leader's commit index.
         round: the number of the leader's newest confirmation round, which the response echoes.
     """
 

@@ -19,7 +19,8 @@ If the write raises DiskFull, the driver calls ``engine.sync_failed`` instead of
 If it raises anything else, the driver ends the process at once.
 
 Events (:meth:`EngineAPI.receive`, ``connected``, ``disconnected``, ``propose``, ``confirm``, ``read_index``,
-``job_done``) are only queued. They may arrive at any time, even during the sync, and each requires another pass.
+``job_done``) are only queued. They may arrive at any time, even during the sync, and each requires another pass. The
+exception is a response that a leader no longer needs for a majority, which ``receive`` records at once.
 
 A *round* is a numbered heartbeat that confirms leadership. A *token* is the caller's handle for a result. An
 *incarnation* is the random id of a node's data directory. Hazard numbers refer to ``docs/internals/raft.md``.
@@ -27,7 +28,7 @@ A *round* is a numbered heartbeat that confirms leadership. A *token* is the cal
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any, Protocol
 
 import msgspec
@@ -37,7 +38,7 @@ from discovery.command import Meta
 from discovery.core import feature_levels
 from discovery.errors import DiskFull
 from discovery.raft.protocol.configuration import Change, Configuration, prepend_configuration, split_snapshot
-from discovery.raft.protocol.messages import RaftMessage
+from discovery.raft.protocol.messages import Entry, RaftMessage
 from discovery.raft.protocol.status import CertificateStatus as CertificateStatus
 from discovery.raft.protocol.status import DiskStatus as DiskStatus
 from discovery.raft.protocol.status import EngineStatus as EngineStatus
@@ -82,6 +83,10 @@ class Log(Protocol):
 
     term: int
     voted_for: str | None
+
+    @property
+    def entries(self) -> Sequence[Entry]:
+        """The entries in memory. It is always the same object."""
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         """Append one entry."""
@@ -281,6 +286,7 @@ class Settings(msgspec.Struct, frozen=True):
 
     Args:
         append_period_s: the leader's heartbeat interval.
+        announce_period_s: in a steady stream of writes, how often a leader sends followers its commit index.
         fallback_s: a leader steps down after this long without responses from a majority.
         hint_min_s, hint_max_s: the delay before a pre-vote when a closed connection hints that the leader is dead.
         retry_min_s, retry_max_s: the delay between pre-vote attempts.
@@ -298,6 +304,7 @@ class Settings(msgspec.Struct, frozen=True):
     election_min_s: float = 0.5
     election_max_s: float = 1.0
     append_period_s: float = 0.1
+    announce_period_s: float = 0.01
     fallback_s: float = 1.0
     hint_min_s: float = 0.010
     hint_max_s: float = 0.160
@@ -341,8 +348,8 @@ class EngineAPI(Protocol):
 
     before_round: Callable[[], None] | None
 
-    def receive(self, peer: str, message: RaftMessage) -> None:
-        """Queue a message that arrived on the peer's current connection."""
+    def receive(self, peer: str, message: RaftMessage) -> bool:
+        """Accept a message that arrived on the peer's current connection, and return whether it needs a pass."""
 
     def connected(self, peer: str, incarnation: str = "") -> None:
         """Report a new connection to a node of this cluster. It must lose no message: a dropped frame ends it.

@@ -103,10 +103,13 @@ class RealDisk:
     def append(self, name: str, data: bytes) -> None:
         """Append to an existing file."""
         descriptor = self._descriptor(name)
-        with self._translate_disk_full(name):
+        try:
             written = os.write(descriptor, data)
             while written < len(data):  # a short write means a signal or a full disk; the next write shows which
                 written += os.write(descriptor, memoryview(data)[written:])
+        except OSError:
+            with self._translate_disk_full(name):  # entered only on failure, because every commit passes here
+                raise
 
     def sync(self, name: str) -> None:
         """Make the file's content and size durable."""

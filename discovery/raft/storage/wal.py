@@ -46,7 +46,8 @@ class Wal:
         self._salt = salt
         self._segment_bytes = segment_bytes
         self._retained_bytes = retained_bytes
-        self._entries: list[Entry] = []
+        self.entries: Final[list[Entry]] = []
+        """The entries in memory. Only the methods of this class may change the list."""
         self._term = 0
         self._vote: str | None = None
         self._commit = self._commit_taken = 1
@@ -84,7 +85,7 @@ class Wal:
         names = sorted(filter(is_segment_name, disk.list()))
         for position, name in enumerate(names):
             wal._load(name, last=position == len(names) - 1)
-        last = wal._entries[-1][1] if wal._entries else 1
+        last = wal.entries[-1][1] if wal.entries else 1
         wal._commit = wal._commit_taken = max(1, min(wal._commit, last))
         if names:
             wal._resync_tail(names[-1])
@@ -118,9 +119,9 @@ class Wal:
     def add(self, command: bytes, idx: int, term: int) -> None:
         """Append an entry. ``idx`` must follow the last index, unless the log is empty."""
         entry = (command, idx, term)
-        if not self._entries and not (self._parts and self._parts[-1] == (0, [])):
+        if not self.entries and not (self._parts and self._parts[-1] == (0, [])):
             self._parts = [(0, [])]
-        self._entries.append(entry)
+        self.entries.append(entry)
         if self._parts:
             _start, entries = self._parts[-1]
             if not entries or entries[-1][1] + 1 == idx:
@@ -130,31 +131,31 @@ class Wal:
 
     def clear(self) -> None:
         """Remove all entries, before the log restarts at a snapshot."""
-        self._entries.clear()
+        self.entries.clear()
         self._parts = [(0, [])]
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
         """Remove the entries from list *position* ``entryFrom`` on."""
         if not entryFrom:
             self.clear()
-        elif entryFrom < len(self._entries):
-            index = self._entries[entryFrom][1]
-            del self._entries[entryFrom:]
+        elif entryFrom < len(self.entries):
+            index = self.entries[entryFrom][1]
+            del self.entries[entryFrom:]
             self._parts.append((index, []))
 
     def deleteEntriesTo(self, entryTo: int) -> None:
         """Drop the entries before list *position* ``entryTo`` from memory. :meth:`compact` removes the files."""
-        del self._entries[:entryTo]
+        del self.entries[:entryTo]
 
     @overload
     def __getitem__(self, item: int) -> Entry: ...
     @overload
     def __getitem__(self, item: slice) -> list[Entry]: ...
     def __getitem__(self, item: int | slice) -> Entry | list[Entry]:
-        return self._entries[item]
+        return self.entries[item]
 
     def __len__(self) -> int:
-        return len(self._entries)
+        return len(self.entries)
 
     def getRaftCommitIndex(self) -> int:
         """Return an index known to be committed. It is only a hint, and never past the end of the log (hazard 6)."""
@@ -229,7 +230,7 @@ class Wal:
         Args:
             index: the last index in a durable snapshot.
         """
-        index = min(index, self._entries[-1][1]) if self._entries else 0
+        index = min(index, self.entries[-1][1]) if self.entries else 0
         retained = self.bytes_retained
         while len(self._segments) > 1 and self._segments[1].size:  # keep at least one batch: it holds the hard state
             segment = self._segments[0]
@@ -242,10 +243,10 @@ class Wal:
     def _drop_compacted_entries(self) -> None:
         """Drop the entries that are no longer in any segment, unless a pending batch replaces them anyway."""
         first = next((segment.first_index for segment in self._segments if segment.first_index is not None), None)
-        if first is None or not self._entries or any(start <= first for start, _ in self._parts):
+        if first is None or not self.entries or any(start <= first for start, _ in self._parts):
             return
-        if self._entries[0][1] < first:
-            del self._entries[: first - self._entries[0][1]]
+        if self.entries[0][1] < first:
+            del self.entries[: first - self.entries[0][1]]
 
     def _append_or_free_space(self, batch: bytes) -> Segment:
         """Append durably. If the disk is full, remove obsolete segments and retry, provided that a batch remains."""
@@ -354,7 +355,7 @@ class Wal:
         self._sequence = frame.sequence + 1
 
     def _replace(self, segment: Segment, start: int, entries: list[Entry]) -> None:
-        log = self._entries
+        log = self.entries
         if log and start <= log[-1][1]:
             del log[max(0, start - log[0][1]) :]
         if entries and log and entries[0][1] != log[-1][1] + 1:

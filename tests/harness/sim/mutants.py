@@ -93,7 +93,7 @@ class AcknowledgesBeforeQuorum(Core):
 
     def _SyncObj__applyLogEntries(self) -> bool:
         if self.state == LEADER:
-            self._commit = max(self._commit, self.durable)
+            self.commit = max(self.commit, self.durable)
         return super()._SyncObj__applyLogEntries()
 
 
@@ -103,7 +103,7 @@ class CommitsEarlierTerms(Core):
     def _SyncObj__applyLogEntries(self) -> bool:
         if self.state == LEADER:
             indexes = sorted([self.durable, *self.match.values()], reverse=True)
-            self._commit = max(self._commit, indexes[self.majority - 1])
+            self.commit = max(self.commit, indexes[self.majority - 1])
         return super()._SyncObj__applyLogEntries()
 
 

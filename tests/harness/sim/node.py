@@ -24,8 +24,10 @@ from harness.sim.probes import ProbedRegistry
 from harness.sim.raft import SimRaft
 from harness.sim.store_invariants import FeedSubscriber
 
-SETTINGS = Settings(snapshot_bytes=24 * 1024, window_bytes=16 * 1024, batch_bytes=4 * 1024, chunk_bytes=2 * 1024)
-"""Small sizes, so that compaction, transfers and full windows happen in every run."""
+SETTINGS = Settings(
+    snapshot_bytes=24 * 1024, window_bytes=16 * 1024, batch_bytes=4 * 1024, chunk_bytes=2 * 1024, announce_period_s=0.1
+)
+"""Settings with which compaction, transfers, full windows and delayed commit announcements happen in every run."""
 
 
 _RESTART_S: Final = (0.05, 0.5)
@@ -208,7 +210,11 @@ class SimNode:
         if isinstance(message, AppRequest | AppResponse):
             self._dispatch(self._process, lambda: self.raft.rpc.message(peer, message))
         else:
-            self._event(lambda: self.engine.receive(peer, message))
+            self._dispatch(self._process, lambda: self._receive(peer, message))
+
+    def _receive(self, peer: str, message: RaftMessage) -> None:
+        if self.engine.receive(peer, message):
+            self.wake()
 
     def _event(self, event: Callable[[], None]) -> None:
         """Run an event that needs a pass of the engine afterwards."""
