@@ -8,7 +8,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING
 
-from discovery.client.base import RegisterOptions
+from discovery.client.base import InstanceSpec, RegisterOptions
 from discovery.client.errors import (
     ClientClosed,
     Conflict,
@@ -29,7 +29,7 @@ from discovery.client.errors import (
 )
 from discovery.client.instance import Instance, Status
 from discovery.client.operations import KeyValue
-from discovery.client.sync_client import KV, Client, InstanceCache, Lock, ServiceRegistration
+from discovery.client.sync_client import KV, Client, InstanceCache, Lock, RegistrationGroup, ServiceRegistration
 
 if TYPE_CHECKING:
     from discovery.client.async_client import (
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
         AsyncInstanceCache,
         AsyncKV,
         AsyncLock,
+        AsyncRegistrationGroup,
         AsyncServiceRegistration,
     )
 else:
@@ -48,9 +49,9 @@ else:
 
 
 __all__ = [
-    "KV", "AsyncClient", "AsyncInstanceCache", "AsyncKV", "AsyncLock", "AsyncServiceRegistration", "Client",
-    "ClientClosed", "Conflict", "DiscoveryError", "Forbidden", "Instance", "InstanceCache", "InvalidArgument",
-    "InvalidRequest", "KeyValue", "Lock", "LockLost", "LockTimeout", "NoInstances", "NotFound", "OutcomeUnknown",
-    "RegisterOptions", "RequestRejected", "RevisionMismatch", "ServiceRegistration", "Status", "Unauthorized",
-    "Unavailable", "UnexpectedResponse",
+    "KV", "AsyncClient", "AsyncInstanceCache", "AsyncKV", "AsyncLock", "AsyncRegistrationGroup",
+    "AsyncServiceRegistration", "Client", "ClientClosed", "Conflict", "DiscoveryError", "Forbidden", "Instance",
+    "InstanceCache", "InstanceSpec", "InvalidArgument", "InvalidRequest", "KeyValue", "Lock", "LockLost", "LockTimeout",
+    "NoInstances", "NotFound", "OutcomeUnknown", "RegisterOptions", "RegistrationGroup", "RequestRejected",
+    "RevisionMismatch", "ServiceRegistration", "Status", "Unauthorized", "Unavailable", "UnexpectedResponse",
 ]  # fmt: skip

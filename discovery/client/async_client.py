@@ -10,8 +10,9 @@ from typing import Any, Self, Unpack
 
 from discovery.client import async_http, base
 from discovery.client.async_runner import AsyncRunner
-from discovery.client.base import Duration, RegisterOptions
+from discovery.client.base import Duration, InstanceSpec, RegisterOptions
 from discovery.client.cache_state import CacheState
+from discovery.client.group_state import GroupState
 from discovery.client.instance import Instance, Status
 from discovery.client.lock_state import LockState
 from discovery.client.operations import Fence, KeyValue, Operations
@@ -35,6 +36,12 @@ class AsyncClient(base.BaseClient):
     def register(self, service: str, **options: Unpack[RegisterOptions]) -> AsyncServiceRegistration:
         """Return a registration, which starts with ``async with`` or ``await``."""
         return AsyncServiceRegistration(self, base.plan_registration(service, self.namespace, options))
+
+    def register_many(
+        self, instances: Iterable[InstanceSpec], *, ttl: Duration = base.GROUP_TTL_S
+    ) -> AsyncRegistrationGroup:
+        """Return a bulk registration under one lease, which starts with ``async with`` or ``await``."""
+        return AsyncRegistrationGroup(self, self._group_state(instances, ttl))
 
     async def instances(
         self, service: str, *, namespace: str | None = None, status: Status | None = "ready",
@@ -170,6 +177,31 @@ class AsyncServiceRegistration(base.BaseRegistration, _Background):
         try:
             if self._task is not None:
                 await asyncio.wait([self._task])
+        finally:
+            await self._runner.stop()
+            self._client._forget(self.close)
+
+
+class AsyncRegistrationGroup(base.BaseGroup, _Background):
+    """Instances that one task keeps registered."""
+
+    def __init__(self, client: AsyncClient, state: GroupState) -> None:
+        super().__init__(state)
+        self._client = client
+        self._runner = client._runner()
+        self._task: asyncio.Task[None] | None = None
+
+    async def _start(self) -> None:
+        await self._runner.run(self._state.register_first())
+        self._task = self._runner.start("discovery-group", self._state.keep())
+
+    async def close(self) -> None:
+        """Deregister the instances. If no server responds, they expire after the TTL."""
+        self._state.leave()
+        self._runner.wake()
+        try:
+            self._task = self._task or self._runner.start("discovery-group", self._state.remove())
+            await asyncio.wait([self._task])
         finally:
             await self._runner.stop()
             self._client._forget(self.close)

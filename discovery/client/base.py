@@ -14,11 +14,12 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Final, TypeAlias, TypedDict, get_args
+from typing import Final, Required, TypeAlias, TypedDict, cast, get_args
 
 from discovery import limits
-from discovery.client import errors, profile
+from discovery.client import bulk, errors, profile
 from discovery.client.cache_state import CacheState
+from discovery.client.group_state import GroupState
 from discovery.client.instance import Instance, Status, choose, select, unique_id
 from discovery.client.lock_state import LockState
 from discovery.client.operations import SERVER_TIMEOUT_S, Operations
@@ -34,6 +35,7 @@ Duration: TypeAlias = float | str | timedelta
 TIMEOUT_S: Final = 10.0
 TIMEOUT_S_MAX: Final = 300.0  # retries must end well before the servers forget an idempotency key
 LOCK_TTL_S: Final = 15.0
+GROUP_TTL_S: Final = limits.LEASE_TTL_MS_DEFAULT / 1000
 _BOOT_CLOCK: Final[int | None] = getattr(time, "CLOCK_BOOTTIME", None)
 
 
@@ -81,36 +83,56 @@ def pick(instances: Iterable[Instance], service: str) -> Instance:
     return choose(instances, random.random(), service)  # noqa: S311 -- not used for security
 
 
-class RegisterOptions(TypedDict, total=False):
-    """The keyword arguments of ``register``. All are optional, and ``None`` means the default."""
+class _InstanceOptions(TypedDict, total=False):
+    """The arguments that describe an instance. ``None`` means the default."""
 
     port: int | None
     ports: Mapping[str, int] | None
     address: str | Sequence[str] | None
     id: str | None
     namespace: str | None
-    ttl: Duration | None
     status: Status | None
     tags: str | Sequence[str] | None
     meta: Mapping[str, str] | None
     weight: int | None
     priority: int | None
     checks: Sequence[Mapping[str, object]] | None
+
+
+class RegisterOptions(_InstanceOptions, total=False):
+    """The keyword arguments of ``register``. All are optional, and ``None`` means the default."""
+
+    ttl: Duration | None
     drain: Duration | None
     wait: bool
+
+
+class InstanceSpec(_InstanceOptions, total=False):
+    """One item of ``register_many``: ``service``, and the arguments of ``register`` that describe an instance."""
+
+    service: Required[str]
 
 
 @dataclass(frozen=True)
 class RegistrationPlan:
     """The validated arguments of ``register``."""
 
-    id: str
-    path: str
+    key: tuple[str, str, str]
     body: Mapping[str, object]
     ttl_s: float | None
     status: Status | None
     drain_s: float | None
     wait: bool
+
+    @property
+    def id(self) -> str:
+        """The id of the instance."""
+        return self.key[2]
+
+    @property
+    def path(self) -> str:
+        """The API path of the instance."""
+        return instance_path(self.key)
 
     def log(self, text: str) -> None:
         """Log a change in the state of the registration."""
@@ -145,14 +167,22 @@ def plan_registration(service: str, namespace: str, options: RegisterOptions) ->
     if ttl is None and "checks" in body:  # without a TTL, an instance with checks would get no lease
         ttl = limits.LEASE_TTL_MS_DEFAULT / 1000
     return RegistrationPlan(
-        id=id,
-        path=instance_path((options.get("namespace") or namespace, valid_name("service", service), id)),
+        key=(options.get("namespace") or namespace, valid_name("service", service), id),
         body=body,
         ttl_s=None if ttl is None else seconds("ttl", ttl),
         status=None if status is None else valid_status(status),
         drain_s=None if drain is None else seconds("drain", drain),
         wait=options.get("wait", True),
     )
+
+
+def _group_item(namespace: str, spec: InstanceSpec) -> bulk.Item:
+    if unknown := spec.keys() - _InstanceOptions.__optional_keys__ - {"service"}:
+        raise errors.InvalidArgument(f"an item of register_many() has the unexpected key {min(unknown)!r}")
+    options = cast(RegisterOptions, {name: value for name, value in spec.items() if name != "service"})
+    plan = plan_registration(spec.get("service", ""), namespace, options)
+    key = plan.key[0].lower(), plan.key[1].lower(), plan.id  # as a heartbeat response spells it
+    return bulk.Item(key, plan.body if plan.status is None else {**plan.body, "status": plan.status})
 
 
 class BaseClient:
@@ -220,6 +250,16 @@ class BaseClient:
         index = self.servers.index(self._last_server)
         return self.servers[index:] + self.servers[:index]
 
+    def _group_state(self, specs: Iterable[InstanceSpec], ttl: Duration) -> GroupState:
+        items: dict[tuple[str, str, str], bulk.Item] = {}
+        for spec in specs:
+            item = _group_item(self.namespace, spec)
+            if items.setdefault(item.key, item) is not item:
+                raise errors.InvalidArgument(f"instance {'/'.join(item.key)} is given twice; give each item its own id")
+        if len(items) > limits.LEASE_ATTACHMENTS_MAX:
+            raise errors.InvalidArgument(f"register_many() takes at most {limits.LEASE_ATTACHMENTS_MAX} instances")
+        return GroupState(self._operations, list(items.values()), seconds("ttl", ttl))
+
     def _lock_state(self, name: str, ttl_s: float) -> LockState:
         return LockState(self._operations, name, ttl_s, f"{socket.gethostname()} pid {os.getpid()}")
 
@@ -248,6 +288,28 @@ class BaseRegistration:
     def instance(self) -> Instance | None:
         """The instance as the server stored it at the last registration, with its address."""
         return self._state.instance
+
+
+class BaseGroup:
+    """The readable state of the instances of ``register_many``."""
+
+    def __init__(self, state: GroupState) -> None:
+        self._state = state
+
+    @property
+    def results(self) -> list[Instance | errors.DiscoveryError]:
+        """For each item, the instance as the server first stored it, or the reason why it was refused."""
+        return list(self._state.results)
+
+    @property
+    def failures(self) -> list[errors.DiscoveryError]:
+        """The errors among :attr:`results`. Their items are not tried again."""
+        return [result for result in self._state.results if isinstance(result, errors.DiscoveryError)]
+
+    @property
+    def error(self) -> str | None:
+        """The reason why the last heartbeat, or the registration of a lost instance, failed."""
+        return self._state.error or None
 
 
 class BaseCache:

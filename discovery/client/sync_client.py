@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import os
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, Self, Unpack
 
 from discovery.client import base, errors, http
-from discovery.client.base import Duration, RegisterOptions
+from discovery.client.base import Duration, InstanceSpec, RegisterOptions
 from discovery.client.cache_state import CacheState
+from discovery.client.group_state import GroupState
 from discovery.client.instance import Instance, Status
 from discovery.client.lock_state import LockState
 from discovery.client.operations import Fence, KeyValue, Operations
@@ -47,6 +49,20 @@ class Client(base.BaseClient):
         """
         self._require_open()
         return ServiceRegistration(self, base.plan_registration(service, self.namespace, options))
+
+    def register_many(
+        self, instances: Iterable[InstanceSpec], *, ttl: Duration = base.GROUP_TTL_S
+    ) -> RegistrationGroup:
+        """Register instances in bulk under one lease, and keep them until the result or the client is closed.
+
+        An instance that the server rejects does not affect the others. Check the ``failures`` of the result.
+
+        Raises:
+            RequestRejected: the server rejected the token or the TTL.
+            Unavailable: no server could serve a request within the timeout.
+        """
+        self._require_open()
+        return RegistrationGroup(self, self._group_state(instances, ttl))
 
     def instances(
         self, service: str, *, namespace: str | None = None, status: Status | None = "ready",
@@ -195,6 +211,36 @@ class ServiceRegistration(base.BaseRegistration):
         self._thread.leave()
         self._thread.join()
         self._transport.close()
+        self._client._forget(self.close)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class RegistrationGroup(base.BaseGroup):
+    """Instances that one thread keeps registered."""
+
+    def __init__(self, client: Client, state: GroupState) -> None:
+        super().__init__(state)
+        self._client = client
+        self._runner = client._runner()
+        self._ended = threading.Event()
+        try:
+            client._run(state.register_first())
+            client._adopt(lambda: self._runner.start("discovery-group", state.keep(), self._ended.set), self.close)
+        except BaseException:
+            with contextlib.closing(self._runner):
+                self._runner.run(state.remove())
+            raise
+
+    def close(self) -> None:
+        """Deregister the instances. If no server responds, they expire after the TTL."""
+        self._state.leave()
+        self._runner.wake()
+        self._ended.wait()
         self._client._forget(self.close)
 
     def __enter__(self) -> Self:

@@ -1,0 +1,106 @@
+"""Register many instances with few requests. Free of I/O.
+
+Each item gets the response that its single request would have had. If a server refuses a bulk request as a whole, as
+an older one does with 404, its items are sent one by one.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from discovery import limits
+from discovery.client import errors
+from discovery.client.protocol import API, Operation, Response, instance_path, with_query
+
+PATH: Final = f"{API}registrations"
+ITEMS_MAX: Final = 500  # per request; a busy node responds well before the client tries the next one
+_BYTES_MAX: Final = limits.HTTP_BODY_BYTES_MAX
+_COMMAS_MAX: Final = limits.JSON_VALUES_MAX - ITEMS_MAX
+
+
+@dataclass(frozen=True)
+class Item:
+    """One registration: the namespace, service and id, the body, and the query parameters of its single request."""
+
+    key: tuple[str, str, str]
+    body: Mapping[str, object]
+    lease: str | None = None
+    if_revision: int | None = None
+
+    @property
+    def query(self) -> dict[str, object]:
+        """The query parameters that are set."""
+        parameters: dict[str, object] = {"lease": self.lease, "if_revision": self.if_revision}
+        return {name: value for name, value in parameters.items() if value is not None}
+
+    @property
+    def target(self) -> str:
+        """The path and query of the single request."""
+        return with_query(instance_path(self.key), self.query)
+
+    def to_json(self) -> dict[str, object]:
+        """Return the item as part of a bulk request."""
+        namespace, service, id = self.key
+        return {"namespace": namespace, "service": service, "id": id, **self.query, "body": self.body}
+
+
+def batches(items: Iterable[Item]) -> Iterator[list[Item]]:
+    """Split distinct items into the contents of requests, in order. Send a batch of one as a single request."""
+    batch: list[Item] = []
+    size = commas = 0
+    for item in items:
+        text = json.dumps(item.to_json())
+        size, commas = size + len(text), commas + text.count(",")
+        if batch and (len(batch) == ITEMS_MAX or size > _BYTES_MAX or commas > _COMMAS_MAX):
+            yield batch
+            batch, size, commas = [], len(text), text.count(",")
+        batch.append(item)
+    if batch:
+        yield batch
+
+
+def request_body(batch: Sequence[Item]) -> dict[str, object]:
+    """Return the JSON body of the bulk request."""
+    return {"instances": [item.to_json() for item in batch]}
+
+
+def is_refusal(status: int) -> bool:
+    """Return whether the items of a bulk request with this status must be sent one by one. None was applied."""
+    return 400 <= status < 500 and status not in (401, 429)
+
+
+def results(document: Any, count: int) -> list[tuple[int, Any]]:
+    """Return the status and the JSON body of each item. Raises KeyError or TypeError for a malformed response."""
+    if len(document["results"]) != count:
+        raise TypeError(f"expected {count} results, got {len(document['results'])}")
+    return [(item["status"], item["instance" if item["status"] < 300 else "problem"]) for item in document["results"]]
+
+
+def register(
+    items: Iterable[Item], send: Callable[[str, str, bytes], Operation[Response]]
+) -> Operation[list[Response]]:
+    """Return the response of each item. Raises UnexpectedResponse, and the errors of ``send``.
+
+    Args:
+        send: takes a method, a target and a body. It must return the responses for which :func:`is_refusal` holds.
+    """
+    responses: list[Response] = []
+    for batch in batches(items):
+        response = (yield from send("POST", PATH, json.dumps(request_body(batch)).encode())) if batch[1:] else None
+        if response is None or is_refusal(response.status):
+            for item in batch:
+                responses.append((yield from send("PUT", item.target, json.dumps(item.body).encode())))
+        elif response.ok:
+            responses += _split(response, len(batch))
+        else:
+            responses += [response] * len(batch)
+    return responses
+
+
+def _split(response: Response, count: int) -> list[Response]:
+    with errors.parsing(response):
+        parts = results(response.json(), count)
+    return [Response(status, response.headers, json.dumps(body).encode(), response.server) for status, body in parts]

@@ -1,0 +1,152 @@
+"""The logic that keeps many instances registered under one lease. Free of I/O.
+
+One batch of heartbeats renews them, and revoking the lease deregisters them. An instance that a heartbeat finds missing
+is registered again. One that another lease holds is left alone until that holder is gone.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import logging
+import math
+from collections.abc import Sequence
+from typing import Final
+
+from discovery.client import bulk, errors
+from discovery.client.instance import Instance
+from discovery.client.operations import Operations
+from discovery.client.problem import format_problem
+from discovery.client.protocol import (
+    HEARTBEATS_PER_TTL,
+    Operation,
+    Request,
+    Response,
+    Sleep,
+    Unreachable,
+    path,
+    retry_delay_s,
+)
+from discovery.client.registration_state import LEAVE_TIMEOUT_S, heartbeat_timeout_s
+
+logger: Final = logging.getLogger("discovery.client")
+
+_REFUSALS: Final = tuple(filter(bulk.is_refusal, range(400, 500)))
+
+
+class GroupState:
+    """The registrations of one call of ``register_many``.
+
+    Attributes:
+        results: for each item, the instance as it was first stored, or the reason why it was refused.
+        error: the reason why the last step failed, or an empty string.
+    """
+
+    def __init__(self, operations: Operations, items: Sequence[bulk.Item], ttl_s: float) -> None:
+        self.results: list[Instance | errors.DiscoveryError] = []
+        self.error = ""
+        self._operations = operations
+        self._items = list(items)
+        self._ttl_s = ttl_s
+        self._interval_s = ttl_s / HEARTBEATS_PER_TTL
+        self._lease = ""
+        self._holders: dict[tuple[str, str, str], str] = {}  # the lease with which each instance was last registered
+        self._renewed_at = -math.inf
+        self._leaving = False
+
+    def leave(self) -> None:
+        """Make :meth:`keep` deregister and end. Thread-safe."""
+        self._leaving = True
+
+    def register_first(self) -> Operation[None]:
+        """Register every item, and drop those that are refused. Raises RequestRejected, Unavailable."""
+        responses = yield from self._register(self._items)
+        if not self._lease:
+            raise errors.Unavailable("the lease expired during the registration; use a longer ttl")
+        self.results = [self._result(response) for response in responses]
+        self._items = [item for item in self._items if item.key in self._holders]
+
+    def _result(self, response: Response) -> Instance | errors.DiscoveryError:
+        if errors.is_temporary(response):
+            return errors.Unavailable(format_problem(response))
+        if not response.ok:
+            return errors.rejection(response, self._operations.token_note)
+        with errors.parsing(response):
+            return Instance.from_json(response.json())
+
+    def keep(self) -> Operation[None]:
+        """Keep the instances registered until :meth:`leave` is called, then deregister them."""
+        clock, failures = self._operations.clock, 0
+        due = self._renewed_at + self._interval_s
+        while not self._leaving:
+            if (now := clock()) < due:
+                yield Sleep(due - now)
+                continue
+            try:
+                error = yield from self._heartbeat()
+            except (Unreachable, errors.DiscoveryError) as failure:
+                error = str(failure)
+            if error and error != self.error:
+                logger.warning("registration of %d instances: %s", len(self._items), error)
+            self.error, failures = error, failures + 1 if error else 0
+            due = now + min(retry_delay_s(failures) if error else math.inf, self._interval_s)
+        yield from self.remove()
+
+    def remove(self) -> Operation[None]:
+        """Revoke the lease. If no server responds, it expires."""
+        lease, self._lease = self._lease, ""
+        try:
+            if lease:
+                yield Request("DELETE", path("leases", lease), timeout_s=LEAVE_TIMEOUT_S)
+        except Unreachable as error:
+            logger.warning("cannot deregister %d instances, which will expire: %s", len(self._items), error)
+
+    def _heartbeat(self) -> Operation[str]:
+        """Renew the instances and register the missing ones. Return why that failed, or an empty string."""
+        started = self._operations.clock()
+        beats = [[*item.key, self._lease or self._holders[item.key]] for item in self._items]
+        body = json.dumps({"instances": beats}).encode()
+        response = yield Request("POST", path("heartbeats"), body, timeout_s=heartbeat_timeout_s(self._interval_s))
+        if not response.ok:
+            return format_problem(response)
+        with errors.parsing(response):
+            result = response.json()
+            missing = {tuple(key) for key in result["missing"]}
+            if result["renewed"]:
+                self._renewed_at = started
+        if not missing:
+            return ""
+        # Name the lost lease, so that the server keeps a status that an operator set.
+        lost = (item for item in self._items if item.key in missing)
+        responses = yield from self._register([dataclasses.replace(i, lease=self._holders[i.key]) for i in lost])
+        return next((format_problem(response) for response in responses if not response.ok), "")
+
+    def _register(self, items: Sequence[bulk.Item]) -> Operation[list[Response]]:
+        """Attach the items to the lease, or to a new one if it has ended."""
+        yield from self._renew_if_due()
+        lease = self._lease or (yield from self._grant())
+        attached = [dataclasses.replace(item, body={**item.body, "lease": lease}) for item in items]
+        responses = yield from bulk.register(attached, self._send)
+        self._holders |= {item.key: lease for item, response in zip(items, responses, strict=True) if response.ok}
+        if any(response.status == 404 for response in responses):
+            self._lease = ""
+        return responses
+
+    def _grant(self) -> Operation[str]:
+        self._renewed_at = self._operations.clock()
+        response = yield from self._operations.call("POST", path("leases"), json.dumps({"ttl": self._ttl_s}).encode())
+        with errors.parsing(response):
+            self._lease = str(response.json()["id"])
+        return self._lease
+
+    def _send(self, method: str, target: str, body: bytes) -> Operation[Response]:
+        yield from self._renew_if_due()  # many requests can outlast the TTL
+        return (yield from self._operations.call(method, target, body, allow=_REFUSALS))
+
+    def _renew_if_due(self) -> Operation[None]:
+        now = self._operations.clock()
+        if self._lease and now >= self._renewed_at + self._interval_s:
+            if (yield from self._operations.call("PUT", path("leases", self._lease), allow=(404,))).ok:
+                self._renewed_at = now
+            else:
+                self._lease = ""
