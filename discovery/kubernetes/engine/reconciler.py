@@ -4,18 +4,22 @@ A service is queued when it changes in the source or in the registry. The reconc
 its desired state from the cache or, if :mod:`.trust` demands it, directly from the source, and writes the differences.
 If a paused replica still lands an outdated write, every replica sees the event and repairs the service.
 
+Services that only need instances registered wait briefly for those queued behind them, and share bulk requests.
+
 Nothing is removed while the source is unreachable, because that implies nothing about the instances.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import time
-from collections.abc import Callable, Sequence
-from typing import Final
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from discovery.client import bulk
 from discovery.client.protocol import HEARTBEATS_PER_TTL, retry_delay_s
 from discovery.client.runner import Sender
 from discovery.core.sync_keys import Settings
@@ -36,6 +40,7 @@ from discovery.kubernetes.engine.pauses import PauseDetector
 from discovery.kubernetes.engine.plan import (
     NEWEST_CLAIM,
     DeleteInstance,
+    Plan,
     PutInstance,
     SetClaim,
     SetSettings,
@@ -44,7 +49,15 @@ from discovery.kubernetes.engine.plan import (
     plan,
     unfinished,
 )
-from discovery.kubernetes.engine.registry import ConcurrentWrite, PermanentError, Registry, TemporaryError
+from discovery.kubernetes.engine.registry import (
+    ConcurrentWrite,
+    InstancePut,
+    LeaseExpired,
+    PermanentError,
+    PutResult,
+    Registry,
+    TemporaryError,
+)
 from discovery.kubernetes.engine.telemetry import Telemetry
 from discovery.kubernetes.engine.trust import Trust
 from discovery.kubernetes.engine.work_queue import WorkQueue
@@ -53,12 +66,20 @@ POLL_INTERVAL_S: Final = 0.5  # time between polls for the writes of other proce
 RESYNC_INTERVAL_S: Final = 300.0  # time between full comparisons with the registry
 RECHECK_S: Final = 1.0  # time between direct reads of a service whose cached state is known to be stale
 FETCH_S_MAX: Final = 5.0
+BATCH_S_MAX: Final = 0.2  # how long registrations wait for those of further services
 RETRY_S_MAX: Final = 2.0
 REJECTED_RETRY_S_MAX: Final = 30.0
 CONTESTED: Final = (
     "another writer keeps changing it, so instances are only added; "
     "give each cluster its own name and all replicas the same options"
 )
+
+
+class _Batched(NamedTuple):
+    """A service whose registrations have not been sent yet."""
+
+    actual: ActualState
+    puts: list[InstancePut]
 
 
 class Reconciler:
@@ -89,6 +110,7 @@ class Reconciler:
         self._retry_at: dict[Key, float] = {}
         self._rejections: dict[Key, int] = {}
         self._deferred: set[Key] = set()
+        self._batch: dict[Key, _Batched] = {}
         self._poll_at = self._resync_at = clock()
         self.telemetry.queued.set_function(queue.__len__)
         self.telemetry.registered.set_function(self._trust.instance_count)
@@ -115,7 +137,7 @@ class Reconciler:
                     time.sleep(retry_delay_s(failures, RETRY_S_MAX))
 
     def step(self, wait_s: float = POLL_INTERVAL_S) -> bool:
-        """Do the periodic work that is due, then reconcile one service. Return whether one was queued.
+        """Do the periodic work that is due, then reconcile one service or one batch. Return whether one was queued.
 
         Raises:
             TemporaryError: if the registry is unavailable. It is safe to retry.
@@ -128,17 +150,11 @@ class Reconciler:
         idle_s = min(self._poll_at, self._leases.renew_at) - self._clock()
         key = self._queue.pop(max(0.0, min(wait_s, idle_s)))
         if key is not None:
-            self._retry_at.pop(key, None)
-            self._backoff.discard(key)
             try:
-                self._reconcile(key)
-            except ConcurrentWrite:
-                self._queue.add([key])
-            except PermanentError as error:
-                self._report(key, [str(error)])
-            except TemporaryError:
-                self._queue.add([key])
-                raise
+                self._reconcile_batch(key)
+            finally:
+                unsent, self._batch = list(self._batch), {}
+                self._queue.add([*unsent[1:], *unsent[:1]])  # rotate, so that a failing service blocks no other
         self.telemetry.registry_succeeded()
         return key is not None
 
@@ -192,6 +208,62 @@ class Reconciler:
             self._rejections[key] = count + 1
             self._retry(key, min(2.0 ** min(count, 10), REJECTED_RETRY_S_MAX))
 
+    # Batches
+
+    def _reconcile_batch(self, first: Key) -> None:
+        """Reconcile a service and, while the batch has registrations and room, the services queued behind it."""
+        deadline = self._clock() + BATCH_S_MAX
+        key: Key | None = first
+        while key is not None:
+            self._retry_at.pop(key, None)
+            self._backoff.discard(key)
+            self._batch.pop(key, None)  # it has changed again
+            with self._handling_errors(key):
+                self._reconcile(key)
+            count = sum(len(service.puts) for service in self._batch.values())
+            key = self._queue.pop(0.0) if 0 < count < bulk.ITEMS_MAX and self._clock() < deadline else None
+        self._flush()
+
+    @contextlib.contextmanager
+    def _handling_errors(self, key: Key) -> Iterator[None]:
+        try:
+            yield
+        except ConcurrentWrite:
+            self._queue.add([key])
+        except PermanentError as error:
+            self._report(key, [str(error)])
+        except TemporaryError:
+            self._queue.add([key])
+            raise
+
+    def _flush(self) -> None:
+        """Send the batch, and record the outcome for each of its services. Raises TemporaryError."""
+        results = iter(self._put([put for service in self._batch.values() for put in service.puts]))
+        batch, self._batch = self._batch, {}
+        failure: TemporaryError | None = None
+        for key, (actual, puts) in batch.items():
+            own = list(itertools.islice(results, len(puts)))
+            try:
+                with self._handling_errors(key):
+                    instances = dict(actual.version[0])
+                    rejections = _record_puts(puts, own, instances)
+                    self._report(key, rejections[:1])
+                    self._trust.record(key, (frozenset(instances.items()), actual.version[1]))
+            except TemporaryError as error:
+                failure = error
+        if failure is not None:
+            raise failure
+
+    def _apply_or_batch(self, key: Key, desired: DesiredState, actual: ActualState) -> None:
+        """Add a service to the batch if it only needs registrations, and otherwise write it now."""
+        result = plan(desired, actual)
+        puts = [write for write in result.writes if isinstance(write, PutInstance)]
+        if puts and result == Plan(tuple(puts)):
+            self._trust.wrote(key, desired)
+            self._batch[key] = _Batched(actual, self._conditional(key, puts, actual))
+        else:
+            self._trust.record(key, self._apply(key, desired, actual))
+
     # One service
 
     def _reconcile(self, key: Key) -> None:
@@ -209,13 +281,14 @@ class Reconciler:
         self._trust.suspect(self.pauses.tick())
         trusted = self._trust.allows_cache(key, actual.version, self._clock())
         if trusted or not (self._trust.is_stale(key) or plan(cached, actual).writes):
-            self._trust.record(key, self._apply(key, cached, actual))
+            self._apply_or_batch(key, cached, actual)
         elif not deferred and self._trust.written_by_others(key, actual.version):
             self._deferred.add(key)  # usually another replica got the same change a moment earlier
             self._retry(key, 0.0)
         elif (reason := self._backoff.hold(key, self._clock())) is not None:
             self._await_source(key, cached, actual, reason)
         else:
+            self._flush()  # the source may be slow
             self._confirm_and_apply(key, cached)
 
     def _await_source(self, key: Key, cached: DesiredState, actual: ActualState, reason: str) -> None:
@@ -315,12 +388,15 @@ class Reconciler:
         instances = {id: actual.revisions[id] for id in actual.instances}
         claim_revision = actual.version[1]
         rejections: dict[type[Write], str] = {}  # the first of each kind
-        for write in writes:
+        for write in _group_puts(writes):
             self._keep_alive()
             try:
-                if isinstance(write, PutInstance):
-                    instances[write.id] = self._put(key, write, actual.revisions.get(write.id, 0))
-                elif isinstance(write, DeleteInstance):
+                if isinstance(write, list):
+                    puts = self._conditional(key, write, actual)
+                    for rejection in _record_puts(puts, self._put(puts), instances):
+                        rejections.setdefault(PutInstance, rejection)
+                    continue
+                if isinstance(write, DeleteInstance):
                     self._registry.delete_instance(key, write.id, actual.revisions[write.id])
                     del instances[write.id]
                 elif rejections.keys() & {SetClaim, SetSettings}:
@@ -333,7 +409,7 @@ class Reconciler:
                     self._after_settings_write(key, actual)
                 self.telemetry.writes.labels(_WRITE_LABELS[type(write)]).inc()
             except PermanentError as error:
-                rejections.setdefault(type(write), str(error))
+                rejections.setdefault(PutInstance if isinstance(write, list) else type(write), str(error))
         return (frozenset(instances.items()), claim_revision), list(rejections.values())
 
     def _after_settings_write(self, key: Key, before: ActualState) -> None:
@@ -342,13 +418,45 @@ class Reconciler:
             self._trust.expect_late(key, late, self._clock())
         self._retry(key, 0.0)
 
-    def _put(self, key: Key, write: PutInstance, revision: int) -> int:
+    def _conditional(self, key: Key, writes: Sequence[PutInstance], actual: ActualState) -> list[InstancePut]:
         lease = self._leases.for_service(key)
-        new_revision = self._registry.put_instance(key, write.id, write.body, lease, revision)
-        if new_revision is None:
+        return [InstancePut(key, write.id, write.body, lease, actual.revisions.get(write.id, 0)) for write in writes]
+
+    def _put(self, puts: Sequence[InstancePut]) -> list[PutResult]:
+        results = self._registry.put_instances(puts, self._keep_alive)
+        if count := sum(isinstance(result, int) for result in results):
+            self.telemetry.writes.labels(_WRITE_LABELS[PutInstance]).inc(count)
+        for lease in {put.lease for put, result in zip(puts, results, strict=True) if isinstance(result, LeaseExpired)}:
             self._leases.lost(lease)
-            raise ConcurrentWrite(f"lease {lease} has expired")
-        return new_revision
+        return results
+
+
+def _group_puts(writes: Sequence[Write]) -> Iterator[list[PutInstance] | DeleteInstance | SetClaim | SetSettings]:
+    """Yield the writes in order, with consecutive registrations as one list."""
+    puts: list[PutInstance] = []
+    for write in writes:
+        if isinstance(write, PutInstance):
+            puts.append(write)
+            continue
+        if puts:
+            yield puts
+            puts = []
+        yield write
+    if puts:
+        yield puts
+
+
+def _record_puts(puts: Sequence[InstancePut], results: Sequence[PutResult], revisions: dict[str, int]) -> list[str]:
+    """Store the new revisions by ID, and return the rejections. Raises TemporaryError, ConcurrentWrite."""
+    rejections = []
+    for put, result in zip(puts, results, strict=True):
+        if isinstance(result, int):
+            revisions[put.id] = result
+        elif isinstance(result, PermanentError):
+            rejections.append(str(result))
+        else:
+            raise result
+    return rejections
 
 
 _WRITE_LABELS: Final[dict[type[Write], str]] = {

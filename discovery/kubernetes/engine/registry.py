@@ -6,15 +6,17 @@ Writes are conditional on the revisions that were read, so a process that was pa
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 import msgspec
 
 from discovery import limits
-from discovery.client.protocol import API, Response, Unreachable
-from discovery.client.runner import Sender
+from discovery.client import bulk
+from discovery.client.errors import UnexpectedResponse
+from discovery.client.protocol import API, Operation, Request, Response, Unreachable
+from discovery.client.runner import Sender, drive
 from discovery.core import sync_keys
 from discovery.core.sync_keys import Settings
 from discovery.kubernetes.engine.model import ActualState, Body, Claim, Key, Owner, StoredSettings, registered_body
@@ -37,6 +39,24 @@ class ConcurrentWrite(Exception):
     """Another process changed the data after it was read (412)."""
 
 
+class LeaseExpired(ConcurrentWrite):
+    """The lease of a registration has ended."""
+
+
+class InstancePut(msgspec.Struct, frozen=True):
+    """The registration of an instance under ``lease``, provided that it still has ``revision``."""
+
+    key: Key
+    id: str
+    body: Body
+    lease: str
+    revision: int
+
+
+PutResult = int | TemporaryError | PermanentError | ConcurrentWrite
+"""The new revision of an instance, or why it was not registered."""
+
+
 class Registry:
     """The requests of one owner. Each may raise TemporaryError, PermanentError or ConcurrentWrite."""
 
@@ -47,16 +67,16 @@ class Registry:
     def request(self, method: str, path: str, body: object = None, *, allow: tuple[int, ...] = ()) -> Response:
         """Send a request, and return the response if it succeeds or its status is in ``allow``."""
         data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
-        try:
-            response = self._client.send(method, API + path, data, timeout_s=REQUEST_S_MAX)
-        except Unreachable as error:
-            raise TemporaryError(" ".join(str(error).split())) from error
+        response = self._send(method, API + path, data)
         if response.ok or response.status in allow:
             return response
-        text = f"{method} {path.partition('?')[0]}: {response.status} {_detail(response)}"
-        if response.status >= 500 or response.status in _RETRYABLE_STATUSES:
-            raise TemporaryError(text)
-        raise ConcurrentWrite(text) if response.status == 412 else PermanentError(text)
+        raise _error(method, path, response)
+
+    def _send(self, method: str, target: str, body: bytes | None) -> Response:
+        try:
+            return self._client.send(method, target, body, timeout_s=REQUEST_S_MAX)
+        except Unreachable as error:
+            raise TemporaryError(" ".join(str(error).split())) from error
 
     def items(self, path: str, name: str, **query: str) -> Iterator[Any]:
         """Yield the items of a paginated, linearizable list from the field ``name`` of each page."""
@@ -108,12 +128,28 @@ class Registry:
 
     # Writes
 
-    def put_instance(self, key: Key, id: str, body: Body, lease: str, revision: int) -> int | None:
-        """Register an instance. Return its new revision, or ``None`` if the lease has expired."""
-        payload = {name: value for name, value in body.items() if value is not None} | {"lease": lease}
-        path = f"{_instance_path(key, id)}?lease={lease}&if_revision={revision}"
-        response = self.request("PUT", path, payload, allow=(404,))
-        return int(response.json()["revision"]) if response.ok else None
+    def put_instances(self, puts: Sequence[InstancePut], before_request: Callable[[], object]) -> list[PutResult]:
+        """Register instances with few requests, and return the result of each. Raises TemporaryError.
+
+        Args:
+            before_request: called before each request, of which an older node needs one per instance.
+        """
+        items = [_item(put) for put in puts]
+
+        def send(method: str, target: str, body: bytes) -> Operation[Response]:
+            response: Response = yield Request(method, target, body)
+            return response
+
+        def perform(step: object) -> Response:
+            assert isinstance(step, Request)
+            before_request()
+            return self._send(step.method, step.path, step.body)
+
+        try:
+            responses = drive(bulk.register(items, send), perform)
+        except UnexpectedResponse as error:
+            raise TemporaryError(str(error)) from error
+        return [_put_result(put, response) for put, response in zip(puts, responses, strict=True)]
 
     def delete_instance(self, key: Key, id: str, revision: int) -> None:
         """Deregister an instance."""
@@ -135,6 +171,26 @@ class Registry:
             self.request("DELETE", _service_path(key), allow=(409,))  # refused while there are instances
         elif settings != Settings() and not self.read_claims(key, [self.owner.name]):
             self.set_claim(key, settings, 0)  # another replica withdrew the claim while this one was paused
+
+
+def _item(put: InstancePut) -> bulk.Item:
+    body = {name: value for name, value in put.body.items() if value is not None} | {"lease": put.lease}
+    return bulk.Item((*put.key, put.id), body, put.lease, put.revision)
+
+
+def _put_result(put: InstancePut, response: Response) -> PutResult:
+    if response.ok:
+        return int(response.json()["revision"])
+    if response.status == 404:
+        return LeaseExpired(f"lease {put.lease} has expired")
+    return _error("PUT", _instance_path(put.key, put.id), response)
+
+
+def _error(method: str, path: str, response: Response) -> TemporaryError | PermanentError | ConcurrentWrite:
+    text = f"{method} {path.partition('?')[0]}: {response.status} {_detail(response)}"
+    if response.status >= 500 or response.status in _RETRYABLE_STATUSES:
+        return TemporaryError(text)
+    return ConcurrentWrite(text) if response.status == 412 else PermanentError(text)
 
 
 def _service_path(key: Key) -> str:

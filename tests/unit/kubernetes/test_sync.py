@@ -19,6 +19,7 @@ import pytest
 
 from discovery import command, errors, model
 from discovery.api.schema import codec, requests, views
+from discovery.client import bulk
 from discovery.client.protocol import Response
 from discovery.core import feature_levels
 from discovery.kubernetes.cache import RESOURCES, ObjectCache
@@ -51,7 +52,7 @@ class Registry:
 
     Attributes:
         failures: the status to return, by request prefix (``PUT leases``).
-        write_s: the time that writing an instance takes.
+        write_s: the time that a request to write instances takes.
         after_write: called after each change.
     """
 
@@ -176,6 +177,16 @@ class Registry:
         holder = int(query["lease"], 16)
         change = command.Register(parsed.instance, True, None, False, parsed.join, holder, 1, _condition(query))
         return views.instance(self.apply(change).instance, None, 0, ZONE)
+
+    def post_registrations(self, name: str, query: Any, body: bytes, headers: Any) -> Any:
+        results, write_s, self.write_s = [], self.write_s, 0.0
+        for item in msgspec.json.decode(body)["instances"]:
+            key = item.pop("namespace"), item.pop("service"), item.pop("id")
+            single = bulk.Item(key, **item)
+            response = self.send("PUT", single.target, codec.encode(single.body))
+            results.append({"status": response.status, "instance" if response.ok else "problem": response.json()})
+        self.now, self.write_s = self.now + write_s, write_s
+        return {"results": results}
 
     def delete_instance(self, name: str, query: Any, body: Any, headers: Any) -> Any:
         self.now += self.write_s
@@ -405,7 +416,9 @@ def test_everything_is_registered_again_after_the_leases_are_lost(world: World, 
     assert (world.registry.pods(), world.registry.settings("db").type) == (["a"], "external")
 
 
-def test_leases_are_renewed_while_writing_a_large_service(world: World) -> None:
+@pytest.mark.parametrize("bulk_status", [200, 404])
+def test_leases_are_renewed_while_writing_a_large_service(world: World, bulk_status: int) -> None:
+    world.registry.failures["POST registrations"] = bulk_status
     names = [f"p{number:02}" for number in range(30)]
     world.registry.write_s = 4.0
     world.cluster.set("web", *names)
@@ -593,6 +606,36 @@ def test_rejected_instance_does_not_hold_back_the_others(world: World, caplog: p
     world.cluster.set("web", "a", "b")
     world.run(60, 1)
     assert (world.registry.pods(), replica.metric("failing_services"), caplog.text.count("400")) == (["b"], 1, 1)
+
+
+@pytest.mark.parametrize(("bulk_status", "singles"), [(200, 0), (404, 60)])
+def test_queued_services_share_a_bulk_request(world: World, bulk_status: int, singles: int) -> None:
+    world.registry.failures["POST registrations"] = bulk_status
+    for number in range(30):
+        world.cluster.set(f"s{number}", "a", "b")
+    replica, sent = world.start(), list[str]()
+    replica.before_request = sent.append
+    world.run(2)
+    assert [world.registry.pods(f"s{number}") for number in range(30)] == [["a", "b"]] * 30
+    assert sent.count("POST /api/v1/registrations") == 1
+    assert sum(request.startswith("PUT") and "/instances/" in request for request in sent) == singles
+    assert (world.cluster.reads, replica.metric("registered")) == (0, 60)
+
+
+@pytest.mark.parametrize("status", [403, 412, 503])
+def test_failure_of_one_service_in_a_batch_spares_the_others(world: World, status: int) -> None:
+    for service in ("a", "b", "c"):
+        world.cluster.set(service, "x", "y")
+    world.registry.failures["PUT namespaces/default/services/b/instances/blue:x?"] = status
+    replica = world.start()
+    replica.receive()
+    with contextlib.suppress(TemporaryError):
+        replica.reconciler.step(0)
+    assert [world.registry.pods(service) for service in "abc"] == [["x", "y"], ["y"], ["x", "y"]]
+    world.registry.failures.clear()
+    world.run(3)
+    assert world.registry.pods("b") == ["x", "y"]
+    assert world.cluster.reads == (status != 403), "only the failed service is confirmed with the API server"
 
 
 def test_token_for_its_own_keys_suffices(world: World) -> None:
