@@ -17,7 +17,8 @@ from typing import Final
 from aiohttp import web
 
 from discovery.client.async_http import AsyncClient
-from discovery.containers.agent.reconciler import REGISTRY_ERRORS, Reconciler, backoff_s, describe_error
+from discovery.containers.agent.reconciler import Reconciler, backoff_s, describe_error
+from discovery.containers.agent.registrar import REGISTRY_ERRORS
 from discovery.containers.agent.tasks import BackgroundTasks
 from discovery.containers.agent.telemetry import Telemetry
 from discovery.containers.agent.watcher import EngineWatcher

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from discovery import limits
+from discovery.client import bulk
 from discovery.client.async_http import API, AsyncClient, Response, Unreachable
 from discovery.client.protocol import HEARTBEATS_PER_TTL, instance_path, retry_delay_s
 from discovery.containers.agent.plan import (
@@ -28,6 +29,7 @@ from discovery.containers.agent.plan import (
     SetStatus,
     Update,
 )
+from discovery.containers.agent.registrar import REGISTRY_ERRORS, Registrar
 from discovery.containers.agent.tasks import BackgroundTasks, wait_for_event
 from discovery.containers.agent.telemetry import ID_TAKEN, REJECTED_BY_REGISTRY, Telemetry
 from discovery.containers.model.desired import META_ENGINE, META_HOST, META_ID, META_NAME, Claim, Key
@@ -43,8 +45,6 @@ CONCURRENT_REQUESTS_MAX: Final = 64
 PREDECESSORS_MAX: Final = 16
 _SHORT_ID: Final = re.compile(r"[0-9a-f]{12}")
 _CONTAINER_HOST: Final = re.compile(r"[0-9a-f]{12}(-[0-9a-f]{8})?")  # the default host name of an agent in a container
-REGISTRY_ERRORS: Final = (Unreachable, KeyError, TypeError)
-"""Exceptions raised when no server responds, or when the response (from a proxy, for example) is malformed."""
 
 
 def describe_error(error: Exception) -> str:
@@ -87,6 +87,7 @@ class Reconciler:
         self.predecessors: asyncio.Queue[Predecessor] = asyncio.Queue()
         self._known_predecessors: set[Predecessor] = set()
         self._client = client
+        self._registrar = Registrar(client, tasks)
         self._host = host
         self._telemetry = telemetry
         self._start_task = tasks.start
@@ -138,13 +139,16 @@ class Reconciler:
         claim = action.claim
         # If the lease expired while an operator had set the instance to draining, naming that lease restores the
         # status.
-        query = {"if_revision": 0, "lease": self.planner.lost_lease(claim)}
-        response = await self._client.send("PUT", instance_path(key), query, {**claim.body, "status": claim.status})
+        response = await self._put(claim, self.planner.lost_lease(claim), 0)
         if response.ok:
             return self._record_success(key, claim, response, "registered")
         return (
             await self._resolve_conflict(key, claim) if response.status == 412 else self._on_rejected(claim, response)
         )
+
+    async def _put(self, claim: Claim, lease: str | None, if_revision: int) -> Response:
+        body = {**claim.body, "status": claim.status}
+        return await self._registrar.register(bulk.Item(claim.key, body, lease, if_revision))
 
     async def _resolve_conflict(self, key: Key, claim: Claim) -> float:
         """Handle an instance id that is already registered.
@@ -193,8 +197,7 @@ class Reconciler:
 
     async def _update(self, key: Key, action: Update) -> float:
         claim, current = action.claim, action.current
-        query = {"lease": current.lease, "if_revision": current.revision}
-        response = await self._client.send("PUT", instance_path(key), query, {**claim.body, "status": claim.status})
+        response = await self._put(claim, current.lease, current.revision)
         if response.ok:
             return self._record_success(key, claim, response, "updated")
         if response.status == 412:

@@ -37,7 +37,7 @@ class FakeRegistry:
         self.instances: dict[str, dict[str, Any]] = {}
         self.requests: list[tuple[str, str, dict[str, Any]]] = []
         self.unreachable = False
-        self.old_version = False  # rejects ?reason=
+        self.old_version = False  # rejects ?reason= and bulk registrations
         self.revision = 0
 
     def paths(self, method: str) -> list[str]:
@@ -66,6 +66,8 @@ class FakeRegistry:
             return Response(200, {"welcome": "here"}, "s")
         if path.endswith("/heartbeats"):
             return self.heartbeats(body["instances"])
+        if path.endswith("/registrations"):
+            return self.registrations(body["instances"])
         parts = path.split("/")
         id = parts[8]
         handler: Callable[..., Response] = getattr(
@@ -81,6 +83,13 @@ class FakeRegistry:
             if kind:
                 result[kind].append([namespace, service, id])  # type: ignore[attr-defined]
         return Response(200, result, "s")
+
+    def registrations(self, items: list[dict[str, Any]]) -> Response:
+        if self.old_version:
+            return Response(404, {"detail": "no such path"}, "s")
+        responses = [self.put_instance(item["id"], item, item["body"]) for item in items]
+        results = [{"status": item.status, "instance" if item.ok else "problem": item.value} for item in responses]
+        return Response(200, {"results": results}, "s")
 
     def put_instance(self, id: str, query: Any, body: Any) -> Response:
         existing = self.instances.get(id)
@@ -160,6 +169,24 @@ async def test_registration_requires_free_id(reconciler: Reconciler, registry: F
     await until(lambda: reconciler.planner.registered)
     assert registry.requests[0] == ("PUT", "c1", {"if_revision": 0})
     assert reconciler.planner.registered[WEB].lease == "L1"
+
+
+@pytest.mark.parametrize("old_version", [False, True])
+async def test_concurrent_registrations_share_a_request_and_fail_alone(
+    reconciler: Reconciler, registry: FakeRegistry, old_version: bool
+) -> None:
+    registry.old_version, registry.unreachable = old_version, True
+    registry.put(claim("other", id="c1", host="h2"))
+    for number in range(20):
+        reconciler.set_claims(f"c{number}", [claim(f"c{number}", address="10.0.0.7" if number else "bad")])
+    await until(lambda: registry.requests)
+    assert registry.requests[0][:2] == ("POST", "registrations")
+    registry.unreachable = False
+    await until(lambda: len(reconciler.planner.registered) == 18 and len(event_details(reconciler, "refused")) == 2)
+    assert {key[2]: item.lease for key, item in reconciler.planner.registered.items()} == {
+        id: instance["lease"]["id"] for id, instance in registry.instances.items() if id != "c1"
+    }
+    assert len(set(registry.paths("PUT"))) == 20 or not old_version
 
 
 async def test_deregistration_sends_cause_and_lease(reconciler: Reconciler, registry: FakeRegistry) -> None:
