@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Final, Protocol
 
 from discovery.api.consul.protocol.request import ConsulError
@@ -25,6 +26,7 @@ SCAN_INTERVAL_S: Final = 300.0
 """A scan of the store also finds a registration that timed out, and was applied after its file had been removed."""
 OUTAGE_WARNING_S: Final = 30.0
 RELOAD_WAIT_S: Final = 10.0
+CONCURRENT_REGISTRATIONS_MAX: Final = 16
 _IGNORED_KEYS_SHOWN: Final = 30
 
 
@@ -141,17 +143,24 @@ class Reconciler:
         if view != self._view or now >= self._scan_at_s:
             await self._scan(self._directory, view)
             self._scan_at_s = now + SCAN_INTERVAL_S
-        for definition in definitions:
-            name = definition.name
-            if name in self._unsent or not all(plan.is_registered(transport.store, view, n) for n in definition.names):
-                action = f"register {name} from {definition.file}"
-                if await self._attempt(name, action, self._register, definition, now):
-                    self._unsent.discard(name)
+        for batch in _batches([item for item in definitions if self._is_due(view, item)]):
+            outcomes = await asyncio.gather(*(self._send(item, now) for item in batch), return_exceptions=True)
+            for error in filter(None, outcomes):
+                raise error
         for name in sorted(self._obsolete, reverse=True):  # services first, so that none is left without its checks
             if await self._attempt(name, f"deregister {name}, which no file defines", self._deregister, name, now):
                 self._obsolete.discard(name)
                 self._tokens.pop(name, None)
         self._scripts.complete = True
+
+    def _is_due(self, view: plan.View, definition: Definition) -> bool:
+        store = self._transport.store
+        return definition.name in self._unsent or not all(plan.is_registered(store, view, n) for n in definition.names)
+
+    async def _send(self, definition: Definition, now: float) -> None:
+        name = definition.name
+        if await self._attempt(name, f"register {name} from {definition.file}", self._register, definition, now):
+            self._unsent.discard(name)
 
     async def _scan(self, directory: Directory, view: plan.View) -> None:
         """Find the entries to remove. If the files or the view have changed, every definition is sent again."""
@@ -208,3 +217,10 @@ class Reconciler:
                 raise
             await self._transport.deregister(name, "")  # the token may have been revoked along with the service
         log.info("deregistered %s, which no file defines", name)
+
+
+def _batches(definitions: list[Definition]) -> Iterator[list[Definition]]:
+    """Yield the definitions to send concurrently, so that they share Raft entries. A check waits for its service."""
+    for _, group in itertools.groupby(definitions, lambda definition: definition.name.kind):
+        while batch := list(itertools.islice(group, CONCURRENT_REGISTRATIONS_MAX)):
+            yield batch
