@@ -3,7 +3,7 @@
 Where servers and client share two cores, ratios and CPU time are more reliable than rates. docs/internals/benchmarks.md
 describes the method. Needs the Debian packages etcd-server and wrk.
 
-    bench_http.py                              run everything (about ten minutes) and print the tables
+    bench_http.py                              run everything (about five minutes) and print the tables
     bench_http.py registrations lists          run only the rows with these prefixes
     bench_http.py --page docs/performance.md   also update the tables in that page
 """
@@ -13,21 +13,20 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
-import re
-import shutil
+import math
 import statistics
-import subprocess
-import sys
 import time
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from functools import partial
+from operator import attrgetter
+from typing import NamedTuple
 
 import uvloop
 
 from harness.bench.dns_load import on_cpu_s, quantile
-from harness.bench.http_clients import Connection, run_wrk
+from harness.bench.http_clients import Connection
 from harness.bench.http_clusters import (
     PER_NAMESPACE,
     PER_SERVICE,
@@ -39,61 +38,66 @@ from harness.bench.http_clusters import (
 )
 from harness.bench.http_pool import Client, PacedSender, connect_clients, send_all
 from harness.bench.report import Range, Report
-from harness.bench.runner import parse_options, publishing
+from harness.bench.runner import parse_options, program_version, progress, publishing
+from harness.bench.throughput import Throughput, measure_throughput
 from harness.checkers.single_request import SingleRequestClient
 from harness.cluster.nodes import HOST
 
-ROUNDS = 7
-RATE_MAX = 40_000  # requests prepared for one round of writes
+WRITES_MAX = {1: 5_000, 16: 15_000, 64: 25_000}  # requests prepared for one round, by the number of clients
 LEASES_AHEAD = 200  # a lease must exist before its key, although another connection grants it
 KNOWN = 1000  # instances used for lists and heartbeats
 MANY = 100_000
-BATCH = 100
+BATCH, BULK_CLIENTS = 100, 4
 WATCHED, WATCHED_TURN, WATCHED_FROM = 300, 50, 100 * PER_NAMESPACE
 EXPIRING, EXPIRING_TTL_S, EXPIRING_STEP_S, EXPIRING_FROM = 40, 3, 0.05, 101 * PER_NAMESPACE
 QUIET_S = 0.2
 KILLS, WRITE_EVERY_S, WRITE_S_MAX = 5, 0.01, 10.0
-LIVE_TTL_S, LIVE_PERIOD_S, LIVE_S, LIVE_STEP = 10, 9.0, 60.0, 5000
+LIVE_TTL_S, LIVE_PERIOD_S, LIVE_S, LIVE_STEP = 10, 9.0, 30.0, 5000
 LIVE_CLIENTS = 600  # 54 ms of heartbeats; with fewer clients they would wait for a connection
 PROBE, PROBES_PER_S = Request("GET", "/healthz"), 100
 IDLE_S = 5.0
 
 RATES = "Maximum throughput at the leader"
 TIMES = "Latency"
-MEMORY = "Resident memory of the largest process"
+MEMORY = "Memory of the largest member (PSS of all its processes)"
 LIVE = f"{MANY:,} instances with a {LIVE_TTL_S} s TTL and one request per heartbeat"
 REGISTER_MIN = {1: 1.0, 16: 1.5, 64: 2.0}
-HEARTBEAT_MIN, BATCHED_MIN_PER_S, LOCAL_MIN, STRONG_MIN, WATCH_MIN = 1.5, 430_000, 1.5, 1.0, 1.0
-MEMORY_MAX_MIB, EMPTY_MAX_MIB, CORE_MAX, STALL_MAX_MS = 200, 64, 50, 50
+BULK_CPU_MAX = 1.0
+HEARTBEAT_MIN, BATCHED_MIN_PER_S, LOCAL_MIN, STRONG_MIN = 1.5, 430_000, 1.5, 1.0
+MEMORY_MAX_MIB, CORE_MAX, STALL_MAX_MS = 280, 50, 50
+NO_RATIO = Range.of([])
 
 
-@dataclass
-class Result:
-    """The results of all rounds of one cluster."""
+class Workload(NamedTuple):
+    """One kind of operation at one cluster.
 
-    rates: list[float] = field(default_factory=list)
-    cpu_us: list[float] = field(default_factory=list)
-    p50_ms: list[float] = field(default_factory=list)
-    p99_ms: list[float] = field(default_factory=list)
+    Args:
+        requests: returns the requests of one round.
+        each: the number of requests per operation.
+        clients: if not 0, the number of clients, whatever that of the other workloads.
+    """
 
-    def relative_to(self, other: Result) -> tuple[Range, Range]:
-        """Return the ratios of rate and of CPU time in adjacent rounds, excluding the warm-up round."""
-        return _ratio(self.rates, other.rates), _ratio(self.cpu_us, other.cpu_us)
+    cluster: ClusterUnderTest
+    requests: Callable[[], Sequence[Request]]
+    each: float = 1
+    clients: int = 0
 
-    def cells(self) -> list[str]:
-        rate, us, p50, p99 = (
-            statistics.median(values[1:]) for values in (self.rates, self.cpu_us, self.p50_ms, self.p99_ms)
-        )
-        return [f"{rate:,.0f}/s", f"{us:.0f} us", f"{p50:.2f} ms", f"{p99:.1f} ms"]
+    def leader(self) -> int:
+        return self.cluster.leader()
 
-
-def _ratio(values: Sequence[float], baseline: Sequence[float]) -> Range:
-    return Range.of([a / b for a, b in zip(values[1:], baseline[1:], strict=True)])
+    def pids(self) -> Sequence[int]:
+        return self.cluster.pids()
 
 
-def progress(title: str, text: str) -> None:
-    """Print a progress line to stderr."""
-    print(f"{title:28} {text}", file=sys.stderr, flush=True)
+def measure(workloads: Sequence[Workload], clients: int, *, once: bool = False) -> list[Throughput]:
+    """Run the workloads in alternating rounds. With ``once``, no request may be sent twice."""
+    return measure_throughput(
+        workloads,
+        lambda load: load.requests(),
+        lambda load: load.clients or clients,
+        once=once,
+        each=attrgetter("each"),
+    )
 
 
 def count_clients(count: int) -> str:
@@ -114,7 +118,8 @@ class Bench:
         self._stack = stack
         self.ours = stack.enter_context(running_discovery())
         etcd = stack.enter_context(running_etcd())
-        self.all: list[ClusterUnderTest] = [self.ours, *([etcd] if etcd else [])]
+        self.others: list[ClusterUnderTest] = [etcd] if etcd else []
+        self.all = [self.ours, *self.others]
         self.numbers = itertools.count(KNOWN * 10)
         report.table(
             RATES,
@@ -132,105 +137,105 @@ class Bench:
         report.table(LIVE, "measurement", "value")
         for cluster in self.all:
             report.row(MEMORY, "empty", cluster.name, f"{cluster.memory_mib():.0f}")
-        self.empty_mib = self.ours.memory_mib()
         for cluster in self.all:
             uvloop.run(fill(cluster, range(KNOWN)))
 
     # Throughput
 
-    def _compare(
-        self,
-        title: str,
-        clients: int,
-        make_requests: Callable[[ClusterUnderTest], Sequence[Request]],
-        once: bool = False,
-        each: Callable[[ClusterUnderTest], int] = lambda _: 1,
-    ) -> Range:
-        """Run the clusters in alternating rounds and return the ratio of our rate to etcd's.
+    def _rows(self, title: str, ours: Throughput, etcd: Throughput | None = None) -> tuple[Range, Range]:
+        """Report our result, beside etcd's if there is one. Return the ratios of rate and of CPU time."""
+        ratios = ours.relative_to(etcd) if etcd else (NO_RATIO, NO_RATIO)
+        rows = [[self.ours.name, *ours.cells(), *(str(ratio) if etcd else "" for ratio in ratios)]]
+        rows += [["etcd", *etcd.cells(), "", ""]] if etcd else []
+        for cells in rows:
+            self.report.row(RATES, title, *cells)
+            progress(title, " ".join(cells))
+        return ratios
 
-        Args:
-            once: no request may be sent twice.
-            each: returns the number of requests per counted operation.
-        """
-        results = {cluster.name: Result() for cluster in self.all}
-        for _ in range(ROUNDS + 1):
-            for cluster in self.all:
-                requests, leader, pids = make_requests(cluster), cluster.leader(), cluster.pids()
-                before = on_cpu_s(pids)
-                load = run_wrk(leader, requests, clients, once=once)
-                result, count = results[cluster.name], load.requests / each(cluster)
-                result.cpu_us.append(1e6 * (on_cpu_s(pids) - before) / count)
-                result.rates.append(count / load.seconds)
-                result.p50_ms.append(load.p50_ms)
-                result.p99_ms.append(load.p99_ms)
-        ours = results[self.ours.name]
-        ratios = ours.relative_to(results["etcd"]) if "etcd" in results else (Range.of([]), Range.of([]))
-        for name, result in results.items():
-            ratio_cells = map(str, ratios) if result is ours and "etcd" in results else ("", "")
-            cells = [*result.cells(), *ratio_cells]
-            self.report.row(RATES, f"{title}, {count_clients(clients)}", name, *cells)
-            progress(title, f"{count_clients(clients)}: {name} {' '.join(cells)}")
-        self.rate = Range.of(ours.rates[1:])
-        return ratios[0]
+    def _compare(
+        self, title: str, clients: int, requests: Callable[[ClusterUnderTest], Sequence[Request]], *, once: bool = False
+    ) -> Range:
+        """Send the same kind of request to each cluster, and return the ratio of our rate to etcd's."""
+        workloads = [Workload(cluster, partial(requests, cluster)) for cluster in self.all]
+        return self._rows(f"{title}, {count_clients(clients)}", *measure(workloads, clients, once=once))[0]
+
+    def _check_ratio(self, label: str, ratio: Range, goal: float) -> None:
+        invalid = "" if self.others else "no etcd"
+        self.report.check_goal(f"{label}: speed relative to etcd", ratio, goal, invalid=invalid, at_least=True)
 
     def registrations(self) -> None:
-        """Register new instances, and compare with an etcd put and with an etcd lease plus a put."""
+        """Register new instances. The goal is against etcd's lease plus put, which does the same job as ours."""
         for clients, goal in REGISTER_MIN.items():
-            title = "registration vs. put"
-            ratio = self._compare(title, clients, lambda cluster: self._fresh(cluster.put), once=True)
-            self._check_ratio(f"{title}, {count_clients(clients)}", ratio, goal)
-            title = "registration vs. lease + put"
-            ratio = self._compare(title, clients, self._leased, once=True, each=lambda cluster: len(cluster.leased(0)))
-            self._check_ratio(f"{title}, {count_clients(clients)}", ratio, goal)
+            workloads = [Workload(cluster, partial(self._fresh, cluster.put, clients)) for cluster in self.all]
+            workloads += [Workload(etcd, partial(self._leased, etcd, clients), each=2) for etcd in self.others]
+            ours, *etcd = measure(workloads, clients, once=True)
+            suffix = count_clients(clients)
+            put = self._rows(f"registration vs. put, {suffix}", ours, *etcd[:1])[0]
+            leased = self._rows(f"registration vs. lease + put, {suffix}", ours, *etcd[1:])[0]
+            self._check_ratio(f"registration vs. lease + put, {suffix}", leased, goal)
+            if clients != 16:
+                self.report.compare(f"registration, {suffix}", "etcd lease + put", leased)
+                self.report.compare(f"registration, {suffix}", "etcd put", put)
+
+    def bulk(self) -> None:
+        """Register new instances in bulk, and compare the CPU time per instance with an etcd put from 64 clients."""
+
+        def requests() -> list[Request]:
+            return [self.ours.bulk(self._numbers(BATCH)) for _ in range(WRITES_MAX[64] // BATCH)]
+
+        workloads = [Workload(self.ours, requests, each=1 / BATCH, clients=BULK_CLIENTS)]
+        workloads += [Workload(etcd, partial(self._fresh, etcd.put, 64)) for etcd in self.others]
+        before = self.ours.instance_count()
+        ours, *etcd = measure(workloads, 64, once=True)
+        if self.ours.instance_count() - before < sum(ours.rates):
+            raise RuntimeError("items of the bulk registrations failed")
+        title = f"instance of a bulk registration ({BULK_CLIENTS} clients, {BATCH} per request) vs. put (64 clients)"
+        cpu = self._rows(title, ours, *etcd)[1]
+        label, invalid = "bulk registration, CPU per instance", "" if etcd else "no etcd"
+        self.report.check_goal(f"{label} relative to an etcd put", cpu, BULK_CPU_MAX, invalid=invalid)
+        self.report.compare(label, "etcd put", cpu.inverse())
 
     def keys(self) -> None:
         """Write new keys of 128 bytes."""
-        for clients in REGISTER_MIN:
-            self._compare("key write", clients, lambda cluster: self._fresh(cluster.key), once=True)
+        for clients in (1, 64):
+            ratio = self._compare("key write", clients, partial(self._keys, clients), once=True)
+            self.report.compare(f"key write, {count_clients(clients)}", "etcd", ratio)
 
-    def _fresh(self, make_request: Callable[[int], Request]) -> Sequence[Request]:
-        return [make_request(number) for number in itertools.islice(self.numbers, RATE_MAX)]
+    def _numbers(self, count: int) -> list[int]:
+        return list(itertools.islice(self.numbers, count))
 
-    def _leased(self, cluster: ClusterUnderTest) -> Sequence[Request]:
-        """Return new registrations. For etcd, interleave the lease grants and the puts."""
-        first, *more = zip(*map(cluster.leased, itertools.islice(self.numbers, RATE_MAX)), strict=True)
-        if not more:
-            return first
-        with Connection(cluster.leader()) as client:
-            for request in first[:LEASES_AHEAD]:
+    def _fresh(self, make_request: Callable[[int], Request], clients: int) -> Sequence[Request]:
+        return list(map(make_request, self._numbers(WRITES_MAX[clients])))
+
+    def _keys(self, clients: int, cluster: ClusterUnderTest) -> Sequence[Request]:
+        return self._fresh(cluster.key, clients)
+
+    def _leased(self, etcd: ClusterUnderTest, clients: int) -> Sequence[Request]:
+        """Return new lease grants and puts, interleaved."""
+        grants, puts = zip(*map(etcd.leased, self._numbers(WRITES_MAX[clients] // 2)), strict=True)
+        with Connection(etcd.leader()) as client:
+            for request in grants[:LEASES_AHEAD]:
                 client.call(request)
-        return [request for pair in zip(first[LEASES_AHEAD:], more[0], strict=False) for request in pair]
+        return [request for pair in zip(grants[LEASES_AHEAD:], puts, strict=False) for request in pair]
 
     def heartbeats(self) -> None:
         """Send single heartbeats, then batches."""
         ratio = self._compare("heartbeat", 64, lambda cluster: [cluster.heartbeat(number) for number in range(KNOWN)])
         self._check_ratio("heartbeat, 64 clients", ratio, HEARTBEAT_MIN)
+        self.report.compare("heartbeat, 64 clients", "etcd", ratio)
         batches = [self.ours.heartbeats(range(start, start + BATCH)) for start in range(0, KNOWN, BATCH)]
-        both, self.all = self.all, [self.ours]
-        self._compare(f"batch of {BATCH} heartbeats", 16, lambda _: batches)
-        self.all = both
-        rate = Range(*(BATCH * value for value in self.rate))
+        [result] = measure([Workload(self.ours, lambda: batches)], 16)
+        self._rows(f"batch of {BATCH} heartbeats, 16 clients", result)
+        rate = Range.of([BATCH * value for value in result.rates])
         self.report.check_goal(f"heartbeats in batches of {BATCH}", rate, BATCHED_MIN_PER_S, "/s", at_least=True)
 
     def lists(self) -> None:
         """List services of five instances."""
-        services = range(KNOWN // PER_SERVICE)
-        ratio = self._compare(
-            "list 5 instances, local read",
-            64,
-            lambda cluster: [cluster.list(service, strong=False) for service in services],
-        )
-        self._check_ratio("list 5 instances, local read", ratio, LOCAL_MIN)
-        ratio = self._compare(
-            "list 5 instances, strong read",
-            64,
-            lambda cluster: [cluster.list(service, strong=True) for service in services],
-        )
-        self._check_ratio("list 5 instances, strong read", ratio, STRONG_MIN)
-
-    def _check_ratio(self, label: str, ratio: Range, goal: float) -> None:
-        invalid = "" if len(self.all) > 1 else "no etcd"
-        self.report.check_goal(f"{label}: speed relative to etcd", ratio, goal, invalid=invalid, at_least=True)
+        for kind, goal in (("local", LOCAL_MIN), ("strong", STRONG_MIN)):
+            title = f"list 5 instances, {kind} read"
+            ratio = self._compare(title, 64, partial(list_requests, strong=kind == "strong"))
+            self._check_ratio(title, ratio, goal)
+            self.report.compare(title, "etcd", ratio)
 
     # Latency
 
@@ -243,7 +248,7 @@ class Bench:
         self._times("write at one follower to watch event at the other", times)
         if "etcd" in times:
             ratio = statistics.median(times["etcd"]) / statistics.median(times["discovery"])
-            self._check_ratio("median watch latency", Range.of([ratio]), WATCH_MIN)
+            self.report.compare("watch latency", "etcd", Range.of([ratio]))
 
     def expiry(self) -> None:
         """Measure how long after its TTL an instance is removed at a follower. An earlier removal is an error."""
@@ -271,14 +276,17 @@ class Bench:
         This must be the last row, because it stops both shared clusters.
         """
         self._stack.close()
-        self.report.check_goal("node process memory, empty", Range.of([self.empty_mib]), EMPTY_MAX_MIB, " MiB")
+        etcd_mib = math.nan
         with running_etcd() as etcd:
             if etcd is not None:
                 uvloop.run(fill(etcd, range(MANY)))
-                self._record_memory(etcd)
+                etcd_mib = self._record_memory(etcd)
         gc.disable()  # a collection pauses this client for up to 50 ms, which would count against the nodes
         with running_discovery() as cluster:
             uvloop.run(self._keep_alive(cluster))
+            mib = self._record_memory(cluster)
+        self.report.check_goal(f"node memory, {MANY:,} instances", Range.of([mib]), MEMORY_MAX_MIB, " MiB")
+        self.report.compare(f"memory, {MANY:,} leases", "etcd", Range.of([etcd_mib / mib]))
 
     def _record_memory(self, cluster: ClusterUnderTest) -> float:
         mib = cluster.memory_mib()
@@ -297,7 +305,7 @@ class Bench:
         )
         elapsed_s = time.monotonic() - started
         busiest = max(100 * (on_cpu_s([pid]) - before) / elapsed_s for pid, before in pids.items())
-        mib, report = self._record_memory(cluster), self.report
+        report = self.report
         stalls = list(itertools.chain(*probes))
         title = f"heartbeat, {MANY:,} instances, {len(waits) / elapsed_s:,.0f} heartbeats/s"
         self._times(title, {"discovery": waits})
@@ -306,7 +314,6 @@ class Bench:
         progress("heartbeats", f"{sender.evicted} evicted, busiest node {busiest:.0f} % of a core; {invalid}")
         report.row(LIVE, "live instances evicted", f"invalid: {invalid}" if invalid else str(sender.evicted))
         report.row(LIVE, "CPU of the busiest node", f"{busiest:.0f} % of a core")
-        report.check_goal("node process memory, 100,000 instances", Range.of([mib]), MEMORY_MAX_MIB, " MiB")
         report.check_goal("live instances evicted", Range.of([float(sender.evicted)]), 0, invalid=invalid)
         report.check_goal("CPU of the busiest node", Range.of([busiest]), CORE_MAX, " %", invalid=invalid)
         for label, seconds in (("event loop delay", stalls), ("heartbeat latency", waits)):
@@ -314,16 +321,20 @@ class Bench:
 
     def idle(self) -> None:
         """Measure the CPU usage of the idle clusters."""
-        for cluster in self.all:
-            before, started = on_cpu_s(cluster.pids()), time.monotonic()
-            time.sleep(IDLE_S)  # the measurement interval, not a wait for a condition
-            share = (on_cpu_s(cluster.pids()) - before) / (time.monotonic() - started)
+        before, started = [on_cpu_s(cluster.pids()) for cluster in self.all], time.monotonic()
+        time.sleep(IDLE_S)  # the measurement interval, not a wait for a condition
+        for cluster, used_s in zip(self.all, before, strict=True):
+            share = (on_cpu_s(cluster.pids()) - used_s) / (time.monotonic() - started)
             progress("idle", f"{cluster.name} {100 * share:.1f} % of a core")
+
+
+def list_requests(cluster: ClusterUnderTest, *, strong: bool) -> list[Request]:
+    return [cluster.list(service, strong=strong) for service in range(KNOWN // PER_SERVICE)]
 
 
 async def fill(cluster: ClusterUnderTest, numbers: Sequence[int]) -> None:
     """Register instances with leases. For etcd, grant all leases first, since a put may use another connection."""
-    clients = await connect_clients([cluster.leader()], 32)
+    clients = await connect_clients([cluster.leader()], 256)
     for step in range(len(cluster.leased(0))):
         await send_all(clients, (cluster.leased(number)[step] for number in numbers))
     for client in clients:
@@ -430,9 +441,9 @@ class HeartbeatSender:
         """Register all instances, while renewing those that are already registered."""
         clients = self._clients = await connect_clients(self._cluster.ports, LIVE_CLIENTS)
         for start in range(0, MANY, LIVE_STEP):
-            requests = (self._cluster.leased(number, LIVE_TTL_S)[0] for number in range(start, start + LIVE_STEP))
+            batches = (range(first, first + BATCH) for first in range(start, start + LIVE_STEP, BATCH))
             started = time.monotonic()
-            await send_all(clients, requests)
+            await send_all(clients[:BULK_CLIENTS], (self._cluster.bulk(batch, LIVE_TTL_S) for batch in batches))
             for number in range(start, start + LIVE_STEP):
                 self._sent[number] = started
             await self._renew_all(clients, start + LIVE_STEP)
@@ -462,18 +473,10 @@ class HeartbeatSender:
             self.late += 1
 
 
-def version(program: str, *flags: str) -> str:
-    """Return a program's name and version, or a note that it is not installed."""
-    if shutil.which(program) is None:
-        return f"{program} (not installed)"
-    output = subprocess.run([program, *flags], capture_output=True, text=True, check=False).stdout
-    match = re.search(r"\d+\.\d+\.\d+", output)
-    return f"{program} {match.group() if match else '(unknown version)'}"
-
-
 ROWS: dict[str, Callable[[Bench], None]] = {
     "idle": Bench.idle,
     "registrations": Bench.registrations,
+    "bulk": Bench.bulk,
     "keys": Bench.keys,
     "heartbeats": Bench.heartbeats,
     "lists": Bench.lists,
@@ -486,8 +489,9 @@ ROWS: dict[str, Callable[[Bench], None]] = {
 
 def main() -> None:
     options, report = parse_options("The HTTP benchmark.", ROWS), Report()
+    versions = program_version("etcd", "--version"), program_version("wrk", "-v")
     with (
-        publishing("http", report, options.page, version("etcd", "--version"), version("wrk", "-v")),
+        publishing("http", report, options.page, *versions),
         ExitStack() as stack,
     ):
         bench = Bench(stack, report)

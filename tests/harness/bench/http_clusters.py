@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
-from harness.bench.dns_load import rss_mib
+from harness.bench.cpu import node_pss_mib, pss_mib
 from harness.cluster.nodes import HOST, Cluster, Node, eventually, free_port, request, running_cluster
 
 PER_SERVICE: Final = 5
@@ -57,7 +57,7 @@ class ClusterUnderTest(Protocol):
         """Return the roots of the cluster's process trees."""
 
     def memory_mib(self) -> float:
-        """Return the resident memory of the largest process that holds the registry."""
+        """Return the proportional set size of all processes of the largest member."""
 
     def kill(self, port: int) -> None:
         """Kill a member with SIGKILL."""
@@ -92,6 +92,11 @@ def instance_key(number: int) -> tuple[str, str, str]:
     return f"b{number // PER_NAMESPACE}", f"s{number // PER_SERVICE}", f"i{number}"
 
 
+def _instance(number: int, port: int, ttl_s: int) -> dict[str, object]:
+    address = f"10.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}"
+    return {"address": address, "ports": {"http": port}, "ttl": ttl_s}
+
+
 class DiscoveryCluster:
     """Three nodes with one DNS worker each."""
 
@@ -110,8 +115,8 @@ class DiscoveryCluster:
         return [node.supervisor for node in self._cluster.running]
 
     def memory_mib(self) -> float:
-        """Count only the node process, because etcd has no equivalent of the DNS workers."""
-        return max(rss_mib([node.node_process()]) for node in self._cluster.running)
+        """Count the supervisor and the DNS worker too, although etcd has no equivalent."""
+        return max(map(node_pss_mib, self._cluster.running))
 
     def kill(self, port: int) -> None:
         node = next(node for node in self._cluster if node.http_port == port)
@@ -137,9 +142,20 @@ class DiscoveryCluster:
         return Request("PUT", f"/api/v1/kv/bench/{number}", b"x" * _VALUE_BYTES)
 
     def _register(self, number: int, port: int, ttl_s: int) -> Request:
-        address = f"10.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}"
-        body = {"address": address, "ports": {"http": port}, "ttl": ttl_s}
-        return Request("PUT", self._path(number), json.dumps(body).encode())
+        return Request("PUT", self._path(number), json.dumps(_instance(number, port, ttl_s)).encode())
+
+    def bulk(self, numbers: Sequence[int], ttl_s: int = _LEASE_S) -> Request:
+        """Return a request that registers many instances, each with its own lease. etcd has no equivalent."""
+        items = [
+            {"namespace": namespace, "service": service, "id": id, "body": _instance(number, 8080, ttl_s)}
+            for number, (namespace, service, id) in zip(numbers, map(instance_key, numbers), strict=True)
+        ]
+        return _post("/api/v1/registrations", instances=items)
+
+    def instance_count(self) -> int:
+        """Return the number of instances that the leader has."""
+        quotas = self._cluster.leader().request("GET", "quotas").json()["quotas"]
+        return next(int(quota["used"]) for quota in quotas if quota["resource"] == "instances")
 
     def heartbeat(self, number: int) -> Request:
         return Request("PUT", f"{self._path(number)}/heartbeat")
@@ -222,7 +238,7 @@ class EtcdCluster:
         return [process.pid for process in self._processes.values()]
 
     def memory_mib(self) -> float:
-        return max(rss_mib([pid]) for pid in self.pids())
+        return max(map(pss_mib, self.pids()))
 
     def kill(self, port: int) -> None:
         process = self._processes.pop(port)

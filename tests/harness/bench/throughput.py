@@ -50,7 +50,7 @@ class Throughput:
 def measure_throughput(
     clusters: Sequence[_Cluster],
     make_requests: Callable[[_Cluster], Sequence[Request]],
-    clients: int,
+    clients: int | Callable[[_Cluster], int],
     *,
     once: bool = False,
     each: Callable[[_Cluster], float] = lambda _: 1,
@@ -59,6 +59,7 @@ def measure_throughput(
 
     Args:
         make_requests: returns the requests of one round.
+        clients: the number of connections, or a function that returns it.
         once: no request may be sent twice.
         each: returns the number of requests per counted operation.
     """
@@ -67,7 +68,7 @@ def measure_throughput(
         for cluster, result in zip(clusters, results, strict=True):
             requests, leader, pids = make_requests(cluster), cluster.leader(), cluster.pids()
             before = on_cpu_s(pids)
-            load = run_wrk(leader, requests, clients, once=once)
+            load = run_wrk(leader, requests, clients(cluster) if callable(clients) else clients, once=once)
             used_s, count = on_cpu_s(pids) - before, load.requests / each(cluster)
             if turn:
                 result.cpu_us.append(1e6 * used_s / count)
