@@ -299,7 +299,7 @@ class Zone:
 
     def _reindex_types(self, view: ServiceView, old: frozenset[ServiceType], new: frozenset[ServiceType]) -> None:
         types = self._types.setdefault(view.namespace, {})
-        for key in sorted(old - new):
+        for key in sorted(old - new) if old else ():
             types[key].remove(view, None)
             if not types[key]:
                 del types[key]

@@ -34,7 +34,7 @@ from discovery.dns.zone.instance import (
 from discovery.dns.zone.instance_index import ByPort, InstanceIndex
 from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.dns.zone.tag_index import TagIndex
-from discovery.model import Instance, Port, Service, host_name
+from discovery.model import Instance, Port, Service, host_name, is_host_name
 
 ServiceType = tuple[bytes, bytes]
 """A DNS-SD service type: protocol and port name (RFC 6763 section 7)."""
@@ -319,7 +319,7 @@ class ServiceView:
             return None
         self.drop_indexes()
         self._packed = packed
-        published = [spec for spec in specs if is_published(spec, self.settings)]
+        published = [spec for spec in specs if spec.status == "ready" or is_published(spec, self.settings)]
         self._summarize(published)
         return published
 
@@ -338,7 +338,7 @@ class ServiceView:
                 return old
             self._packed = packed
             self.drop_indexes()
-            if len(packed) > PACKED_BYTES_MAX or packed.count(b"\n") > PACKED_INSTANCES_MAX + 1:
+            if len(packed) > PACKED_BYTES_MAX or packing.count(packed) > PACKED_INSTANCES_MAX:
                 self._make_resident()
         self._on_replaced(old, spec if is_published(spec, self.settings) else None)
         if self.network_views:
@@ -352,7 +352,7 @@ class ServiceView:
             self._unpublished.pop(instance_id, None)
             old = self._unpublish_resident(instance_id)
         else:
-            self._packed, old = packing.drop(self._packed, self.namespace.decode(), self.name.decode(), instance_id)
+            self._packed, old = packing.drop(self._packed, instance_id)
             if old is not None and not is_published(old, self.settings):
                 old = None
             self.drop_indexes()
@@ -371,7 +371,7 @@ class ServiceView:
             if spec.ports != ports:
                 ports = spec.ports
                 self._add_types(_port_types(ports))
-            if host_name(spec) is not None:
+            if spec.addresses and is_host_name(spec.addresses[0]):
                 self._had_alias = True
 
     def _on_replaced(self, old: Instance | None, new: Instance | None) -> None:

@@ -50,7 +50,7 @@ def random_instance(rng: random.Random, svc: str, id: str) -> Instance:
         "priority": 1,
         "dns_ttl": rng.randrange(5),
         "tags": ("V1", '\n["default"'),
-        "meta": (("note", f'é\n["default","{svc}","i0",'),),  # resembles the start of a packed instance
+        "meta": (("note", f'é\n"i0",["default","{svc}",'),),  # resembles the start of a packed instance
         "status": rng.choice(["not_ready", "not_ready", "draining"]),
         "networks": tuple(rng.choice(["blue", "red", None]) for _ in addresses),
         "checks": Checks("n1", (Check("tcp", 80),)),
