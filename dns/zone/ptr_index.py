@@ -6,6 +6,7 @@ colon and 32 hexadecimal digits for IPv6. Every reverse lookup is therefore a se
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable
 from typing import Final
@@ -18,6 +19,8 @@ from discovery.model import Instance, Service, is_host_name
 
 _BUCKET_CHARS_MAX: Final = 1024
 _TTL_DIGITS: Final = 10
+# The line of an instance with one IPv4 address, whose ID is a valid hostname.
+_is_plain_line: Final = re.compile(r"[0-9.]+ (?!-)[a-z0-9-]{1,63}(?<!-)\.[^. ]+\.[^. ]+").fullmatch
 
 
 class SortedLines:
@@ -109,9 +112,17 @@ class PtrIndex:
             self._change_instance(SortedLines.add, new)
 
     def add_instances(self, specs: Iterable[Instance]) -> None:
-        """Add the records of instances that were published."""
+        """Add the records of instances that were published.
+
+        A full sync spends a third of its time here, so the most common form of an instance takes a shortcut.
+        """
+        add = self._targets.add
         for spec in specs:
-            self._change_instance(SortedLines.add, spec)
+            line = f"{' '.join(spec.addresses)} {spec.id}.{spec.service}.{spec.namespace}"
+            if spec.hostname is None and spec.dns_ttl is None and _is_plain_line(line):
+                add(line)
+            else:
+                self._change_instance(SortedLines.add, spec)
 
     def replace_service(self, old: Service | None, new: Service | None) -> None:
         """Replace the records of a service's virtual IPs."""

@@ -81,6 +81,16 @@ def test_sorted_lines_match_a_list(seed: int, monkeypatch: pytest.MonkeyPatch) -
         assert lines.first(prefix, start) == min(rests, default=None)
 
 
+@pytest.mark.parametrize("id", ["web-0", "0", "Web", "a.b", "a_b", "a:b", "-a", "a-", "a" * 63, "a" * 64])
+@pytest.mark.parametrize("addresses", [("10.0.0.1",), ("10.0.0.1", "10.0.0.2"), ("fd00::1",), ("10.example",)])
+@pytest.mark.parametrize("namespace", ["default", ""])
+def test_full_sync_adds_the_same_lines_as_a_change(id: str, addresses: tuple[str, ...], namespace: str) -> None:
+    spec, synced, changed = instance("web", id, *addresses, namespace=namespace), PtrIndex(), PtrIndex()
+    synced.add_instances([spec])
+    changed.replace_instance(None, spec)
+    assert synced._targets._buckets == changed._targets._buckets
+
+
 def test_shared_address_has_first_names_and_lowest_ttl() -> None:
     index = PtrIndex()
     index.add_instances(instance("web", f"w{n}", "10.0.0.1", hostname=f"h{n % 10}", dns_ttl=n + 9) for n in range(500))
