@@ -15,7 +15,7 @@ from discovery.errors import FieldError
 from discovery.store.apply import catalog
 from discovery.store.apply.context import ApplyContext, invalid, limit_reached, unknown_lease
 from discovery.store.apply.kv import check_legacy_limits
-from discovery.store.apply.quotas import Growth
+from discovery.store.apply.quotas import Growth, fits_any_keys, fits_any_registration
 from discovery.store.tables.state import Tables
 
 
@@ -130,6 +130,9 @@ def _capacity_refusal(ctx: ApplyContext, batch: Batch) -> Failure | None:
     """Check the net growth against the quotas."""
     if ctx.level < feature_levels.QUOTAS:
         return _legacy_capacity_refusal(ctx, batch)
+    is_small = len(batch.instances) <= 1 and len(batch.grants) <= 1
+    if is_small and fits_any_registration(ctx.tables) and fits_any_keys(ctx.tables, len(batch.puts)):
+        return None
     growth = Growth(ctx)
     growth.add_leases(len(batch.grants))
     for key in batch.deletes:

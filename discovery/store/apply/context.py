@@ -177,7 +177,8 @@ class ApplyContext:
             self.detach(old.lease, key)
         created, version = (self.revision, 1) if old is None else (old.create_revision, old.version + 1)
         record = KeyRecord(value, lease, created, self.revision, version)
-        self._ledger.put(key_scope(key), key, self.owner, self.tables.keys.size(key), len(key) + len(value))
+        if self.owner or self._ledger.owners:
+            self._ledger.put(key_scope(key), key, self.owner, self.tables.keys.size(key), len(key) + len(value))
         self.tables.keys.put(key, record)
         if lease:
             self._leases.attach(lease, key)

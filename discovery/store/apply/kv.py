@@ -17,7 +17,7 @@ from discovery.errors import FieldError
 from discovery.model import KeyRecord
 from discovery.store.apply.catalog import check_attachment_limit
 from discovery.store.apply.context import ApplyContext, check_revision, invalid, limit_reached, unknown_lease
-from discovery.store.apply.quotas import Growth
+from discovery.store.apply.quotas import Growth, fits_any_keys
 from discovery.store.tables.agent_records import hides_own_records
 
 _OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {"==": eq, "!=": ne, "<": lt, ">": gt}
@@ -117,6 +117,8 @@ def _check_capacity(ctx: ApplyContext, ops: Sequence[TxnOp]) -> Failure | None:
         return None
     if ctx.level < feature_levels.QUOTAS:
         return check_legacy_limits(ctx, puts) or _check_leases(ctx, puts)
+    if fits_any_keys(ctx.tables, len(puts)):
+        return _check_leases(ctx, puts)
     growth = Growth(ctx)
     deleted = chain.from_iterable(_matching(ctx, op) for op in ops if isinstance(op, Delete))
     for key in dict.fromkeys(islice(deleted, limits.DELETIONS_PER_COMMAND_MAX)):
@@ -159,7 +161,9 @@ def txn(ctx: ApplyContext, command: Txn) -> Result:
         return invalid(errors)
     succeeded = all(_holds(ctx, compare) for compare in command.compare)
     ops = command.then if succeeded else command.orelse
-    refusal = _check_capacity(ctx, ops) or _check_delete_limit(ctx, ops) or _check_result_size(ctx, ops)
+    refusal = _check_capacity(ctx, ops)
+    if refusal is None and set(map(type, ops)) != {Put}:
+        refusal = _check_delete_limit(ctx, ops) or _check_result_size(ctx, ops)
     if refusal is not None:
         return refusal
     results = tuple(_execute(ctx, op) for op in ops)
@@ -175,7 +179,8 @@ def _txn_errors(command: Txn, level: int) -> list[FieldError]:
     if errors:
         return errors
     for position, compare in enumerate(command.compare):
-        errors += _prefix_fields(f"compare[{position}]", _compare_errors(compare, level))
+        if found := _compare_errors(compare, level):
+            errors += _prefix_fields(f"compare[{position}]", found)
     return errors + _branch_errors("then", command.then, level) + _branch_errors("else", command.orelse, level)
 
 
@@ -193,8 +198,9 @@ def _compare_errors(compare: Compare, level: int) -> list[FieldError]:
 def _branch_errors(branch: str, ops: tuple[TxnOp, ...], level: int) -> list[FieldError]:
     errors: list[FieldError] = []
     for position, op in enumerate(ops):
-        errors += _prefix_fields(f"{branch}[{position}]", _op_errors(op, level))
-    return errors or _overlaps(branch, ops)
+        if found := _op_errors(op, level):
+            errors += _prefix_fields(f"{branch}[{position}]", found)
+    return errors if errors or len(ops) < 2 else _overlaps(branch, ops)
 
 
 def _op_errors(op: TxnOp, level: int) -> list[FieldError]:

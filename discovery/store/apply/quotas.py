@@ -62,6 +62,15 @@ def fits_any_registration(tables: Tables) -> bool:
     )
 
 
+def fits_any_keys(tables: Tables, count: int) -> bool:
+    """Return whether a command with ``count`` puts can skip :class:`Growth`, like :func:`fits_any_registration`."""
+    keys = tables.keys
+    return (
+        len(keys.records) + count <= min(limits.KEYS_MAX, limits.CONSUL_RECORDS_MAX) // 2
+        and keys.bytes + limits.COMMAND_BYTES_MAX <= min(limits.KEYS_BYTES_MAX, limits.CONSUL_RECORDS_BYTES_MAX) // 2
+    )
+
+
 class Growth:
     """The net effect that a command would have on each resource. Each record must be named at most once."""
 

@@ -36,7 +36,7 @@ from discovery.command import (
 from discovery.core import feature_levels
 from discovery.model import Check, Checks, Instance, InstanceRecord, KeyRecord, Port, Service, ServiceRecord, Token
 from discovery.store import Store
-from discovery.store.apply import restore
+from discovery.store.apply import batch, kv, restore
 from discovery.store.snapshot.writer import CONTENT, NODE_ONLY
 from discovery.store.tables.drains import Drain
 
@@ -391,3 +391,28 @@ def test_consul_reserve_is_bounded_for_each_token_and_in_total(monkeypatch):
         )
 
     assert [fill("a", False), fill("b", False), fill("a", True), fill("", True)] == [40, 20, 10, 30]
+
+
+@pytest.mark.parametrize(
+    "limit", ["KEYS_MAX", "KEYS_BYTES_MAX", "CONSUL_RECORDS_MAX", "CONSUL_RECORDS_BYTES_MAX", "INSTANCES_MAX"]
+)
+def test_shortcut_far_below_the_limits_accepts_the_same_writes(monkeypatch, limit):
+    monkeypatch.setattr(limits, "COMMAND_BYTES_MAX", 600)
+    monkeypatch.setattr(limits, limit, 3_000 if "BYTES" in limit else 21)
+    prefix = "consul/node/" if "CONSUL" in limit else ""
+
+    def accepted():
+        rng, machine, results = random.Random(1), Machine(), []
+        for number in range(60):
+            puts = tuple(Put(f"{prefix}{number}-{part}", bytes(60)) for part in range(rng.randint(1, 3)))
+            specs = (Instance("default", "web", f"{number}-{part}", ("10.0.0.1",)) for part in range(rng.randint(1, 2)))
+            instances = tuple(Register(spec, True, None, True, 0, 0, 0) for spec in specs)
+            command = rng.choice((Txn((), puts, ()), Batch(Guards(), (), puts, (), instances)))
+            results.append(machine.accepts(command, "a"))
+        return results
+
+    with_shortcut = accepted()
+    for module in (batch, kv):
+        monkeypatch.setattr(module, "fits_any_keys", lambda *_: False)
+    assert accepted() == with_shortcut
+    assert set(with_shortcut) == {True, False}
