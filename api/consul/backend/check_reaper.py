@@ -25,7 +25,7 @@ from discovery.command import Command, TxnDone, Written
 from discovery.core import feature_levels
 from discovery.errors import ClientError, Conflict, NotFound, RegistryError
 from discovery.lease.leadership import Leadership
-from discovery.model import Group, InstanceRecord
+from discovery.model import Group, Instance, InstanceRecord
 from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.waiters import ChangeNotifier
 
@@ -77,7 +77,7 @@ class CheckReaper:
         return catalog_writer.CatalogWriter(self._registry, ACTOR)
 
     def _reader(self) -> CatalogReader:
-        return CatalogReader(self._registry.store, self._registry.status().members)
+        return CatalogReader(self._registry.store, lambda: self._registry.status().members)
 
     # Change notifications
 
@@ -92,28 +92,37 @@ class CheckReaper:
             self._wake.set()
         for change in group.changes:
             if change.resource == "key" and change.name.startswith((names.ALIVE, names.CHECKS)):
-                self._queue_check(change.name, change.kind == "delete")
+                self._queue_check(change.name, change.kind == "delete", group.revision)
             elif isinstance(change.record, InstanceRecord) and change.namespace == names.NAMESPACE:
-                self._queue_instance(change.record)
+                self._queue_instance(change.record.spec, group.revision)
 
-    def _queue_check(self, key: str, deleted: bool) -> None:
+    def _queue_check(self, key: str, deleted: bool, revision: int) -> None:
         if key.startswith(names.CHECKS):
-            self._due[key] = True
+            label, instance, *_ = [*names.parts(key, names.CHECKS), ""]
+            self._due[key] = self._due.get(key, False) or not self._is_registration(label, instance, revision)
         elif deleted:
             self._due[names.CHECKS + key.removeprefix(names.ALIVE)] = True
         self._wake.set()
 
-    def _queue_instance(self, instance: InstanceRecord) -> None:
+    def _queue_instance(self, spec: Instance, revision: int) -> None:
         """Queue a Consul service that became ready.
 
-        If ``/api/v1`` ended its drain, its checks decide its status again. A command that also wrote the service's
-        record is a Consul registration, which has already derived the status from the checks.
+        If ``/api/v1`` ended its drain, its checks decide its status again.
         """
-        key = names.key(names.SERVICES, instance.spec.service, instance.spec.id)
-        record = self._registry.store.key(key)
-        if instance.spec.status == "ready" and record is not None and record.mod_revision != instance.mod_revision:
-            self._due[key] = True
-            self._wake.set()
+        if spec.status == "ready" and not self._is_registration(spec.service, spec.id, revision):
+            key = names.key(names.SERVICES, spec.service, spec.id)
+            if self._registry.store.key(key) is not None:
+                self._due[key] = True
+                self._wake.set()
+
+    def _is_registration(self, label: str, instance_id: str, revision: int) -> bool:
+        """Return whether one command wrote a service with its instance, whose status then matches the checks."""
+        store = self._registry.store
+        record = store.key(names.key(names.SERVICES, label, instance_id))
+        if record is None or record.mod_revision != revision:
+            return False
+        instance = store.instance(names.NAMESPACE, label, instance_id)
+        return instance is not None and instance.mod_revision == revision
 
     def replaced(self) -> None:
         """Rescan everything after the store was replaced."""

@@ -93,7 +93,9 @@ def unescape(segment: str) -> str:
 
 def key(prefix: str, *parts: str) -> str:
     """Build a key under ``prefix`` with one escaped segment per part."""
-    return prefix + "/".join(map(escape, parts))
+    text = "".join(parts)
+    is_plain = not ("/" in text or "%" in text or "\0" in text or "." in parts or ".." in parts)
+    return prefix + "/".join(parts if is_plain else map(escape, parts))
 
 
 def parts(key: str, prefix: str) -> list[str]:
@@ -101,9 +103,9 @@ def parts(key: str, prefix: str) -> list[str]:
     return list(map(unescape, key.removeprefix(prefix).split("/")))
 
 
-def kv_key(key: str) -> str:
+def kv_key(name: str) -> str:
     """Return the stored key for a Consul key. Only text that the store does not allow is escaped."""
-    return KV + "/".join(map(escape, key.split("/")))
+    return key(KV, *name.split("/"))
 
 
 def kv_name(key: str) -> str:

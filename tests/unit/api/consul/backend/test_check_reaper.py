@@ -339,3 +339,9 @@ async def test_invalid_record_under_any_key_is_ignored(
         await client.request("PUT", "/v1/catalog/deregister", {"Node": "n"})
         await client.request("DELETE", "/api/v1/kv/consul/?prefix=true")
     assert "internal error" not in caplog.text
+
+
+@pytest.mark.parametrize("level", [feature_levels.LEVEL], indirect=True)
+async def test_atomic_registration_is_not_reconciled_again(client: Any, reaper: CheckReaper) -> None:
+    await register(client, Status="passing")
+    assert reaper._due == {names.key(names.CHECKS, "web", "web-1", "c"): False}
