@@ -140,9 +140,6 @@ class Node:
         loop.add_signal_handler(signal.SIGTERM, self._stop.set)
         await self._start()
         await self._checks.start()
-        gc.collect()
-        gc.freeze()
-        gc.set_threshold(_GC_THRESHOLD, 50, 100)
         self._spawn("readiness", self._report_readiness())
         self._spawn("bootstrap", self._bootstrap.run())
         if (config := self._settings.config).backup.dir:
@@ -227,6 +224,8 @@ class Node:
                 continue
             self._control.waiting(self._raft.waiting() or "; ".join(problem.detail for problem in missing))
             await asyncio.sleep(READY_POLL_S)
+        gc.collect()  # only now, because it would hold up the workers while they receive the state
+        gc.freeze()
         syscalls.release_free_memory()  # the buffers that loaded the state and sent it to the workers
         self._control.ready()
 
@@ -294,6 +293,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--settings", required=True, help="JSON, see discovery/supervisor/launch.py")
     settings = msgspec.json.decode(parser.parse_args(arguments).settings, type=NodeSettings)
     log.setup(settings.config.log.format, settings.config.log.level, process="node")
+    gc.set_threshold(_GC_THRESHOLD, 50, 100)
     control = Control(socket.socket(fileno=settings.control_fd))
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

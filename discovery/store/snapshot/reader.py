@@ -283,8 +283,8 @@ class Loader:
         namespace, service = self._interner.name(namespace), self._interner.name(service)
         if instance is not None:
             current = self.tables.catalog.instance(namespace, service, name)
-            if current == instance:
-                instance = current
+            if current is not None and current == instance:
+                instance, name = current, current.spec.id
             else:
                 spec = self._interner.instance(instance.spec, namespace, service)
                 instance = msgspec.structs.replace(instance, spec=spec)
