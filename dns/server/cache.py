@@ -40,11 +40,16 @@ _COMMON_FLAGS: Final = message.RD | message.AD | message.CD
 _EVICTED_SHARE: Final = 128  # a full cache frees 1/128 of its size at once, which takes about a millisecond
 # The memory that CPython needs besides the bytes of queries and responses.
 _STRING_BYTES: Final = 41  # the header of a bytes object, and its alignment
-_INDEX_BYTES: Final = 280  # the dictionary of one service or one dependency, and its slot in the level above
-_NEGATIVE_BYTES: Final = 210  # the supplier of a negative response, and its slots in ``ready`` and in the index
-_POSITIVE_BYTES: Final = 340  # the same for a positive response
+_GROUP_BYTES: Final = 280  # the dictionary of a group, and its slot in the index
+_HOST_BYTES: Final = 200  # the name of a host's group, and its slot in the labels of its service
+_LABELS_BYTES: Final = 280  # the set of those labels
+_NEGATIVE_BYTES: Final = 240  # the supplier of a negative response, its slot in ``ready`` and its index entry
+_POSITIVE_BYTES: Final = 370  # the same for a positive response
 
 NextReply = Callable[[], bytes]
+# The index groups the entries by service (its wire name). Those that depend on a host label have a group per label, so
+# that a change in a large service does not visit the entries of its other instances.
+_Group = bytes | tuple[bytes, bytes]
 
 
 def common_form(query: Query) -> Query | None:
@@ -81,6 +86,13 @@ def set_size(records: int, max_answers: int) -> int:
     return records if records < max_answers else max(records, ROTATIONS_MAX + 1)
 
 
+class _Indexed(msgspec.Struct, gc=False):
+    """The dependency of an entry, and its size in bytes."""
+
+    dependency: Dependency
+    size: int
+
+
 class _Negative(msgspec.Struct, gc=False):
     """A NODATA response, split around the serial of its SOA."""
 
@@ -109,10 +121,10 @@ class ResponseCache:
         self.serial: Final = bytearray(4)
         self.size = 0
         self._incomplete: dict[bytes, list[bytes]] = {}  # entries that still lack rotations
-        # The size of each entry, by the wire name of its service, its dependency and its key.
-        self._index: dict[bytes, dict[Dependency, dict[bytes, int]]] = {}
+        self._index: dict[_Group, dict[bytes, _Indexed]] = {}  # the oldest group first
+        self._labels: dict[bytes, set[bytes]] = {}  # by service: the host labels that have a group
         self._bytes_max = bytes_max
-        self._on_change = self._on_view_change  # one bound method for all views
+        self._on_change = self._invalidate  # one bound method for all views
 
     def __len__(self) -> int:
         return len(self.ready) + len(self._incomplete)
@@ -120,6 +132,7 @@ class ResponseCache:
     def clear(self) -> None:
         """Remove all entries."""
         self._index.clear()
+        self._labels.clear()
         self._incomplete.clear()
         self.ready.clear()
         self.size = 0
@@ -166,55 +179,69 @@ class ResponseCache:
         self.ready.pop(key, None)
         self._incomplete.pop(key, None)
 
-    def invalidate(self, service: bytes, changed: frozenset[Dependency] | None) -> None:
-        """Remove the entries that depend on the ``changed`` parts of a service, or on any part if that is ``None``.
+    def _invalidate(self, view: ServiceView, changed: frozenset[Dependency] | None) -> None:
+        """Remove the entries that depend on the ``changed`` parts of a view, or on any part if that is ``None``."""
+        service = view.wire
+        labels = self._labels.get(service)
+        if labels is not None:
+            for label in labels.copy() if changed is None else labels.intersection(changed):
+                self._remove_from((service, label), None)
+        if service in self._index:
+            self._remove_from(service, changed)
 
-        Args:
-            service: the service's name in wire format, see :attr:`ServiceView.wire`.
-        """
-        dependencies = self._index.get(service)
-        if dependencies is None:
+    def _remove_from(self, group: _Group, changed: frozenset[Dependency] | None) -> None:
+        """Remove the entries of a group that depend on ``changed``, or all. Remove the group too if it is then empty."""
+        entries = self._index[group]
+        for key in [key for key, entry in entries.items() if changed is None or entry.dependency in changed]:
+            self.size -= entries.pop(key).size
+            self.remove(key)
+        if entries:
             return
-        for dependency in list(dependencies) if changed is None else changed & dependencies.keys():
-            sizes = dependencies.pop(dependency)
-            self.size -= _INDEX_BYTES + sum(sizes.values())
-            for key in sizes:
-                self.remove(key)
-        if not dependencies:
-            del self._index[service]
-            self.size -= _INDEX_BYTES + _STRING_BYTES + len(service)
-
-    def _on_view_change(self, view: ServiceView, changed: frozenset[Dependency] | None) -> None:
-        self.invalidate(view.wire, changed)
+        del self._index[group]
+        self.size -= _GROUP_BYTES
+        if isinstance(group, tuple):
+            service, label = group
+            self._labels[service].remove(label)
+            self.size -= _HOST_BYTES
+            if not self._labels[service]:
+                del self._labels[service]
+                self.size -= _LABELS_BYTES
 
     def _add_to_index(self, key: bytes, view: ServiceView, dependency: Dependency, size: int) -> None:
         """Record a new or replaced entry that needs ``size`` bytes besides its key, and evict if the cache is full."""
         view.on_change = self._on_change
-        dependencies = self._index.get(view.wire)
-        if dependencies is None:
-            dependencies = self._index[view.wire] = {}
-            self.size += _INDEX_BYTES + _STRING_BYTES + len(view.wire)
-        sizes = dependencies.get(dependency)
-        if sizes is None:
-            sizes = dependencies[dependency] = {}
-            self.size += _INDEX_BYTES
+        group = (view.wire, dependency) if isinstance(dependency, bytes) else view.wire
+        entries = self._index.get(group) or self._add_group(group)
         size += _STRING_BYTES + len(key)
-        self.size += size - sizes.get(key, 0)
-        sizes[key] = size
+        replaced = entries.get(key)
+        if replaced is not None:
+            self.size -= replaced.size
+            if replaced.dependency != dependency:  # its earlier rotations came from the general path
+                dependency = ENTIRE_SERVICE
+        entries[key] = _Indexed(dependency, size)
+        self.size += size
         if self.size > self._bytes_max:
             self._evict()
 
+    def _add_group(self, group: _Group) -> dict[bytes, _Indexed]:
+        self.size += _GROUP_BYTES
+        if isinstance(group, tuple):
+            service, label = group
+            self.size += _HOST_BYTES if service in self._labels else _HOST_BYTES + _LABELS_BYTES
+            self._labels.setdefault(service, set()).add(label)
+        return self._index.setdefault(group, {})
+
     def _evict(self) -> None:
-        """Remove the oldest services. Several go at once, because finding the first key of a dictionary is not O(1)."""
+        """Remove the oldest groups. Several go at once, because finding the first key of a dictionary is not O(1)."""
         excess = self.size - self._bytes_max + self._bytes_max // _EVICTED_SHARE
         oldest = []
-        for service, dependencies in self._index.items():
-            oldest.append(service)
-            excess -= sum(_INDEX_BYTES + sum(sizes.values()) for sizes in dependencies.values())
+        for group, entries in self._index.items():
+            oldest.append(group)
+            excess -= _GROUP_BYTES + sum(entry.size for entry in entries.values())
             if excess <= 0:
                 break
-        for service in oldest:
-            self.invalidate(service, None)
+        for group in oldest:
+            self._remove_from(group, None)
 
 
 def _cycle(replies: list[bytes]) -> NextReply:

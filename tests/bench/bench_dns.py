@@ -287,7 +287,7 @@ class Bench:
         ):
             pin(ours.pids, SERVER_CPU)
             servers = [ours, *peers]
-            for server in servers:
+            for server in reversed(servers):  # ours last, because it caches NODATA from upstream for only a minute
                 check_responses(server, mix)
             results = compare(title, _packets(mix), [Contender(server.name, server) for server in servers])
             for server in servers:  # now from the caches

@@ -160,12 +160,14 @@ def test_full_cache_evicts_oldest_services_gradually() -> None:
     assert list(response_cache.ready) == [b"%d" % number for number in range(1000 - len(response_cache), 1000)]
 
 
-@pytest.mark.parametrize("instances", [1, 5, 20])
-def test_cache_size_matches_allocated_memory(instances: int) -> None:
-    services = range(300)
+@pytest.mark.parametrize(("instances", "host"), [(1, ""), (5, ""), (10, ""), (1, "i0.")])
+def test_cache_size_matches_allocated_memory(instances: int, host: str) -> None:
+    services = range(170)
     specs = [instance(f"s{s}", f"i{n}", f"10.{n}.{s >> 8}.{s & 255}") for s in services for n in range(instances)]
     server = responder(Registry().put(*specs))
-    packets = [query_packet(f"s{s}.default.svc.cluster.local", rtype) for s in services for rtype in ("A", "AAAA")]
+    packets = [
+        query_packet(f"{host}s{s}.default.svc.cluster.local", rtype) for s in services for rtype in ("A", "AAAA")
+    ]
     server.serve([(packet, CLIENT) for packet in packets])  # builds whatever the zone builds on demand
     server._cache.clear()
     tracemalloc.start()
@@ -177,7 +179,7 @@ def test_cache_size_matches_allocated_memory(instances: int) -> None:
         used -= tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
-    assert 0.7 * size < used <= size
+    assert 0.75 * size < used <= size
 
 
 def test_small_rrset_cycles_and_large_rrset_expires() -> None:
@@ -263,8 +265,8 @@ def test_removed_names_leave_no_entries() -> None:
             for rtype in ("A", "AAAA"):
                 server.handle_datagram(query_packet(name, rtype))
         zone.drop_instance("default", "web", f"w{number}")
-    (by_dependency,) = server._cache._index.values()
-    assert sum(map(len, by_dependency.values())) == len(server._cache) <= 6
+    assert sum(map(len, server._cache._index.values())) == len(server._cache) <= 6
+    assert list(server._cache._labels.values()) == [{b"stays"}]
     zone.drop_instance("default", "web", "stays")
     assert (server._cache._index, server._cache.size, len(server._cache)) == ({}, 0, 0)
 
