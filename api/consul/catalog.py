@@ -10,15 +10,15 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 from aiohttp import web
 
 from discovery.api.consul.agent import catalog_writer
-from discovery.api.consul.backend.catalog_cache import ListedInstance
+from discovery.api.consul.backend.catalog_cache import ListedInstance, ShortResponse
 from discovery.api.consul.backend.catalog_index import ALL_NODES, ALL_SERVICES, node_topics
-from discovery.api.consul.backend.catalog_lists import CatalogLists, Format, listed
+from discovery.api.consul.backend.catalog_lists import CatalogLists, Format, cache_response, cached_response, listed
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.catalog_reader import (
     SERVER_PORT,
@@ -39,10 +39,9 @@ from discovery.api.consul.protocol.records import ServiceRecord, node_named
 from discovery.api.consul.protocol.request import ConsulRequest, filter_items, reject, string_field
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import SCAN_STEP, in_slices
+from discovery.core.consul_names import labels
 from discovery.model import Instance, InstanceRecord, Port
 from discovery.registry.topics import Topic
-
-_QUEUED_PARAMETERS: Final = ("index", "wait", "consistent", "filter")  # a read with one of these may wait or be costly
 
 
 def server_entries(reader: CatalogReader) -> list[ServiceEntry]:
@@ -126,34 +125,34 @@ async def list_service(
 ) -> web.StreamResponse:
     """Return the selected instances of the service in the path. ``fields`` are the selectors that a filter may use.
 
-    A short list that is entirely cached skips the read queue, because queueing would cost more than the response.
+    A short response that is cached skips the read queue, because queueing would cost more than sending it.
     """
-    name, lists = request.call.parameters["name"], CatalogLists(request)
-    watched, predicate = service_topics(request, name), None
-    instances = None
-    if name != SERVER_SERVICE and not any(map(request.has, _QUEUED_PARAMETERS)):
-        instances = lists.short_list(stored_label(request.call.store, name), format)
-    if instances is not None:
-        index = request.index(*watched)
-    else:
-        index = await wait_for_index(request, *watched)
-        predicate = parse(request.param("filter"), fields) if request.has("filter") else None
-        instances = await _instances(request, lists, name, format)
+    call, name = request.call, request.call.parameters["name"]
+    if (cached := cached_response(request, stored_label(call.store, name), format)) is not None:
+        return request.respond_encoded(cached.body, cached.index or request.index(*service_topics(request, name)))
+    index = await wait_for_index(request, *service_topics(request, name))
+    predicate = parse(request.param("filter"), fields)
+    store, lists = call.store, CatalogLists(request)
+    revision, label = store.revision, stored_label(store, name)
+    selected = instances = await _instances(request, lists, label, format)
     if request.has("tag") or request.has("node-meta"):
-        instances = [item async for item in in_slices(instances) if _matches(request, item.tags, item.node_meta)]
-    parts = [item.json for item in instances if item.passing or not only_passing]
-    if predicate is not None:
+        selected = [item async for item in in_slices(instances) if _matches(request, item.tags, item.node_meta)]
+    parts = [item.json for item in selected if item.passing or not only_passing]
+    if request.has("filter"):
         parts = [part async for part in in_slices(parts) if predicate(msgspec.json.decode(part))]
-    return request.respond_encoded(_json_array(parts), index)
+    body = _json_array(parts)
+    is_current = call.store is store and store.revision == revision
+    if is_current and instances and label != SERVER_SERVICE and lists.is_complete(label, instances):
+        cache_response(request, label, format, ShortResponse(body, index if len(labels(name)) == 1 else 0))
+    return request.respond_encoded(body, index)
 
 
-async def _instances(request: ConsulRequest, lists: CatalogLists, name: str, format: Format) -> list[ListedInstance]:
+async def _instances(request: ConsulRequest, lists: CatalogLists, label: str, format: Format) -> list[ListedInstance]:
     """Return at least the matching instances of a service. The ``consul`` service also includes the cluster members."""
     servers = []
-    if name == SERVER_SERVICE:
+    if request.call.parameters["name"] == SERVER_SERVICE:
         reader = CatalogReader.for_request(request)
         servers = [listed(reader, entry, format) for entry in server_entries(reader)]
-    label = stored_label(request.call.store, name)
     return servers + await lists.instances(label, format, lambda entry: _matches(request, entry.tags, entry.node.meta))
 
 

@@ -17,9 +17,12 @@ from discovery import limits
 
 _ENTRY_BYTES: Final = 250  # an instance or a name, with its place in a dictionary
 _VIEW_BYTES: Final = 800  # the dictionaries of a service
+_RESPONSES_PER_SERVICE: Final = 16
 
 View = Hashable
 """All that the form of an instance depends on, apart from the state."""
+Query = tuple[Hashable, ...]
+"""All that a response depends on, apart from the state and the permission to read its service."""
 TagLists = tuple[tuple[str, tuple[str, ...]], ...]
 """Each spelling of a service's name, with the sorted tags of the instances that use it."""
 
@@ -42,10 +45,18 @@ class ListedInstance(msgspec.Struct, frozen=True, gc=False):
     unless_member: bool
 
 
-class _Service(msgspec.Struct):
-    """The cached instances of a service, by view and instance ID."""
+class ShortResponse(msgspec.Struct, frozen=True, gc=False):
+    """A complete list that fits one write. ``index`` is 0 if it depends on more than this service."""
 
-    views: dict[View, dict[str, ListedInstance]]
+    body: bytes
+    index: int
+
+
+class _Service(msgspec.Struct):
+    """The cached instances of a service, by view and instance ID, and the responses built from them."""
+
+    views: dict[View, dict[str, ListedInstance]] = {}
+    responses: dict[Query, ShortResponse] = {}
     bytes: int = 0
 
 
@@ -74,7 +85,7 @@ class CatalogCache:
 
     def put(self, label: str, view: View, id: str, instance: ListedInstance) -> bool:
         """Cache an instance, evicting other services if necessary. Return False if its own service fills the cache."""
-        service = self._services.get(label) or _Service({})
+        service = self._services.get(label) or _Service()
         instances = service.views.get(view)
         old = None if instances is None else instances.get(id)
         size = _size(instance) - (_size(old) if old else 0) + (_VIEW_BYTES if instances is None else 0)
@@ -82,11 +93,26 @@ class CatalogCache:
             return False
         service.views.setdefault(view, {})[id] = instance
         self._services[label] = service
-        self._services.move_to_end(label)
-        self._count(service, size)
-        while self.instance_bytes > limits.CONSUL_LISTS_BYTES_MAX:
-            self.instance_bytes -= self._services.popitem(last=False)[1].bytes
+        self._grow(label, size)
         return True
+
+    def response(self, label: str, query: Query) -> ShortResponse | None:
+        """Return the response to a query for a service, if it is cached."""
+        service = self._services.get(label)
+        if service is None:
+            return None
+        self._services.move_to_end(label)
+        return service.responses.get(query)
+
+    def put_response(self, label: str, query: Query, response: ShortResponse) -> None:
+        """Cache a response until the service changes. It is kept only along with the service's instances."""
+        service = self._services.get(label)
+        if service is None or query in service.responses:
+            return
+        if len(service.responses) == _RESPONSES_PER_SERVICE:
+            self._drop_responses(service)
+        service.responses[query] = response
+        self._grow(label, _response_size(query, response))
 
     def put_tag_lists(self, label: str, lists: TagLists) -> None:
         """Cache the tags of a service if they fit. Each request reads all services, so eviction would gain nothing."""
@@ -98,6 +124,7 @@ class CatalogCache:
     def drop_instance(self, label: str, id: str) -> None:
         """Drop an instance from all views."""
         if (service := self._services.get(label)) is not None:
+            self._drop_responses(service)
             for instances in service.views.values():
                 if (old := instances.pop(id, None)) is not None:
                     self._count(service, -_size(old))
@@ -105,6 +132,7 @@ class CatalogCache:
     def drop_node(self, label: str, node: str) -> None:
         """Drop the instances that a service has on a node."""
         if (service := self._services.get(label)) is not None:
+            self._drop_responses(service)
             for instances in service.views.values():
                 for id in [id for id, instance in instances.items() if instance.node == node]:
                     self._count(service, -_size(instances.pop(id)))
@@ -120,6 +148,16 @@ class CatalogCache:
         self.tag_lists.clear()
         self.instance_bytes = self.tag_bytes = 0
 
+    def _drop_responses(self, service: _Service) -> None:
+        while service.responses:
+            self._count(service, -_response_size(*service.responses.popitem()))
+
+    def _grow(self, label: str, size: int) -> None:
+        self._services.move_to_end(label)
+        self._count(self._services[label], size)
+        while self.instance_bytes > limits.CONSUL_LISTS_BYTES_MAX:
+            self.instance_bytes -= self._services.popitem(last=False)[1].bytes
+
     def _count(self, service: _Service, size: int) -> None:
         service.bytes += size
         self.instance_bytes += size
@@ -129,6 +167,10 @@ def _size(instance: ListedInstance) -> int:
     meta = instance.node_meta
     parts = (instance.name, instance.tags, instance.node, meta, instance.json, *instance.tags, *meta, *meta.values())
     return _ENTRY_BYTES + sum(map(getsizeof, parts))
+
+
+def _response_size(query: Query, response: ShortResponse) -> int:
+    return _ENTRY_BYTES + sum(map(getsizeof, (response.body, *query)))
 
 
 def _tags_size(lists: TagLists) -> int:

@@ -6,12 +6,12 @@ than the start of the read. A *label* is a service's name in the registry.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 import msgspec
 
-from discovery.api.consul.backend.catalog_cache import ListedInstance, TagLists, View
+from discovery.api.consul.backend.catalog_cache import ListedInstance, Query, ShortResponse, TagLists
 from discovery.api.consul.backend.catalog_index import CatalogIndex, service_topic
 from discovery.api.consul.backend.catalog_reader import CatalogReader, ServiceEntry
 from discovery.api.consul.protocol import names
@@ -23,7 +23,6 @@ from discovery.core import acl
 from discovery.store import Store
 
 _RESCANNED_INSTANCES_MAX: Final = 32  # the tags of a larger service are also cached by instance
-_SHORT_LIST_MAX: Final = 64  # about as many instances as fit one write
 _encode: Final = msgspec.json.Encoder().encode
 
 Format = Callable[[CatalogReader, ServiceEntry], dict[str, Any]]
@@ -42,6 +41,24 @@ def listed(reader: CatalogReader, entry: ServiceEntry, format: Format | None) ->
         json=_encode(fields) if format else b"",
         unless_member=entry.node.name in reader.possible_members,
     )
+
+
+def _query(request: ConsulRequest, format: Format) -> Query:
+    call = request.call
+    return format, call.parameters["name"], call.raw_query, local_address(request), request.datacenter
+
+
+def cached_response(request: ConsulRequest, label: str, format: Format) -> ShortResponse | None:
+    """Return the response that :func:`cache_response` stored for the same path and query, if the client may read it."""
+    if not request.call.can_read(names.NAMESPACE, label):
+        return None
+    return CatalogIndex.of(request.call.registry.waiting).cache.response(label, _query(request, format))
+
+
+def cache_response(request: ConsulRequest, label: str, format: Format, response: ShortResponse) -> None:
+    """Cache a response that was built from the current revision, unless it is long or its query has to wait."""
+    if len(response.body) <= SINGLE_WRITE_BYTES and not any(map(request.has, ("index", "wait", "consistent"))):
+        CatalogIndex.of(request.call.registry.waiting).cache.put_response(label, _query(request, format), response)
 
 
 class CatalogLists:
@@ -66,20 +83,6 @@ class CatalogLists:
         """Return whether an instance follows from the store alone, so that it can be cached."""
         return not (instance.unless_member and self._reader().is_member(instance.node))
 
-    def _view(self, format: Format | None) -> View:
-        return format and (format, self._address, self._datacenter)
-
-    def short_list(self, label: str, format: Format) -> list[ListedInstance] | None:
-        """Return the instances of a service if all are cached and their JSON fits one write, or else ``None``."""
-        store = self._call.store
-        count = store.counts(names.NAMESPACE, label)[0]
-        if not 0 < count <= _SHORT_LIST_MAX or not self._call.can_read(names.NAMESPACE, label):
-            return None
-        cached = self._index.cache.get(label, self._view(format), store.instance_ids(names.NAMESPACE, label))
-        instances = [instance for instance in cached if instance is not None and not instance.unless_member]
-        fits = sum([len(instance.json) for instance in instances]) < SINGLE_WRITE_BYTES
-        return instances if fits and len(instances) == count else None
-
     async def instances(
         self,
         label: str,
@@ -96,7 +99,7 @@ class CatalogLists:
         """
         if not self._call.can_read(names.NAMESPACE, label):
             return []
-        view = self._view(format)
+        view = format and (format, self._address, self._datacenter)
         ids, instances = self._call.store.instance_ids(names.NAMESPACE, label), []
         for start in range(0, len(ids), SCAN_STEP):
             if start:
@@ -113,6 +116,11 @@ class CatalogLists:
                         keep = self._index.cache.put(label, view, id, instance)
                 await read_budget.checkpoint()
         return instances
+
+    def is_complete(self, label: str, instances: Sequence[ListedInstance]) -> bool:
+        """Return whether these are all instances of a service, and will stay valid until the service changes."""
+        count = self._call.store.counts(names.NAMESPACE, label)[0]
+        return len(instances) == count and not any(instance.unless_member for instance in instances)
 
     async def tags(self) -> dict[str, tuple[str, ...]]:
         """Return the name of each service with the sorted tags of all its instances."""
@@ -140,7 +148,7 @@ class CatalogLists:
         lists = tuple((name, _union(tags)) for name, tags in by_name.items())
         exists = count > 0 or store.service(names.NAMESPACE, label) is not None
         unchanged = exists and self._call.store is store and self._index.index(topic) == index
-        if unchanged and len(instances) == count and not any(instance.unless_member for instance in instances):
+        if unchanged and self.is_complete(label, instances):
             self._index.cache.put_tag_lists(label, lists)
         return lists
 

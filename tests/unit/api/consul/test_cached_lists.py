@@ -138,6 +138,7 @@ async def test_one_change_reads_one_instance(
 async def test_change_during_a_paused_read_is_not_lost(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
+    registry.enable_agents()
     registration = {"Node": "h1", "Address": "192.0.2.1"}
     for id in "abc":
         await client.request("PUT", "/v1/catalog/register", registration | {"Service": {"ID": id, "Service": "web"}})
@@ -187,6 +188,22 @@ async def test_cluster_node_has_the_address_that_each_client_called(
         assert (await get(client, "health/service/web"))[0]["Node"]["Address"] == address
 
 
+async def test_name_with_two_labels_has_the_index_of_both(client: Any, registry: Any) -> None:
+    await client.request("PUT", "/v1/agent/service/register", {"Name": "my_db", "Address": "10.0.0.7"})
+    await get(client, "health/service/my_db")
+    await register(registry, "my_db", "a")
+    response = await client.request("GET", "/v1/health/service/my_db")
+    assert int(response.headers["X-Consul-Index"]) == registry.store.revision
+
+
+async def test_consistent_read_always_has_its_barrier(client: Any, registry: Any) -> None:
+    await register(registry, "web", "a")
+    barriers = registry.barriers
+    for _ in range(2):
+        await get(client, "health/service/web?consistent")
+    assert registry.barriers == barriers + 2
+
+
 async def test_cache_does_not_cross_tokens(registry: Any, node: Any) -> None:
     await register(registry, "web", "a")
     await register(registry, "secret", "a")
@@ -200,7 +217,10 @@ async def test_cache_does_not_cross_tokens(registry: Any, node: Any) -> None:
         assert cache_of(registry) is cache
         narrow.headers = {"Authorization": f"Bearer {secret}"}
         assert list(await get(narrow, "catalog/services")) == ["consul", "web"]
-        assert await get(narrow, "health/service/secret") == await get(narrow, "catalog/service/secret") == []
+        for path in ("health/service/secret", "catalog/service/secret", "health/service/secret?passing"):
+            assert await get(narrow, path) == []
+    async with node(registry, "read") as everything:
+        assert await get(everything, "health/service/secret?passing")
 
 
 async def test_cache_is_bounded_in_bytes(client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -215,7 +235,8 @@ async def test_cache_is_bounded_in_bytes(client: Any, registry: Any, monkeypatch
         assert len(await get(client, f"health/service/{name}")) == count
         views = [view for service in cache._services.values() for view in service.views.values()]
         held = [item for view in views for item in view.values()]
-        assert 0 < sum(len(item.json) for item in held) < cache.instance_bytes <= 20_000
+        bodies = [response.body for service in cache._services.values() for response in service.responses.values()]
+        assert sum(len(item.json) for item in held) + sum(map(len, bodies)) <= cache.instance_bytes <= 20_000
     assert await get(client, "catalog/services") == uncached(registry)["catalog/services"]
     assert 0 < len(repr(cache.tag_lists)) < cache.tag_bytes <= 3_000
     for name in counts:

@@ -160,13 +160,13 @@ async def test_long_lists_are_scanned_in_slices_even_when_filtered(
 async def test_identical_blocking_queries_share_one_response(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stored_label, calls = catalog.stored_label, []
+    join, calls = catalog._json_array, []
 
     def counted(*arguments: Any) -> Any:
         calls.append(arguments)
-        return stored_label(*arguments)
+        return join(*arguments)
 
-    monkeypatch.setattr(catalog, "stored_label", counted)
+    monkeypatch.setattr(catalog, "_json_array", counted)
     await client.request("PUT", "/api/v1/namespaces/default/services/web/instances/0", {"address": "10.0.0.7"})
     head = {"index": "0"}
     for number in range(3):
