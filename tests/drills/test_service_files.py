@@ -159,7 +159,8 @@ def test_definition_uses_its_token_or_else_the_agents(tmp_path: Path, files: Pat
         assert b"service 'db'" in node.request("PUT", "/v1/agent/reload", headers=operator).body
         assert set(listed(node, "services")) == {"web", "own", "any"}
         with running_edge(tmp_path, cluster.urls, options=[*options, "--token-file", str(tmp_path / "token")]) as edge:
-            eventually(lambda: "cannot register service 'any'" in edge.log())
+            eventually(lambda: all(f"cannot register service '{name}'" in edge.log() for name in ("db", "any")))
+            eventually(lambda: set(listed(edge, "services")) >= {"web", "own"})
             assert set(listed(edge, "services")) == {"web", "own"}
             (files / "a.json").unlink()
             edge.process.send_signal(signal.SIGHUP)  # type: ignore[union-attr]
