@@ -1,7 +1,7 @@
 """Peer management: connects the transport to the membership, the engine and the RPC layer.
 
 It classifies each peer by its *announcement*, the node metadata sent in the handshake (:mod:`.protocol.bootstrap`).
-After each *pass* (iteration of the driver's loop) it follows the engine's configuration to decide which peers to dial,
+After each *pass* (step of the engine and its sync) it follows the engine's configuration to decide which peers to dial,
 what to announce and what to store. Only the engine decides which peers count toward a quorum.
 """
 

@@ -40,6 +40,8 @@ def test_log_time_stays_bounded_during_clock_jumps_and_elections(seed):
 
 def test_runs_exercise_every_checked_behavior():
     reports = [simulate(seed) for seed in range(1, 9)]
+    # A subscriber falls behind the change log only if one node is down for long while the others keep committing.
+    reports += [simulate(seed, Plan(weights=(("long_outage", 1),)), only=[1]) for seed in (1, 2)]
     sums = {name: sum(getattr(report, name) for report in reports) for name in Report.__struct_fields__[1:-1]}
     minimums = {
         "acknowledged": 1000,

@@ -1,7 +1,7 @@
 """The interfaces between the Raft packages, and the structs that they exchange.
 
 The engine (:mod:`discovery.raft.core.engine`) does no I/O: events go in and :class:`Output` comes out. Its driver,
-which is an asyncio task or the simulator, runs exactly this loop::
+which is the event loop or the simulator, runs exactly this loop::
 
     output = engine.step()              # one pass
     send(output.early)                  # appends and forwarded proposals: their term is already durable
