@@ -1,8 +1,12 @@
 """Entry point of ``python -m discovery.node``. Supervisors of earlier releases start the process by this name."""
 
+import gc
 import sys
 
-from discovery.node.main import main
-
 if __name__ == "__main__":
+    # Collect rarely, from the first import on. The collector does not track the store's records, so it finds little.
+    gc.set_threshold(50_000, 50, 100)
+
+    from discovery.node.main import main
+
     sys.exit(main())

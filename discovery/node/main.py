@@ -62,8 +62,6 @@ logger: Final = logging.getLogger("discovery.node")
 READY_POLL_S: Final = 0.02
 LOCK_TIMEOUT_S: Final = 1.0
 LOCK_POLL_S: Final = 0.02
-# allocations; the cycle collector does not track the store's records, so it would find little
-_GC_THRESHOLD: Final = 50_000
 
 
 class Node:
@@ -293,7 +291,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--settings", required=True, help="JSON, see discovery/supervisor/launch.py")
     settings = msgspec.json.decode(parser.parse_args(arguments).settings, type=NodeSettings)
     log.setup(settings.config.log.format, settings.config.log.level, process="node")
-    gc.set_threshold(_GC_THRESHOLD, 50, 100)
     control = Control(socket.socket(fileno=settings.control_fd))
     try:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
