@@ -25,9 +25,13 @@ def main() -> None:
 
         sys.exit(oci_hook.main(sys.argv[2:]))
     if sys.argv[1:2] in (["serve"], ["edge"]) and sys.platform == "linux":
-        from discovery.cli.daemon.group import group
+        from discovery.cli.daemon.group import group_of
+
+        group = group_of(sys.argv[1])
     else:
-        from discovery.cli.root import group  # imported late, so that importing one command does not load them all
+        from discovery.cli import root  # imported late, so that importing one command does not load them all
+
+        group = root.group
 
     if isinstance(sys.stdout, io.TextIOWrapper):  # escape characters that the terminal's encoding lacks
         sys.stdout.reconfigure(errors="backslashreplace")

@@ -9,8 +9,6 @@ from typing import Any, Final
 
 import click
 
-from discovery.cli.common import output
-
 Sections = Mapping[str, Sequence[str]]
 """Help headings in display order, each with the flags or command names listed under it."""
 
@@ -48,7 +46,7 @@ class Command(click.Command):
             return super().parse_args(ctx, args)
         except click.UsageError as error:
             if as_json:
-                output.fail_as_json({"error": error.format_message()}, error.exit_code)
+                _fail_as_json(error)
             raise
 
     def invoke(self, ctx: click.Context) -> Any:
@@ -56,7 +54,7 @@ class Command(click.Command):
             return super().invoke(ctx)
         except click.UsageError as error:
             if ctx.params.get("as_json"):
-                output.fail_as_json({"error": error.format_message()}, error.exit_code)
+                _fail_as_json(error)
             raise
 
 
@@ -97,6 +95,12 @@ class Group(Command, click.Group):
             rows += [(name, self.commands[name].get_short_help_str(sys.maxsize)) for name in names]
         with formatter.section("Commands"):
             formatter.write_dl(rows)
+
+
+def _fail_as_json(error: click.UsageError) -> None:
+    from discovery.cli.common import output  # imported late, because a supervisor does not need the client library
+
+    output.fail_as_json({"error": error.format_message()}, error.exit_code)
 
 
 def _group(names: Collection[str], sections: Sections, default_heading: str) -> Iterator[tuple[str, list[str]]]:

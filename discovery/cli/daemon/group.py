@@ -1,13 +1,16 @@
-"""The top-level group with only the commands that become a supervisor.
+"""The top-level group for a command that becomes a supervisor.
 
 A supervisor keeps every imported module in memory while it runs, so it does not load :mod:`discovery.cli.root`.
 """
 
 from __future__ import annotations
 
-from typing import Final
+import importlib
 
 from discovery.cli.common.command import CONTEXT_SETTINGS, Group
-from discovery.cli.daemon import edge, serve
 
-group: Final = Group(commands=[serve.serve, edge.edge], context_settings=CONTEXT_SETTINGS)
+
+def group_of(name: str) -> Group:
+    """Return a group that has only the command ``name``, which the module of that name defines."""
+    module = importlib.import_module(f"discovery.cli.daemon.{name}")
+    return Group(commands=[getattr(module, name)], context_settings=CONTEXT_SETTINGS)
