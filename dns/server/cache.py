@@ -111,6 +111,7 @@ class ResponseCache:
     Attributes:
         ready: maps a query to a function that returns the next response, both without the ID. If the function raises
             ``StopIteration``, the caller must :meth:`remove` the entry and build a new response.
+            :mod:`discovery.dns.server.nxdomain_cache` adds entries of its own, which do not count toward ``size``.
         serial: the zone's serial in wire format, shared with the negative entries. It must be overwritten in place
             before queries are served.
         size: the memory that the entries and their index use, in bytes.
@@ -127,7 +128,7 @@ class ResponseCache:
         self._on_change = self._invalidate  # one bound method for all views
 
     def __len__(self) -> int:
-        return len(self.ready) + len(self._incomplete)
+        return sum(map(len, self._index.values()))
 
     def clear(self) -> None:
         """Remove all entries."""
@@ -190,7 +191,7 @@ class ResponseCache:
             self._remove_from(service, changed)
 
     def _remove_from(self, group: _Group, changed: frozenset[Dependency] | None) -> None:
-        """Remove the entries of a group that depend on ``changed``, or all. Remove the group too if it is then empty."""
+        """Remove the entries of a group that depend on ``changed``, or all, and the group if it is then empty."""
         entries = self._index[group]
         for key in [key for key, entry in entries.items() if changed is None or entry.dependency in changed]:
             self.size -= entries.pop(key).size

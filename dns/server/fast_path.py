@@ -101,7 +101,7 @@ class FastPath:
     def __init__(self, cache: ResponseCache) -> None:
         self._nxdomain_count = 0
         self.noerror_count = 0
-        self.nxdomain_cache: Final = NxdomainCache(cache.serial)
+        self.nxdomain_cache: Final = NxdomainCache(cache)
         self._cache = cache
         self._templates: dict[bytes, Template] = {}
         self._origin: Origin | None = None
@@ -113,7 +113,7 @@ class FastPath:
 
     @property
     def nxdomain_count(self) -> int:
-        """The number of NXDOMAIN responses served."""
+        """The number of NXDOMAIN responses served, except those from the response cache."""
         return self._nxdomain_count + self.nxdomain_cache.hits
 
     def clear(self) -> None:
@@ -133,7 +133,7 @@ class FastPath:
         self._suffix = origin.wire
         self._apex = _Apex(origin, serial)
         self._consul = None if origin.consul is None else _Apex(origin.consul, serial)
-        self._cache.serial[:] = (serial & 0xFFFFFFFF).to_bytes(4, "big")
+        self._cache.serial[:] = self.nxdomain_cache.serial = (serial & 0xFFFFFFFF).to_bytes(4, "big")
 
     def add_template(self, body: bytes, query: Query, opt: bytes, bytes_max: int) -> None:
         """Create the template for a query in its :func:`discovery.dns.server.cache.common_form`.

@@ -1,25 +1,28 @@
 """A cache of NXDOMAIN responses for names that differ only in their first label. No I/O.
 
 Such names come from random-subdomain floods, and from resolvers that append each domain of their search list to a name.
-The key is the query without the text of the first label, but with its length. The response is joined from the entry,
-the question and the current serial. A hit checks that the service in the name still does not exist, so a change of the
-zone invalidates nothing.
+A *pattern* matches all queries that differ only in the text of that label, and holds the parts of their responses.
+A sample of the queries that match a pattern also get an entry in the response cache's table, where a hit costs half as
+much. Frequent queries soon have one, while a flood creates few. This module bounds and evicts those entries.
+
+Each hit checks that the service in the name still does not exist, so a change of the zone invalidates nothing.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
 from discovery.dns.protocol import message
 from discovery.dns.protocol.name import NS_LABELS
-from discovery.dns.server.cache import SERIAL_FROM_END
+from discovery.dns.server.cache import SERIAL_FROM_END, ResponseCache
 from discovery.dns.zone.catalog import Catalog
 
-ENTRIES_MAX: Final = 16_384  # an entry takes about 400 bytes, and never more than 1 KiB
+ENTRIES_MAX: Final = 8_192  # of each kind; an entry takes about 400 bytes, and never more than 1 KiB
+_SAMPLE_ONE_IN: Final = 13  # odd, because resolvers send A and AAAA in turn
 _EVICTED_SHARE: Final = 16
 _SIZE_AT: Final = message.HEADER_BYTES - 2  # offsets in this module are relative to the end of the ID
 _LABEL_AT: Final = _SIZE_AT + 1
@@ -27,7 +30,7 @@ _UNDERSCORE: Final = ord("_")  # marks a DNS-SD name or the name of a Consul ser
 _PARENTS: Final = frozenset({b"svc", NS_LABELS[-1]})  # the labels directly below the apex that have children
 
 
-class _Entry(msgspec.Struct, gc=False):
+class _Pattern(msgspec.Struct, gc=False):
     """The parts of an NXDOMAIN response, and the service that must not exist.
 
     Args:
@@ -46,27 +49,58 @@ class _Entry(msgspec.Struct, gc=False):
     after: bytes
 
 
+class _Reply(msgspec.Struct):
+    """The response to one query, the serial in it, and the service that must not exist."""
+
+    cache: NxdomainCache
+    catalog: Catalog
+    namespace: bytes | None
+    service: bytes
+    reply: bytes
+    serial: bytes
+    serial_at: int
+
+    def next_reply(self) -> bytes:
+        """Return the response with the current serial. Raise ``StopIteration`` if the service exists now."""
+        if self.namespace is not None and self.catalog.find(self.namespace, self.service) is not None:
+            raise StopIteration
+        cache = self.cache
+        if self.serial is not cache.serial:
+            self.serial = cache.serial
+            self.reply = self.reply[: self.serial_at] + self.serial + self.reply[self.serial_at + 4 :]
+        cache.ready_hits += 1
+        return self.reply
+
+
 class NxdomainCache:
     """NXDOMAIN responses of the main zone. When the cache is full, it evicts the oldest.
 
     Args:
-        serial: the zone's current serial in wire format, which the caller updates in place.
+        responses: its ``ready`` table receives the sampled queries. It must be cleared when the catalog is replaced.
 
     Attributes:
-        hits: responses served from this cache.
+        hits: responses built from a pattern.
+        ready_hits: responses served through ``responses``.
+        serial: the zone's serial in wire format. It must be set before queries are served.
     """
 
-    def __init__(self, serial: bytearray) -> None:
+    def __init__(self, responses: ResponseCache) -> None:
         self.hits = 0
-        self._serial = serial
-        self._entries: dict[bytes, _Entry] = {}
+        self.ready_hits = 0
+        self.serial = bytes(4)
+        self._ready = responses.ready
+        self._patterns: dict[bytes, _Pattern] = {}  # by the query without the text of its first label
+        self._sampled: dict[bytes, None] = {}  # the keys added to ``_ready``, oldest first
 
     def __len__(self) -> int:
-        return len(self._entries)
+        return len(self._patterns)
 
     def clear(self) -> None:
         """Remove all entries, because the zone or the OPT record has changed."""
-        self._entries.clear()
+        self._patterns.clear()
+        for key in self._sampled:
+            self._ready.pop(key, None)
+        self._sampled.clear()
 
     def put(self, labels: Sequence[bytes], body: bytes, question_end: int, reply: bytes, opt_bytes: int) -> None:
         """Store an NXDOMAIN response, if it applies to other first labels. The name must not be below a service.
@@ -81,31 +115,50 @@ class NxdomainCache:
             namespace, service = labels[-2], labels[-3] if len(labels) > 3 else None
         elif len(labels) == 1 or (len(labels) == 2 and labels[-1] in _PARENTS):
             return
-        if len(self._entries) >= ENTRIES_MAX:
-            for key in list(islice(self._entries, 1 + ENTRIES_MAX // _EVICTED_SHARE)):
-                del self._entries[key]
+        _make_room(self._patterns)
         serial_at = len(reply) - opt_bytes - SERIAL_FROM_END
-        self._entries[body[:_LABEL_AT] + body[_LABEL_AT + body[_SIZE_AT] :]] = _Entry(
+        self._patterns[body[:_LABEL_AT] + body[_LABEL_AT + body[_SIZE_AT] :]] = _Pattern(
             namespace, service, reply[:_SIZE_AT], question_end, reply[question_end:serial_at], reply[serial_at + 4 :]
         )
 
-    def get(self, catalog: Catalog | None, body: bytes) -> bytes | None:
+    def get(self, catalog: Catalog | None, body: bytes, tag: bytes) -> bytes | None:
         """Return the response without its ID, or ``None`` if there is no entry or the name may exist.
 
         Args:
             catalog: the catalog for the client's network.
             body: any datagram without its ID. The response preserves the letter case of the first label.
+            tag: the network tag that prefixes the keys of the response cache.
         """
         try:
             label_end = _LABEL_AT + body[_SIZE_AT]
         except IndexError:
             return None
-        entry = self._entries.get(body[:_LABEL_AT] + body[label_end:])
-        if entry is None or catalog is None:
+        pattern = self._patterns.get(body[:_LABEL_AT] + body[label_end:])
+        if pattern is None or catalog is None:
             return None
-        if entry.namespace is not None:
-            service = entry.service or body[_LABEL_AT:label_end].lower()
-            if _UNDERSCORE in service or catalog.find(entry.namespace, service) is not None:
-                return None
+        service = pattern.service or body[_LABEL_AT:label_end].lower()
+        namespace = pattern.namespace
+        if namespace is not None and (_UNDERSCORE in service or catalog.find(namespace, service) is not None):
+            return None
+        reply = b"".join(
+            (pattern.header, body[_SIZE_AT : pattern.question_end], pattern.soa, self.serial, pattern.after)
+        )
         self.hits += 1
-        return b"".join((entry.header, body[_SIZE_AT : entry.question_end], entry.soa, self._serial, entry.after))
+        if not self.hits % _SAMPLE_ONE_IN:
+            for key in _make_room(self._sampled):
+                self._ready.pop(key, None)
+            serial_at = pattern.question_end + len(pattern.soa)
+            key = tag + body
+            self._ready[key] = _Reply(self, catalog, namespace, service, reply, self.serial, serial_at).next_reply
+            self._sampled[key] = None
+        return reply
+
+
+def _make_room(entries: dict[bytes, Any]) -> list[bytes]:
+    """Evict the oldest entries if the table is full, and return their keys."""
+    if len(entries) < ENTRIES_MAX:
+        return []
+    oldest = list(islice(entries, 1 + ENTRIES_MAX // _EVICTED_SHARE))
+    for key in oldest:
+        del entries[key]
+    return oldest

@@ -42,9 +42,10 @@ _TRANSFER_TYPES: Final = frozenset({codes.AXFR, codes.IXFR})
 _VERSION_NAMES: Final = frozenset({(b"version", b"bind"), (b"version", b"server")})
 _NODE_NAMES: Final = frozenset({(b"id", b"server"), (b"hostname", b"bind")})
 _Address = TypeVar("_Address")
-_NAME_AT: Final = message.HEADER_BYTES - 2  # this and the next two offsets are relative to the end of the ID
+_NAME_AT: Final = message.HEADER_BYTES - 2  # this and the next three offsets are relative to the end of the ID
 _RCODE_AT: Final = 1
 _NSCOUNT_AT: Final = 6
+_ARCOUNT_AT: Final = 9  # its low byte
 _UDP_SIZE: Final = slice(-8, -6)  # in a query that ends with an OPT record without options
 SLOT_BYTES: Final = limits.DNS_UDP_BYTES_MAX
 
@@ -93,7 +94,7 @@ class Responder:
 
     Attributes:
         catalog: ``None`` before the first sync. Queries then get SERVFAIL, never NXDOMAIN.
-        responses: responses of the general path and forwarded responses by RCODE, see :meth:`responses_by_rcode`.
+        responses: responses of the general path by RCODE, see :meth:`responses_by_rcode`.
         general_queries: queries handled by the general path.
         cache_hits, lowercase_hits: cache hits for the name as received, and after lower-casing it.
         dropped: messages that got no response.
@@ -125,7 +126,7 @@ class Responder:
         self.on_rejected: Callable[[bytes, int, float | None], bytes | None] = self.error_response
         self._forwarded: ForwardedReplies | None = None
         self._forwarded_queries: Container[bytes] = ()
-        self._forwarded_hits = 0
+        self._forwarded_hits = {codes.NOERROR: 0, codes.NXDOMAIN: 0}  # other responses are not cached
         self._stale = False
         self.options = EdnsOptions(settings.node, cookies, wall_clock)
         self._address_of: Callable[[Any], bytes] = packed_address  # returns the packed address of ``_sender``
@@ -133,6 +134,7 @@ class Responder:
         self._key_prefix = b""  # prefix of cache keys; identifies the client's network
         self._cache = ResponseCache()
         self._fast_path = FastPath(self._cache)
+        self._nxdomain_cache = self._fast_path.nxdomain_cache
         self._chaos: dict[Labels, str] = {
             **dict.fromkeys(_VERSION_NAMES, f"discovery {version}".strip()),
             **dict.fromkeys(_NODE_NAMES, settings.node),
@@ -156,18 +158,19 @@ class Responder:
             self.general_queries
             + self.cache_hits
             + self.lowercase_hits
-            + self._forwarded_hits
+            + sum(self._forwarded_hits.values())
             + self._fast_path.nxdomain_count
             + self._fast_path.noerror_count
         )
 
     def responses_by_rcode(self) -> dict[int, int]:
         """Return the number of responses by RCODE, across all paths."""
+        nxdomain_hits = self._nxdomain_cache.ready_hits
         fast = {
-            codes.NOERROR: self.cache_hits + self.lowercase_hits + self._fast_path.noerror_count,
-            codes.NXDOMAIN: self._fast_path.nxdomain_count,
+            codes.NOERROR: self.cache_hits + self.lowercase_hits - nxdomain_hits + self._fast_path.noerror_count,
+            codes.NXDOMAIN: nxdomain_hits + self._fast_path.nxdomain_count,
         }
-        return dict(self.responses + Counter(fast))
+        return dict(self.responses + Counter(fast) + Counter(self._forwarded_hits))
 
     @property
     def stale(self) -> bool:
@@ -258,8 +261,12 @@ class Responder:
     def _on_miss(self, body: bytes) -> bytes:
         """Handle a miss of the response cache. Return the response without its ID, or ``b""`` if there is none."""
         try:
-            cookie = edns.trailing_cookie(body) if body[_NAME_AT - 1 : _NAME_AT] == b"\1" else b""
-            reply = self._with_cookie(body, cookie) if cookie else self._without_parsing(body)
+            if body in self._forwarded_queries:
+                reply = self._from_forwarder(body)
+            elif len(body) > _ARCOUNT_AT and body[_ARCOUNT_AT] and (cookie := edns.trailing_cookie(body)):
+                reply = self._with_cookie(body, cookie)
+            else:
+                reply = self._without_parsing(body)
         except Exception:
             return self._internal_error(b"\0\0" + body)[2:]
         return reply or (self._general_path_guarded(b"\0\0" + body) or b"")[2:]
@@ -275,7 +282,7 @@ class Responder:
         if reply:
             self.cache_hits += 1
         else:
-            reply = self._without_parsing(plain)
+            reply = self._from_forwarder(plain) if plain in self._forwarded_queries else self._without_parsing(plain)
             if not reply:
                 return None
         reply = self.options.add_cookie(reply, cookie, self._address_of(self._sender))
@@ -287,14 +294,12 @@ class Responder:
         return None
 
     def _without_parsing(self, body: bytes) -> bytes | None:
-        """Respond to a query that is not in the response cache, or return ``None`` if it needs the general path.
+        """Respond to a query whose exact bytes are in no cache, or return ``None`` if it needs the general path.
 
         A name with capitals is looked up again in lower case. That is safe for length octets, which are never letters,
         but not for the type, which is left alone. The response repeats the name in its original case.
         """
-        if body in self._forwarded_queries:
-            return self._from_forwarder(body)
-        reply = self._fast_path.nxdomain_cache.get(self.catalog, body)
+        reply = self._nxdomain_cache.get(self.catalog, body, self._key_prefix)
         if reply is not None:
             return reply
         end = body.find(0, _NAME_AT) + 1
@@ -325,8 +330,7 @@ class Responder:
         assert self._forwarded is not None
         reply = self._forwarded.cached_reply(body, self._address_of(self._sender))
         if reply is not None:
-            self._forwarded_hits += 1
-            self.responses[reply[_RCODE_AT] & 0xF] += 1
+            self._forwarded_hits[reply[_RCODE_AT] & 0xF] += 1
         return reply
 
     def _from_fast_path(self, body: bytes, end: int) -> bytes | None:

@@ -18,6 +18,7 @@ log: Final = logging.getLogger(__name__)
 
 BATCH: Final = mmsg.SLOTS
 _BATCHES_PER_EVENT: Final = 4  # about a millisecond; then registry changes, TCP and timers are handled
+_BUSY_BATCH: Final = 8  # after this many datagrams more have probably arrived, and reading is cheaper than polling
 _EVENT_S: Final = 0.005  # expensive queries end the event after fewer batches
 DRAIN_BATCHES_MAX: Final = 256  # batches still served while a socket is being closed
 RECEIVE_BUFFER_BYTES: Final = 4 * 1024 * 1024  # the kernel's default buffer holds only 256 queries
@@ -188,7 +189,7 @@ class UdpSocket:
     def _on_event(self, events: int) -> None:
         end = time.monotonic() + _EVENT_S
         for _ in range(_BATCHES_PER_EVENT):
-            if self._run_batch() < BATCH or time.monotonic() >= end:
+            if self._run_batch() < _BUSY_BATCH or time.monotonic() >= end:
                 break
 
     def close(self) -> None:

@@ -43,6 +43,7 @@ from harness.fakes.dns_worker import FeedNode
 
 MANY_SERVICES = 20_000  # 100,000 instances
 ROUND_S, ROUNDS, WARM_S = 0.4, 7, 1.0
+MIX_WARM_S = 2.0  # the frequent names of the container mix are repeated about 30 times in that time
 CLOSE_ROUNDS = 11  # for two configurations of our worker, where the differences are small
 CPUS = sorted(os.sched_getaffinity(0))
 SERVER_CPU, GENERATOR_CPU = CPUS[0], CPUS[-1]
@@ -289,6 +290,7 @@ class Bench:
             servers = [ours, *peers]
             for server in reversed(servers):  # ours last, because it caches NODATA from upstream for only a minute
                 check_responses(server, mix)
+                measure(Contender(server.name, server), _packets(mix), Result(), MIX_WARM_S)
             results = compare(title, _packets(mix), [Contender(server.name, server) for server in servers])
             for server in servers:  # now from the caches
                 check_responses(server, mix[:5000])

@@ -297,7 +297,9 @@ SEARCH_MISSES = [
 ]  # fmt: skip
 
 
-def test_search_list_misses_are_cached_until_their_service_exists() -> None:
+@pytest.mark.parametrize("one_in", [1, 1000], ids=["sampled", "patterns"])
+def test_search_list_misses_are_cached_until_their_service_exists(one_in: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(nxdomain_cache, "_SAMPLE_ONE_IN", one_in)
     registry = Registry().put(instance("db", "d0", "10.0.0.1"))
     fast, slow = without_cache(responder(registry)), responder(registry)
     packets = [query_packet(f"{text}.cluster.local") for text in SEARCH_MISSES]
@@ -314,9 +316,12 @@ def test_search_list_misses_are_cached_until_their_service_exists() -> None:
                 zone.put_instance(instance(service, label, "10.0.0.2", namespace=namespace, ports={"p": 80}))
             else:
                 zone.drop_instance(namespace, service, "w0" if service == "web" else "api")
-    hits = fast._fast_path.nxdomain_cache.hits
+    assert fast.responses_by_rcode() == slow.responses_by_rcode()
+    cache = fast._fast_path.nxdomain_cache
+    hits = cache.hits + cache.ready_hits
     serve_batch(fast, packets[:3])
-    assert fast._fast_path.nxdomain_cache.hits == hits + 3, "a new serial must not discard the entries"
+    assert cache.hits + cache.ready_hits == hits + 3, "a new serial must not discard the entries"
+    assert bool(cache.ready_hits) == (one_in == 1)
 
 
 def test_nxdomain_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -327,6 +332,7 @@ def test_nxdomain_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
             for _ in range(3):
                 assert serve_batch(server, [query_packet(f"{'x' * size}.{namespace}.svc.cluster.local")])[0] is not None
     assert 0 < len(server._fast_path.nxdomain_cache) <= 8
+    assert 0 < len(server._cache.ready) <= 8
 
 
 def test_lower_casing_affects_only_the_name() -> None:
