@@ -8,13 +8,14 @@ time. Any state back to ``oldest_serial`` can be reconstructed.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Container, Generator, Iterable, Sequence
+from collections.abc import Container, Generator, Iterable, Iterator, Mapping
 
 import msgspec
 
 from discovery import limits
 from discovery.dns.zone import packing
 from discovery.dns.zone.catalog import Origin, Zone
+from discovery.dns.zone.instance import PublishedInstance
 from discovery.dns.zone.service import ServiceType, ServiceView, is_published
 from discovery.model import Instance, Service
 
@@ -26,12 +27,13 @@ class ServiceState(msgspec.Struct, gc=False):
     """A snapshot of one service: its settings and the result of :meth:`ServiceView.snapshot`."""
 
     settings: Service | None
-    instances: bytes | Sequence[Instance]
+    instances: bytes | Mapping[str, Instance | PublishedInstance]
 
-    def published(self) -> dict[str, Instance]:
-        """Return the published instances by ID."""
-        specs = packing.unpack(self.instances) if isinstance(self.instances, bytes) else self.instances
-        return {spec.id: spec for spec in specs if is_published(spec, self.settings)}
+    def published(self) -> dict[str, Instance | PublishedInstance]:
+        """Return the published instances by ID. A large service is only copied, so that queries need not wait."""
+        if not isinstance(self.instances, bytes):
+            return dict(self.instances)
+        return {spec.id: spec for spec in packing.unpack(self.instances) if is_published(spec, self.settings)}
 
     def build_view(self, origin: Origin, key: ServiceKey) -> Generator[None, None, ServiceView]:
         """Build a private view in a deterministic order, yielding after every 32 instances."""
@@ -39,7 +41,11 @@ class ServiceState(msgspec.Struct, gc=False):
         view.configure(self.settings)
         published = self.published()
         for number, id in enumerate(sorted(published)):
-            view.put(published[id])
+            instance = published[id]
+            if isinstance(instance, PublishedInstance):
+                view.put(instance.spec, instance)
+            else:
+                view.put(instance)
             if number % 32 == 31:
                 yield
         return view
@@ -90,9 +96,12 @@ class JournaledZone(Zone):
         self.oldest_serial = self.serial
         self._journal = deque()
 
-    def keys(self) -> list[ServiceKey]:
-        """Return all services of the main zone. The namespace ``""`` holds data for the Consul zone and is skipped."""
-        return [view.key for view in self.views() if view.namespace]
+    def keys(self) -> Iterator[ServiceKey]:
+        """Iterate over the services that the main zone has now. The zone may change during the iteration.
+
+        The namespace ``""`` holds data for the Consul zone and is skipped.
+        """
+        return (view.key for view in list(self.views()) if view.namespace)
 
     def state(self, key: ServiceKey) -> ServiceState:
         """Return a snapshot of one service."""
@@ -171,7 +180,7 @@ def undo(state: ServiceState, changes: Iterable[UndoEntry]) -> ServiceState:
             published[entry.id] = entry.previous
         else:
             published.pop(entry.id, None)
-    return ServiceState(settings, list(published.values()))
+    return ServiceState(settings, published)
 
 
 def snapshot(zone: JournaledZone, keys: Iterable[ServiceKey]) -> Generator[None, None, dict[ServiceKey, ServiceState]]:

@@ -192,9 +192,9 @@ class ServiceView:
         label = self.target(instance)
         return bytes((len(label),)) + label + self.wire
 
-    def snapshot(self) -> bytes | list[Instance]:
+    def snapshot(self) -> bytes | dict[str, PublishedInstance]:
         """Return the packed form, or the published instances of a resident service. Later changes affect neither."""
-        return self._packed if self._unpublished is None else [instance.spec for instance in self.published.values()]
+        return self._packed if self._unpublished is None else self.published.copy()
 
     # The indexes of a packed service
 
@@ -326,7 +326,7 @@ class ServiceView:
     def put(self, spec: Instance, shared: PublishedInstance | None = None) -> Instance | None:
         """Add or replace an instance. Return its previous version if that was published.
 
-        A network view gets the main view's object as ``shared``, and reuses it if the visible addresses are the same.
+        ``shared`` is another view's object for ``spec``. It is reused if the visible addresses are the same.
         """
         if self._unpublished is not None:
             old = self._put_resident(spec, self._unpublished, shared)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import ipaddress
 import random
+import sys
 import tracemalloc
 from collections import Counter
 from collections.abc import Callable
@@ -228,6 +229,24 @@ def test_large_service_is_not_indexed_during_a_query(specs: list[Instance], unpa
     unpacked.clear()
     assert len(resolve(zone, name.from_text(f"s0.{SVC}"), codes.SRV).answer[0].data) == len(specs)
     assert (unpacked, zone.budget.bytes) == ([], 0)
+
+
+@pytest.mark.parametrize(("services", "each"), [(3000, 1), (1, 3000)])
+def test_transfer_takes_its_snapshot_in_short_steps(services: int, each: int) -> None:
+    """No step may call a Python function for every service or instance, because queries wait until it ends."""
+    zone = JournaledZone(ORIGIN)
+    list(zone.load(fleet(services, each)))
+    zone.start_journal()
+    zone.drop_instance("default", "s0", "i0")  # a partly applied revision, which the snapshot must undo
+    steps, events = transfer.axfr(zone, records.transfer_origin(ZONE, SETTINGS)), Counter[str]()
+    for _ in range(10):
+        events.clear()
+        sys.setprofile(lambda frame, event, arg: events.update([event]))
+        try:
+            next(steps)
+        finally:
+            sys.setprofile(None)
+        assert events["call"] < 2000
 
 
 def test_cached_response_outlives_its_index_but_not_a_change() -> None:
