@@ -28,7 +28,7 @@ STALE_TTL_S: Final = 30  # RFC 8767 section 4
 _ENTRY_BYTES: Final = 800  # approximate overhead of an entry
 _RECORD_BYTES: Final = 60
 _SET_BYTES: Final = 150
-_ENCODED_BYTES: Final = 600  # of the encoded responses to one query, with a copy of the key
+_ENCODED_BYTES: Final = 700  # of the encoded responses to one query, with a copy of the key
 _REPLY_BYTES: Final = 50
 _ROTATIONS_MAX: Final = 16  # a response with more orders of its addresses is encoded for each query
 _FORMS_MAX: Final = 16  # queries per entry that have encoded responses; they differ in flags and EDNS size
@@ -70,6 +70,8 @@ class _Encoded(msgspec.Struct, gc=False):
     key: CacheKey
     entry: _Entry
     replies: tuple[bytes, ...]
+    ttl: bytes = b""  # the remaining TTL in wire format
+    ttl_until: float = -math.inf
 
 
 class ForwardCache:
@@ -128,16 +130,23 @@ class ForwardCache:
         """The queries that :meth:`get_encoded` accepts. A live view."""
         return self._encoded
 
-    def get_encoded(self, query: bytes, now: float) -> bytes | None:
-        """Like :meth:`get`, for one of :attr:`encoded_queries`. The query and the response have no ID."""
+    def get_encoded(self, query: bytes, bytes_max: int, now: float) -> bytes | None:
+        """Like :meth:`get`, for one of :attr:`encoded_queries`. The query and the response have no ID.
+
+        Return ``None`` also if the response is longer than ``bytes_max``.
+        """
         encoded = self._encoded[query]
         entry, replies = encoded.entry, encoded.replies
-        ttl = entry.ttl - int(now - entry.stored_at)
-        if ttl <= 0 or not replies:
+        if not replies or len(replies[0]) > bytes_max:
             return None
-        self._entries.move_to_end(encoded.key)
+        if now >= encoded.ttl_until:  # once per second, which is also often enough to update the LRU order
+            age = int(now - entry.stored_at)
+            if age >= entry.ttl:
+                return None
+            encoded.ttl, encoded.ttl_until = (entry.ttl - age).to_bytes(4, "big"), entry.stored_at + age + 1
+            self._entries.move_to_end(encoded.key)
         entry.hits += 1
-        return replies[entry.hits % len(replies)].replace(_PLACEHOLDER, ttl.to_bytes(4, "big"))
+        return replies[entry.hits % len(replies)].replace(_PLACEHOLDER, encoded.ttl)
 
     def put_encoded(self, key: CacheKey, query: bytes, encode: Callable[[Response], bytes], now: float) -> None:
         """Encode the unexpired response for ``key``, if there is one. It is removed together with its entry.

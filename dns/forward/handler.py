@@ -99,12 +99,12 @@ class ForwardHandler:
         """The queries, without their IDs, that :meth:`cached_reply` accepts. A live view."""
         return self.forwarder.cache.encoded_queries
 
-    def cached_reply(self, body: bytes, client: bytes) -> bytes | None:
-        """Return the response without its ID, or ``None`` if it has expired or the client may not use forwarding."""
+    def cached_reply(self, body: bytes, client: bytes, bytes_max: int) -> bytes | None:
+        """Return the response without its ID, unless it is expired or too long or the client may not use forwarding."""
         if not self._policy.allows(client):
             return None
         forwarder = self.forwarder
-        reply = forwarder.cache.get_encoded(body, self._clock())
+        reply = forwarder.cache.get_encoded(body, bytes_max, self._clock())
         forwarder.cache_hits += reply is not None
         return reply
 

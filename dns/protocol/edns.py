@@ -24,13 +24,12 @@ _TTL_DO: Final = 0x8000
 _OPTION: Final = struct.Struct("!HH")
 _OPT: Final = struct.Struct("!BHHIH")  # root name, type, class = size, TTL = flags, RDLENGTH
 _EDE_OPTION: Final = struct.Struct("!HHH")
+COOKIE_OPTION_BYTES: Final = _OPTION.size + cookies.FULL_BYTES  # in a response
 _NO_OPTIONS: Final = b"\0\0"  # the RDLENGTH that ends an OPT record without options
 _HEAD: Final = struct.Struct("!HHH")  # RDLENGTH, and the code and length of the first option
 _CLIENT_COOKIE_HEAD: Final = _HEAD.pack(_OPTION.size + cookies.CLIENT_BYTES, COOKIE, cookies.CLIENT_BYTES)
-_FULL_COOKIE_HEAD: Final = _HEAD.pack(_OPTION.size + cookies.FULL_BYTES, COOKIE, cookies.FULL_BYTES)
-_COOKIE_AND_EDE_HEAD: Final = _HEAD.pack(
-    _OPTION.size + cookies.FULL_BYTES + _EDE_OPTION.size, COOKIE, cookies.FULL_BYTES
-)
+_FULL_COOKIE_HEAD: Final = _HEAD.pack(COOKIE_OPTION_BYTES, COOKIE, cookies.FULL_BYTES)
+_COOKIE_AND_EDE_HEAD: Final = _HEAD.pack(COOKIE_OPTION_BYTES + _EDE_OPTION.size, COOKIE, cookies.FULL_BYTES)
 
 
 class Edns(msgspec.Struct, frozen=True, gc=False):

@@ -22,7 +22,7 @@ from discovery.dns.server.cache import SERIAL_FROM_END, ResponseCache
 from discovery.dns.zone.catalog import Catalog
 
 ENTRIES_MAX: Final = 8_192  # of each kind; an entry takes about 400 bytes, and never more than 1 KiB
-_SAMPLE_ONE_IN: Final = 13  # odd, because resolvers send A and AAAA in turn
+_SAMPLE_ONE_IN: Final = 32
 _EVICTED_SHARE: Final = 16
 _SIZE_AT: Final = message.HEADER_BYTES - 2  # offsets in this module are relative to the end of the ID
 _LABEL_AT: Final = _SIZE_AT + 1
@@ -47,6 +47,7 @@ class _Pattern(msgspec.Struct, gc=False):
     question_end: int
     soa: bytes
     after: bytes
+    hits: int = 0
 
 
 class _Reply(msgspec.Struct):
@@ -144,7 +145,8 @@ class NxdomainCache:
             (pattern.header, body[_SIZE_AT : pattern.question_end], pattern.soa, self.serial, pattern.after)
         )
         self.hits += 1
-        if not self.hits % _SAMPLE_ONE_IN:
+        pattern.hits += 1
+        if not (pattern.hits - 1) % _SAMPLE_ONE_IN:  # includes the first, because many patterns have only one name
             for key in _make_room(self._sampled):
                 self._ready.pop(key, None)
             serial_at = pattern.question_end + len(pattern.soa)

@@ -76,8 +76,8 @@ class ForwardedReplies(Protocol):
     def cached_queries(self) -> Container[bytes]:
         """The queries, without their IDs, for which :meth:`cached_reply` may have a response. A live view."""
 
-    def cached_reply(self, body: bytes, client: bytes) -> bytes | None:
-        """Return the response without its ID, or ``None`` if it has expired or the client may not use forwarding."""
+    def cached_reply(self, body: bytes, client: bytes, bytes_max: int) -> bytes | None:
+        """Return the response without its ID, unless it is expired or too long or the client may not use forwarding."""
 
     def clear_replies(self) -> None:
         """Discard the responses, because their names may now be local."""
@@ -132,6 +132,11 @@ class Responder:
         self._address_of: Callable[[Any], bytes] = packed_address  # returns the packed address of ``_sender``
         self._sender: Any = ("",)  # the current client: a socket address or a slot
         self._key_prefix = b""  # prefix of cache keys; identifies the client's network
+        # By the EDNS size in wire format: the longest response, without its ID, to which a cookie can be added.
+        self._bytes_before_cookie = {
+            size.to_bytes(2, "big"): self._udp_bytes_max(size) - 2 - edns.COOKIE_OPTION_BYTES
+            for size in edns.COMMON_SIZES
+        }
         self._cache = ResponseCache()
         self._fast_path = FastPath(self._cache)
         self._nxdomain_cache = self._fast_path.nxdomain_cache
@@ -262,11 +267,11 @@ class Responder:
         """Handle a miss of the response cache. Return the response without its ID, or ``b""`` if there is none."""
         try:
             if body in self._forwarded_queries:
-                reply = self._from_forwarder(body)
+                reply = self._from_forwarder(body, SLOT_BYTES)
             elif len(body) > _ARCOUNT_AT and body[_ARCOUNT_AT] and (cookie := edns.trailing_cookie(body)):
                 reply = self._with_cookie(body, cookie)
             else:
-                reply = self._without_parsing(body)
+                reply = self._without_parsing(body, SLOT_BYTES)
         except Exception:
             return self._internal_error(b"\0\0" + body)[2:]
         return reply or (self._general_path_guarded(b"\0\0" + body) or b"")[2:]
@@ -278,26 +283,32 @@ class Responder:
         the bytes that look like a cookie are one.
         """
         plain = edns.without_cookie(body, cookie)
+        bytes_max = self._bytes_before_cookie.get(plain[_UDP_SIZE])
+        if bytes_max is None:
+            return None
         reply = self._from_cache(plain)
         if reply:
             self.cache_hits += 1
+        elif plain in self._forwarded_queries:
+            reply = self._from_forwarder(plain, bytes_max)
         else:
-            reply = self._from_forwarder(plain) if plain in self._forwarded_queries else self._without_parsing(plain)
-            if not reply:
-                return None
-        reply = self.options.add_cookie(reply, cookie, self._address_of(self._sender))
-        size = len(reply) + 2
-        if size <= edns.SIZE_MIN or size <= self._udp_bytes_max(int.from_bytes(plain[_UDP_SIZE], "big")):
-            return reply
+            reply = self._without_parsing(plain, bytes_max)
+        if not reply:
+            return None
+        if len(reply) <= bytes_max:
+            return self.options.add_cookie(reply, cookie, self._address_of(self._sender))
         self.general_queries -= 1  # the general path omits records to make it fit, and counts the query again
         self.responses[reply[_RCODE_AT] & 0xF] -= 1
         return None
 
-    def _without_parsing(self, body: bytes) -> bytes | None:
+    def _without_parsing(self, body: bytes, bytes_max: int) -> bytes | None:
         """Respond to a query whose exact bytes are in no cache, or return ``None`` if it needs the general path.
 
         A name with capitals is looked up again in lower case. That is safe for length octets, which are never letters,
         but not for the type, which is left alone. The response repeats the name in its original case.
+
+        Args:
+            bytes_max: the size limit for a forwarded response.
         """
         reply = self._nxdomain_cache.get(self.catalog, body, self._key_prefix)
         if reply is not None:
@@ -311,8 +322,10 @@ class Responder:
         reply = self._from_cache(body)
         if reply:
             self.lowercase_hits += 1
+        elif body in self._forwarded_queries:
+            reply = self._from_forwarder(body, bytes_max)
         else:
-            reply = self._from_forwarder(body) if body in self._forwarded_queries else self._from_fast_path(body, end)
+            reply = self._from_fast_path(body, end)
         return b"".join((reply[:_NAME_AT], name, reply[end:])) if reply else None
 
     def _from_cache(self, body: bytes) -> bytes | None:
@@ -326,9 +339,9 @@ class Responder:
             self._cache.remove(key)
             return None
 
-    def _from_forwarder(self, body: bytes) -> bytes | None:
+    def _from_forwarder(self, body: bytes, bytes_max: int) -> bytes | None:
         assert self._forwarded is not None
-        reply = self._forwarded.cached_reply(body, self._address_of(self._sender))
+        reply = self._forwarded.cached_reply(body, self._address_of(self._sender), bytes_max)
         if reply is not None:
             self._forwarded_hits[reply[_RCODE_AT] & 0xF] += 1
         return reply

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from discovery.dns.protocol import edns
+from discovery.dns.protocol.cookies import FULL_BYTES
 from discovery.feed import frames
 from harness.bench import dns_containers, http_load
 from harness.bench.cpu import pss_mib
@@ -43,7 +43,7 @@ from harness.fakes.dns_worker import FeedNode
 
 MANY_SERVICES = 20_000  # 100,000 instances
 ROUND_S, ROUNDS, WARM_S = 0.4, 7, 1.0
-MIX_WARM_S = 2.0  # the frequent names of the container mix are repeated about 30 times in that time
+MIX_WARM_S = 1.0
 CLOSE_ROUNDS = 11  # for two configurations of our worker, where the differences are small
 CPUS = sorted(os.sched_getaffinity(0))
 SERVER_CPU, GENERATOR_CPU = CPUS[0], CPUS[-1]
@@ -428,14 +428,21 @@ def _packets(exchanges: Sequence[Exchange]) -> list[bytes]:
     return [exchange.packet for exchange in exchanges]
 
 
+def _response_cookies(server: Server, exchanges: Sequence[Exchange], client_cookies: Sequence[bytes]) -> list[bytes]:
+    """Return the complete cookie of each response. Raise ``ValueError`` if one lacks the client cookie of its query."""
+    replies = check_responses(server, exchanges)
+    return [reply[reply.rindex(own) :][:FULL_BYTES] for reply, own in zip(replies, client_cookies, strict=True)]
+
+
 def _cookie_loads(server: Server) -> dict[str, list[Exchange]]:
     """Return queries with cookies by name. Each service is queried with its own cookie, as if by its own client."""
     plain = dns_containers.service_queries()
-    first = with_cookies(plain, [os.urandom(8) for _ in plain])
-    issued = [edns.trailing_cookie(reply) for reply in check_responses(server, first)]
+    client_cookies = [os.urandom(8) for _ in plain]
+    first = with_cookies(plain, client_cookies)
+    issued = _response_cookies(server, first, client_cookies)
     valid = with_cookies(plain, issued)
-    if not all(issued) or [edns.trailing_cookie(reply) for reply in check_responses(server, valid)] != issued:
-        raise RuntimeError(f"{server.name} did not issue server cookies, or did not accept its own")
+    if _response_cookies(server, valid, client_cookies) != issued:
+        raise RuntimeError(f"{server.name} did not accept its own server cookies")
     new = with_cookies(plain * NEW_COOKIES, [os.urandom(8) for _ in plain * NEW_COOKIES])
     return {CLIENT_COOKIE: first, SERVER_COOKIE: valid, NEW_COOKIE: new}
 

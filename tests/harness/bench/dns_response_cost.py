@@ -28,7 +28,7 @@ def response_costs() -> Iterator[tuple[str, float]]:
         "cache hit": [query_packet(name) for name in names],
         "cache hit, NODATA (SOA serial inserted per response)": [query_packet(name, "AAAA") for name in names],
         "cache hit, random letter case": [random_case(query_packet(name), rng) for name in names],
-        "NXDOMAIN": [query_packet(f"x{name}") for name in names],
+        "cache hit, NXDOMAIN": [query_packet(f"www.x{name}") for name in names],
         "name outside the zone (general path)": [query_packet(f"svc{number}.example.com") for number in range(64)],
     }
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:

@@ -297,9 +297,7 @@ SEARCH_MISSES = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("one_in", [1, 1000], ids=["sampled", "patterns"])
-def test_search_list_misses_are_cached_until_their_service_exists(one_in: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(nxdomain_cache, "_SAMPLE_ONE_IN", one_in)
+def test_search_list_misses_are_cached_until_their_service_exists() -> None:
     registry = Registry().put(instance("db", "d0", "10.0.0.1"))
     fast, slow = without_cache(responder(registry)), responder(registry)
     packets = [query_packet(f"{text}.cluster.local") for text in SEARCH_MISSES]
@@ -321,7 +319,7 @@ def test_search_list_misses_are_cached_until_their_service_exists(one_in: int, m
     hits = cache.hits + cache.ready_hits
     serve_batch(fast, packets[:3])
     assert cache.hits + cache.ready_hits == hits + 3, "a new serial must not discard the entries"
-    assert bool(cache.ready_hits) == (one_in == 1)
+    assert min(cache.hits, cache.ready_hits) > 20
 
 
 def test_nxdomain_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -147,6 +147,7 @@ def test_responses_and_counters_equal_those_of_general_path(networks: dict[str, 
     assert fast.responder.queries == slow.responder.queries
     assert fast.responder.truncated == slow.responder.truncated > 0
     assert fast.responder.responses_by_rcode() == slow.responder.responses_by_rcode()
+    assert fast.handler.forwarder.cache_hits == slow.handler.forwarder.cache_hits
     assert fast.handler.refused == slow.handler.refused > 0
 
 
@@ -223,6 +224,7 @@ def test_encoded_responses_count_toward_size_limit_and_hits_keep_them() -> None:
 
     def flood() -> Iterator[int]:
         for number in range(150):
+            worker.now += 0.25
             worker.learn(f"n{number}.example.com", Response(answer=[addresses(8)]))
             yield len(worker.warm(packets[number])) + len(worker.warm(packets[0]))
 
