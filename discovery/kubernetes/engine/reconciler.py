@@ -67,6 +67,7 @@ RESYNC_INTERVAL_S: Final = 300.0  # time between full comparisons with the regis
 RECHECK_S: Final = 1.0  # time between direct reads of a service whose cached state is known to be stale
 FETCH_S_MAX: Final = 5.0
 BATCH_S_MAX: Final = 0.2  # how long registrations wait for those of further services
+WRITES_BEFORE_BATCH_MAX: Final = 10  # a service that needs more writes does not overtake them
 RETRY_S_MAX: Final = 2.0
 REJECTED_RETRY_S_MAX: Final = 30.0
 CONTESTED: Final = (
@@ -254,6 +255,11 @@ class Reconciler:
         if failure is not None:
             raise failure
 
+    def _flush_early(self) -> None:
+        """Send the batch ahead of slow work on another service, which its failure must not prevent."""
+        with contextlib.suppress(TemporaryError):  # its services are queued again, or stay in the batch
+            self._flush()
+
     def _apply_or_batch(self, key: Key, desired: DesiredState, actual: ActualState) -> None:
         """Add a service to the batch if it only needs registrations, and otherwise write it now."""
         result = plan(desired, actual)
@@ -261,8 +267,10 @@ class Reconciler:
         if puts and result == Plan(tuple(puts)):
             self._trust.wrote(key, desired)
             self._batch[key] = _Batched(actual, self._conditional(key, puts, actual))
-        else:
-            self._trust.record(key, self._apply(key, desired, actual))
+            return
+        if len(result.writes) > WRITES_BEFORE_BATCH_MAX:
+            self._flush_early()
+        self._trust.record(key, self._apply(key, desired, actual))
 
     # One service
 
@@ -288,7 +296,7 @@ class Reconciler:
         elif (reason := self._backoff.hold(key, self._clock())) is not None:
             self._await_source(key, cached, actual, reason)
         else:
-            self._flush()  # the source may be slow
+            self._flush_early()  # the source may be slow
             self._confirm_and_apply(key, cached)
 
     def _await_source(self, key: Key, cached: DesiredState, actual: ActualState, reason: str) -> None:

@@ -638,6 +638,33 @@ def test_failure_of_one_service_in_a_batch_spares_the_others(world: World, statu
     assert world.cluster.reads == (status != 403), "only the failed service is confirmed with the API server"
 
 
+def test_service_over_a_quota_does_not_starve_one_that_needs_confirmation(world: World) -> None:
+    world.cluster.set("b", "x", "y")
+    world.start()
+    world.run(2)
+    world.replicas.clear()
+    world.cluster.history.append({})
+    world.cluster.set("a", "x", "y")
+    world.cluster.set("b", "x")
+    world.registry.failures["PUT namespaces/default/services/a/instances/"] = 503
+    world.start()
+    world.run(5)
+    assert world.registry.pods("b") == ["x"]
+
+
+def test_batch_does_not_wait_for_many_deregistrations(world: World) -> None:
+    world.cluster.set("b", *(f"p{number}" for number in range(30)))
+    replica, sent = world.start(), list[str]()
+    world.run(2)
+    replica.before_request = sent.append
+    world.cluster.set("a", "x")
+    replica.receive()
+    world.cluster.set("b")
+    world.run(2)
+    writes = [request.split()[0] for request in sent if "/instances/" in request]
+    assert writes == ["PUT", *["DELETE"] * 30]
+
+
 def test_token_for_its_own_keys_suffices(world: World) -> None:
     world.registry.failures |= {"GET kv/sync/kubernetes/?": 403, "GET cluster": 403}
     world.cluster.set("web", "a", **PUBLISH)
