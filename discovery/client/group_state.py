@@ -140,8 +140,15 @@ class GroupState:
         return self._lease
 
     def _send(self, method: str, target: str, body: bytes) -> Operation[Response]:
+        """Send registrations without an idempotency key, for which the cluster would store one result per item.
+
+        The lease makes a repetition harmless: it changes nothing while the lease exists, and fails afterwards.
+        """
         yield from self._renew_if_due()  # many requests can outlast the TTL
-        return (yield from self._operations.call(method, target, body, allow=_REFUSALS))
+        if self.results:  # keep() tries again after the next heartbeat; retrying here could let the lease expire
+            response: Response = yield Request(method, target, body, timeout_s=self._operations.server_timeout_s)
+            return response
+        return (yield from self._operations.call(method, target, body, allow=_REFUSALS, keyed=False))
 
     def _renew_if_due(self) -> Operation[None]:
         now = self._operations.clock()

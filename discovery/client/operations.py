@@ -73,15 +73,15 @@ class Operations:
     token_note: str = ""
 
     def call(
-        self, method: str, target: str, body: bytes | None = None, allow: tuple[int, ...] = ()
+        self, method: str, target: str, body: bytes | None = None, allow: tuple[int, ...] = (), *, keyed: bool = True
     ) -> Operation[Response]:
-        """Send a request until a server handles it. All attempts at a write have the same idempotency key.
+        """Send a request until a server handles it. If ``keyed``, all attempts at a write share an idempotency key.
 
         Raises:
             RequestRejected: the status is an error that is not in ``allow``.
             Unavailable: the timeout has passed.
         """
-        headers = {} if method == "GET" else {"Idempotency-Key": uuid.uuid4().hex}
+        headers = {"Idempotency-Key": uuid.uuid4().hex} if keyed and method != "GET" else {}
         request = Request(method, target, body, headers, min(self.server_timeout_s, self.timeout_s))
         deadline, failures = self.clock() + self.timeout_s, 0
         while True:

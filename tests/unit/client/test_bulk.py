@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from typing import Any
 
@@ -10,6 +11,10 @@ import pytest
 from discovery import limits
 from discovery.api.handlers.registrations import BODY
 from discovery.client import Client, InvalidArgument, Unauthorized, UnexpectedResponse, bulk
+from discovery.client.group_state import GroupState
+from discovery.client.operations import Operations
+from discovery.client.protocol import Request, Response, Sleep, Unreachable
+from discovery.client.runner import drive
 
 
 @pytest.mark.parametrize(
@@ -48,3 +53,37 @@ def test_failed_request_revokes_the_lease(server: Any, response: Any, error: typ
     with Client(server.url) as client, pytest.raises(error):
         client.register_many([{"service": "web"}, {"service": "db"}])
     assert [request.path for request in server.requests] == ["/api/v1/leases", bulk.PATH, "/api/v1/leases/a1"]
+
+
+@pytest.mark.parametrize("refusals", [[], [(404, {})]], ids=["bulk", "single"])
+def test_registrations_do_not_fill_the_idempotency_table(server: Any, refusals: Any) -> None:
+    server.respond_with((201, {"id": "a1"}), *refusals, (401, {}))
+    with Client(server.url) as client, pytest.raises(Unauthorized):
+        client.register_many([{"service": "web"}, {"service": "db"}])
+    registrations = server.requests[1:-1]
+    assert ["Idempotency-Key" in request.headers for request in registrations] == [False] * (1 + len(refusals))
+
+
+def test_lost_instance_over_a_quota_does_not_delay_the_heartbeats() -> None:
+    now, heartbeats, key = [0.0], [], ("default", "web", "a")
+    view = dict.fromkeys(("namespace", "service", "id", "addresses", "ports", "status", "tags", "meta"), "")
+    view |= {"id": "a1", "weight": 1, "priority": 0}  # also serves as the lease
+    state = GroupState(Operations(lambda: now[0], timeout_s=10), [bulk.Item(key, {})], ttl_s=3)
+
+    def perform(step: Request | Sleep) -> Response | None:
+        if isinstance(step, Sleep):
+            now[0] += step.seconds
+            if now[0] > 15:
+                state.leave()
+            return None
+        if step.path.endswith("/heartbeats"):
+            heartbeats.append(now[0])
+            return Response(200, {}, json.dumps({"renewed": 1, "missing": [key]}).encode(), "s")
+        if heartbeats and "/instances/" in step.path:
+            raise Unreachable("503 quota exceeded")
+        return Response(200, {}, json.dumps(view).encode(), "s")
+
+    drive(state.register_first(), perform)
+    drive(state.keep(), perform)
+    assert "quota exceeded" in state.error
+    assert max(later - earlier for earlier, later in itertools.pairwise(heartbeats)) < 1.1
