@@ -79,9 +79,13 @@ def _parse(call: Call) -> Sequence[_Item]:
     return items
 
 
+def _is_quota(error: ServerError) -> bool:
+    return isinstance(error, Overloaded) and bool(error.errors)  # a full queue names no field
+
+
 def _raise_outage(outcomes: Sequence[_Outcome]) -> None:
-    """Fail the request if this node cannot write, so that the client tries another. A full quota is no outage."""
-    errors = [error for error in outcomes if isinstance(error, ServerError) and not isinstance(error, Overloaded)]
+    """Fail the request if this node cannot write, so that the client repeats it. A full quota is no outage."""
+    errors = [error for error in outcomes if isinstance(error, ServerError) and not _is_quota(error)]
     if not errors:
         return
     if any(isinstance(outcome, Written | OutcomeUnknown) for outcome in outcomes):

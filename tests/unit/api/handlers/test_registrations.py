@@ -12,7 +12,7 @@ import pytest
 from discovery import limits
 from discovery.api.handlers import instances, registrations
 from discovery.command import Grant, PutToken
-from discovery.errors import NotApplied, OutcomeUnknown, RegistryError
+from discovery.errors import NotApplied, OutcomeUnknown, Overloaded, RegistryError
 from discovery.security import tokens
 
 PATH = "/api/v1/registrations"
@@ -186,7 +186,7 @@ async def test_idempotency_key_cannot_be_reused_and_belongs_to_its_token(registr
     assert registry.store.instance("default", "web", "b") is None
 
 
-@pytest.mark.parametrize("error", [NotApplied("no leader"), OutcomeUnknown("timed out")])
+@pytest.mark.parametrize("error", [NotApplied("no leader"), Overloaded("queue full"), OutcomeUnknown("timed out")])
 async def test_outage_ends_the_request(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch, error: RegistryError
 ) -> None:
