@@ -35,6 +35,7 @@ from discovery.security import tokens
 log: Final = logging.getLogger("discovery.audit")
 DENIAL_LOG_LINES_MAX: Final = 20  # per interval
 DENIAL_LOG_INTERVAL_S: Final = 10.0
+DENIAL_LOG_CHARS_MAX: Final = 1_000  # a reason quotes names from the body before they are validated
 RECHECK_INTERVAL_S: Final = 2.0  # how often the tokens of open watches are checked
 CATCH_UP_INTERVAL_S: Final = 0.05  # limits the load that unknown tokens can put on the leader
 CONSUL_PREFIX: Final = "/v1/"
@@ -143,7 +144,8 @@ class Authorizer:
             self._log_window_start, self._logged = now, 0
         self._logged += 1
         if self._logged <= DENIAL_LOG_LINES_MAX:
-            log.info("access denied: %s (denials so far: %d): %s", _describe(call), self._denials, error.detail)
+            detail = error.detail[:DENIAL_LOG_CHARS_MAX]
+            log.info("access denied: %s (denials so far: %d): %s", _describe(call), self._denials, detail)
 
     async def authenticate(self, text: str) -> Access:
         """Return the permissions of a token, or the anonymous ones for an empty string.

@@ -157,6 +157,16 @@ async def test_denials_are_logged_and_foreign_leases_cannot_be_joined(
     assert registry.store.instance("default", "db", "b") is None
 
 
+async def test_denial_of_a_huge_name_is_logged_briefly(
+    registry: Any, node: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    web = await bearer(registry, "web", "register:default/web")
+    async with node(registry, "none") as client:
+        with caplog.at_level(logging.INFO, "discovery.audit"):
+            assert statuses(await post(client, [item("a", "x" * 100_000)], web)) == [403]
+    assert 0 < max(map(len, caplog.messages)) < 2_000
+
+
 async def test_full_quota_fails_only_new_instances(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "INSTANCES_MAX", 2)
     monkeypatch.setattr(registrations, "CHUNK_ITEMS", 2)
