@@ -87,6 +87,8 @@ def list_instances(catalog: Catalog, services: Sequence[ServiceView], key: Servi
                 result.additional += instance_records(view, instance, key, owner, ttl)
         if len(rrset.data) >= settings.max_answers:
             break
+        if instances and len(services) > 1:
+            view.keep_if_sparse(len(instances))
     return result
 
 

@@ -47,6 +47,7 @@ VIRTUAL_WEIGHT: Final = 1  # the default weight of an instance
 # A service that exceeds either limit becomes resident. They bound the time that a query spends on indexing.
 PACKED_INSTANCES_MAX: Final = 64
 PACKED_BYTES_MAX: Final = 16 * 1024
+SPARSE_RATIO: Final = 8  # see ServiceView.keep_if_sparse
 # Upper estimates of the memory of indexes, in bytes.
 _ADDRESSES_BYTES: Final = 400
 _PLAIN_RECORD_BYTES: Final = 56  # an address without a TTL or a priority of its own
@@ -226,7 +227,7 @@ class ServiceView:
         return index
 
     def _unpack_published(self) -> list[Instance]:
-        """Return the published instances, shuffled anew each time the indexes were dropped.
+        """Return the published instances, shuffled again each time the indexes were dropped.
 
         A new index starts its rotations again. In a fixed order, a service that is rebuilt between queries would send
         all clients to the same instance.
@@ -249,6 +250,14 @@ class ServiceView:
             self._generation += 1
             if self._budget is not None:
                 self._budget.release(self)
+
+    def keep_if_sparse(self, used: int) -> None:
+        """Become resident if a query that spans many services needs only ``used`` of this service's many instances.
+
+        Otherwise such a query could index far more instances than it returns, each time it is repeated.
+        """
+        if self._unpublished is None and self._count > SPARSE_RATIO * used:
+            self._make_resident()
 
     def _make_resident(self) -> None:
         specs = packing.unpack(self._packed)

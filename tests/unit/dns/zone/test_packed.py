@@ -109,6 +109,7 @@ def transferred(zone: JournaledZone) -> list[object]:
 def test_packed_zone_answers_like_resident_zone_and_store(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The packed zone has a warm response cache, and a budget that holds either a few indexes or all of them."""
     monkeypatch.setattr(service, "PACKED_INSTANCES_MAX", 20)
+    monkeypatch.setattr(service, "SPARSE_RATIO", 2 if seed < 2 else 20)
     monkeypatch.setattr(ptr_index, "_BUCKET_CHARS_MAX", 200)
     rng, registry = random.Random(seed), Registry(serial=0)
     packed, resident = JournaledZone(ORIGIN, 20_000 if seed % 2 else 10**9), JournaledZone(ORIGIN)
@@ -212,6 +213,14 @@ def test_query_unpacks_only_what_its_response_needs(unpacked: list[Instance]) ->
         unpacked.clear()
         assert resolve(zone, name.from_text(question), codes.TYPES[rtype]).answer
         assert len(unpacked) == count, question
+
+
+def test_browsing_a_rare_port_unpacks_its_services_only_once(unpacked: list[Instance]) -> None:
+    zone = zone_of(fleet(20, 30, lambda n: {} if n % 30 else {"ports": (Port("admin", 81),)}), 0)
+    for _ in range(2):
+        unpacked.clear()
+        assert len(resolve(zone, name.from_text(f"_admin._tcp.{SVC}"), codes.PTR).answer[0].data) == 20
+    assert unpacked == []
 
 
 def test_changes_unpack_no_service(unpacked: list[Instance]) -> None:
