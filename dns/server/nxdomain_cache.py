@@ -21,7 +21,7 @@ from discovery.dns.protocol.name import NS_LABELS
 from discovery.dns.server.cache import SERIAL_FROM_END, ResponseCache
 from discovery.dns.zone.catalog import Catalog
 
-ENTRIES_MAX: Final = 8_192  # of each kind; an entry takes about 400 bytes, and never more than 1 KiB
+ENTRIES_MAX: Final = 16_384  # of each kind; an entry takes about 400 bytes, and never more than 1 KiB
 _SAMPLE_ONE_IN: Final = 32
 _EVICTED_SHARE: Final = 16
 _SIZE_AT: Final = message.HEADER_BYTES - 2  # offsets in this module are relative to the end of the ID

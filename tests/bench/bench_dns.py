@@ -19,6 +19,7 @@ import statistics
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -43,7 +44,6 @@ from harness.fakes.dns_worker import FeedNode
 
 MANY_SERVICES = 20_000  # 100,000 instances
 ROUND_S, ROUNDS, WARM_S = 0.4, 7, 1.0
-MIX_WARM_S = 1.0
 CLOSE_ROUNDS = 11  # for two configurations of our worker, where the differences are small
 CPUS = sorted(os.sched_getaffinity(0))
 SERVER_CPU, GENERATOR_CPU = CPUS[0], CPUS[-1]
@@ -256,11 +256,15 @@ class Bench:
 
     def forwarded_and_cookies(self, title: str) -> None:
         """Compare cached forwarded names and cookies with a plain cache hit, and with the resolvers."""
-        with running_workers(self.folder, forwarding(self.upstream)) as (ours, _), self._resolvers(SERVICES) as peers:
-            pin(ours.pids, SERVER_CPU)
+        with (
+            running_workers(self.folder, forwarding(self.upstream)) as (ours, _),
+            running_workers(self.folder, forwarding(self.upstream)) as (second, _),  # new cookies displace known ones
+            self._resolvers(SERVICES) as peers,
+        ):
+            pin((*ours.pids, *second.pids), SERVER_CPU)
             loads = {PLAIN: dns_containers.service_queries(), FORWARDED: dns_containers.outside_queries()}
             loads |= _cookie_loads(ours)
-            cases = [(ours, label) for label in loads]
+            cases = [(second if label == NEW_COOKIE else ours, label) for label in loads]
             cases += [(peer, label) for peer in peers for label in (FORWARDED, SERVER_COOKIE)]
             for server, label in cases:
                 check_responses(server, loads[label][:SERVICES])
@@ -288,9 +292,11 @@ class Bench:
         ):
             pin(ours.pids, SERVER_CPU)
             servers = [ours, *peers]
+            repeated = [exchange for exchange, count in Counter(mix).items() if count > 1]
             for server in reversed(servers):  # ours last, because it caches NODATA from upstream for only a minute
                 check_responses(server, mix)
-                measure(Contender(server.name, server), _packets(mix), Result(), MIX_WARM_S)
+                for _ in range(2):
+                    check_responses(server, repeated)
             results = compare(title, _packets(mix), [Contender(server.name, server) for server in servers])
             for server in servers:  # now from the caches
                 check_responses(server, mix[:5000])
