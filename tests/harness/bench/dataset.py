@@ -65,39 +65,37 @@ class _StoreMachine:
             self.leading.set()
 
 
-def populate(folder: Path, count: int, *, times: int = 1, prefix: Sequence[str] = ()) -> None:
+def populate(folder: Path, count: int, *, prefix: Sequence[str] = ()) -> None:
     """Create the data directory of a single node that crashed after it had registered ``count`` instances.
 
     Args:
         folder: the directory. Its name is the node ID.
-        times: how often each instance is registered.
         prefix: prepended to the command line of the writing process, as for a node of an earlier release.
     """
-    subprocess.run([*prefix, sys.executable, "-P", __file__, str(folder), str(count), str(times)], check=True)  # noqa: S603
+    subprocess.run([*prefix, sys.executable, "-P", __file__, str(folder), str(count)], check=True)  # noqa: S603
 
 
-async def _write_and_crash(folder: Path, count: int, times: int) -> None:
+async def _write_and_crash(folder: Path, count: int) -> None:
     machine = _StoreMachine()
     raft = Raft(RaftConfig(folder.name, ZONE, folder, {}, f"{_HOST}:1"), machine)
     await raft.start([socket.create_server((_HOST, 0))])
     await asyncio.wait_for(machine.leading.wait(), _TIMEOUT_S)
     await raft.propose(encode(Found("0123456789abcdef")), _TIMEOUT_S)
-    for generation in range(times):
-        for start in range(0, count, _BATCH_SIZE):
-            commands = (_register(number, generation) for number in range(start, min(count, start + _BATCH_SIZE)))
-            results = await asyncio.gather(*(raft.propose(encode(command), _TIMEOUT_S) for command in commands))
-            failures = [result for result in results if isinstance(result, Failure)]
-            assert not failures, failures[0]
+    for start in range(0, count, _BATCH_SIZE):
+        commands = map(_register, range(start, min(count, start + _BATCH_SIZE)))
+        results = await asyncio.gather(*(raft.propose(encode(command), _TIMEOUT_S) for command in commands))
+        failures = [result for result in results if isinstance(result, Failure)]
+        assert not failures, failures[0]
     os._exit(0)
 
 
-def _register(number: int, generation: int) -> Register:
-    meta = (("version", str(generation)), ("zone", "a"))
+def _register(number: int) -> Register:
+    meta = (("version", "0"), ("zone", "a"))
     ports = (Port("http", 8080),)
     instance = Instance("default", service_of(number), f"i{number}", (address_of(number),), ports, meta=meta)
-    lease = number + 1 + generation * 10_000_000
+    lease = number + 1
     return Register(instance, status_given=False, ttl_ms=3_600_000, ttl_given=True, join=0, holder=0, new_lease=lease)
 
 
 if __name__ == "__main__":
-    asyncio.run(_write_and_crash(Path(sys.argv[1]), *map(int, sys.argv[2:])))
+    asyncio.run(_write_and_crash(Path(sys.argv[1]), int(sys.argv[2])))
