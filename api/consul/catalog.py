@@ -128,7 +128,8 @@ async def list_service(
     A short response that is cached skips the read queue, because queueing would cost more than sending it.
     """
     call, name = request.call, request.call.parameters["name"]
-    if (cached := cached_response(request, stored_label(call.store, name), format)) is not None:
+    cached = cached_response(request, stored_label(call.store, name), format)
+    if cached is not None and read_budget.current().may_skip():
         return request.respond_encoded(cached.body, cached.index or request.index(*service_topics(request, name)))
     index = await wait_for_index(request, *service_topics(request, name))
     predicate = parse(request.param("filter"), fields)

@@ -1,8 +1,8 @@
 """The read budget: the time that all reads together may take in one iteration of the event loop.
 
 Raft, heartbeats and writes never wait here. However many clients read, they delay an iteration by at most
-``limits.READ_TURN_S_MAX`` plus the one step that was running when that time ran out. A few reads
-that cost less than queueing skip the budget; :mod:`.arrivals` limits their number in an iteration.
+``limits.READ_TURN_S_MAX`` plus the one step that was running when that time ran out. Up to
+:data:`SKIPS_PER_ITERATION` reads that cost less than queueing skip the budget.
 
 Reads wait in lanes, one per request path. Lanes are served round-robin, so a popular service does not hold up the
 others. Within a lane the oldest read runs first, so few responses are half built at any time.
@@ -23,6 +23,7 @@ from weakref import WeakKeyDictionary
 from discovery import limits
 
 WAKEUPS_PER_ITERATION: Final = 64  # reads that find the time used up keep their place
+SKIPS_PER_ITERATION: Final = 64  # twice the reads that arrive in one iteration, unless clients pipeline them
 REST_ITERATIONS: Final = 8  # loop iterations without reads after the budget was used up; short on an idle node
 
 
@@ -51,6 +52,7 @@ class Budget:
         self._lanes: Final[dict[str, list[_Waiter]]] = {}  # the lane to serve next comes first
         self._deadline: float | None = None  # None until a read runs in this iteration
         self._scheduled = False
+        self._skips = 0
 
     def has_time(self) -> bool:
         """Return whether a read may take another step in this iteration.
@@ -66,6 +68,16 @@ class Budget:
     def is_free(self) -> bool:
         """Return whether a new read may start without queueing."""
         return not self._lanes and self.has_time()
+
+    def may_skip(self) -> bool:
+        """Count a read that costs less than queueing, and return whether it may run at once."""
+        if not self._skips:
+            asyncio.get_running_loop().call_soon(self._reset_skips)
+        self._skips += 1
+        return self._skips <= SKIPS_PER_ITERATION
+
+    def _reset_skips(self) -> None:
+        self._skips = 0
 
     async def wait(self, ticket: Ticket) -> None:
         """Queue until a later iteration has time for ``ticket``."""

@@ -232,6 +232,21 @@ async def test_only_short_cached_health_lists_skip_the_queue(client: Any, regist
     assert (await long.response())[0] == 200
 
 
+async def test_few_pipelined_reads_skip_the_queue_in_one_iteration(
+    client: Any, registry: Any, connect: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(read_budget, "SKIPS_PER_ITERATION", 4)
+    await register(registry, 0)
+    expected = (await client.request("GET", HEALTH)).body
+    readers = await connect(client, 30)
+    with calls_per_iteration("consul.protocol.request.ConsulRequest.respond_encoded") as calls:
+        for reader in readers * 3:
+            reader.send(HEALTH)
+        for _ in range(3):
+            assert await responses(readers) == [(200, expected)] * 30
+    assert max(calls.values()) <= 10
+
+
 @pytest.mark.parametrize("path", FORMATTERS)
 async def test_identical_reads_share_a_response(client: Any, web: None, connect: Any, path: str) -> None:
     readers = await connect(client, 12)
