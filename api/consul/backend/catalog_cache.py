@@ -128,14 +128,8 @@ class CatalogCache:
             for instances in service.views.values():
                 if (old := instances.pop(id, None)) is not None:
                     self._count(service, -_size(old))
-
-    def drop_node(self, label: str, node: str) -> None:
-        """Drop the instances that a service has on a node."""
-        if (service := self._services.get(label)) is not None:
-            self._drop_responses(service)
-            for instances in service.views.values():
-                for id in [id for id, instance in instances.items() if instance.node == node]:
-                    self._count(service, -_size(instances.pop(id)))
+            if not any(service.views.values()):  # an emptied dictionary keeps its memory
+                self.instance_bytes -= self._services.pop(label).bytes
 
     def drop_tag_lists(self, label: str) -> None:
         """Drop the tags of a service."""

@@ -12,13 +12,21 @@ from __future__ import annotations
 
 import itertools
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from discovery import limits
 from discovery.api.consul.backend.catalog_cache import CatalogCache
 from discovery.api.consul.protocol import names
-from discovery.api.consul.protocol.records import ServiceRecord, decode, node_named, service_by_id
+from discovery.api.consul.protocol.records import (
+    ServiceRecord,
+    decode,
+    instance_of,
+    node_named,
+    pointer_target,
+    service_at,
+    service_pointer,
+)
 from discovery.core import consul_names
 from discovery.model import Change, Group, KeyRecord
 from discovery.registry import topics
@@ -78,7 +86,7 @@ class _LastChanges:
         self._removed[name] = revision
         if len(self._removed) > limits.CONSUL_REMOVED_NAMES_MAX:
             for oldest in list(itertools.islice(self._removed, len(self._removed) // 2)):
-                self.absent = self._removed.pop(oldest)
+                self.absent = max(self.absent, self._removed.pop(oldest))
 
 
 class CatalogIndex:
@@ -89,6 +97,8 @@ class CatalogIndex:
         self._notifier: Final = notifier
         self._cache: Final = CatalogCache()
         self._revision = 0  # the last one that was read
+        self._nodes_due: Final[dict[str, int]] = {}  # the index that their services still need; 0 for a new output
+        self._unindexed: Final[dict[str, set[tuple[str, str]]]] = {}  # by node, the instances without a service ID key
         self._reset(store())
         self._catch_up()
 
@@ -121,6 +131,12 @@ class CatalogIndex:
             return self._nodes.index(topic[2])
         return self._services.absent if topic == ABSENT_SERVICE else self._lists[topic]
 
+    def track(self, record: ServiceRecord) -> None:
+        """Make changes to a node reach this service of it, even if its service ID key was deleted or edited by hand."""
+        pointer = self._store().key(names.service_id_key(record.node, record.id))
+        if pointer is None or pointer.value != service_pointer(record):
+            self._unindexed.setdefault(record.node, set()).add((record.label, instance_of(record)))
+
     def applied(self, group: Group) -> None:
         """Note what a revision affects, and wake the queries that wait for it."""
         self._catch_up()
@@ -137,15 +153,25 @@ class CatalogIndex:
         store = self._store()
         if self._followed() is not store or self._history != store.history:
             self._reset(store)
-        if self._revision != store.revision:
-            if self._revision < store.floor:
-                self._reset(store)
-            for group in store.changes_since(self._revision):
-                self._read(store, group)
-            self._revision = store.revision
+        if self._revision == store.revision:
+            return
+        if self._revision < store.floor:
+            self._reset(store)
+        was_edited = False
+        for group in store.changes_since(self._revision):
+            if _edits_service_ids(group):  # a lost key does not show which service it belonged to
+                self._reset(store, group.revision)
+                was_edited = True
+            self._read(store, group)
+        self._revision = store.revision
+        while self._nodes_due:  # once for each node, however often the log mentions it
+            self._mark_services_on(store, *self._nodes_due.popitem())
+        if was_edited:
+            self._notifier.recheck()
 
-    def _reset(self, store: Store) -> None:
-        start, current = index_of(store, topics.NOTHING), self._store
+    def _reset(self, store: Store, revision: int = 0) -> None:
+        """Forget all notes. Everything then has ``revision`` as its index, or else the start of the change log."""
+        start, current = revision or index_of(store, topics.NOTHING), self._store
         self._followed = weakref.ref(store)
         self._history = store.history
         self._revision = start
@@ -185,18 +211,17 @@ class CatalogIndex:
                 instances.add((label, id))
                 self._mark_lists(revision, ALL_SERVICES)
             case names.CHECKS, ["", node, _]:
-                self._node_changed(store, node, _stored_node(store, node), revision)
+                self._node_changed(node, _stored_node(store, node), revision)
                 self._mark_lists(revision, ALL_CHECKS)
             case names.CHECKS, [label, id, _]:
                 instances.add((label, id))
                 self._mark_lists(revision, ALL_CHECKS)
             case names.OUTPUTS, ["", node, _]:  # a new output is visible at once, but changes no index
-                for label in _labels_on(store, node):
-                    self._cache.drop_node(label, node)
+                self._nodes_due.setdefault(node, 0)
             case names.OUTPUTS, [label, id, _]:
                 self._cache.drop_instance(label, id)
             case names.NODES, [node]:
-                self._node_record_changed(store, node, change, revision)
+                self._node_record_changed(node, change, revision)
 
     def _instance_changed(self, store: Store, label: str, id: str, revision: int) -> None:
         self._cache.drop_instance(label, id)
@@ -214,22 +239,30 @@ class CatalogIndex:
             if _stored_node(store, name) is not None:
                 self._mark_node(name, revision)
 
-    def _node_record_changed(self, store: Store, name: str, change: Change, revision: int) -> None:
+    def _node_record_changed(self, name: str, change: Change, revision: int) -> None:
         stored = change.record if isinstance(change.record, KeyRecord) else None
-        self._node_changed(store, name, stored, revision)
+        self._node_changed(name, stored, revision)
         self._mark_lists(revision, ALL_NODES)
         node = node_named(name, stored)
         if node is None or not node.external or node.create != revision:  # a new external node has nothing to list
             self._mark_lists(revision, ALL_SERVICES, ALL_CHECKS)
 
-    def _node_changed(self, store: Store, name: str, stored: KeyRecord | None, revision: int) -> None:
+    def _node_changed(self, name: str, stored: KeyRecord | None, revision: int) -> None:
         self._mark_node(name, revision)
-        for label in _labels_on(store, name):
-            self._cache.drop_node(label, name)
-            self._mark_service(label, revision)
+        self._nodes_due[name] = revision
         node = node_named(name, stored)
         if name != names.CLUSTER_NODE and (node is None or not (node.external or node.role == "edge")):
             self._mark_service(consul_names.SERVER_SERVICE, revision)  # it may be a member, or have been one
+
+    def _mark_services_on(self, store: Store, node: str, revision: int) -> None:
+        marked: set[str] = set()
+        for label, id in itertools.chain(_instances_on(store, node), self._unindexed.get(node, ())):
+            self._cache.drop_instance(label, id)
+            if revision and label not in marked and _is_on(store, label, id, node):
+                marked.add(label)
+                self._mark_service(label, max(revision, self._services.index(label)))
+        if node in self._unindexed and _stored_node(store, node) is None:
+            del self._unindexed[node]
 
     def _mark_service(self, label: str, revision: int) -> None:
         self._cache.drop_tag_lists(label)
@@ -252,6 +285,17 @@ def _stored_node(store: Store, name: str) -> KeyRecord | None:
     return store.key(names.key(names.NODES, name))
 
 
+def _edits_service_ids(group: Group) -> bool:
+    """Return whether a revision deletes or overwrites service ID keys without changing as many service records."""
+    excess = 0
+    for change in group.changes:
+        if change.name.startswith(names.SERVICES):
+            excess -= 1
+        elif change.name.startswith(names.SERVICE_IDS):
+            excess += not isinstance(change.record, KeyRecord) or change.record.create_revision != group.revision
+    return excess > 0
+
+
 def _is_new(store: Store, stored: KeyRecord, label: str, id: str, revision: int) -> bool:
     """Return whether a revision created a Consul service that has no synthetic check, but only those with keys."""
     instance = store.instance(names.NAMESPACE, label, id)
@@ -260,12 +304,15 @@ def _is_new(store: Store, stored: KeyRecord, label: str, id: str, revision: int)
     return instance.create_revision == stored.create_revision == revision
 
 
-def _labels_on(store: Store, node: str) -> set[str]:
-    """Return the services that show a node and its checks. None shows the stored records of the cluster node."""
-    labels: set[str] = set()
+def _instances_on(store: Store, node: str) -> Iterator[tuple[str, str]]:
+    """Yield the label and ID of the instances that show a node and its checks, and possibly some of similar nodes.
+
+    No instance shows the stored records of the cluster node.
+    """
     for key, pointer in () if node == names.CLUSTER_NODE else store.keys(names.service_ids_prefix(node)):
-        if pointer.value.partition(b"/")[0].decode("utf-8", "replace") not in labels:
-            record = service_by_id(store.key, key)
-            if record is not None and record.node == node:
-                labels.add(record.label)
-    return labels
+        yield pointer_target(key, pointer)
+
+
+def _is_on(store: Store, label: str, id: str, node: str) -> bool:
+    record = service_at(label, id, store.key(names.key(names.SERVICES, label, id)))
+    return record is not None and record.node == node

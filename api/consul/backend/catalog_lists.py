@@ -23,6 +23,7 @@ from discovery.core import acl
 from discovery.store import Store
 
 _RESCANNED_INSTANCES_MAX: Final = 32  # the tags of a larger service are also cached by instance
+_SLOW_PARAMETERS: Final = ("index", "wait", "consistent", "pretty")  # these wait, or format the body again
 _encode: Final = msgspec.json.Encoder().encode
 
 Format = Callable[[CatalogReader, ServiceEntry], dict[str, Any]]
@@ -56,8 +57,8 @@ def cached_response(request: ConsulRequest, label: str, format: Format) -> Short
 
 
 def cache_response(request: ConsulRequest, label: str, format: Format, response: ShortResponse) -> None:
-    """Cache a response that was built from the current revision, unless it is long or its query has to wait."""
-    if len(response.body) <= SINGLE_WRITE_BYTES and not any(map(request.has, ("index", "wait", "consistent"))):
+    """Cache a response that was built from the current revision, unless serving it again would not be cheap."""
+    if len(response.body) <= SINGLE_WRITE_BYTES and not any(map(request.has, _SLOW_PARAMETERS)):
         CatalogIndex.of(request.call.registry.waiting).cache.put_response(label, _query(request, format), response)
 
 
@@ -111,6 +112,8 @@ class CatalogLists:
                     continue
                 reader = self._reader()
                 if (entry := reader.entry_at(label, id)) is not None and (keep or needed(entry)):
+                    if entry.record is not None:
+                        self._index.track(entry.record)
                     instances.append(instance := listed(reader, entry, format))
                     if keep and self._is_replicated(instance):
                         keep = self._index.cache.put(label, view, id, instance)

@@ -239,13 +239,18 @@ def service_pointer(record: ServiceRecord) -> bytes:
     return (f"{record.label}/{record.instance}" if record.instance else record.label).encode()
 
 
+def pointer_target(id_key: str, pointer: KeyRecord) -> tuple[str, str]:
+    """Return the label and the instance ID that a key in the index of service IDs points to."""
+    label, _, instance = pointer.value.decode("utf-8", "replace").partition("/")
+    return label, instance or names.unescape(id_key.removeprefix(names.SERVICE_IDS))
+
+
 def service_by_id(get: Callable[[str], KeyRecord | None], id_key: str) -> ServiceRecord | None:
     """Follow a key in the index of service IDs to its record. ``get`` reads a key."""
     pointer = get(id_key)
     if pointer is None:
         return None
-    label, _, instance = pointer.value.decode("utf-8", "replace").partition("/")
-    instance = instance or names.unescape(id_key.removeprefix(names.SERVICE_IDS))
+    label, instance = pointer_target(id_key, pointer)
     record = service_at(label, instance, get(names.key(names.SERVICES, label, instance)))
     return record if record is not None and names.service_id_key(record.node, record.id) == id_key else None
 

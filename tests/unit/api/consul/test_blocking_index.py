@@ -8,6 +8,9 @@ from typing import Any
 import pytest
 
 from discovery import limits
+from discovery.api.consul.backend import catalog_index
+from discovery.api.consul.protocol import names
+from discovery.command import Delete, Put
 from discovery.store import Store
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
@@ -57,6 +60,13 @@ async def compact(client: Any, registry: Any) -> None:
     revision = registry.store.revision
     while registry.store.floor <= revision:
         await put(client, "kv/filler", str(registry.store.revision).encode())
+
+
+def restart(registry: Any) -> Any:
+    """Return a registry that has loaded a snapshot of this one."""
+    restarted = type(registry)()
+    restarted.store, restarted.level = Store.load(registry.store.snapshot().chunks()), registry.level
+    return restarted
 
 
 @pytest.fixture(autouse=True)
@@ -139,10 +149,43 @@ async def test_index_does_not_go_backwards_after_a_response_of_a_restarted_node(
     client: Any, registry: Any, node: Any
 ) -> None:
     await compact(client, registry)
-    restarted = type(registry)()
-    restarted.store = Store.load(registry.store.snapshot().chunks())
-    async with node(restarted) as other:
+    async with node(restart(registry)) as other:
         known = await index(other, "health/service/web")
     assert known > await index(client, "health/service/web")
     await compact(client, registry)
     assert await index(client, f"health/service/web?index={known}&wait=1ms") >= known
+
+
+@pytest.mark.parametrize("edit", ["DELETE", "PUT"])
+async def test_node_change_reaches_a_service_whose_id_key_was_edited(client: Any, registry: Any, edit: str) -> None:
+    paths = ["health/service/web", "catalog/service/web"]
+    await indexes(client, [*paths, "catalog/services"])
+    key = names.service_id_key("h1", "web1")
+    await registry.write(Delete(key) if edit == "DELETE" else Put(key, b"other"))
+    queries = await block(client, await indexes(client, paths))
+    await put(client, "catalog/register", NODE | {"NodeMeta": {"rack": "7"}})
+    for path in paths:
+        assert b'"rack":"7"' in (await client.request("GET", f"/v1/{path}")).body
+    assert await asyncio.wait_for(asyncio.gather(*queries), 30) == [registry.store.revision] * len(paths)
+    assert "web" in (await client.request("GET", "/v1/catalog/services")).json
+    await registry.write(Delete(names.key(names.NODES, "h1")))
+    assert "web" not in (await client.request("GET", "/v1/catalog/services")).json
+
+
+async def test_edited_id_key_wakes_queries(client: Any, registry: Any) -> None:
+    queries = await block(client, await indexes(client, OF_SERVICE))
+    await registry.write(Delete(names.service_id_key("h1", "web1")))
+    assert await asyncio.wait_for(asyncio.gather(*queries), 30) == [registry.store.revision] * len(queries)
+
+
+async def test_restart_lists_the_services_of_a_node_once(
+    client: Any, registry: Any, node: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for notes in "abcd":
+        await put(client, "catalog/register", NODE | {"Check": NODE_CHECK | {"Notes": notes}})
+    await put(client, "catalog/register", NODE | {"Service": WEB | {"Port": 81}})
+    instances_on, nodes = catalog_index._instances_on, []
+    monkeypatch.setattr(catalog_index, "_instances_on", lambda *args: nodes.append(args[1]) or instances_on(*args))
+    async with node(restart(registry)) as other:
+        assert await index(other, "health/service/web") == registry.store.revision
+    assert nodes == ["h1"]

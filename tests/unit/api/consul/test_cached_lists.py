@@ -14,9 +14,10 @@ import pytest
 from discovery import limits
 from discovery.api.consul.backend import catalog_lists
 from discovery.api.consul.backend.catalog_cache import CatalogCache
-from discovery.api.consul.backend.catalog_index import CatalogIndex
+from discovery.api.consul.backend.catalog_index import ABSENT_SERVICE, CatalogIndex
 from discovery.api.consul.backend.catalog_reader import CatalogReader, catalog_json
 from discovery.api.consul.health import health_json
+from discovery.api.consul.protocol import request
 from discovery.command import Put, Register, Revoke
 from discovery.core import feature_levels
 from discovery.model import Instance
@@ -112,6 +113,7 @@ async def test_lists_and_indexes_follow_random_writes(
             last_index, last_body = last.get(path, (index, body))
             assert index > last_index or (index, body) == (last_index, last_body), path
             last[path] = index, body
+    assert CatalogIndex.of(registry.waiting).index(ABSENT_SERVICE) <= 1  # no write was taken for an edit by hand
     if not registry.store.floor:  # a restarted node finds the same indexes in its change log
         restarted = type(registry)()
         restarted.store = Store.load(registry.store.snapshot().chunks())
@@ -242,3 +244,54 @@ async def test_cache_is_bounded_in_bytes(client: Any, registry: Any, monkeypatch
     for name in counts:
         await client.request("DELETE", f"/api/v1/namespaces/default/services/{name}/instances/0")
     assert (cache.tag_lists, cache.tag_bytes) == ({}, 0)
+
+
+async def test_removed_service_leaves_nothing_in_the_cache(client: Any, registry: Any) -> None:
+    """An emptied dictionary keeps its memory, which the cache does not count."""
+    await register(registry, "web", "a")
+    await get(client, "health/service/web")
+    await client.request("DELETE", "/api/v1/namespaces/default/services/web/instances/a")
+    assert (cache_of(registry)._services, cache_of(registry).instance_bytes) == ({}, 0)
+
+
+async def test_client_that_moves_between_nodes_misses_no_change_and_does_not_spin(
+    client: Any, registry: Any, node: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The second node lags, and sometimes loads a snapshot, so its indexes differ from those of the first."""
+    monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 30)
+    registry.enable_agents()
+    rng, agents, follower = random.Random(4), [await client.add_edge("e1", "192.0.2.9")], type(registry)()
+    follower.level, blocked, differences = registry.level, [], 0
+
+    async def wait_for_change(call: Any, watched: Any, index: int, *_: Any) -> bool:
+        blocked.append(all(call.registry.waiting.index(topic) <= index for topic in watched))
+        return False
+
+    async def query(target: Any, path: str, index: int = 0) -> tuple[int, bytes]:
+        response = await target.request("GET", f"/v1/{path}?index={index}")
+        return int(response.headers["X-Consul-Index"]), re.sub(rb'"Output":"[^"]*"', b"", response.body)
+
+    monkeypatch.setattr(request, "wait_for_change", wait_for_change)
+    async with node(follower) as other:
+        last = {path: await query(client, path) for path in PATHS}
+        for _ in range(30):
+            for _ in range(rng.randint(1, 4)):
+                await random_write(rng, client, agents, registry)
+            for _ in range(rng.choice([0, 0, 30])):
+                await registry.write(Put("filler", str(registry.store.revision).encode()))
+            if follower.store.revision < registry.store.floor or not follower.store.revision:
+                follower.store = Store.load(registry.store.snapshot().chunks())
+                follower.waiting.replaced()
+            groups = registry.store.changes_since(follower.store.revision)
+            for group in follower.store.follow(groups, registry.store.beside(groups)):
+                follower.waiting.applied(group)
+            for path in rng.sample(PATHS, 4):
+                differences += (await query(client, path))[0] != (await query(other, path))[0]
+                blocked.clear()
+                for target in rng.sample([client, other], 2) * 2:
+                    (known, old), (index, body) = last[path], await query(target, path, last[path][0])
+                    assert index >= known, path
+                    assert body == old or (index > known and not blocked[-1]), path
+                    last[path] = index, body
+                assert blocked[2:] == [True, True], path
+    assert differences
