@@ -14,10 +14,9 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from discovery.api.consul.agent_scope import AgentScope
+from discovery.api.consul.backend.catalog_index import ALL_CHECKS, ALL_SERVICES
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.catalog_reader import (
-    CHECK_TOPICS,
-    SERVICE_TOPICS,
     CatalogReader,
     ServiceEntry,
     check_json,
@@ -116,13 +115,13 @@ def _reject_unknown(request: ConsulRequest, kind: Kind, id: str) -> NoReturn:
 
 async def services(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/agent/services``: the agent's services by ID."""
-    await request.wait(*SERVICE_TOPICS)
+    await request.wait(ALL_SERVICES)
     predicate = parse(request.param("filter"), SERVICE)
     items = (
         (entry.id, fields) if entry and predicate(fields := _agent_service_json(entry, request.datacenter)) else None
         for entry in _agent_entries(request, CatalogReader.for_request(request))
     )
-    return await request.respond_map(items, *SERVICE_TOPICS)
+    return await request.respond_map(items, ALL_SERVICES)
 
 
 async def service(request: ConsulRequest) -> web.Response:
@@ -233,10 +232,10 @@ async def maintenance(request: ConsulRequest) -> web.Response:
 
 async def checks(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/agent/checks``: the agent's checks by ID."""
-    await request.wait(*CHECK_TOPICS)
+    await request.wait(ALL_CHECKS)
     predicate = parse(request.param("filter"), CHECK)
     items = ((check["CheckID"], check) if check and predicate(check) else None for check in _checks(request))
-    return await request.respond_map(items, *CHECK_TOPICS)
+    return await request.respond_map(items, ALL_CHECKS)
 
 
 def _checks(request: ConsulRequest) -> Iterator[dict[str, Any] | None]:

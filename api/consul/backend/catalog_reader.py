@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.api.consul.backend.catalog_index import ABSENT_SERVICE, ALL_CHECKS, ALL_SERVICES, service_topic
+from discovery.api.consul.backend.catalog_index import ABSENT_SERVICE, service_topic
 from discovery.api.consul.protocol import check_definition, names
 from discovery.api.consul.protocol.names import node_id
 from discovery.api.consul.protocol.records import (
@@ -374,12 +374,6 @@ def stored_label(store: Store, name: str) -> str:
     if len(labels) == 1:
         return labels[0]
     return next((label for label in labels if store.counts(names.NAMESPACE, label)[0]), labels[0])
-
-
-SERVICE_TOPICS: Final[tuple[Topic, ...]] = (ALL_SERVICES,)
-"""The topics that affect the list of services."""
-CHECK_TOPICS: Final[tuple[Topic, ...]] = (ALL_CHECKS,)
-"""The topics that affect the list of checks."""
 
 
 # Consul's JSON representations
