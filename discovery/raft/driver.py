@@ -6,7 +6,7 @@ Each event or deadline leads to a *pass*:
    leadership confirmations and reads.
 2. Write and sync the log. Events that arrive meanwhile only advance confirmation rounds.
 3. Send the messages that had to wait for the sync (``Output.late``): votes and acknowledgments.
-4. Resolve the futures of finished writes.
+4. Resolve the futures of finished writes. If the pass applied a configuration, its reads are resolved only now.
 
 Durability depends on this order, which :mod:`.protocol.types` specifies. Blocking work runs in threads: one writes the
 log, and others write and load snapshots. An exception in a pass or a failed sync ends the process at once with
@@ -141,6 +141,8 @@ class Driver:
         self._syncing: Output | None = None  # the output whose batch is being written
         self._woken_during_sync = False
         self._changed_peers: set[str] = set()  # connected or disconnected since the last pass started
+        self._published_configuration = engine.members()[1]  # the applied one, as of the last ``after_pass``
+        self._held_reads: list[tuple[Hashable, int | Exception]] = []
         self._pass_waiters: list[asyncio.Future[None]] = []
         self.after_pass: Callable[[], None] = _noop
         """Called after each pass and its sync."""
@@ -267,8 +269,13 @@ class Driver:
     def _deliver_early(self, output: Output) -> None:
         if output.early:
             self._send(output.early)
-        if output.confirmed or output.readable:
-            _resolve_futures(output.confirmed + output.readable)
+        if output.confirmed:
+            _resolve_futures(output.confirmed)
+        if output.readable:
+            if self._engine.members()[1] is self._published_configuration:
+                _resolve_futures(output.readable)
+            else:  # the reader must see the new members and feature level, which ``after_pass`` publishes
+                self._held_reads += output.readable
 
     def _end_sync(self, disk_full: DiskFull | None) -> None:
         """Report the outcome of the write to the engine. If the disk is full, drop the late messages."""
@@ -297,6 +304,10 @@ class Driver:
         if output.resolved:
             _resolve_futures(output.resolved)
         self.after_pass()
+        self._published_configuration = self._engine.members()[1]
+        if self._held_reads:
+            _resolve_futures(self._held_reads)
+            self._held_reads = []
         while self._pass_waiters:
             _resolve(self._pass_waiters.pop(0))
         # The next pass comes after the callers that just got a result, so that their next writes share its batch.

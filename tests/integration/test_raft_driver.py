@@ -31,6 +31,7 @@ class Fakes:
         self.fatal_errors = []
         self.broken_log = None
         self.deadline = float("inf")
+        self.configuration = object()
 
     # the engine
     def step(self):
@@ -49,6 +50,9 @@ class Fakes:
 
     def next_deadline(self):
         return self.deadline
+
+    def members(self):
+        return self.configuration, self.configuration
 
     def receive(self, peer, message):
         self.order.append("receive")
@@ -150,6 +154,27 @@ async def test_confirmations_and_reads_do_not_wait_for_the_sync(fakes):
     assert [call for call in fakes.order if call != "sync begins"] == ["step", "connected", "AppendEntries to n2"]
     fakes.disk.set()
     await until(lambda: fakes.order.count("step") == 2)
+
+
+@pytest.mark.parametrize("during_sync", [False, True])
+async def test_read_waits_until_a_newly_applied_configuration_is_published(fakes, during_sync):
+    """Callers look at the members and the feature level after a read barrier, and ``after_pass`` updates those."""
+    read, confirmation = (asyncio.get_running_loop().create_future() for _ in range(2))
+    results = {"confirmed": [(confirmation, 1)], "readable": [(read, 5)]}
+    fakes.disk.clear()
+    fakes.configuration = object()
+    fakes.outputs.append(Output(batch=b"x", **({} if during_sync else results)))
+    fakes.driver.after_pass = lambda: fakes.order.append("published")
+    fakes.driver.wake()
+    await until(lambda: "sync begins" in fakes.order)
+    if during_sync:
+        fakes.round_outputs.append(Output(**results))
+        fakes.driver.wake()
+    assert await confirmation == 1
+    assert not read.done()
+    fakes.disk.set()
+    assert await read == 5
+    assert "published" in fakes.order
 
 
 async def test_pass_is_repeated_only_when_the_engine_is_due(fakes):
