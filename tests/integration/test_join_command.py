@@ -195,5 +195,11 @@ def test_ca_can_be_replaced_as_documented(new: Host, tmp_path: Path) -> None:
     os.kill(pid, signal.SIGHUP)
     for file in (layout.ca, layout.client_ca):
         file.write_text(authority)
-    eventually(lambda: new.run("tokens", "join").returncode == 0, what="a join token for the new CA")
-    assert join_token.decode(new.token()).fingerprint == join_token.fingerprint(authority)
+    expected = join_token.fingerprint(authority)
+
+    def has_new_ca() -> bool:  # until the reload ends, the node refuses, or still issues tokens for the old CA
+        result = new.run("tokens", "join", "--json")
+        return result.returncode == 0 and join_token.decode(json.loads(result.stdout)["token"]).fingerprint == expected
+
+    eventually(has_new_ca, what="a join token for the new CA")
+    assert join_token.decode(new.token()).fingerprint == expected
