@@ -61,7 +61,8 @@ async def download(call: Call, headers: dict[str, str], encode: Encoder) -> web.
 
 async def _send(call: Call, headers: dict[str, str], encode: Encoder) -> web.StreamResponse:
     snapshot = call.store.snapshot()
-    head = backup.header(
+    head = await asyncio.to_thread(  # it inspects every instance
+        backup.header,
         snapshot,
         version=discovery.__version__,
         node=call.registry.node_id,

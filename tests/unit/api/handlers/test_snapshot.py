@@ -11,6 +11,7 @@ import pytest
 
 from discovery import errors, limits
 from discovery.command import Stage, Switch, Unstage
+from discovery.store import Snapshot
 from discovery.store.apply.restore import STEP
 from discovery.store.snapshot import backup
 
@@ -84,6 +85,22 @@ async def test_backup_is_encoded_in_a_thread_at_the_clients_pace(client: Any, mo
         assert 0 < len(threads) < 100
         assert threading.main_thread().name not in threads
         assert len(await response.read()) > 40_000_000
+
+
+async def test_backup_header_is_computed_in_a_thread(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its feature level depends on every instance, so computing it on the event loop would stall a large node."""
+    threads: list[threading.Thread] = []
+    level = Snapshot.level
+
+    def watched(snapshot: Snapshot) -> int:
+        threads.append(threading.current_thread())
+        return level(snapshot)
+
+    monkeypatch.setattr(Snapshot, "level", watched)
+    async with client.session.get(f"http://127.0.0.1:{client.port}{PATH}") as response:
+        assert await response.read()
+    assert threads
+    assert threading.main_thread() not in threads
 
 
 async def test_disconnect_frees_the_backup_slot(client: Any) -> None:
