@@ -439,14 +439,18 @@ class HeartbeatSender:
 
     async def start(self) -> HeartbeatSender:
         """Register all instances, while renewing those that are already registered."""
-        clients = self._clients = await connect_clients(self._cluster.ports, LIVE_CLIENTS)
+        clients = await connect_clients(self._cluster.ports, BULK_CLIENTS)
         for start in range(0, MANY, LIVE_STEP):
             batches = (range(first, first + BATCH) for first in range(start, start + LIVE_STEP, BATCH))
             started = time.monotonic()
-            await send_all(clients[:BULK_CLIENTS], (self._cluster.bulk(batch, LIVE_TTL_S) for batch in batches))
+            await send_all(clients, (self._cluster.bulk(batch, LIVE_TTL_S) for batch in batches))
             for number in range(start, start + LIVE_STEP):
                 self._sent[number] = started
             await self._renew_all(clients, start + LIVE_STEP)
+        for client in clients:
+            client.close()
+        # Connect only now, because a node closes a connection that does not send its first request in time.
+        self._clients = await connect_clients(self._cluster.ports, LIVE_CLIENTS)
         return self
 
     async def _renew_all(self, clients: Sequence[Client], count: int) -> None:
