@@ -293,10 +293,10 @@ def check_node_goals(
     report.check_goal(f"{size}: warm memory", Range.of([warm_mib]), WARM_MIB_MAX, " MiB")
     restart = Range.of_ratios([start.elapsed_s for start in stops], [start.elapsed_s for start in baseline])
     report.check_goal(f"{size}: restart after a stop vs. 0.1.0", restart, RESTART_RATIO_MAX)
-    report.compare(f"restart, {size}", "0.1.0", restart.inverse())
+    report.compare(f"restart, {size}", "release 0.1.0", restart.inverse())
     memory = Range.of_ratios([start.memory_mib for start in baseline], [start.memory_mib for start in stops])
-    report.compare(f"memory, {size}", "0.1.0", memory)
-    report.row(SIZES, f"{GOAL_COUNT:,}, version 0.1.0", *baseline_cells(Start.median(baseline)))
+    report.compare(f"memory, {size}", "release 0.1.0", memory)
+    report.row(SIZES, f"{GOAL_COUNT:,}, release 0.1.0", *baseline_cells(Start.median(baseline)))
 
 
 def baseline_cells(start: Start) -> list[str]:

@@ -83,6 +83,14 @@ def test_value_limit_fits_the_largest_batch_and_ignores_commas_in_strings() -> N
         assert codec.decode_json(json.dumps(value).encode()) == value
 
 
+@pytest.mark.parametrize(("opening", "closing"), [(b"[[],", b"]"), (b'{"a":{},"b":', b"}")])
+def test_wide_body_is_rejected_one_level_above_the_limit(opening: bytes, closing: bytes) -> None:
+    deep = limits.JSON_DEPTH_MAX  # the empty sibling adds one level
+    assert codec.decode_json(opening * (deep - 1) + b"1" + closing * (deep - 1))
+    with pytest.raises(InvalidInput, match="must not nest deeper"):
+        codec.decode_json(opening * deep + b"1" + closing * deep)
+
+
 def test_nesting_up_to_the_limit_passes() -> None:
     deep = limits.JSON_DEPTH_MAX
     assert codec.decode_json(b"[" * deep + b"]" * deep) is not None
