@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from xml.etree import ElementTree
 
-from harness.bench.plot import Comparison, read_comparisons, to_svg
+from harness.bench.plot import PLOT, Comparison, read_comparisons, to_svg
 from harness.bench.report import Range, Report
+from harness.dev.tree import ROOT
 
 FASTER = Comparison("list, 64 clients", "Consul", Range(2.0, 1.5, 40.0))
 SLOWER = Comparison("watch <1 ms", "etcd", Range(0.5, 0.0, 0.75))
@@ -26,3 +27,9 @@ def test_reciprocal_ratios_get_equal_bars_on_opposite_sides() -> None:
     assert int(better["width"]) == int(worse["width"]) > 0
     assert int(worse["x"]) + int(worse["width"]) == int(better["x"])
     assert SLOWER.name in svg.itertext()
+
+
+def test_plot_matches_the_performance_page() -> None:
+    comparisons = read_comparisons((ROOT / "docs/performance.md").read_text())
+    assert comparisons
+    assert (ROOT / "docs" / PLOT).read_text() == to_svg(comparisons)

@@ -61,7 +61,7 @@ def test_results_replace_only_those_of_the_same_benchmark() -> None:
         insert_results(other, "dns", "new")
 
 
-@pytest.mark.parametrize("benchmark", ["http", "dns", "scale"])
+@pytest.mark.parametrize("benchmark", ["consul", "http", "slow disk", "xds", "dns", "scale", "agents"])
 def test_performance_page_has_markers_for(benchmark: str) -> None:
     page = (Path(__file__).parents[4] / "docs/performance.md").read_text()
     assert "new results" in insert_results(page, benchmark, "new results")
