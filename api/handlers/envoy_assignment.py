@@ -42,7 +42,7 @@ class EncodedAssignment(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Member(msgspec.Struct, frozen=True, gc=False):
-    """What one instance contributes to an assignment.
+    """The endpoints that one instance contributes to an assignment.
 
     Args:
         sockets: each of its addresses with the selected port, even if another instance represents it.

@@ -25,7 +25,6 @@ from pathlib import Path
 from harness.bench.consul_clusters import (
     CONSUL,
     Client,
-    ConsulApi,
     address,
     agent_registration,
     catalog_registration,
@@ -39,7 +38,7 @@ from harness.bench.consul_clusters import (
 )
 from harness.bench.cpu import pss_mib
 from harness.bench.dns_load import on_cpu_s
-from harness.bench.http_clusters import PER_SERVICE, Request, running_discovery
+from harness.bench.http_clusters import PER_SERVICE, Members, Request, running_discovery
 from harness.bench.release import previous_release
 from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, program_version, progress, publishing
@@ -66,7 +65,7 @@ class Bench:
 
     def __init__(self, stack: ExitStack, report: Report) -> None:
         self.report = report
-        self.all: list[ConsulApi] = [stack.enter_context(running_discovery()), stack.enter_context(running_consul())]
+        self.all: list[Members] = [stack.enter_context(running_discovery()), stack.enter_context(running_consul())]
         self.numbers = itertools.count(1)
         report.table(RATES, "request", "server", "rate", "CPU per request, 3 members", "p50", "p99")
         report.table(OTHER, "measurement", "discovery", "Consul")
@@ -84,7 +83,7 @@ class Bench:
         self,
         title: str,
         clients: int,
-        make_requests: Callable[[ConsulApi], Sequence[Request]],
+        make_requests: Callable[[Members], Sequence[Request]],
         goal: float | None = None,
         once: bool = False,
     ) -> None:
@@ -94,7 +93,7 @@ class Bench:
             self.report.row(RATES, name, cluster.name, *result.cells())
         self._publish(name, ours.relative_to(theirs)[0], goal)
 
-    def _latency(self, name: str, measure_s: Callable[[ConsulApi], float], goal: float) -> None:
+    def _latency(self, name: str, measure_s: Callable[[Members], float], goal: float) -> None:
         rounds = [[measure_s(cluster) for cluster in self.all] for _ in range(ROUNDS + 1)]
         ours, theirs = zip(*rounds[1:], strict=True)
         self.report.row(OTHER, name, *(f"{1000 * statistics.median(values):.2f} ms" for values in (ours, theirs)))
@@ -140,9 +139,9 @@ class Bench:
 
     def _writes(self, title: str, write: Registration, stored: Lookup, clients: int, goal: float | None) -> None:
         """Write new entries. Then check that a follower has the first ones of each round."""
-        rounds: list[tuple[ConsulApi, str]] = []
+        rounds: list[tuple[Members, str]] = []
 
-        def make_requests(cluster: ConsulApi) -> list[Request]:
+        def make_requests(cluster: Members) -> list[Request]:
             rounds.append((cluster, prefix := f"w{next(self.numbers)}"))
             return [write(prefix, number) for number in range(RATE_MAX)]
 
@@ -161,7 +160,7 @@ class Bench:
             self._writes("catalog registration", catalog_registration, has_instance, clients, 1.0)
 
 
-def followers(cluster: ConsulApi) -> list[int]:
+def followers(cluster: Members) -> list[int]:
     leader = cluster.leader()
     return [port for port in cluster.ports if port != leader]
 
@@ -170,7 +169,7 @@ def health_list(prefix: str, number: int) -> Request:
     return Request("GET", f"/v1/health/service/{service_name(prefix, number)}?passing")
 
 
-def fill(cluster: ConsulApi, register: Registration, prefix: str, count: int) -> None:
+def fill(cluster: Members, register: Registration, prefix: str, count: int) -> None:
     """Register instances, and wait until a follower lists those of the last service."""
     send_all(cluster.leader(), (register(prefix, number) for number in range(count)))
     for number in range(count)[-PER_SERVICE:]:
@@ -178,7 +177,7 @@ def fill(cluster: ConsulApi, register: Registration, prefix: str, count: int) ->
 
 
 @contextmanager
-def changing(cluster: ConsulApi, prefix: str) -> Iterator[None]:
+def changing(cluster: Members, prefix: str) -> Iterator[None]:
     """Change the port of an instance :data:`CHANGES_PER_S` times a second for the duration of the block."""
     stop = threading.Event()
 
@@ -204,7 +203,7 @@ def block_on_watched(reader: Client) -> None:
     reader.start(Request("GET", f"{health_list('watched', 0).path}&index={reader.index}&wait=30s"))
 
 
-def wake_up_s(cluster: ConsulApi, ports: Iterator[int]) -> float:
+def wake_up_s(cluster: Members, ports: Iterator[int]) -> float:
     """Return the median time from sending a change to one follower until a blocking query at the other shows it."""
     writer, reader = map(Client, followers(cluster))
     times = []
@@ -223,7 +222,7 @@ def wake_up_s(cluster: ConsulApi, ports: Iterator[int]) -> float:
     return statistics.median(times)
 
 
-def unrelated_wake_ups(cluster: ConsulApi) -> int:
+def unrelated_wake_ups(cluster: Members) -> int:
     """Register other services on new catalog nodes, and return how often a blocking health query returned."""
     writer, reader = map(Client, followers(cluster))
     count = 0
@@ -239,7 +238,7 @@ def unrelated_wake_ups(cluster: ConsulApi) -> int:
     return count
 
 
-def list_s(cluster: ConsulApi, numbers: Iterator[int]) -> float:
+def list_s(cluster: Members, numbers: Iterator[int]) -> float:
     """Return the median time to list all services directly after a new one was registered."""
     times = []
     with closing(Client(cluster.leader())) as client:

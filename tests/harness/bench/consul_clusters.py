@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from harness.bench.http_clusters import PER_SERVICE, Request
 from harness.cluster.nodes import HOST, eventually, free_port
@@ -19,24 +19,6 @@ from harness.cluster.requirements import CLIENTS
 
 CONSUL: Final = CLIENTS / "bin/consul"
 _FILL_CLIENTS: Final = 16
-
-
-class ConsulApi(Protocol):
-    """A cluster that serves the Consul API. Members are identified by HTTP port."""
-
-    @property
-    def name(self) -> str:
-        """The name to show in tables."""
-
-    @property
-    def ports(self) -> Sequence[int]:
-        """The HTTP ports of all members."""
-
-    def leader(self) -> int:
-        """Return the port of the current leader."""
-
-    def pids(self) -> Sequence[int]:
-        """Return the root of each member's process tree."""
 
 
 class Client(http.client.HTTPConnection):

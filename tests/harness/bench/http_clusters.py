@@ -39,8 +39,8 @@ class Request(NamedTuple):
         return head.encode() + self.body
 
 
-class ClusterUnderTest(Protocol):
-    """A cluster to benchmark. Members are identified by HTTP port, and instances by number."""
+class Members(Protocol):
+    """The members of a cluster to benchmark. They are identified by HTTP port."""
 
     @property
     def name(self) -> str:
@@ -55,6 +55,10 @@ class ClusterUnderTest(Protocol):
 
     def pids(self) -> Sequence[int]:
         """Return the roots of the cluster's process trees."""
+
+
+class ClusterUnderTest(Members, Protocol):
+    """A cluster for the benchmark of the native API. Instances are identified by number."""
 
     def memory_mib(self) -> float:
         """Return the proportional set size of all processes of the largest member."""

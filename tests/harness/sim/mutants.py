@@ -155,7 +155,7 @@ class GrantsAfterWinning(PreVoter):
 
 
 class ConfirmsAloneDuringSync(Engine):
-    """Assumes that nobody else was elected while it syncs, and completes rounds without a majority."""
+    """Assumes that no other node was elected while it syncs, and completes rounds without a majority."""
 
     def step_rounds(self) -> Output | None:
         for peer in self._core.voters:
