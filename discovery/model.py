@@ -125,7 +125,7 @@ class Checks(msgspec.Struct, frozen=True, gc=False, array_like=True):
 class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The specification of one instance of a service, as registered, without lease and revisions.
 
-    A host name as the address, and the fields from ``node`` on, need feature level 8.
+    A host name as the address, and the fields from ``node`` on, need feature level 8. Those from ``host`` on need 10.
 
     Args:
         addresses: IPv4 and IPv6 literals in canonical form (:mod:`ipaddress`), in the client's order, or exactly one
@@ -139,6 +139,9 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
         inherits_address: the address is that of the Consul node, because the registration gave none.
         warning: a check warns. This does not make the instance unready.
         local: a client on the host of the agent ``node`` registered it, so it fails when that agent's lease expires.
+        host: the name of the agent on the instance's host, if that is known and differs from ``node``.
+        locality: ``REGION/ZONE``, ``REGION`` or empty.
+        inherits_locality: the locality is that of its agent, because the registration gave none.
     """
 
     namespace: str
@@ -159,6 +162,14 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     inherits_address: bool = False
     warning: bool = False
     local: bool = False
+    host: str = ""
+    locality: str = ""
+    inherits_locality: bool = False
+
+    @property
+    def agent(self) -> str:
+        """The name of the agent on the instance's host, or an empty string."""
+        return self.host or self.node
 
     @property
     def is_extended(self) -> bool:
@@ -202,6 +213,24 @@ class InstanceRecord(msgspec.Struct, frozen=True, gc=False, array_like=True):
     version: int
 
 
+class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The rules that select among the ready instances of a service (:mod:`discovery.core.selection`).
+
+    Args:
+        prefer: some of ``host``, ``zone`` and ``region``, in that order.
+        prefer_min: the number of ready instances that a preferred tier needs.
+        use_priority: select only the instances with the lowest priority value.
+        use_weight: the first record of an A or AAAA answer follows the weights.
+        split: tags and their shares of the traffic, sorted by tag. The shares add up to ``limits.SPLIT_TOTAL``.
+    """
+
+    prefer: tuple[str, ...] = ()
+    prefer_min: int = 1
+    use_priority: bool = False
+    use_weight: bool = False
+    split: tuple[tuple[str, int], ...] = ()
+
+
 class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The settings of a service. They are optional: instances can register without them.
 
@@ -211,6 +240,8 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
         min_healthy_ppm: share of ready instances, in parts per million, that the brake protects from expiry; ``None``
             for the cluster default.
         brake_timeout_ms: how long the brake delays expiry; ``None`` for the default.
+        policy: the selection policy, or ``None`` if no rule is set. It needs feature level 10.
+        aliases: further DNS names, in lower case and without the final dot. They need feature level 10.
     """
 
     namespace: str
@@ -224,6 +255,8 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
     publish_not_ready: bool = False
     min_healthy_ppm: int | None = None
     brake_timeout_ms: int | None = None
+    policy: Policy | None = None
+    aliases: tuple[str, ...] = ()
 
 
 class ServiceRecord(msgspec.Struct, frozen=True, gc=False, array_like=True):

@@ -12,6 +12,7 @@ import msgspec
 
 from discovery.core import consul_names
 from discovery.core.acl import AccessTarget
+from discovery.core.selection import Position
 
 PERMISSION_TARGET: Final = AccessTarget("system", "agents")
 """An edge needs the ``register`` permission on this to be an agent."""
@@ -37,6 +38,7 @@ class AgentInfo(msgspec.Struct, frozen=True):
         address: the IP address or host name at which other hosts reach the agent's host.
         id: a UUID that tells two agents of one name apart; empty to derive it from the name.
         url: the advertised URL of its API.
+        locality: ``REGION/ZONE``, ``REGION`` or empty.
     """
 
     name: str
@@ -47,6 +49,12 @@ class AgentInfo(msgspec.Struct, frozen=True):
     url: str = ""
     version: str = ""
     datacenter: str = consul_names.DATACENTER
+    locality: str = ""
+
+    @property
+    def position(self) -> Position:
+        """The position of the clients that query this agent."""
+        return Position(self.name, self.locality)
 
 
 class Registration(msgspec.Struct, frozen=True):

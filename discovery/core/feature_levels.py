@@ -55,7 +55,9 @@ NAMES: Final = 9
 
 Also: a port name can be any name that fits in a DNS label.
 """
-LEVEL: Final = 9
+POLICIES: Final = 10
+"""Services can have a selection policy and aliases, and instances have a host and a locality."""
+LEVEL: Final = 10
 """The highest level that this version supports."""
 
 _VARIABLE: Final = "DISCOVERY_TESTING_LEVEL"

@@ -40,6 +40,7 @@ class Settings(msgspec.Struct, frozen=True):
         notify: secondaries that get NOTIFY, see :class:`discovery.dns.primary.notify.Notifier`.
         tls_cert, tls_key: the certificate and key files for DNS over TLS and HTTPS.
         node: the node ID, reported for NSID and ``id.server CH TXT``.
+        locality: the agent's locality. With ``node``, it is the position of the clients.
         cookie_fd: an inherited descriptor that holds the cookie secret. If ``None``, the worker generates one.
         udp_batches: whether to use ``recvmmsg`` and ``sendmmsg`` where they work.
         log_format, log_level: see :func:`discovery.system.log.setup`.
@@ -65,6 +66,7 @@ class Settings(msgspec.Struct, frozen=True):
     tls_cert: str = ""
     tls_key: str = ""
     node: str = ""
+    locality: str = ""
     cookie_fd: int | None = None
     udp_batches: bool = True
     log_format: str = "text"
