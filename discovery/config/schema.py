@@ -95,6 +95,9 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("agent.address", "text", NODE, "ADDRESS",
            "Address of this host. Local services that register without an address inherit it",
            default_note="the advertised address of a node; for an edge, the address that reaches the cluster"),
+    Option("agent.locality", "text", NODE, "REGION/ZONE",
+           "Region and zone of this host. Local services inherit it, and clients that query this host are placed in it",
+           short="locality"),
     Option("agent.meta", "table", NODE, "KEY=VALUE", "Metadata of this host, shown as Consul node metadata"),
     Option("services_dir", "text", NODE, "DIR",
            "Directory of Consul service and check definitions (*.json, *.hcl) to register. Read again on reload"),
@@ -215,11 +218,12 @@ CHECKS_ALLOW: Final = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fc00::/
 """The loopback entries apply only to checks that a client on the agent's own host registered."""
 
 
-class Agent(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Agent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """Section ``[agent]``: how this node or edge describes its host."""
 
     address: str = ""
     meta: dict[str, str] = {}
+    locality: str = ""
 
 
 class Http(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
