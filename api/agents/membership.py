@@ -17,7 +17,7 @@ from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import TEXT, Body, Field, Kind, choice, integer_range, map_of
 from discovery.core import validation
-from discovery.core.agents import PERMISSION_TARGET, AgentInfo, Registration
+from discovery.core.agents import LOCALITY_RULE, PERMISSION_TARGET, AgentInfo, Registration, is_locality
 from discovery.errors import Conflict, NotFound
 from discovery.registry.agent_contacts import AgentContacts, Lag
 
@@ -138,6 +138,13 @@ def _id(field: str, value: object) -> str:
     return id
 
 
+def _locality(field: str, value: object) -> str:
+    locality = codec.text(field, value)
+    if locality and not is_locality(locality):
+        codec.reject(field, LOCALITY_RULE, locality)
+    return locality
+
+
 def _line(field: str, value: object) -> str:
     text = codec.text(field, value)
     if len(text) > TEXT_CHARS_MAX or not text.isprintable():
@@ -155,6 +162,7 @@ AGENT: Final = Body(
         "meta": Field(map_of(TEXT, limits.META_PAIRS_MAX), "Shown as Consul node metadata"),
         "url": Field(_LINE, "The URL of its API"),
         "version": Field(_LINE, "Its release"),
+        "locality": Field(Kind(_locality, TEXT.schema), "REGION/ZONE, REGION or empty"),
         "datacenter": Field(_LINE, "Must be the cluster's datacenter"),
     }
 )

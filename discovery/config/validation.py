@@ -24,6 +24,7 @@ from discovery.config import cluster_secret, upstreams
 from discovery.config.engines import is_engine_url
 from discovery.config.schema import AUTO, OPTIONS, Config, RawConfig, value_of, with_value
 from discovery.core.acl import INHERIT
+from discovery.core.agents import LOCALITY_RULE, is_locality
 from discovery.core.validation import canonical_host, host_rule
 from discovery.errors import ConfigError
 from discovery.security import client_tls, server_tls, tsig_keyfile
@@ -174,6 +175,8 @@ def _check_agent(config: Config, raw: RawConfig) -> None:
             "must be an IP address or a host name that other hosts can reach, without a port",
             config.agent.address,
         )
+    if config.agent.locality and not is_locality(config.agent.locality.lower()):
+        raw.reject("agent.locality", LOCALITY_RULE, config.agent.locality)
     if len(config.agent.meta) > limits.META_PAIRS_MAX:
         raw.reject("agent.meta", f"must have at most {limits.META_PAIRS_MAX} entries", len(config.agent.meta))
     for key, value in config.agent.meta.items():
@@ -639,7 +642,9 @@ def _normalize(config: Config, raw: RawConfig) -> Config:
     return msgspec.structs.replace(
         config,
         datacenter=config.datacenter.lower(),
-        agent=msgspec.structs.replace(config.agent, address=canonical_host(config.agent.address)),
+        agent=msgspec.structs.replace(
+            config.agent, address=canonical_host(config.agent.address), locality=config.agent.locality.lower()
+        ),
         id=(host_label(socket.gethostname()) or "edge")
         if config.edge.follow and "id" not in raw.origins
         else config.id,

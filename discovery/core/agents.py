@@ -13,6 +13,7 @@ import msgspec
 from discovery.core import consul_names
 from discovery.core.acl import AccessTarget
 from discovery.core.selection import Position
+from discovery.model import is_label
 
 PERMISSION_TARGET: Final = AccessTarget("system", "agents")
 """An edge needs the ``register`` permission on this to be an agent."""
@@ -24,10 +25,16 @@ TTL_MS: Final = 12_000
 HEARTBEAT_S: Final = 3.0
 FILE_CLIENT: Final = "0.0.0.0"  # noqa: S104
 """The client address with which an edge forwards the definitions in its own files. No connection has it."""
+LOCALITY_RULE: Final = "must be REGION or REGION/ZONE, each a DNS label, such as eu-west/a"
 
 Role = Literal["node", "edge"]
 Locality = Literal["host", "container", "remote"]
 """Where a client runs: in the agent's network namespace, behind a container bridge of its host, or elsewhere."""
+
+
+def is_locality(text: str) -> bool:
+    """Return whether ``text`` is ``REGION`` or ``REGION/ZONE`` in lower case."""
+    return all(map(is_label, text.split("/", 1)))
 
 
 class AgentInfo(msgspec.Struct, frozen=True):

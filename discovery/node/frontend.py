@@ -170,6 +170,7 @@ def describe_agent(settings: NodeSettings) -> AgentInfo:
         url=settings.http_url,
         version=discovery.__version__,
         datacenter=config.datacenter,
+        locality=config.agent.locality,
     )
 
 

@@ -107,6 +107,7 @@ def dns_settings(config: Config, addresses: Sequence[str]) -> dict[str, Any]:
         "tls_cert": config.http.cert,
         "tls_key": config.http.key,
         "node": config.id,
+        "locality": config.agent.locality,
         "log_format": config.log.format,
         "log_level": config.log.level,
     }

@@ -8,6 +8,7 @@ import pytest
 
 from discovery.config.loader import load
 from discovery.errors import ConfigError
+from discovery.supervisor.launch import dns_settings
 
 
 @pytest.mark.parametrize(
@@ -19,6 +20,10 @@ from discovery.errors import ConfigError
         ({"agent_address": "0.0.0.0"}, "--agent-address: must be an IP address or a host name"),
         ({"agent_address": "10.0.0.1:8500"}, "without a port"),
         ({"agent_address": "10.0.0.256"}, "--agent-address"),
+        ({"locality": "eu/a/1"}, "--locality: must be REGION or REGION/ZONE"),
+        ({"locality": "eu/"}, "--locality"),
+        ({"locality": "/a"}, "--locality"),
+        ({"locality": "eu west"}, "--locality"),
         ({"agent_meta": ("a b=1",)}, "--agent-meta: must have keys"),
         ({"agent_meta": ("a=" + "x" * 2000,)}, "--agent-meta: must have values"),
         ({"agent_meta": tuple(f"k{number}=1" for number in range(65))}, "at most 64 entries"),
@@ -34,6 +39,11 @@ def test_invalid_value_is_rejected(flags: dict[str, Any], message: str) -> None:
 def test_names_are_normalized() -> None:
     config = load(None, {}, {"datacenter": "EU-West", "agent_address": "FD00:0::1", "http_host": ("*.Example.com.",)})
     assert (config.datacenter, config.agent.address, config.http.hosts) == ("eu-west", "fd00::1", ("*.example.com",))
+
+
+def test_locality_is_normalized_and_reaches_the_dns_workers() -> None:
+    config = load(None, {"DISCOVERY_LOCALITY": "EU-West/A"}, {})
+    assert config.agent.locality == dns_settings(config, ())["locality"] == "eu-west/a"
 
 
 @pytest.mark.parametrize(("given", "zone"), [(None, "auto"), ("AUTO", "auto"), ("off", ""), ("", ""), ("Sd.", "sd")])
