@@ -39,8 +39,9 @@ from discovery.api.schema.types import (
 from discovery.checks.redaction import HIDDEN
 from discovery.core import inputs, validation
 from discovery.core.agents import Caller
+from discovery.core.selection import TIERS
 from discovery.errors import FieldError
-from discovery.model import PROTOCOLS, STATUSES, Instance, Port, Service, ServiceType, Status
+from discovery.model import PROTOCOLS, STATUSES, Instance, Policy, Port, Service, ServiceType, Status
 
 
 def _lower(field: str, value: object) -> str:
@@ -60,6 +61,20 @@ def _fraction(field: str, value: object) -> int:
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= 1:
         reject(field, "must be a fraction 0..1", value)
     return round(value * views.PPM)
+
+
+def _share(field: str, value: object) -> int:
+    """Parse a percentage to a share of ``limits.SPLIT_TOTAL``."""
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= 100:
+        reject(field, "must be a number 0..100 (percent)", value)
+    share = round(value * views.SHARES_PER_PERCENT)
+    if share / views.SHARES_PER_PERCENT != value:
+        reject(field, "must have at most two decimals", value)
+    return share
+
+
+def _dns_name(field: str, value: object) -> str:
+    return _lower(field, value).removesuffix(".")
 
 
 def _canonical(field: str, value: object) -> str:
@@ -106,6 +121,8 @@ ADDRESS: Final = described(Kind(_canonical, _LITERAL), "An IPv4 or IPv6 address"
 HOST: Final = described(Kind(_canonical_host, TEXT.schema), "An IPv4 address, an IPv6 address or a host name")
 DNS_TTL: Final = Kind(_dns_ttl, {**DURATION_SCHEMA, "description": "DNS record TTL in whole seconds"})
 FRACTION: Final = Kind(_fraction, {"type": "number", "minimum": 0, "maximum": 1})
+PERCENT: Final = Kind(_share, {"type": "number", "minimum": 0, "maximum": 100})
+ALIAS: Final = described(Kind(_dns_name, TEXT.schema), "A DNS name, converted to lower case. Its first label may be *")
 PORT: Final = Body(
     {
         "port": Field(integer_range(1, validation.PORT_MAX), required=True),
@@ -155,6 +172,8 @@ INSTANCE: Final = Body(
             list_of(CHECK.kind, limits.CHECKS_PER_INSTANCE_MAX),
             "Health checks run by the agent. While all pass, they renew the instance's own lease",
         ),
+        "host": Field(HOST_NAME, "The name of the agent on the instance's host"),
+        "locality": Field(Kind(_lower, TEXT.schema), "REGION or REGION/ZONE (default: the locality of its agent)"),
         **dict.fromkeys(("namespace", "service", "id"), _IN_PATH),
         "node": Field(TEXT, "Must be the Consul node that the instance is on"),
         **_read_only("created_revision", "revision", "dns", "warning", "notes"),
@@ -179,6 +198,18 @@ SERVICE: Final = Body(
         "publish_not_ready": Field(FLAG),
         "min_healthy": Field(nullable(FRACTION), "Eviction brake: the fraction of ready instances to keep"),
         "brake_timeout": Field(nullable(DURATION), "How long min_healthy delays evictions, 1 s to 1 h (default 5 min)"),
+        "prefer": Field(
+            list_of(choice(*TIERS), len(TIERS)), "Answer with the first of these tiers that has enough ready instances"
+        ),
+        "prefer_min": Field(
+            integer_range(1, validation.UINT16_MAX), "The ready instances that a preferred tier needs (default 1)"
+        ),
+        "use_priority": Field(FLAG, "Answer only with the ready instances that have the lowest priority value"),
+        "use_weight": Field(FLAG, "The first record of an A or AAAA answer follows the weights"),
+        "split": Field(
+            map_of(PERCENT, limits.SPLIT_TAGS_MAX), "Percent of the traffic by tag, with at most two decimals; sum 100"
+        ),
+        "aliases": Field(list_of(ALIAS, limits.ALIASES_PER_SERVICE_MAX), "Further DNS names of the service"),
         **dict.fromkeys(("namespace", "name"), _IN_PATH),
         **_read_only("instances", "ready", "braked", "created_revision", "revision", "dns", "notes"),
     }
@@ -343,9 +374,17 @@ def _parse_strict(
         status=fields.get("status", "ready"),
         networks=networks,
         checks=parse_checks(fields["checks"], addresses, ports, caller().agent) if fields.get("checks") else None,
+        host=_host(fields),
+        locality=fields.get("locality", ""),
     )
     reject_all(_rename_address_errors(validation.instance(spec), "address" in fields))
     return Registration(spec, "status" in fields, ttl_ms, ttl_given, join, _resubmission(fields, spec, can_complete))
+
+
+def _host(fields: dict[str, Any]) -> str:
+    """Return the host, unless it only repeats the Consul node, as in a response."""
+    host: str = fields.get("host", "")
+    return "" if host == codec.ascii_lower(fields.get("node", "")) else host
 
 
 def _check_path(fields: dict[str, Any], **path: str) -> None:
@@ -470,6 +509,20 @@ def service(namespace: str, name: str, body: bytes) -> Service:
         publish_not_ready=fields.get("publish_not_ready", False),
         min_healthy_ppm=fields.get("min_healthy"),
         brake_timeout_ms=fields.get("brake_timeout"),
+        policy=_policy(fields),
+        aliases=fields.get("aliases", ()),
     )
     reject_all(validation.service(spec))
     return spec
+
+
+def _policy(fields: dict[str, Any]) -> Policy | None:
+    """Return the selection policy, or ``None`` if all its fields have their defaults."""
+    policy = Policy(
+        prefer=fields.get("prefer", ()),
+        prefer_min=fields.get("prefer_min", 1),
+        use_priority=fields.get("use_priority", False),
+        use_weight=fields.get("use_weight", False),
+        split=tuple(sorted(fields.get("split", {}).items())),
+    )
+    return None if policy == Policy() else policy

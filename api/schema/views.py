@@ -13,6 +13,7 @@ from typing import Any, Final, TypedDict
 
 import msgspec
 
+from discovery import limits
 from discovery.api.schema.checks import CheckView, check_views
 from discovery.api.schema.codec import encode_base64, seconds
 from discovery.checks.redaction import public_value
@@ -24,6 +25,7 @@ from discovery.model import (
     InstanceRecord,
     KeyRecord,
     Lease,
+    Policy,
     Port,
     Service,
     ServiceRecord,
@@ -78,6 +80,7 @@ class InstanceView(msgspec.Struct, gc=False):
     ``addresses`` are IP addresses, or one host name. ``networks`` has the network of each address, and is omitted if no
     address has one. ``checks`` is omitted if there are none. ``warning`` is present if a check warns, and ``node`` if
     the instance is on a Consul node. ``notes`` is in the response to a write that has less effect than it asked for.
+    ``host`` and ``locality`` say where the instance runs, and are omitted if unknown.
     """
 
     namespace: str
@@ -100,6 +103,8 @@ class InstanceView(msgspec.Struct, gc=False):
     checks: tuple[CheckView, ...] | msgspec.UnsetType = msgspec.UNSET
     warning: bool | msgspec.UnsetType = msgspec.UNSET
     node: str | msgspec.UnsetType = msgspec.UNSET
+    host: str | msgspec.UnsetType = msgspec.UNSET
+    locality: str | msgspec.UnsetType = msgspec.UNSET
     notes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -149,14 +154,17 @@ def instance(record: InstanceRecord, attached_lease: Lease | None, remaining_ms:
         check_views(spec) if spec.checks else msgspec.UNSET,
         spec.warning or msgspec.UNSET,
         spec.node or msgspec.UNSET,
+        spec.agent or msgspec.UNSET,
+        spec.locality or msgspec.UNSET,
     )
 
 
 PPM: Final = 1_000_000  # parts per million
+SHARES_PER_PERCENT: Final = limits.SPLIT_TOTAL // 100
 
 
 class SettingsView(TypedDict):
-    """The settings of a service."""
+    """The settings of a service. ``split`` has the share of each tag in percent."""
 
     type: ServiceType
     virtual_ips: tuple[str, ...]
@@ -167,6 +175,12 @@ class SettingsView(TypedDict):
     publish_not_ready: bool
     min_healthy: float | None
     brake_timeout: float | int | None
+    prefer: tuple[str, ...]
+    prefer_min: int
+    use_priority: bool
+    use_weight: bool
+    split: dict[str, float | int]
+    aliases: tuple[str, ...]
 
 
 class _Notes(TypedDict, total=False):
@@ -209,6 +223,7 @@ def service(
 
 def settings(spec: Service) -> SettingsView:
     """Return the view of a service's settings."""
+    policy = spec.policy or Policy()
     return {
         "type": spec.type,
         "virtual_ips": spec.virtual_ips,
@@ -219,7 +234,18 @@ def settings(spec: Service) -> SettingsView:
         "publish_not_ready": spec.publish_not_ready,
         "min_healthy": None if spec.min_healthy_ppm is None else spec.min_healthy_ppm / PPM,
         "brake_timeout": seconds(spec.brake_timeout_ms),
+        "prefer": policy.prefer,
+        "prefer_min": policy.prefer_min,
+        "use_priority": policy.use_priority,
+        "use_weight": policy.use_weight,
+        "split": {tag: _percent(share) for tag, share in policy.split},
+        "aliases": spec.aliases,
     }
+
+
+def _percent(share: int) -> float | int:
+    """Convert a share of a split to percent, as an integer if possible."""
+    return share / SHARES_PER_PERCENT if share % SHARES_PER_PERCENT else share // SHARES_PER_PERCENT
 
 
 class KeyView(TypedDict):

@@ -16,11 +16,13 @@ from typing import Any, Final
 from discovery import limits
 from discovery.core import acl, consul_names
 from discovery.core.feature_levels import AGENTS, LEVEL, NAMES
+from discovery.core.selection import TIERS
 from discovery.errors import FieldError
 from discovery.model import (
     Check,
     Checks,
     Instance,
+    Policy,
     Port,
     Service,
     Token,
@@ -58,6 +60,11 @@ BRAKE_TIMEOUT_RULE: Final = (
 KEY_RULE: Final = f"must be 1..{limits.KEY_BYTES_MAX} bytes of UTF-8"
 ADDRESS_RULE: Final = "must be an IPv4 or IPv6 address"
 HOST_RULE: Final = "must be an IPv4 address, an IPv6 address or a host name"
+LOCALITY_RULE: Final = "must be REGION or REGION/ZONE, each 1..63 lower-case letters, digits and inner hyphens"
+ALIAS_RULE: Final = (
+    f"must be a DNS name of at most {HOST_NAME_CHARS_MAX} characters, with labels of 1..63 letters, digits, hyphens "
+    "and underscores that start with a letter or digit"
+)
 _FROZEN_RULE_SYNTAX: Final = (  # the frozen wording of acl.RULE_SYNTAX
     "must be read, register or operate, alone or with where it holds: read:NAMESPACE, register:NAMESPACE/SERVICE, "
     "read:key:KEY; a name may end in *"
@@ -303,9 +310,9 @@ def _check_options(field: str, check: Check, level: int) -> list[FieldError]:
         for name in names
         if not allowed and getattr(check, name)
     ]
-    for name, host in (("target", check.target), ("tls_server_name", check.tls_server_name)):
-        if host and (rule := host_rule(host)):
-            errors.append(_error(f"{field}.{name}", rule, host))
+    for name, text in (("target", check.target), ("tls_server_name", check.tls_server_name)):
+        if text and (rule := host_rule(text)):
+            errors.append(_error(f"{field}.{name}", rule, text))
     if check.alias is not None:
         namespace, service, instance_id = check.alias
         alias_errors = names(namespace, service, instance_id or None, level)
@@ -344,6 +351,18 @@ def node(name: str) -> list[FieldError]:
     """Validate the name of the Consul node that an instance is on."""
     limit = limits.INSTANCE_NODE_CHARS_MAX
     return [_error("node", f"must be at most {limit} characters", name)] if len(name) > limit else []
+
+
+def host(name: str, field: str = "host") -> list[FieldError]:
+    """Validate the name of the host that an instance runs on."""
+    if len(name) <= HOST_NAME_CHARS_MAX and _HOST_NAME.fullmatch(name):
+        return []
+    return [_error(field, "must be the name of an agent or a host name, in lower case", name)]
+
+
+def locality(text: str, field: str = "locality") -> list[FieldError]:
+    """Validate a locality: ``REGION`` or ``REGION/ZONE``."""
+    return [] if all(map(is_label, text.split("/", 1))) else [_error(field, LOCALITY_RULE, text)]
 
 
 def tags(tags: tuple[str, ...]) -> list[FieldError]:
@@ -418,6 +437,7 @@ def label(text: str, field: str) -> list[FieldError]:
 def instance(spec: Instance) -> list[FieldError]:
     """Validate a complete instance. Errors use the field names of the API."""
     lists = hosts(spec.addresses) + ports(spec.ports) + tags(spec.tags) + meta(spec.meta) + node(spec.node)
+    lists += (host(spec.host) if spec.host else []) + (locality(spec.locality) if spec.locality else [])
     return identity(spec) + lists + networks(spec.networks) + (checks(spec.checks) if spec.checks else [])
 
 
@@ -483,7 +503,77 @@ def service(spec: Service, level: int = LEVEL) -> list[FieldError]:
     errors += _check_range("min_healthy", spec.min_healthy_ppm, 0, 1_000_000)
     if spec.brake_timeout_ms is not None:
         errors += brake_timeout(spec.brake_timeout_ms)
-    return errors if spec.default_ttl_ms is None else errors + ttl(spec.default_ttl_ms, "default_ttl")
+    if spec.default_ttl_ms is not None:
+        errors += ttl(spec.default_ttl_ms, "default_ttl")
+    if spec.policy is not None:
+        errors += _check_no_policy(spec.policy) if spec.type == "external" else policy(spec.policy)
+    return errors + aliases(spec.aliases)
+
+
+def _check_no_policy(rules: Policy) -> list[FieldError]:
+    fields = [field for field in Policy.__struct_fields__ if getattr(rules, field) != getattr(Policy(), field)]
+    return [_error(field, "is not for type external, which has no instances") for field in fields] or policy(rules)
+
+
+def policy(rules: Policy) -> list[FieldError]:
+    """Validate a selection policy."""
+    if rules == Policy():
+        return [_error("policy", "must have a rule, or be absent")]
+    errors = _check_tiers(rules.prefer) + _check_range("prefer_min", rules.prefer_min, 1, UINT16_MAX)
+    if rules.prefer_min > 1 and not rules.prefer:
+        errors.append(_error("prefer_min", "has no effect without prefer; set prefer or omit it", rules.prefer_min))
+    return errors + _check_split(rules.split)
+
+
+def _check_tiers(tiers: tuple[str, ...]) -> list[FieldError]:
+    for position, tier in enumerate(tiers):
+        field = f"prefer[{position}]"
+        if tier not in TIERS:
+            return [_error(field, "must be host, zone or region", tier)]
+        if tier in tiers[:position]:
+            return [_error(field, "must not repeat a tier", tier)]
+        if position and TIERS.index(tier) < TIERS.index(tiers[position - 1]):
+            return [_error(field, f"must come before {tiers[position - 1]}: the order is host, zone, region", tier)]
+    return []
+
+
+def _check_split(split: tuple[tuple[str, int], ...]) -> list[FieldError]:
+    """Validate a traffic split. Errors report shares in percent, the unit of the API."""
+    errors = _check_count("split", split, limits.SPLIT_TAGS_MAX)
+    if errors or not split:
+        return errors
+    for position, (tag, share) in enumerate(split):
+        if not 1 <= len(tag) <= limits.TAG_CHARS_MAX:
+            errors.append(_error("split", f"must have tags of 1..{limits.TAG_CHARS_MAX} characters", tag))
+        elif position and tag <= split[position - 1][0]:
+            errors.append(_error("split", "must be sorted by tag, each tag once", tag))
+        elif not 0 <= share <= limits.SPLIT_TOTAL:
+            errors.append(_error(f"split.{tag}", "must be 0..100 percent", share / 100))
+    total = sum(share for _, share in split)
+    if not errors and total != limits.SPLIT_TOTAL:
+        errors.append(_error("split", f"must add up to 100 percent, not {total / 100:g}", total / 100))
+    return errors
+
+
+def aliases(names: tuple[str, ...]) -> list[FieldError]:
+    """Validate the syntax of a service's aliases. :mod:`discovery.core.aliases` decides where they may lie."""
+    errors = _check_count("aliases", names, limits.ALIASES_PER_SERVICE_MAX)
+    if errors:
+        return errors
+    for position, text in enumerate(names):
+        if rule := alias_rule(text) or ("must not repeat an alias" if text in names[:position] else None):
+            errors.append(_error(f"aliases[{position}]", rule, text))
+    return errors
+
+
+def alias_rule(text: str) -> str | None:
+    """Return the rule that an alias violates, if any. It is in lower case and has no final dot."""
+    name = text.removeprefix("*.")
+    if "*" in name:
+        return "may have * only as its whole first label, as in *.example.internal"
+    if len(text) > HOST_NAME_CHARS_MAX or not all(map(is_name, name.split("."))):
+        return ALIAS_RULE
+    return "must be a DNS name, not an address" if _IPV4_LIKE.fullmatch(name) else None
 
 
 def ttl(ttl_ms: int, field: str = "ttl") -> list[FieldError]:

@@ -63,14 +63,16 @@ class Interner:
     """The pools for all instance fields and lease TTLs."""
 
     __slots__ = (
-        "addresses", "checks", "hosts", "legacy_checks", "legacy_ports", "meta", "networks", "nodes", "ports",
-        "stored_tags", "tags", "ttls",
+        "addresses", "agents", "checks", "hosts", "legacy_checks", "legacy_ports", "localities", "meta", "networks",
+        "nodes", "ports", "stored_tags", "tags", "ttls",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.addresses: InternPool[tuple[str, ...]] = InternPool(validation.addresses, limits.SHARED_ADDRESSES_MAX)
         self.hosts: InternPool[tuple[str, ...]] = InternPool(validation.hosts, limits.SHARED_ADDRESSES_MAX)
         self.nodes: InternPool[str] = InternPool(validation.node, limits.SHARED_ADDRESSES_MAX)
+        self.agents: InternPool[str] = InternPool(validation.host, limits.SHARED_ADDRESSES_MAX)
+        self.localities: InternPool[str] = InternPool(validation.locality, limits.SHARED_VALUES_MAX)
         self.ports: InternPool[tuple[Port, ...]] = InternPool(validation.ports, limits.SHARED_VALUES_MAX)
         self.tags: InternPool[tuple[str, ...]] = InternPool(validation.tags, limits.SHARED_VALUES_MAX)
         self.stored_tags: InternPool[tuple[str, ...]] = InternPool(
@@ -122,6 +124,9 @@ class Interner:
             spec.inherits_address,
             spec.warning,
             spec.local,
+            self.agents.intern(spec.host, errors) if spec.host else "",
+            self.localities.intern(spec.locality, errors) if spec.locality else "",
+            spec.inherits_locality,
         )
 
 
@@ -163,6 +168,9 @@ class LoadInterner:
             spec.inherits_address,
             spec.warning,
             spec.local,
+            spec.host and share(spec.host, spec.host),
+            spec.locality and share(spec.locality, spec.locality),
+            spec.inherits_locality,
         )
 
     def event(self, event: Event) -> Event:
