@@ -204,6 +204,7 @@ class Call:
         "forwarded",
         "log_denial",
         "parameters",
+        "per_agent",
         "query",
         "raw_query",
         "registry",
@@ -222,6 +223,7 @@ class Call:
         self.body = b""
         self.strong = False
         self.with_etag = False
+        self.per_agent = False  # whether the response depends on the position of this agent
         self.allow_raw = False  # whether a small response may be serialized at once
         self.access: Access = acl.FULL
         self.forwarded: Caller | None = None  # set if an edge forwarded the request
@@ -320,7 +322,8 @@ class Call:
     def etag(self, index: int) -> str:
         """Return the ETag value: the history ID, the index and the client's read permissions determine the content."""
         view = self.access.view
-        return f"{self.store.history}-{index}-{view}" if view else f"{self.store.history}-{index}"
+        tag = f"{self.store.history}-{index}-{view}" if view else f"{self.store.history}-{index}"
+        return f"{tag}@{self.app.agent.name}/{self.app.agent.locality}" if self.per_agent else tag
 
     def not_found(self, error: RegistryError, index: int) -> web.Response:
         """Return a 404 response with the headers of a read, because a missing resource has an index too."""

@@ -34,6 +34,7 @@ class ReadPipeline:
     async def respond(self, call: Call, endpoint: Endpoint) -> web.StreamResponse:
         """Return the response to a read. Raises the errors of the handler and of :func:`.blocking.wait`."""
         key = _key(call, endpoint) if "index" in call.query and is_shareable(call.request) else None
+        call.per_agent = endpoint.per_agent
         try:
             waited = await self._wait_until_fresh(call, endpoint, key)
             if endpoint.etag and (not_modified := self._not_modified(call, endpoint)) is not None:

@@ -51,6 +51,7 @@ class Endpoint(AccessRule, frozen=True):
         topic: for a read, ``def topic(call) -> Topic``, the part of the state whose last change is its index.
         etag: its responses have an ETag, because they are equal as long as the index is.
         per_client: its responses depend on the client's address and are not shared with other addresses.
+        per_agent: its responses depend on the position of this agent, so its ETags do too.
         urgent: a cheap read that must work during an overload. It skips the read queue unless a change woke it.
         body: the schema of its JSON body, for OpenAPI; ``None`` for raw bytes or no body.
         responses: the body type by status: ``None`` if empty, ``bytes`` if not JSON, or a mapping of media types to
@@ -66,6 +67,7 @@ class Endpoint(AccessRule, frozen=True):
     topic: Any = None
     etag: bool = False
     per_client: bool = False
+    per_agent: bool = False
     urgent: bool = False
     body: Body | None = None
     responses: Mapping[int, Any] = {}

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Any, Literal, NotRequired, TypedDict
 
 from discovery.api.schema.views import EventView, InstanceView, KeyView
+from discovery.core.selection import RuleName
 
 
 class Namespaces(TypedDict):
@@ -41,6 +42,44 @@ class Instances(TypedDict):
     instances: list[InstanceView]
     revision: int
     next: NotRequired[str]
+
+
+class PositionView(TypedDict):
+    """The position of a client. An empty field matches no instance."""
+
+    host: str
+    locality: str
+
+
+class SelectionGroup(TypedDict):
+    """The instances that receive one share of the traffic.
+
+    ``tag`` is null if no split applies, and ``tier`` if the group is not narrowed to a preferred tier. ``size`` counts
+    all its instances. ``next`` is present if ``instances`` has only some of them.
+    """
+
+    tag: str | None
+    percent: float
+    tier: str | None
+    size: int
+    instances: list[InstanceView]
+    next: NotRequired[str]
+
+
+class SelectionStep(TypedDict):
+    """The effect of one rule of a policy, as a sentence for an operator."""
+
+    rule: RuleName
+    detail: str
+
+
+class Selection(TypedDict):
+    """The result of a service's policy. There are no groups if no published instance passes the filters."""
+
+    position: PositionView
+    groups: list[SelectionGroup]
+    steps: list[SelectionStep]
+    revision: int
 
 
 class Heartbeat(TypedDict):

@@ -1,0 +1,141 @@
+"""The selection of a service over HTTP."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from discovery import limits
+from discovery.api.handlers import selection
+from discovery.api.http import read_budget
+from discovery.command import Register, SetService
+from discovery.core.agents import AgentInfo
+from discovery.model import Instance, Policy, Port, Service
+
+SELECTION = "/api/v1/namespaces/default/services/web/selection"
+CANARY = (("v1", 9_000), ("v2", 1_000))
+
+
+async def register(registry: Any, id: str, **fields: Any) -> None:
+    await registry.write(Register(Instance("default", "web", id, ("10.0.0.7",), **fields), True, None, True, 0, 0, 0))
+
+
+async def configure(registry: Any, publish_not_ready: bool = False, **rules: Any) -> None:
+    policy = Policy(**rules) if rules else None
+    await registry.write(SetService(Service("default", "web", publish_not_ready=publish_not_ready, policy=policy)))
+
+
+async def groups(client: Any, query: str = "") -> list[tuple[str | None, float, str | None, list[str]]]:
+    response = await client.request("GET", SELECTION + query)
+    assert response.status == 200, response.body
+    return [
+        (group["tag"], group["percent"], group["tier"], [instance["id"] for instance in group["instances"]])
+        for group in response.json["groups"]
+    ]
+
+
+def agent(name: str, locality: str) -> AgentInfo:
+    return AgentInfo(name, "127.0.0.1", locality=locality)
+
+
+async def test_unknown_service_has_no_groups(client: Any) -> None:
+    response = await client.request("GET", SELECTION)
+    assert response.json == {"position": {"host": "n1", "locality": ""}, "groups": [], "steps": [], "revision": 0}
+
+
+async def test_candidates_are_the_published_instances(client: Any, registry: Any) -> None:
+    for status in ("ready", "not_ready", "draining", "maintenance"):
+        await register(registry, status, status=status)
+    assert await groups(client) == [(None, 100, None, ["ready"])]
+    await configure(registry, publish_not_ready=True)
+    assert await groups(client) == [(None, 100, None, ["not_ready", "ready"])]
+
+
+async def test_filters_apply_before_the_split(client: Any, registry: Any) -> None:
+    await register(registry, "a", tags=("v1", "eu"), ports=(Port("http", 80),))
+    await register(registry, "b", tags=("v1",), meta=(("rack", "7"),))
+    await register(registry, "c", tags=("v2", "eu"), ports=(Port("grpc", 90),))
+    await register(registry, "d")
+    await configure(registry, split=CANARY)
+    assert await groups(client) == [("v1", 90, None, ["a", "b"]), ("v2", 10, None, ["c"])]
+    assert await groups(client, "?tag=eu") == [("v1", 90, None, ["a"]), ("v2", 10, None, ["c"])]
+    for query in ("?tag=eu&tag=v2", "?port=GRPC", "?port=90"):
+        assert await groups(client, query) == [("v2", 100, None, ["c"])]
+    assert await groups(client, "?meta=rack=7") == [("v1", 100, None, ["b"])]
+    assert await groups(client, "?tag=v3") == []
+    steps = (await client.request("GET", SELECTION)).json["steps"]
+    assert steps == [{"rule": "split", "detail": "Traffic goes 90% to v1, 10% to v2."}]
+
+
+async def test_position_is_the_agents_unless_the_query_has_one(node: Any, registry: Any) -> None:
+    await register(registry, "a", host="n1", locality="eu/a")
+    await register(registry, "b", host="n2", locality="eu/b")
+    await register(registry, "c", host="n3", locality="us/a")
+    await configure(registry, prefer=("host", "zone", "region"))
+    async with node(registry, agent=agent("n1", "eu/a")) as client:
+        assert await groups(client) == [(None, 100, "host", ["a"])]
+        assert await groups(client, "?host=n3") == [(None, 100, "host", ["c"])]
+        assert await groups(client, "?locality=EU/b") == [(None, 100, "zone", ["b"])]
+        assert await groups(client, "?host=n9&locality=eu/c") == [(None, 100, "region", ["a", "b"])]
+        assert await groups(client, "?locality=") == [(None, 100, None, ["a", "b", "c"])]
+
+
+@pytest.mark.parametrize("query", ["locality=eu/a/1", "locality=eu/", "host=a%0Ab", "limit=0"])
+async def test_invalid_parameter_is_rejected_before_blocking(client: Any, query: str) -> None:
+    response = await client.request("GET", f"{SELECTION}?{query}&index=0&wait=10m")
+    assert (response.status, response.errors[0][0]) == (400, query.partition("=")[0])
+
+
+async def test_etag_matches_only_at_the_same_position(node: Any, registry: Any) -> None:
+    await register(registry, "a")
+    async with node(registry, agent=agent("n1", "eu/a")) as client:
+        headers = {"If-None-Match": (await client.request("GET", SELECTION)).headers["ETag"]}
+        assert (await client.request("GET", SELECTION, headers=headers)).status == 304
+    for other in (agent("n2", "eu/a"), agent("n1", "eu/b")):
+        async with node(registry, agent=other) as client:
+            assert (await client.request("GET", SELECTION, headers=headers)).status == 200
+
+
+async def test_policy_change_ends_a_blocking_query(client: Any, registry: Any) -> None:
+    await register(registry, "a", tags=("v1",))
+    await register(registry, "b", tags=("v2",))
+    blocked = asyncio.create_task(groups(client, f"?index={registry.store.revision}&wait=1m"))
+    while not client.server.app.long_polls.count:
+        assert not blocked.done()
+        await asyncio.sleep(0.01)
+    await configure(registry, split=(("v1", 0), ("v2", 10_000)))
+    assert await asyncio.wait_for(blocked, 30) == [("v2", 100, None, ["b"])]
+
+
+async def test_each_group_has_its_own_page(client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    for id in "abcd":
+        await register(registry, id, tags=("v2" if id == "d" else "v1",))
+    await configure(registry, split=CANARY)
+    first, second = (await client.request("GET", f"{SELECTION}?limit=2")).json["groups"]
+    assert (first["size"], len(first["instances"]), first["next"]) == (3, 2, "b")
+    assert (second["size"], len(second["instances"]), "next" in second) == (1, 1, False)
+    assert [group[3] for group in await groups(client, "?limit=2&after=b")] == [["c"], ["d"]]
+    monkeypatch.setattr(limits, "LIST_BYTES_MAX", 2_000)  # three instances, or one for each of two groups
+    assert [group[3] for group in await groups(client)] == [["a"], ["d"]]
+
+
+async def test_large_service_is_scanned_in_slices(client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    for number in range(1_000):
+        await register(registry, f"web-{number}", priority=1_000 - number)
+    await configure(registry, use_priority=True)
+    profile, counts = selection.selection.profile, [0]
+
+    def count_profile(*arguments: Any) -> Any:
+        counts[-1] += 1
+        return profile(*arguments)
+
+    async def checkpoint() -> None:
+        counts.append(0)
+
+    monkeypatch.setattr(selection.selection, "profile", count_profile)
+    monkeypatch.setattr(read_budget, "checkpoint", checkpoint)
+    assert await groups(client) == [(None, 100, None, ["web-999"])]
+    assert sum(counts) == 1_000
+    assert max(counts) <= selection.SLICE
