@@ -19,6 +19,7 @@ from discovery.api.handlers import (
     operator,
     prometheus,
     registrations,
+    selection,
     services,
     snapshot,
     tokens,
@@ -107,6 +108,22 @@ _API_ROUTES: Final = (
                 topic=topics.instances,
                 etag=True,
                 responses={200: responses.Instances},
+                permission="read",
+            )
+        },
+    ),
+    Route(
+        "service_selection",
+        _SERVICE + "/selection",
+        {
+            "GET": Endpoint(
+                selection.get,
+                "read",
+                selection.QUERY,
+                topic=selection.topic,
+                etag=True,
+                per_agent=True,
+                responses={200: responses.Selection},
                 permission="read",
             )
         },
