@@ -1,122 +1,152 @@
-"""Encoders and decoders for the xDS v3 messages that the server uses. No I/O.
+"""Encode and decode xDS v3 messages with the generated classes of ``xds-protos``. No I/O.
 
-The field numbers are from envoy.service.discovery.v3 (requests and responses), envoy.config.endpoint.v3,
-envoy.config.cluster.v3, envoy.config.core.v3, google.protobuf (Any, UInt32Value) and google.rpc.Status.
+Serialized messages of one type can be concatenated, which merges their fields. A large message is therefore assembled
+from parts that were serialized once, and is never held as a tree of objects.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Mapping
+from functools import cache, lru_cache
 from typing import Any, Final
 
 import msgspec
+from envoy.config.endpoint.v3.endpoint_components_pb2 import LbEndpoint, LocalityLbEndpoints
+from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
+from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
+from google.protobuf.any_pb2 import Any as Packed
+from google.protobuf.message import DecodeError
+from google.protobuf.wrappers_pb2 import UInt64Value
 
 from discovery import limits
 from discovery.api.handlers.envoy_groups import Chunks, Encoding, digest
-from discovery.api.xds.protobuf import (
-    Malformed,
-    decode_string,
-    embedded,
-    enclose,
-    enum,
-    fields,
-    integer,
-    message,
-    repeated,
-    string,
-)
 
-CLUSTER: Final = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
-ENDPOINTS: Final = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
-LISTENER: Final = "type.googleapis.com/envoy.config.listener.v3.Listener"
-ROUTES: Final = "type.googleapis.com/envoy.config.route.v3.RouteConfiguration"
+Message = Any
+"""An instance of a generated class. The package has no type annotations."""
+
+_TYPE_PREFIX: Final = "type.googleapis.com/"
+CLUSTER: Final = f"{_TYPE_PREFIX}envoy.config.cluster.v3.Cluster"
+ENDPOINTS: Final = f"{_TYPE_PREFIX}envoy.config.endpoint.v3.ClusterLoadAssignment"
+LISTENER: Final = f"{_TYPE_PREFIX}envoy.config.listener.v3.Listener"
+ROUTES: Final = f"{_TYPE_PREFIX}envoy.config.route.v3.RouteConfiguration"
 EMPTY_TYPES: Final = (
     LISTENER,
     ROUTES,
-    "type.googleapis.com/envoy.config.route.v3.ScopedRouteConfiguration",
-    "type.googleapis.com/envoy.config.core.v3.TypedExtensionConfig",
-    "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.Secret",
-    "type.googleapis.com/envoy.service.runtime.v3.Runtime",
+    f"{_TYPE_PREFIX}envoy.config.route.v3.ScopedRouteConfiguration",
+    f"{_TYPE_PREFIX}envoy.config.core.v3.TypedExtensionConfig",
+    f"{_TYPE_PREFIX}envoy.extensions.transport_sockets.tls.v3.Secret",
+    f"{_TYPE_PREFIX}envoy.service.runtime.v3.Runtime",
 )
 """The other types that Envoy may request on an aggregated stream. The server has no resources of these."""
 
-_NODE_FIELDS_MAX: Final = 8  # the ID comes first, followed by hundreds of extensions
-_STATUS_FIELDS_MAX: Final = 64
-_OTHER_FIELDS_MAX: Final = 64  # request fields other than resource names
+TOKEN_KEY: Final = "discovery.token"  # noqa: S105
+"""The key in a client's node metadata for its token. gRPC's xDS client cannot send an Authorization header."""
+ROUTES_KEY: Final = "discovery.routes"
+"""The key in a client's node metadata that requests the additional clusters that the generated routes need."""
 
-_socket: Final = message(
-    {"protocol": enum(1, {"TCP": 0, "UDP": 1}), "address": string(2), "port_value": integer(3)},
-)
-_address: Final = embedded(1, message({"socket_address": embedded(1, _socket)}))
-_endpoint: Final = message(
-    {"address": _address, "hostname": string(3), "additional_addresses": repeated(4, message({"address": _address}))}
-)
-_health: Final = enum(2, {"HEALTHY": 1, "UNHEALTHY": 2, "DRAINING": 3})
-_weight: Final = embedded(4, integer(1))
-_lb_endpoint: Final = embedded(
-    2, message({"endpoint": embedded(1, _endpoint), "health_status": _health, "load_balancing_weight": _weight})
-)
-_group: Final = message({"locality": embedded(1, message({"sub_zone": string(3)})), "priority": integer(5)})
-_name: Final = string(1)  # the cluster_name of a ClusterLoadAssignment, and the type_url of an Any
+_LENGTH_DELIMITED: Final = 2  # the wire type
+_HEADERS_CACHED: Final = 1_024
 
-_version: Final = enum(6, {"V3": 2})
-_service: Final = message({"envoy_grpc": embedded(1, message({"cluster_name": string(1)}))})
-_api: Final = message(
-    {
-        "api_type": enum(1, {"GRPC": 2}),
-        "transport_api_version": enum(8, {"V3": 2}),
-        "grpc_services": repeated(4, _service),
-    }
-)
-_source: Final = message(
-    {"ads": embedded(3, message({})), "api_config_source": embedded(2, _api), "resource_api_version": _version}
-)
-_cluster: Final = message(
-    {
-        "name": string(1),
-        "type": enum(2, {"EDS": 3}),
-        "eds_cluster_config": embedded(3, message({"eds_config": embedded(1, _source)})),
-        "common_lb_config": embedded(27, message({"healthy_panic_threshold": embedded(1, message({}))})),
-    }
-)
+
+class Malformed(ValueError):
+    """The data is not a valid request."""
 
 
 class EncodedResource(msgspec.Struct, frozen=True, gc=False):
-    """A resource encoded as a field of a response, with a digest that is the same on every node."""
+    """A part of a response, with a digest that is the same on every node."""
 
     data: bytes
     digest: int
 
 
-def encode_cluster(cluster: dict[str, Any]) -> EncodedResource:
-    """Encode a Cluster from its JSON form as a field of a response."""
-    body = _cluster({name: value for name, value in cluster.items() if name != "@type"})
-    return EncodedResource(b"".join(_any(CLUSTER, [body])), digest(body))
+def serialize(message: Message) -> bytes:
+    """Serialize a message, with the same result on every node."""
+    data: bytes = message.SerializeToString(deterministic=True)
+    return data
 
 
-def _any(type_url: str, body: Chunks) -> Chunks:
-    return enclose(2, [_name(type_url), *enclose(2, body)])
+def pack(message: Message) -> Message:
+    """Return a message as a ``google.protobuf.Any``."""
+    return Packed(type_url=_TYPE_PREFIX + message.DESCRIPTOR.full_name, value=serialize(message))
 
 
-ENCODING: Final = Encoding(
-    endpoint=_lb_endpoint,
-    group=lambda group, endpoints: enclose(2, [_group(group), *endpoints]),
-    assignment=lambda name, groups: _any(ENDPOINTS, [_name(name), *groups]),
-)
+def encode_resource(message: Message) -> EncodedResource:
+    """Encode a resource as a field of a response."""
+    packed = pack(message)
+    return EncodedResource(serialize(DiscoveryResponse(resources=[packed])), digest(packed.value))
 
-_response: Final = message(
-    {
-        "version_info": string(1),
-        "type_url": string(4),
-        "nonce": string(5),
-        "control_plane": embedded(6, message({"identifier": string(1)})),
-    }
-)
+
+def _varint(value: int) -> bytes:
+    return serialize(UInt64Value(value=value))[1:] or b"\0"
+
+
+def _field_header(number: int) -> Callable[[int], bytes]:
+    """Return a function that gives the bytes that precede a message of some size in this field.
+
+    The library can embed only a message that it has parsed, which would block the event loop for a large one.
+    """
+    tag = _varint(number << 3 | _LENGTH_DELIMITED)
+    return lru_cache(_HEADERS_CACHED)(lambda size: tag + _varint(size))
+
+
+_endpoint_header: Final = _field_header(LocalityLbEndpoints.LB_ENDPOINTS_FIELD_NUMBER)
+_group_header: Final = _field_header(ClusterLoadAssignment.ENDPOINTS_FIELD_NUMBER)
+_value_header: Final = _field_header(Packed.VALUE_FIELD_NUMBER)
+_resource_header: Final = _field_header(DiscoveryResponse.RESOURCES_FIELD_NUMBER)
+
+
+def _embed(header: Callable[[int], bytes], chunks: Chunks) -> Chunks:
+    return [header(sum(map(len, chunks))), *chunks]
+
+
+@cache
+def _type_field(type_url: str) -> bytes:
+    return serialize(Packed(type_url=type_url))
+
+
+def assemble_resource(type_url: str, body: Chunks) -> Chunks:
+    """Encode a resource from its serialized fields as a field of a response. The chunks are not copied."""
+    return _embed(_resource_header, [_type_field(type_url), *_embed(_value_header, body)])
+
+
+def _from_json(kind: Message, fields: Mapping[str, Any]) -> bytes:
+    """Serialize the JSON form of an endpoint or a group. This is much faster than ``json_format.ParseDict``."""
+    if "load_balancing_weight" in fields:
+        fields = {**fields, "load_balancing_weight": {"value": fields["load_balancing_weight"]}}
+    return serialize(kind(**fields))
+
+
+def fragment(fields: Mapping[str, Any]) -> bytes:
+    """Serialize some fields of an LbEndpoint from their JSON form."""
+    return _from_json(LbEndpoint, fields)
+
+
+def join(fragments: Iterable[bytes], fields: Mapping[str, Any]) -> bytes:
+    """Encode each fragment, with these further fields, as an endpoint of a group."""
+    rest = fragment(fields)
+    return b"".join([_endpoint_header(len(first) + len(rest)) + first + rest for first in fragments])
+
+
+def _endpoint(fields: Mapping[str, Any]) -> bytes:
+    data = fragment(fields)
+    return _endpoint_header(len(data)) + data
+
+
+def _group(fields: Mapping[str, Any], endpoints: Chunks) -> Chunks:
+    return _embed(_group_header, [_from_json(LocalityLbEndpoints, fields), *endpoints])
+
+
+def _assignment(name: str, groups: Chunks) -> Chunks:
+    return assemble_resource(ENDPOINTS, [serialize(ClusterLoadAssignment(cluster_name=name)), *groups])
+
+
+ENCODING: Final = Encoding(endpoint=_endpoint, group=_group, assignment=_assignment)
 
 
 def envelope(type_url: str, version: str, nonce: str, node: str) -> bytes:
-    """Encode a DiscoveryResponse without its resources. Fields may come in any order, so those can be appended."""
-    return _response(
-        {"version_info": version, "type_url": type_url, "nonce": nonce, "control_plane": {"identifier": node}}
+    """Encode a DiscoveryResponse without its resources, which can be appended."""
+    return serialize(
+        DiscoveryResponse(version_info=version, type_url=type_url, nonce=nonce, control_plane={"identifier": node})
     )
 
 
@@ -125,8 +155,9 @@ class Request(msgspec.Struct, gc=False):
 
     Args:
         version: the version of the last response that the client accepted.
-        node: the client's ID. Only the first request of a stream has it.
+        node: the client's ID. A client may send its ID and metadata only in the first request of a stream.
         error: why the client rejected the response ``nonce`` (a NACK), or ``None``.
+        token, uses_routes: see :data:`TOKEN_KEY` and :data:`ROUTES_KEY`.
     """
 
     version: str = ""
@@ -135,35 +166,26 @@ class Request(msgspec.Struct, gc=False):
     type_url: str = ""
     nonce: str = ""
     error: str | None = None
+    token: str = ""
+    uses_routes: bool = False
 
 
 def decode_request(data: bytes) -> Request:
     """Decode a DiscoveryRequest. Raises Malformed."""
-    request, names = Request(), []
-    for number, value in fields(data, limits.ENVOY_RESOURCES_MAX + _OTHER_FIELDS_MAX):
-        if number == 3:
-            names.append(decode_string(value))
-        elif number == 1:
-            request.version = decode_string(value)
-        elif number == 2:
-            request.node = _nested_string(value, 1, _NODE_FIELDS_MAX)
-        elif number == 4:
-            request.type_url = decode_string(value)
-        elif number == 5:
-            request.nonce = decode_string(value)
-        elif number == 6:
-            request.error = _nested_string(value, 2, _STATUS_FIELDS_MAX)
-    if len(names) > limits.ENVOY_RESOURCES_MAX:
+    try:
+        request = DiscoveryRequest.FromString(data)
+    except (DecodeError, UnicodeDecodeError) as error:
+        raise Malformed(str(error)) from None
+    if len(request.resource_names) > limits.ENVOY_RESOURCES_MAX:
         raise Malformed(f"resource_names has more than {limits.ENVOY_RESOURCES_MAX} items")
-    request.names = tuple(names)
-    return request
-
-
-def _nested_string(value: int | bytes, number: int, max_fields: int) -> str:
-    """Return a string field of a nested message. Only the first ``max_fields`` fields are searched."""
-    if isinstance(value, int):
-        raise Malformed("wrong protobuf wire type: expected a nested message, got a number")
-    for _, (field, inner) in zip(range(max_fields), fields(value, len(value)), strict=False):
-        if field == number:
-            return decode_string(inner)
-    return ""
+    metadata = request.node.metadata.fields
+    return Request(
+        version=request.version_info,
+        node=request.node.id,
+        names=tuple(request.resource_names),
+        type_url=request.type_url,
+        nonce=request.response_nonce,
+        error=request.error_detail.message if request.HasField("error_detail") else None,
+        token=metadata[TOKEN_KEY].string_value if TOKEN_KEY in metadata else "",
+        uses_routes=ROUTES_KEY in metadata and metadata[ROUTES_KEY].bool_value,
+    )

@@ -18,7 +18,9 @@ from discovery.api.handlers.envoy_endpoints import ResourceName
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
 from discovery.api.xds import messages
-from discovery.api.xds.messages import CLUSTER, EncodedResource
+from discovery.api.xds.clusters import encode_cluster
+from discovery.api.xds.messages import EncodedResource
+from discovery.core.selection import Position
 from discovery.errors import Overloaded
 from discovery.model import Group
 from discovery.registry.waiters import ChangeNotifier
@@ -86,7 +88,7 @@ class ClusterSet:
         if present == (service in self.parts):
             return False
         if present:
-            encoded = self.parts[service] = messages.encode_cluster(cluster(f"{service[1]}.{service[0]}", self._source))
+            encoded = self.parts[service] = encode_cluster(f"{service[1]}.{service[0]}", self._source)
         else:
             encoded = self.parts.pop(service)
         self.version ^= encoded.digest
@@ -98,34 +100,16 @@ class ClusterSet:
         self.version, self.complete = 0, False
 
 
-def cluster(name: str, source: str) -> dict[str, object]:
-    """Return the JSON form of a Cluster whose endpoints come from EDS.
-
-    Args:
-        source: the name of the cluster through which Envoy reaches this node; empty for an aggregated stream.
-    """
-    service = {"envoy_grpc": {"cluster_name": source}}
-    api = {"api_type": "GRPC", "transport_api_version": "V3", "grpc_services": [service]}
-    config_source: dict[str, object] = {"api_config_source": api} if source else {"ads": {}}
-    config = {"eds_config": config_source | {"resource_api_version": "V3"}}
-    return {
-        "@type": CLUSTER,
-        "name": name,
-        "type": "EDS",
-        "eds_cluster_config": config,
-        # 0%: a draining endpoint gets no requests, even if all endpoints are draining
-        "common_lb_config": {"healthy_panic_threshold": {}},
-    }
-
-
 class ResourceCache:
     """The subscribed resources of this node.
 
     Args:
         zone: the DNS suffix served.
+        position: the position of this agent, and so of its clients.
     """
 
-    def __init__(self, node: CatalogSource, zone: str) -> None:
+    def __init__(self, node: CatalogSource, zone: str, position: Position) -> None:
+        self._position: Final = position
         self._node: Final = node
         self._zone: Final = zone
         self._resources: Final[dict[str, Resource]] = {}

@@ -27,12 +27,14 @@ from discovery.api.xds.resource_cache import CatalogSource, ResourceCache
 from discovery.api.xds.stream import Stream
 from discovery.core import acl
 from discovery.core.acl import Access
+from discovery.core.selection import Position
 from discovery.errors import Forbidden, Overloaded, RegistryError, Unauthorized
 
 log: Final = logging.getLogger(__name__)
 logging.getLogger("hpack").setLevel(logging.INFO)  # at DEBUG it logs several lines per header
 
 TICK_S: Final = 1.0
+_NOWHERE: Final = Position()
 AGGREGATED: Final = "/envoy.service.discovery.v3.AggregatedDiscoveryService/StreamAggregatedResources"
 METHODS: Final = {
     AGGREGATED: "",
@@ -65,6 +67,7 @@ class Server:
         zone: the DNS suffix served.
         authorizer: authenticates clients; ``None`` lets every client read everything.
         now: returns monotonic seconds.
+        position: the position of this agent, and so of its clients.
 
     Attributes:
         unread_bytes: buffered bytes of requests that are incomplete or not yet processed.
@@ -75,9 +78,14 @@ class Server:
     """
 
     def __init__(
-        self, registry: Registry, zone: str, authorizer: Authorizer | None, now: Callable[[], float] = time.monotonic
+        self,
+        registry: Registry,
+        zone: str,
+        authorizer: Authorizer | None,
+        now: Callable[[], float] = time.monotonic,
+        position: Position = _NOWHERE,
     ) -> None:
-        self.cache: Final = ResourceCache(registry, zone)
+        self.cache: Final = ResourceCache(registry, zone, position)
         self.node_id: Final = registry.node_id
         self.now: Final = now
         self.unread_bytes = 0

@@ -14,8 +14,7 @@ from discovery import limits
 from discovery.api.schema.codec import excerpt
 from discovery.api.xds import messages
 from discovery.api.xds.grpc import Code, GrpcError
-from discovery.api.xds.messages import CLUSTER, EMPTY_TYPES, ENDPOINTS, Request
-from discovery.api.xds.protobuf import Malformed
+from discovery.api.xds.messages import CLUSTER, EMPTY_TYPES, ENDPOINTS, Malformed, Request
 from discovery.api.xds.subscription import (
     WILDCARD,
     ClusterSubscription,

@@ -18,8 +18,8 @@ from discovery import limits
 from discovery.api.handlers.envoy_endpoints import ResourceName
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema.codec import excerpt
-from discovery.api.xds import messages
-from discovery.api.xds.resource_cache import Resource, ResourceCache, cluster
+from discovery.api.xds.clusters import encode_cluster
+from discovery.api.xds.resource_cache import Resource, ResourceCache
 from discovery.core.acl import Access, AccessTarget
 from discovery.errors import InvalidInput, Overloaded
 
@@ -275,7 +275,7 @@ class ClusterSubscription:
         async for name, query in in_slices(list(self._named.items())):
             service = (query.namespace, query.service)
             if service in self._all.parts and self._access.allows("read", AccessTarget(*service)):
-                encoded = messages.encode_cluster(cluster(name, self._source))
+                encoded = encode_cluster(name, self._source)
                 version ^= encoded.digest
                 parts.append(encoded.data)
         return Update(version, parts)

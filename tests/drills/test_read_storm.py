@@ -19,11 +19,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import uvloop
+from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest
 from h2.connection import H2Connection
 from h2.events import DataReceived, StreamEnded
 from h2.settings import SettingCodes
 
-from discovery.api.xds import grpc, protobuf
+from discovery.api.xds import grpc
 from discovery.api.xds.messages import ENDPOINTS
 from discovery.api.xds.server import AGGREGATED
 from discovery.drill.readers import run_readers
@@ -118,7 +119,7 @@ async def subscribe_xds(reader: asyncio.StreamReader, writer: asyncio.StreamWrit
     http.increment_flow_control_window(2**28)
     target = [(":method", "POST"), (":path", AGGREGATED), (":scheme", "http"), (":authority", "discovery")]
     http.send_headers(1, [*target, ("content-type", grpc.CONTENT_TYPE)])
-    request = protobuf.string(3)("big.default") + protobuf.string(4)(ENDPOINTS)
+    request = DiscoveryRequest(resource_names=["big.default"], type_url=ENDPOINTS).SerializeToString()
     http.send_data(1, grpc.prefix(len(request)) + request)
     data = b""
     while len(data) < 5 + int.from_bytes(data[1:5]):

@@ -5,42 +5,37 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 import msgspec
 import pytest
+from envoy.config.cluster.v3.cluster_pb2 import Cluster
+from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
+from envoy.config.listener.v3.listener_pb2 import Listener
+from envoy.config.route.v3.route_pb2 import RouteConfiguration
+from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, ResponseReceived, StreamEnded, TrailersReceived
 
 from discovery.api.auth import Authorizer
 from discovery.api.xds import server
-from discovery.api.xds.messages import ENDPOINTS
-from discovery.api.xds.protobuf import decode_string, embedded, fields, message, string
+from discovery.api.xds.messages import CLUSTER, ENDPOINTS, LISTENER, ROUTES
 from discovery.command import Deregister, Register, SetStatus
 from discovery.core import acl
 from discovery.core.acl import Access
 from discovery.model import Instance, Port
 
 WAIT_S = 30.0
-request = message(
-    {
-        "version": string(1),
-        "node": embedded(2, string(1)),
-        "names": lambda names: b"".join(map(string(3), names)),
-        "type_url": string(4),
-        "nonce": string(5),
-        "error": embedded(6, string(2)),
-    }
-)
+KINDS = {CLUSTER: Cluster, ENDPOINTS: ClusterLoadAssignment, LISTENER: Listener, ROUTES: RouteConfiguration}
 
 
 class Response(msgspec.Struct):
     """A decoded DiscoveryResponse.
 
-    ``resources`` maps each name to its endpoints as (priority, host, port, health), or to ``None`` for a cluster.
+    ``resources`` maps each name to its endpoints as (priority, host, port, health), or to the decoded message.
     """
 
     version: str = ""
@@ -50,27 +45,22 @@ class Response(msgspec.Struct):
     resources: dict[str, Any] = {}
 
 
-def parts(data: Any, number: int) -> Iterator[Any]:
-    return (value for field, value in fields(data, 1_000_000) if field == number)
-
-
-def part(data: Any, *path: int, default: Any = b"") -> Any:
-    for number in path:
-        data = next(parts(data, number), default)
-    return data
-
-
 def read(data: bytes) -> Response:
-    response = Response(*(decode_string(part(data, number)) for number in (1, 5, 4)), decode_string(part(data, 6, 1)))
-    for resource in parts(data, 2):
-        assert decode_string(part(resource, 1)) == response.type_url
-        body = part(resource, 2)
-        response.resources[decode_string(part(body, 1))] = [
-            (part(group, 5, default=0), decode_string(part(address, 2)), part(address, 3), part(endpoint, 2))
-            for group in parts(body, 2)
-            for endpoint in parts(group, 2)
-            for address in [part(endpoint, 1, 1, 1)]
-        ] if response.type_url == ENDPOINTS else None  # fmt: skip
+    message = DiscoveryResponse.FromString(data)
+    response = Response(message.version_info, message.nonce, message.type_url, message.control_plane.identifier)
+    for packed in message.resources:
+        assert packed.type_url == response.type_url
+        resource = KINDS[packed.type_url].FromString(packed.value)
+        if packed.type_url != ENDPOINTS:
+            assert resource.name not in response.resources
+            response.resources[resource.name] = resource
+            continue
+        response.resources[resource.cluster_name] = [
+            (group.priority, address.address, address.port_value, endpoint.health_status)
+            for group in resource.endpoints
+            for endpoint in group.lb_endpoints
+            for address in [endpoint.endpoint.address.socket_address]
+        ]
     return response
 
 
@@ -101,8 +91,24 @@ class Envoy:
         self.http.send_data(self.id, data)
         self.flush()
 
-    def send(self, type_url: str, *names: str, **more: Any) -> None:
-        data = request({"type_url": type_url, "names": names, **more})
+    def send(
+        self,
+        type_url: str,
+        *names: str,
+        version: str = "",
+        nonce: str = "",
+        error: str = "",
+        node: str = "",
+        metadata: dict[str, Any] | None = None,
+    ) -> None:
+        data = DiscoveryRequest(
+            type_url=type_url,
+            resource_names=names,
+            version_info=version,
+            response_nonce=nonce,
+            error_detail={"message": error} if error else None,
+            node={"id": node, "metadata": metadata},
+        ).SerializeToString()
         self.raw(b"\0" + len(data).to_bytes(4) + data)
 
     def accept(self, response: Response, *names: str) -> None:

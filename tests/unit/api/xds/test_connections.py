@@ -64,10 +64,10 @@ async def test_unsupported_call_is_rejected_with_remedy(
     [
         (b"\x01\0\0\0\x01x", "12", "compressed"),
         (b"\0\x7f\xff\xff\xff", "8", "at most"),
-        (b"\0\0\0\0\x01\xff", "3", "truncated varint"),
-        (b"\0\0\0\0\x03\x1a\x01\xff", "3", "UTF-8"),
-        (b"\0\0\0\0\x02\x18\x05", "3", "number"),
-        (b"\0\0\0\0\x01\x0b", "3", "wire type 3"),
+        (b"\0\0\0\0\x01\xff", "3", "invalid DiscoveryRequest"),
+        (b"\0\0\0\0\x03\x1a\x01\xff", "3", "invalid DiscoveryRequest"),
+        (b"\0\0\0\0\x02\x18\x05", "3", "type_url must be"),  # a field of the wrong wire type is skipped
+        (b"\0\0\0\0\x01\x0b", "3", "invalid DiscoveryRequest"),
         (b"\0\0\0\0\0", "3", "type_url must be"),
     ],
 )

@@ -1,37 +1,78 @@
-"""The xDS codec: protobuf encoding, gRPC framing, and rejection of malformed input.
-
-``tests/integration/test_xds.py`` compares the codec with the protobuf library.
-"""
+"""The xDS codec: messages that are assembled from parts, gRPC framing, and rejection of malformed input."""
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
-from hypothesis import given
+from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
+from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
+from google.protobuf.json_format import ParseDict
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery import limits
 from discovery.api.xds import grpc, messages
 from discovery.api.xds.grpc import GrpcError
-from discovery.api.xds.messages import ENDPOINTS
-from discovery.api.xds.protobuf import Malformed, fields, string, varint
+from discovery.api.xds.messages import ENDPOINTS, Malformed
+
+strings = st.text(st.characters(exclude_categories=["Cs"]), max_size=100)
+sockets = st.fixed_dictionaries(
+    {"address": strings, "port_value": st.integers(1, 65_535), "protocol": st.sampled_from(["TCP", "UDP"])}
+)
+addresses = st.fixed_dictionaries({"socket_address": sockets})
+weights = st.integers(1, 2**32 - 1)
+endpoints = st.fixed_dictionaries(
+    {
+        "endpoint": st.fixed_dictionaries(
+            {"address": addresses, "hostname": strings},
+            optional={"additional_addresses": st.lists(st.fixed_dictionaries({"address": addresses}), max_size=2)},
+        ),
+        "health_status": st.sampled_from(["HEALTHY", "UNHEALTHY", "DRAINING"]),
+        "load_balancing_weight": weights,
+    }
+)
+groups = st.fixed_dictionaries(
+    {"priority": st.integers(0, 128), "lb_endpoints": st.lists(endpoints, max_size=3)},
+    optional={"locality": st.fixed_dictionaries({"sub_zone": strings}), "load_balancing_weight": weights},
+)
 
 
-def test_request_decoding_skips_node_extensions() -> None:
-    extension = b"\x52\x0b" + b"\x0a\x09extension"
-    node = string(1)("edge-7") + string(2)("edge") + extension * 500
-    data = b"".join(
-        [
-            string(1)("v1"),
-            b"\x12",
-            varint(len(node)),
-            node,
-            string(3)("a.b"),
-            string(3)("c.d"),
-            string(4)(ENDPOINTS),
-            string(5)("7"),
-        ]
+def encode_endpoint(endpoint: dict[str, Any]) -> bytes:
+    rest = {field: value for field, value in endpoint.items() if field != "endpoint"}
+    return messages.join([messages.fragment({"endpoint": endpoint["endpoint"]})], rest)
+
+
+@settings(max_examples=30)
+@given(strings, st.lists(groups, max_size=3))
+def test_assembled_endpoints_match_their_json_form(name: str, groups: list[dict[str, Any]]) -> None:
+    encoding, chunks = messages.ENCODING, []
+    for group in groups:
+        fields = {field: value for field, value in group.items() if field != "lb_endpoints"}
+        chunks += encoding.group(fields, list(map(encode_endpoint, group["lb_endpoints"])))
+    data = messages.envelope(ENDPOINTS, "v", "7", "n1") + b"".join(encoding.assignment(name, chunks))
+    response, actual = DiscoveryResponse.FromString(data), ClusterLoadAssignment()
+    [resource] = response.resources
+    assert resource.Unpack(actual)
+    assert actual == ParseDict({"cluster_name": name, "endpoints": groups}, ClusterLoadAssignment())
+    assert (response.version_info, response.nonce, response.control_plane.identifier) == ("v", "7", "n1")
+
+
+@pytest.mark.parametrize(
+    ("metadata", "token", "uses_routes"),
+    [
+        ({}, "", False),
+        ({"discovery.token": "secret", "discovery.routes": True}, "secret", True),
+        ({"discovery.token": 7, "discovery.routes": False}, "", False),
+    ],
+)
+def test_request_is_decoded(metadata: dict[str, Any], token: str, uses_routes: bool) -> None:
+    node = {"id": "edge-7", "metadata": metadata, "extensions": [{"name": "extension"}] * 500}
+    request = DiscoveryRequest(
+        version_info="v1", node=node, resource_names=["a.b", "c.d"], type_url=ENDPOINTS, response_nonce="7"
     )
-    assert messages.decode_request(data) == messages.Request("v1", "edge-7", ("a.b", "c.d"), ENDPOINTS, "7", None)
+    expected = messages.Request("v1", "edge-7", ("a.b", "c.d"), ENDPOINTS, "7", None, token, uses_routes)
+    assert messages.decode_request(request.SerializeToString()) == expected
 
 
 def test_nack_has_error_message() -> None:
@@ -39,7 +80,7 @@ def test_nack_has_error_message() -> None:
 
 
 def test_resource_names_are_limited() -> None:
-    name = string(3)("a.b")
+    name = DiscoveryRequest(resource_names=["a.b"]).SerializeToString()
     assert len(messages.decode_request(name * limits.ENVOY_RESOURCES_MAX).names) == limits.ENVOY_RESOURCES_MAX
     for excess in (1, 1_000):
         with pytest.raises(Malformed, match="more than"):
@@ -52,11 +93,6 @@ def test_arbitrary_bytes_decode_or_raise_malformed(data: bytes) -> None:
         messages.decode_request(data)
     except Malformed:
         return
-
-
-@given(st.integers(0, 2**64 - 1))
-def test_varint_round_trips(value: int) -> None:
-    assert list(fields(b"\x08" + varint(value), 1)) == [(1, value)]
 
 
 @given(st.lists(st.binary(max_size=50), max_size=20), st.integers(1, 30))

@@ -1,0 +1,37 @@
+"""Build the Cluster of a service (envoy.config.cluster.v3). No I/O."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from envoy.config.cluster.v3.cluster_pb2 import Cluster
+from envoy.extensions.upstreams.http.v3.http_protocol_options_pb2 import HttpProtocolOptions
+
+from discovery.api.xds.messages import EncodedResource, encode_resource, pack
+
+_HTTP2: Final = {
+    HttpProtocolOptions.DESCRIPTOR.full_name: pack(
+        HttpProtocolOptions(explicit_http_config={"http2_protocol_options": {}})
+    )
+}
+
+
+def encode_cluster(name: str, source: str, *, http2: bool = False) -> EncodedResource:
+    """Encode a cluster whose endpoints come from EDS under the same name.
+
+    Args:
+        source: the name of the cluster through which Envoy reaches this node; empty for an aggregated stream.
+        http2: whether Envoy uses HTTP/2 to the endpoints.
+    """
+    service = {"envoy_grpc": {"cluster_name": source}}
+    api = {"api_type": "GRPC", "transport_api_version": "V3", "grpc_services": [service]}
+    config_source: dict[str, Any] = {"api_config_source": api} if source else {"ads": {}}
+    cluster = Cluster(
+        name=name,
+        type="EDS",
+        eds_cluster_config={"eds_config": config_source | {"resource_api_version": "V3"}},
+        # 0%: a draining endpoint gets no requests, even if all endpoints are draining
+        common_lb_config={"healthy_panic_threshold": {}},
+        typed_extension_protocol_options=_HTTP2 if http2 else None,
+    )
+    return encode_resource(cluster)
