@@ -73,6 +73,7 @@ INSTANCES_MAX: Final = 1_000_000
 DRAINS_RETAINED_MAX: Final = 10_000  # drains of instances that lost their lease
 DRAIN_RETENTION_MS: Final = 7 * 24 * 3_600_000
 SERVICES_MAX: Final = 250_000
+ALIASES_MAX: Final = 100_000  # of all services together
 LEASES_MAX: Final = 2_000_000
 KEYS_MAX: Final = 1_000_000
 KEYS_BYTES_MAX: Final = 256 * 1024 * 1024
