@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from typing import NamedTuple, Protocol, TypeVar
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple, Protocol
 
 from discovery.core import selection
-from discovery.core.selection import Group, Position, Profile, RuleName, Rules, Selection
+from discovery.core.selection import Decision, Group, Position, Profile, RuleName, Rules
 
 
 class Weighted(selection.Candidate, Protocol):
@@ -15,9 +15,6 @@ class Weighted(selection.Candidate, Protocol):
     @property
     def weight(self) -> int:
         """Its weight within a group."""
-
-
-W = TypeVar("W", bound=Weighted)
 
 
 class Outcome(NamedTuple):
@@ -36,14 +33,20 @@ class Outcome(NamedTuple):
     detail: str = ""
 
 
-def outcomes(instances: Iterable[W], result: Selection[W], rules: Rules | None, position: Position) -> list[Outcome]:
-    """Return the outcome for each of ``instances``, which are some of the candidates that gave ``result``."""
+def outcomes(
+    instances: Iterable[Weighted],
+    decision: Decision,
+    weights: Mapping[Profile, int],
+    rules: Rules | None,
+    position: Position,
+) -> list[Outcome]:
+    """Return the outcome for some of the candidates. ``weights`` has the sum of all candidates' weights by profile."""
     use_weight = rules is not None and rules.use_weight
-    totals = [sum([member.weight for member in members]) if use_weight else 0 for members in result.members]
-    return [outcome(instance, result.decision.groups, totals, rules, position) for instance in instances]
+    totals = [sum(weights[key] for key in group.profiles) if use_weight else 0 for group in decision.groups]
+    return [_outcome(instance, decision.groups, totals, rules, position) for instance in instances]
 
 
-def outcome(
+def _outcome(
     instance: Weighted, groups: Sequence[Group], weight_totals: Sequence[int], rules: Rules | None, position: Position
 ) -> Outcome:
     """Return the outcome for a candidate. A group with a weight total of 0 divides its share equally."""

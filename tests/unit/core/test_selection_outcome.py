@@ -1,10 +1,11 @@
 """The share of each instance, and the rule that leaves an instance out."""
 
 import random
+from collections import Counter
 
 import pytest
 
-from discovery.core.selection import TIERS, Position, select
+from discovery.core.selection import TIERS, Position, profile, select
 from discovery.core.selection_outcome import outcomes
 from discovery.model import Instance, Policy
 
@@ -16,7 +17,10 @@ def instance(id, locality="eu/a", **fields):
 
 
 def by_id(instances, policy, position=HERE):
-    results = outcomes(instances, select(instances, policy, position), policy, position)
+    weights = Counter()
+    for each in instances:
+        weights[profile(each, policy, position)] += each.weight
+    results = outcomes(instances, select(instances, policy, position).decision, weights, policy, position)
     return {each.id: result for each, result in zip(instances, results, strict=True)}
 
 
