@@ -31,6 +31,7 @@ TAG_CHARS_MAX: Final = 255
 SPLIT_TOTAL: Final = 10_000  # the shares of a traffic split are hundredths of a percent
 SPLIT_TAGS_MAX: Final = 16
 ALIASES_PER_SERVICE_MAX: Final = 64
+ALIAS_LABELS_MAX: Final = 16  # the index of aliases has an entry for each label
 META_PAIRS_MAX: Final = 64
 META_KEY_CHARS_MAX: Final = 128
 META_VALUE_CHARS_MAX: Final = 1024
