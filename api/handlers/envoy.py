@@ -12,7 +12,7 @@ Source: Envoy, "xDS REST and gRPC protocol" and envoy.config.endpoint.v3.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -30,6 +30,7 @@ from discovery.api.schema import codec
 from discovery.api.schema.types import Body
 from discovery.core import inputs
 from discovery.core.acl import AccessTarget
+from discovery.core.selection import Position
 from discovery.errors import TooLarge, Unavailable
 from discovery.store import Store
 
@@ -68,7 +69,7 @@ async def _response(call: Call, request: _Request) -> web.Response:
     store = call.store
     if not store.history:  # empty until the node has the cluster's state
         raise Unavailable("this node has no cluster state yet; keep the current endpoints and retry")
-    resources = await _resources(store, await _parse_names(call, request.resource_names))
+    resources = await _resources(store, await _parse_names(call, request.resource_names), call.app.agent.position)
     version = f"{digest(codec.encode([resource.digest for resource in resources])):016x}"
     if version == request.version_info:
         return call.app.respond(304, None, JSON)
@@ -93,12 +94,12 @@ async def _parse_names(call: Call, names: list[str]) -> dict[ResourceName, str]:
     return resources
 
 
-async def _resources(store: Store, names: dict[ResourceName, str]) -> list[EncodedAssignment]:
+async def _resources(store: Store, names: dict[ResourceName, str], position: Position) -> list[EncodedAssignment]:
     """Encode the assignments one at a time, so that an oversized request fails before all of them are built."""
     encoded: list[EncodedAssignment] = []
     cache, size = cache_of(store), 0
     async for resource, name in in_slices(names.items()):
-        encoded.append(await cache.encode(store, name, resource, ENCODING))
+        encoded.append(await cache.encode(store, name, resource, ENCODING, position))
         size += encoded[-1].size
         if len(encoded) > 1 and size > limits.ENVOY_ANSWER_BYTES_MAX:
             raise TooLarge(f"the response would exceed {limits.ENVOY_ANSWER_BYTES_MAX} bytes; request fewer services")
@@ -115,10 +116,18 @@ def _without_comma(items: Chunks) -> Chunks:
     return [items[0][1:], *items[1:]] if items else []
 
 
+def _join(fragments: Sequence[bytes], fields: Mapping[str, Any]) -> bytes:
+    """Complete objects that lack their closing brace."""
+    end = b"," + codec.encode(fields)[1:]
+    return end.join([*fragments, b""])
+
+
 ENCODING: Final = Encoding(
     endpoint=lambda endpoint: b"," + codec.encode(endpoint),
     group=lambda group, endpoints: _item(group, "lb_endpoints", endpoints),
     assignment=lambda name, groups: _item({"@type": TYPE, "cluster_name": name}, "endpoints", groups),
+    fragment=lambda fields: b"," + codec.encode(fields)[:-1],
+    join=_join,
 )
 
 

@@ -2,7 +2,7 @@
 
 A large service keeps its encoded endpoints in a cache. Each use first brings them up to the store's revision, so the
 cache needs no invalidation. Only the instances that changed, and those that share an address and port with them, are
-encoded again. The result does not depend on the client, which the caller must authorize.
+encoded again. The result depends on the agent's position but not on the client, which the caller must authorize.
 """
 
 from __future__ import annotations
@@ -11,26 +11,27 @@ import asyncio
 from collections.abc import Collection, Iterable, Mapping
 from itertools import chain, islice
 from types import MappingProxyType
-from typing import Final, cast
+from typing import Any, Final, Protocol, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery import limits
 from discovery.api.handlers.endpoints import Owners
 from discovery.api.handlers.envoy_endpoints import Endpoint, ResourceName, Selector
-from discovery.api.handlers.envoy_groups import Chunks, Encoding, Tier, digest
+from discovery.api.handlers.envoy_groups import Chunks, Encoding, digest
+from discovery.api.handlers.envoy_policy import PolicyLayout
+from discovery.api.handlers.envoy_priorities import PriorityLayout
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
+from discovery.core.selection import Position
 from discovery.model import InstanceRecord, Service
 from discovery.store import Store
 
 CACHED_INSTANCES_MIN: Final = 32  # a smaller service is encoded in less time than a request takes
-_PRIORITIES_MAX: Final = 128  # per cluster; Envoy rejects the entire response if there are more
 _COMPARE_STEP: Final = 10_000  # instances that take about a millisecond to compare
 _ITEM_BYTES: Final = 250  # memory per instance and per socket, besides IDs and encodings
-_LOCALITY_BYTES: Final = 700
-_TIER_BYTES: Final = 1_500
 
 
 class EncodedAssignment(msgspec.Struct, frozen=True, gc=False):
@@ -41,48 +42,77 @@ class EncodedAssignment(msgspec.Struct, frozen=True, gc=False):
     digest: int
 
 
-class _Member(msgspec.Struct, frozen=True, gc=False):
-    """The endpoints that one instance contributes to an assignment.
+class _Member(Protocol):
+    """What a layout needs to remove the endpoints of an instance."""
 
-    Args:
-        sockets: each of its addresses with the selected port, even if another instance represents it.
-        localities: the groups that have its endpoints.
-    """
+    @property
+    def sockets(self) -> tuple[str, ...]:
+        """Each address of the instance with the selected port, even if another instance represents it."""
 
-    sockets: tuple[str, ...]
-    priority: int
-    localities: tuple[str, ...]
+
+_M = TypeVar("_M", bound=_Member)
+
+
+class _Layout(Protocol[_M]):
+    """An arrangement of encoded endpoints in groups, which can be changed one instance at a time."""
+
+    @property
+    def size(self) -> int:
+        """The estimated memory in bytes, besides the encodings."""
+
+    def claim(self, record: InstanceRecord) -> None:
+        """Note an instance that is about to be added, or that shares a socket with one."""
+
+    def add(
+        self, id: str, record: InstanceRecord | None, sockets: tuple[str, ...], endpoints: Iterable[Endpoint]
+    ) -> _M:
+        """Add the endpoints of an instance after all claims, or the virtual IPs if there is no record."""
+
+    def remove(self, id: str, member: _M) -> None:
+        """Undo :meth:`add`."""
+
+    async def encode(self) -> tuple[Chunks, list[int]]:
+        """Return the encoded groups and their digests."""
 
 
 class _Assignment:
     """The encoded endpoints of one resource, for one history and one version of the service's settings."""
 
-    def __init__(self, store: Store, name: str, query: ResourceName, encoding: Encoding) -> None:
+    def __init__(self, store: Store, name: str, query: ResourceName, encoding: Encoding, position: Position) -> None:
         self._name: Final = name
         self._service: Final = query.namespace, query.service
         self._encoding: Final = encoding
         self._history: Final = store.history
-        self._settings: Final = _settings(store, self._service)
+        self._settings = _settings(store, self._service)
         self._selector: Final = Selector(query, self._settings)
+        self._layout: Final[_Layout[Any]] = (
+            PolicyLayout(self._selector, encoding, position)
+            if self._selector.policy is not None or query.proxyless
+            else PriorityLayout(encoding)
+        )
         self._revision = 0  # of the store at the last update
         self._revisions: Final[dict[str, int]] = {}  # of each instance
         self._members: Final[dict[str, _Member]] = {}
         self._claims: Final[dict[str, int]] = {}  # the number of instances that have each socket
-        self._tiers: Final[dict[int, Tier]] = {}
         self._id_bytes = 0
         self._encoded: EncodedAssignment | None = None
         if self._selector.is_virtual:
-            self._put("", (), 0, self._selector.virtual_endpoints())
+            self._put("", None, (), self._selector.virtual_endpoints())
 
-    def can_update(self, store: Store) -> bool:
-        """Return whether the store still has the same history and settings."""
-        return store.history == self._history and _settings(store, self._service) == self._settings
+    def adopt_settings(self, store: Store) -> bool:
+        """Adopt the store's settings if at most the shares of a split have changed. Else the object is obsolete."""
+        settings = _settings(store, self._service)
+        if store.history != self._history or _without_shares(settings) != _without_shares(self._settings):
+            return False
+        if settings != self._settings and isinstance(self._layout, PolicyLayout) and self._layout.policy:
+            self._layout.policy, self._encoded = settings and settings.policy, None
+        self._settings = settings
+        return True
 
     @property
     def size(self) -> int:
         """The estimated memory in bytes. An endpoint is held alone, in a block, and possibly in a locality."""
-        size = (len(self._members) + len(self._claims)) * _ITEM_BYTES + self._id_bytes
-        size += sum(_TIER_BYTES + tier.locality_count * _LOCALITY_BYTES for tier in self._tiers.values())
+        size = (len(self._members) + len(self._claims)) * _ITEM_BYTES + self._id_bytes + self._layout.size
         return size + (0 if self._encoded is None else 3 * self._encoded.size)
 
     async def update(self, store: Store) -> EncodedAssignment:
@@ -122,10 +152,11 @@ class _Assignment:
         owners = Owners(self._selector.rank)
         async for id in in_slices([*sockets, *rivals]):
             self._selector.claim(owners, records[id])
+            self._layout.claim(records[id])
         async for id, own in in_slices(sockets.items()):
             record = records[id]
             self._revisions[id] = record.mod_revision
-            self._put(id, own, record.spec.priority, self._selector.endpoints(owners, record))
+            self._put(id, record, own, self._selector.endpoints(owners, record))
 
     async def _claimants(self, sockets: Iterable[str]) -> list[str]:
         """Return the members that have any of the sockets. Usually there is none, and nothing is scanned."""
@@ -134,15 +165,10 @@ class _Assignment:
             return []
         return [id async for id, member in in_slices(self._members.items()) if not shared.isdisjoint(member.sockets)]
 
-    def _put(self, id: str, sockets: tuple[str, ...], priority: int, endpoints: Iterable[Endpoint]) -> None:
-        localities: dict[str, bytes] = {}
-        for locality, endpoint in endpoints:
-            localities[locality] = localities.get(locality, b"") + self._encoding.endpoint(endpoint)
-        if localities and priority not in self._tiers:
-            self._tiers[priority] = Tier(self._encoding)
-        for locality, encoded in localities.items():
-            self._tiers[priority].add(locality, id, encoded)
-        self._members[id] = _Member(sockets, priority, tuple(localities))
+    def _put(
+        self, id: str, record: InstanceRecord | None, sockets: tuple[str, ...], endpoints: Iterable[Endpoint]
+    ) -> None:
+        self._members[id] = self._layout.add(id, record, sockets, endpoints)
         self._id_bytes += len(id)
         for socket in sockets:
             self._claims[socket] = self._claims.get(socket, 0) + 1
@@ -154,10 +180,7 @@ class _Assignment:
             return ()
         del self._revisions[id]
         self._id_bytes -= len(id)
-        for locality in member.localities:
-            self._tiers[member.priority].remove(locality, id)
-        if member.localities and not self._tiers[member.priority]:
-            del self._tiers[member.priority]
+        self._layout.remove(id, member)
         for socket in member.sockets:
             self._claims[socket] -= 1
             if not self._claims[socket]:
@@ -165,37 +188,12 @@ class _Assignment:
         return member.sockets
 
     async def _encode(self) -> EncodedAssignment:
-        """Encode the groups, with priorities from 0 without gaps. Priorities beyond Envoy's limit share the last."""
-        tiers = [self._tiers[priority] for priority in sorted(self._tiers)]
-        for rank, tier in enumerate(tiers):
-            await _prepare(tier, min(rank, _PRIORITIES_MAX - 1))
-        if len(tiers) > _PRIORITIES_MAX:
-            tiers[_PRIORITIES_MAX - 1 :] = [await self._merge(tiers[_PRIORITIES_MAX - 1 :])]
-        groups: Chunks = []
-        digests = []
-        for tier in tiers:
-            chunks, tier_digest = tier.encoded()
-            groups += chunks
-            digests.append(tier_digest)
+        groups, digests = await self._layout.encode()
         chunks = self._encoding.assignment(self._name, groups)
         return EncodedAssignment(chunks, sum(map(len, chunks)), digest(f"{self._name} {digests}".encode()))
 
-    async def _merge(self, tiers: list[Tier]) -> Tier:
-        """Return the last tier, with the endpoints of all these, in their order."""
-        merged = Tier(self._encoding)
-        items = ((number, *item) for number, tier in enumerate(tiers) for item in tier.items())
-        async for number, locality, id, endpoints in in_slices(items):
-            merged.add(locality, f"{number:05} {id}", endpoints)
-        await _prepare(merged, _PRIORITIES_MAX - 1)
-        return merged
 
-
-async def _prepare(tier: Tier, rank: int) -> None:
-    async for _ in in_slices(tier.prepare(rank)):
-        pass
-
-
-_Key = tuple[str, ResourceName, Encoding]
+_Key = tuple[str, ResourceName, Encoding, Position]
 
 
 class _Entry:
@@ -214,16 +212,23 @@ class AssignmentCache:
         self._entries: Final[dict[_Key, _Entry]] = {}
         self.bytes = 0
 
-    async def encode(self, store: Store, name: str, query: ResourceName, encoding: Encoding) -> EncodedAssignment:
+    async def encode(
+        self,
+        store: Store,
+        name: str,
+        query: ResourceName,
+        encoding: Encoding,
+        position: Position = Position(),  # noqa: B008
+    ) -> EncodedAssignment:
         """Return an assignment that reflects one revision, which is not older than the call."""
-        key = name, query, encoding
+        key = name, query, encoding, position
         if len(store.instances(query.namespace, query.service)) < CACHED_INSTANCES_MIN:
             self._drop(key)
             return await _Assignment(store, *key).update(store)
         entry = self._entries[key] = self._entries.pop(key, _Entry())
         async with entry.lock:
             assignment, entry.assignment = entry.assignment, None  # an interrupted update leaves it unusable
-            if assignment is None or not assignment.can_update(store):
+            if assignment is None or not assignment.adopt_settings(store):
                 assignment = _Assignment(store, *key)
             try:
                 encoded = await assignment.update(store)
@@ -252,6 +257,14 @@ class AssignmentCache:
 def _settings(store: Store, service: tuple[str, str]) -> Service | None:
     record = store.service(*service)
     return None if record is None else record.spec
+
+
+def _without_shares(settings: Service | None) -> Service | None:
+    """Reduce a split to the tags that have a share, which is all that the profile of an instance depends on."""
+    if settings is None or settings.policy is None:
+        return settings
+    split = tuple([(tag, 1) for tag, share in settings.policy.split if share])
+    return replace(settings, policy=replace(settings.policy, split=split))
 
 
 _caches: Final[WeakKeyDictionary[Store, AssignmentCache]] = WeakKeyDictionary()

@@ -2,8 +2,8 @@
 
 Source: envoy.config.endpoint.v3 in its JSON form. Resources are named as in DNS: ``web.default`` or
 ``web.default.svc.cluster.local``, and ``_http._tcp.web.default`` to select one of several ports. The endpoints are
-those that DNS returns for the name. The prefix ``_instances.`` selects the instances behind a virtual service, and
-``_ipv6.`` makes IPv6 the first address of a dual-stack endpoint.
+those that DNS returns for the name. The prefix ``_instances.`` selects the instances behind a virtual service,
+``_ipv6.`` makes IPv6 the first address of a dual-stack endpoint, and ``_proxyless.`` selects the form that gRPC needs.
 """
 
 from __future__ import annotations
@@ -26,14 +26,15 @@ _HEALTH: Final[dict[Status, str]] = {
     "maintenance": "UNHEALTHY",
 }
 _HEALTH_RANKS: Final = {"HEALTHY": 0, "DRAINING": 1, "UNHEALTHY": 2}
-_PREFIXES: Final = ("_instances", "_ipv6")
+_PREFIXES: Final = ("_instances", "_ipv6", "_proxyless")
 _PROTOCOL_LABELS: Final = ("_tcp", "_udp", "_sctp")
 _DEFAULT_PORT_NAME: Final = "http"
+_PROXYLESS_PORT_NAME: Final = "grpc"
 
-Endpoint = tuple[str, dict[str, Any]]
-"""A locality and an LbEndpoint.
+Endpoint = tuple[Sequence[str], int, dict[str, Any]]
+"""The addresses and the port of an endpoint, and its LbEndpoint.
 
-Only an endpoint with additional addresses has a locality, which is named after them. Envoy identifies an endpoint by
+An endpoint with additional addresses needs a locality that is named after them. Envoy identifies an endpoint by
 its first address and ignores changes to the others, but it replaces an endpoint whose locality changes.
 """
 
@@ -45,6 +46,7 @@ class ResourceName(msgspec.Struct, frozen=True):
         port, protocol: ``None`` if it selects no port.
         instances: whether it selects the instances even of a virtual service.
         ipv6: whether IPv6 comes first. Envoy uses only the first address for health checks and for UDP.
+        proxyless: whether the client is gRPC, which accepts only weighted localities.
     """
 
     namespace: str
@@ -53,10 +55,14 @@ class ResourceName(msgspec.Struct, frozen=True):
     protocol: str | None = None
     instances: bool = False
     ipv6: bool = False
+    proxyless: bool = False
 
 
 def parse(field: str, name: str, zone: str) -> ResourceName:
-    """Parse ``[_instances.][_ipv6.][_port._proto.]service.namespace[.svc[.zone]]``. Raises InvalidInput."""
+    """Parse ``[_proxyless.][_instances.][_ipv6.][_port._proto.]service.namespace[.svc[.zone]]``.
+
+    Raises InvalidInput.
+    """
     short = name.lower().removesuffix(".").removesuffix(f".{zone}").removesuffix(".svc")
     labels = short.split(".")
     prefixes = set()
@@ -70,7 +76,7 @@ def parse(field: str, name: str, zone: str) -> ResourceName:
         labels = labels[2:]
     if len(labels) != 2 or not all(map(model.is_name, labels)) or (port is not None and not model.is_port_label(port)):
         codec.reject(field, f"must be SERVICE.NAMESPACE[.svc.{zone}], optionally prefixed with _PORT._tcp.", name)
-    return ResourceName(labels[1], labels[0], port, protocol, "_instances" in prefixes, "_ipv6" in prefixes)
+    return ResourceName(labels[1], labels[0], port, protocol, *(prefix in prefixes for prefix in _PREFIXES))
 
 
 class Selector:
@@ -78,6 +84,8 @@ class Selector:
 
     Attributes:
         is_virtual: the endpoints are the virtual IPs. As in DNS, they do not depend on the instances.
+        is_proxyless: the client is gRPC.
+        policy: the selection policy, unless the endpoints are the virtual IPs.
     """
 
     def __init__(self, resource: ResourceName, settings: Service | None) -> None:
@@ -88,12 +96,18 @@ class Selector:
         self.is_virtual: Final = bool(
             settings and settings.type == "virtual" and settings.ports and not resource.instances
         )
+        self.is_proxyless: Final = resource.proxyless
+        self.policy: Final = None if settings is None or self.is_virtual else settings.policy
 
     def virtual_endpoints(self) -> Iterator[Endpoint]:
         """Yield the virtual IPs as healthy endpoints, if the resource selects them."""
         if self.is_virtual and self._settings and (port := _port(self._settings.ports, self._resource)):
             for addresses in dual_stack_groups(self._settings.virtual_ips, self._resource.ipv6):
                 yield _endpoint(addresses, port, "HEALTHY")
+
+    def is_published(self, record: InstanceRecord) -> bool:
+        """Return whether the endpoints of an instance are healthy."""
+        return self._health[record.spec.status] == "HEALTHY"
 
     def rank(self, record: InstanceRecord) -> Rank:
         """Rank by health, priority and weight. Then prefer more addresses, which keeps a dual-stack server together."""
@@ -103,7 +117,7 @@ class Selector:
     def sockets(self, record: InstanceRecord) -> tuple[str, ...]:
         """Return a key for each address and port that :meth:`claim` claims."""
         port = self._instance_port(record)
-        return () if port is None else tuple([f"{address} {port.port}" for address in record.spec.addresses])
+        return () if port is None else tuple([socket_key(address, port.port) for address in record.spec.addresses])
 
     def claim(self, owners: Owners, record: InstanceRecord) -> None:
         """Claim the addresses of an instance. Envoy ignores all occurrences of an address and port but the first."""
@@ -122,10 +136,22 @@ class Selector:
         return _port(record.spec.ports, self._resource) if model.host_name(record.spec) is None else None
 
 
+def socket_key(address: str, port: int) -> str:
+    """Return the key of an address and port."""
+    return f"{address} {port}"
+
+
 def _port(ports: Sequence[Port], resource: ResourceName) -> Port | None:
-    """Return the requested port. The default is the TCP port named ``http``, else the first TCP port."""
+    """Return the requested port. The default is the TCP port named ``http``, else the first TCP port.
+
+    For a gRPC client, the TCP port named ``grpc`` comes before these.
+    """
     if resource.port is not None:
         return next((port for port in ports if (port.name, port.protocol) == (resource.port, resource.protocol)), None)
+    if resource.proxyless:
+        for port in ports:
+            if (port.name, port.protocol) == (_PROXYLESS_PORT_NAME, "tcp"):
+                return port
     first = None
     for port in ports:
         if port.protocol == "tcp":
@@ -141,11 +167,8 @@ def _endpoint(
     endpoint: dict[str, Any] = {"address": _address(addresses[0], port), "hostname": hostname or ""}
     if len(addresses) > 1:
         endpoint["additional_addresses"] = [{"address": _address(address, port)} for address in addresses[1:]]
-    return ",".join(addresses[1:]), {
-        "endpoint": endpoint,
-        "health_status": health,
-        "load_balancing_weight": weight or 1,  # Envoy rejects 0, which in SRV means "rarely"
-    }
+    weight = weight or 1  # Envoy rejects 0, which in SRV means "rarely"
+    return addresses, port.port, {"endpoint": endpoint, "health_status": health, "load_balancing_weight": weight}
 
 
 def _address(address: str, port: Port) -> dict[str, Any]:

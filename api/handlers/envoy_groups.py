@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import hashlib
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
 
 BLOCK_PARTS_MAX: Final = 256
+PRIORITIES_MAX: Final = 128  # per cluster; Envoy rejects the entire response if there are more
 
 Chunks = list[bytes]
 
@@ -30,22 +31,31 @@ class Encoding(msgspec.Struct, frozen=True):
         endpoint: takes the JSON form of an LbEndpoint.
         group: takes the other fields of a LocalityLbEndpoints, and its encoded endpoints.
         assignment: takes the name of a ClusterLoadAssignment, and its encoded groups.
+        fragment: takes some fields of an LbEndpoint. It returns no item, but an argument for ``join``.
+        join: takes fragments and the fields that they all lack, and returns the concatenated items.
     """
 
     endpoint: Callable[[Mapping[str, Any]], bytes]
     group: Callable[[Mapping[str, Any], Chunks], Chunks]
     assignment: Callable[[str, Chunks], Chunks]
+    fragment: Callable[[Mapping[str, Any]], bytes] = NotImplemented
+    join: Callable[[Sequence[bytes], Mapping[str, Any]], bytes] = NotImplemented
+
+
+def _concatenate(block: Mapping[str, bytes]) -> bytes:
+    return b"".join([block[key] for key in sorted(block)])
 
 
 class SortedParts:
     """Byte strings that are concatenated in the order of their keys. A change concatenates one block of them again."""
 
-    __slots__ = ("_blocks", "_bounds", "_joined", "digest")
+    __slots__ = ("_blocks", "_bounds", "_join", "_joined", "digest")
 
     def __init__(self) -> None:
         self._blocks: Final[list[dict[str, bytes]]] = [{}]
         self._bounds: Final[list[str]] = []  # the lowest possible key of each block after the first
         self._joined: Final[list[bytes | None]] = [None]
+        self._join: Callable[[Mapping[str, bytes]], bytes] = _concatenate
         self.digest = 0
 
     def __bool__(self) -> bool:
@@ -72,6 +82,11 @@ class SortedParts:
         if not self._blocks[index] and self._bounds:
             del self._blocks[index], self._joined[index], self._bounds[max(index - 1, 0)]
 
+    def set_join(self, join: Callable[[Mapping[str, bytes]], bytes]) -> None:
+        """Replace the function that concatenates the parts of a block, which it gets by key."""
+        self._join = join
+        self._joined[:] = [None] * len(self._joined)
+
     def items(self) -> Iterator[tuple[str, bytes]]:
         """Yield the keys and parts in no particular order."""
         for block in self._blocks:
@@ -82,7 +97,7 @@ class SortedParts:
         for index, block in enumerate(self._blocks):
             joined = self._joined[index]
             if joined is None:
-                joined = self._joined[index] = b"".join([block[key] for key in sorted(block)])
+                joined = self._joined[index] = self._join(block) if block else b""
             if joined:
                 yield joined
 

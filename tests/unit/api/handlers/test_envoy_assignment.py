@@ -19,10 +19,18 @@ from discovery.api.handlers.envoy_assignment import AssignmentCache, cache_of
 from discovery.api.handlers.envoy_endpoints import parse
 from discovery.api.xds import messages
 from discovery.command import Deregister, Put, PutToken, Register, SetService, SetStatus
-from discovery.model import STATUSES, Instance, Port, Service
+from discovery.core.selection import Position
+from discovery.model import STATUSES, Instance, Policy, Port, Service
 from discovery.security import tokens
 
 HOSTS = [*(f"10.0.0.{number}" for number in range(1, 9)), *(f"fd00::{number}" for number in range(1, 5))]
+POLICIES = [
+    Policy(prefer=("zone",), use_priority=True, split=(("v1", 9000), ("v2", 1000))),
+    Policy(prefer=("zone",), use_priority=True, split=(("v1", 3000), ("v2", 7000))),
+    Policy(prefer=("zone",), use_priority=True, split=(("v1", 0), ("v2", 10_000))),
+    Policy(prefer=("zone", "region"), prefer_min=2, use_weight=True),
+]
+POSITION = Position("n1", "eu/a")
 HTTP = (Port("http", 80),)
 
 
@@ -37,21 +45,24 @@ async def put(registry: Any, *specs: Instance) -> None:
 
 
 async def encode(cache: AssignmentCache, store: Any, name: str = "web.default", encoding: Any = envoy.ENCODING) -> Any:
-    encoded = await cache.encode(store, name, parse("name", name, "cluster.local"), encoding)
+    encoded = await cache.encode(store, name, parse("name", name, "cluster.local"), encoding, POSITION)
     data = b"".join(encoded.chunks)
     assert encoded.size == len(data)
     return data, encoded.digest
 
 
-async def random_change(registry: Any, rng: random.Random) -> None:
+async def random_change(registry: Any, rng: random.Random, policies: list[Policy]) -> None:
     id, kind = f"i{rng.randrange(24)}", rng.random()
     if kind < 0.6:
         addresses = ("db.example.org",) if kind < 0.03 else tuple(rng.sample(HOSTS, rng.choice((1, 1, 2, 3))))
         ports = rng.choice([HTTP, (Port("http", 81),), (Port("http", rng.randint(82, 99)),), ()])
         spec = Instance("default", "web", id, addresses, ports, weight=rng.randint(0, 2), priority=rng.randint(0, 4))
-        await put(registry, replace(spec, status=rng.choice(STATUSES)))
+        tags, locality = tuple(rng.sample(("v1", "v2"), rng.randint(0, 2))), rng.choice(("eu/a", "eu/b", ""))
+        await put(registry, replace(spec, status=rng.choice(STATUSES), tags=tags, locality=locality))
     elif kind < 0.85:
         await registry.write(Deregister("default", "web", id))
+    elif kind < 0.93 and policies:
+        await registry.write(SetService(Service("default", "web", policy=rng.choice(policies))))
     elif kind < 0.97:
         await put(registry, replace(instance(rng.randrange(200), "db"), id=id))
     else:
@@ -65,7 +76,7 @@ async def random_change(registry: Any, rng: random.Random) -> None:
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let small services reach every size threshold."""
     monkeypatch.setattr(envoy_assignment, "CACHED_INSTANCES_MIN", 1)
-    monkeypatch.setattr(envoy_assignment, "_PRIORITIES_MAX", 4)
+    monkeypatch.setattr(envoy_groups, "PRIORITIES_MAX", 4)
     monkeypatch.setattr(envoy_groups, "BLOCK_PARTS_MAX", 2)
     monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 8)
 
@@ -78,13 +89,16 @@ def encoded_endpoints(monkeypatch: pytest.MonkeyPatch) -> Mock:
     return counter
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(6))
 async def test_cached_assignment_equals_a_fresh_one(registry: Any, small: None, seed: int) -> None:
+    keys = [("web.default", envoy.ENCODING), ("_instances._ipv6.web.default", messages.ENCODING)]
+    policies = POLICIES if seed >= 3 else []
+    keys += [("_proxyless.web.default", messages.ENCODING)] if policies else []
     rng, cache, by_digest = random.Random(seed), AssignmentCache(), {}
     for _ in range(120):
         for _ in range(rng.choice((0, 1, 1, 1, 2, 12))):
-            await random_change(registry, rng)
-        for key in (("web.default", envoy.ENCODING), ("_instances._ipv6.web.default", messages.ENCODING)):
+            await random_change(registry, rng, policies)
+        for key in keys:
             data, digest = await encode(cache, registry.store, *key)
             assert (data, digest) == await encode(AssignmentCache(), registry.store, *key)
             assert sorted(by_digest.setdefault(digest, data)) == sorted(data), "a version hides only the order"

@@ -1,0 +1,100 @@
+"""Express the decision of a selection policy as the priorities and weights of xDS endpoints. No I/O.
+
+Priority 0 has the selected instances, and each further priority has the next fallback of every group. Within a
+priority, the weights of a group's endpoints add up to its share. A split is therefore part of one assignment: it
+changes atomically and needs no route or cluster option.
+
+Interchangeable endpoints are of one :class:`Kind`, and the plan depends only on how many there are of each.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from discovery.core.selection import Decision, Profile, effective_weights
+
+WEIGHT_TOTAL: Final = 10**9  # of a priority whose weights are scaled; it fits a signed 32-bit integer
+
+
+class Role(NamedTuple):
+    """A published instance, reduced to the fields that decide on its traffic."""
+
+    profile: Profile
+    priority: int
+    weight: int
+
+
+class Kind(NamedTuple):
+    """The sorted roles of the instances that share an endpoint, and its health. Only a healthy endpoint has roles."""
+
+    roles: tuple[Role, ...]
+    health: str
+
+
+_Step = dict[Kind, int]
+"""The endpoints of one group that serve together, with the weights of their instances."""
+
+
+def plan(sizes: Mapping[Kind, int], decision: Decision, use_weight: bool, levels_max: int) -> list[dict[Kind, int]]:
+    """Return the kinds of each priority, with the weight of one endpoint. Other kinds must get no traffic.
+
+    Args:
+        sizes: the number of endpoints of each kind.
+        use_weight: an instance with weight 0 gets almost no traffic. Otherwise it counts as weight 1.
+        levels_max: the number of priorities. Later fallbacks share the last.
+    """
+    holders: dict[Profile, list[tuple[Kind, Role]]] = {}
+    for kind in sizes:
+        for role in kind.roles:
+            holders.setdefault(role.profile, []).append((kind, role))
+    placed: set[Kind] = set()
+    groups = [(group.weight, _steps((group.profiles, *group.fallbacks), holders, placed)) for group in decision.groups]
+    levels = list(_levels(groups, sizes, placed, use_weight))
+    standbys = sorted((key for key in holders if key.tags), key=lambda key: (key.priority, key.distance, key.tags))
+    levels += _levels([(1, _steps([(key,) for key in standbys], holders, placed))], sizes, placed, use_weight)
+    if len(levels) > levels_max:
+        levels[levels_max - 1 :] = [{kind: 1.0 for level in levels[levels_max - 1 :] for kind in level}]
+    return [_integer_weights(level, sizes) for level in levels]
+
+
+def _steps(
+    sets: Iterable[Iterable[Profile]], holders: Mapping[Profile, list[tuple[Kind, Role]]], placed: Collection[Kind]
+) -> Iterator[_Step]:
+    """Yield the kinds of each set of profiles by instance priority, except those that have been placed meanwhile."""
+    for profiles in sets:
+        by_priority: dict[int, _Step] = {}
+        for key in profiles:
+            for kind, role in holders[key]:
+                step = by_priority.setdefault(role.priority, {})
+                step[kind] = max(role.weight, step.get(kind, 0))  # it is one server, so weights are not added
+        for priority in sorted(by_priority):
+            if step := {kind: weight for kind, weight in by_priority[priority].items() if kind not in placed}:
+                yield step
+
+
+def _levels(
+    groups: Sequence[tuple[int, Iterator[_Step]]], sizes: Mapping[Kind, int], placed: set[Kind], use_weight: bool
+) -> Iterator[dict[Kind, float]]:
+    """Yield the next step of all groups, with relative weights. An endpoint of two groups gets a part of each share."""
+    while steps := [(share, step) for share, rest in groups if (step := next(rest, None))]:
+        level: dict[Kind, float] = {}
+        for share, step in steps:
+            weights = effective_weights([weight if use_weight else weight or 1 for weight in step.values()])
+            total = sum(weight * sizes[kind] for kind, weight in zip(step, weights, strict=True))
+            for kind, weight in zip(step, weights, strict=True):
+                level[kind] = level.get(kind, 0.0) + (share * weight / total if len(steps) > 1 else weight)
+        placed.update(level)
+        yield level
+
+
+def _integer_weights(level: Mapping[Kind, float], sizes: Mapping[Kind, int]) -> dict[Kind, int]:
+    """Convert relative weights to integers from 1, and sort the kinds.
+
+    Scaled weights have four significant digits, so that most changes in a large group leave the others as they are.
+    """
+    total = math.fsum(weight * sizes[kind] for kind, weight in level.items())
+    if total <= WEIGHT_TOTAL and all(weight >= 1 and weight.is_integer() for weight in level.values()):
+        return {kind: int(level[kind]) for kind in sorted(level)}
+    return {kind: max(1, round(float(f"{level[kind] * WEIGHT_TOTAL / total:.4g}"))) for kind in sorted(level)}

@@ -1,0 +1,213 @@
+"""Arrange the endpoints of a service by its selection policy, or for a gRPC client (:mod:`.envoy_plan`).
+
+Envoy gets the plan as endpoint weights, which it applies without any cluster option. Endpoints that must get no traffic
+have the last priority, because Envoy moves traffic away from a priority that has unhealthy endpoints.
+
+gRPC ignores endpoint weights and requires weighted localities. It gets one locality per kind, and only endpoints that
+may get traffic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from discovery.api.handlers import envoy_groups
+from discovery.api.handlers.envoy_endpoints import Endpoint, Selector, socket_key
+from discovery.api.handlers.envoy_groups import Chunks, Encoding, SortedParts, digest
+from discovery.api.handlers.envoy_plan import Kind, Role, plan
+from discovery.api.http import read_budget
+from discovery.api.request.pagination import in_slices
+from discovery.core import selection
+from discovery.core.selection import Position, Profile
+from discovery.model import InstanceRecord, Policy
+
+INLINE_KINDS_MAX: Final = 500  # a plan for more takes several milliseconds, and is made in a thread
+_KIND_BYTES: Final = 2_500
+_ENDPOINT_BYTES: Final = 200  # memory per endpoint, besides its encodings
+_VIRTUAL: Final = Role(Profile((), 0, 0), 0, 1)
+
+
+class Member(msgspec.Struct, frozen=True, gc=False):
+    """The endpoints that one instance contributes to an assignment.
+
+    Args:
+        sockets: each of its addresses with the selected port, even if another instance represents it.
+        profile: its profile, if it is a candidate.
+        places: the cell and the key of each of its endpoints.
+    """
+
+    sockets: tuple[str, ...]
+    profile: Profile | None
+    places: tuple[tuple[_Cell, str], ...]
+
+
+class _Cell:
+    """The endpoints of one kind. They are stored without health and weight, which are cheap to add again.
+
+    Attributes:
+        plain: the endpoints that need no locality of their own.
+        dual_stack: the others. The key of each has all its addresses and is the name of its locality.
+    """
+
+    __slots__ = ("_fields", "_rank", "dual_stack", "kind", "plain", "size")
+
+    def __init__(self, kind: Kind) -> None:
+        self.kind: Final = kind
+        self.plain: Final = SortedParts()
+        self.dual_stack: Final = SortedParts()
+        self.size = 0
+        self._fields: Mapping[str, Any] = {}
+        self._rank = 0
+
+    def prepare(self, encoding: Encoding, rank: int, health: str, weight: int) -> int:
+        """Set the priority, health and weight of the endpoints. Return the digest of the cell."""
+        fields = {"health_status": health, "load_balancing_weight": weight}
+        if fields != self._fields:
+            self.plain.set_join(partial(_join_plain, encoding, fields))
+        if (fields, rank) != (self._fields, self._rank):
+            self.dual_stack.set_join(partial(_join_dual_stack, encoding, fields, rank))
+        self._fields, self._rank = fields, rank
+        return digest(f"{rank} {health} {weight} {self.plain.digest} {self.dual_stack.digest}".encode())
+
+
+def _join_plain(encoding: Encoding, fields: Mapping[str, Any], block: Mapping[str, bytes]) -> bytes:
+    return encoding.join([block[key] for key in sorted(block)], fields)
+
+
+def _join_dual_stack(encoding: Encoding, fields: Mapping[str, Any], rank: int, block: Mapping[str, bytes]) -> bytes:
+    chunks: Chunks = []
+    for key in sorted(block):
+        group = {"priority": rank, "locality": {"sub_zone": key}}
+        chunks += encoding.group(group, [encoding.join([block[key]], fields)])
+    return b"".join(chunks)
+
+
+class PolicyLayout:
+    """The endpoints of one resource, by kind.
+
+    Attributes:
+        policy: it may be replaced by one that gives every instance the same profile.
+    """
+
+    def __init__(self, selector: Selector, encoding: Encoding, position: Position) -> None:
+        self.policy: Policy | None = selector.policy
+        self._selector: Final = selector
+        self._encoding: Final = encoding
+        self._position: Final = position
+        self._cells: Final[dict[Kind, _Cell]] = {}
+        self._candidates: Final[Counter[Profile]] = Counter()
+        self._claims: dict[str, set[Role]] = {}  # the roles at each socket, during an update
+        self._endpoint_count = 0
+
+    @property
+    def size(self) -> int:
+        """The estimated memory in bytes, besides the encodings."""
+        return len(self._cells) * _KIND_BYTES + self._endpoint_count * _ENDPOINT_BYTES
+
+    def claim(self, record: InstanceRecord) -> None:
+        """Note the role of an instance, for whichever instance represents its addresses."""
+        if (role := self._role(record)) is not None:
+            for socket in self._selector.sockets(record):
+                self._claims.setdefault(socket, set()).add(role)
+
+    def _role(self, record: InstanceRecord) -> Role | None:
+        if not self._selector.is_published(record):
+            return None
+        spec = record.spec
+        return Role(selection.profile(spec, self.policy, self._position), spec.priority, spec.weight)
+
+    def add(
+        self, id: str, record: InstanceRecord | None, sockets: tuple[str, ...], endpoints: Iterable[Endpoint]
+    ) -> Member:
+        """Add the endpoints of an instance after all claims, or the virtual IPs if there is no record."""
+        role = _VIRTUAL if record is None else self._role(record) if sockets else None
+        places = []
+        for addresses, port, endpoint in endpoints:
+            roles = {each for address in addresses for each in self._claims.get(socket_key(address, port), ())}
+            kind = Kind((_VIRTUAL,) if record is None else tuple(sorted(roles)), endpoint["health_status"])
+            cell = self._cells.get(kind) or self._cells.setdefault(kind, _Cell(kind))
+            key = socket_key(",".join(addresses), port)
+            self._parts(cell, key).add(key, self._encoding.fragment({"endpoint": endpoint["endpoint"]}))
+            cell.size += 1
+            places.append((cell, key))
+        self._endpoint_count += len(places)
+        if role is not None:
+            self._candidates[role.profile] += 1
+        return Member(sockets, role and role.profile, tuple(places))
+
+    def remove(self, id: str, member: Member) -> None:
+        """Undo :meth:`add`."""
+        for cell, key in member.places:
+            self._parts(cell, key).remove(key)
+            cell.size -= 1
+            if not cell.size:
+                del self._cells[cell.kind]
+        self._endpoint_count -= len(member.places)
+        if member.profile is not None:
+            self._candidates[member.profile] -= 1
+            if not self._candidates[member.profile]:
+                del self._candidates[member.profile]
+
+    def _parts(self, cell: _Cell, key: str) -> SortedParts:
+        return cell.dual_stack if "," in key and not self._selector.is_proxyless else cell.plain
+
+    async def encode(self) -> tuple[Chunks, list[int]]:
+        """Return the encoded groups and their digests."""
+        self._claims = {}
+        is_small = len(self._cells) + len(self._candidates) <= INLINE_KINDS_MAX
+        levels, idle = self._plan() if is_small else await asyncio.to_thread(self._plan)
+        groups: Chunks = []
+        digests: list[int] = []
+        if self._selector.is_proxyless:
+            for rank, level in enumerate(levels):
+                await self._encode_localities(rank, level, groups, digests)
+        else:
+            for rank, level in enumerate([*levels, idle]):
+                await self._encode_priority(rank, level, level is idle, groups, digests)
+        return groups, digests
+
+    def _plan(self) -> tuple[list[dict[Kind, int]], dict[Kind, int]]:
+        """Return the kinds of each priority, and those that get no traffic."""
+        sizes = {kind: cell.size for kind, cell in self._cells.items()}
+        decision = selection.decide(self._candidates if sizes else {}, self.policy, self._position)
+        use_weight = self.policy is not None and self.policy.use_weight
+        levels = plan(sizes, decision, use_weight, envoy_groups.PRIORITIES_MAX - 1)
+        return levels, dict.fromkeys(sorted(set(sizes).difference(*levels)), 1)
+
+    async def _encode_localities(
+        self, rank: int, level: Mapping[Kind, int], groups: Chunks, digests: list[int]
+    ) -> None:
+        async for kind, weight in in_slices(level.items()):
+            cell, name = self._cells[kind], f"{digest(msgspec.json.encode(kind)):016x}"
+            group = {"priority": rank, "locality": {"sub_zone": name}, "load_balancing_weight": weight * cell.size}
+            digests += cell.prepare(self._encoding, rank, kind.health, 1), digest(f"{name} {weight}".encode())
+            groups += self._encoding.group(group, await _collect(cell.plain.chunks()))
+
+    async def _encode_priority(
+        self, rank: int, level: Mapping[Kind, int], is_idle: bool, groups: Chunks, digests: list[int]
+    ) -> None:
+        """Encode one priority. A healthy endpoint that the split excludes is draining: it keeps its connections."""
+        plain: Chunks = []
+        dual_stack: Chunks = []
+        async for kind, weight in in_slices(level.items()):
+            cell, health = self._cells[kind], "DRAINING" if is_idle and kind.roles else kind.health
+            digests.append(cell.prepare(self._encoding, rank, health, weight))
+            plain += await _collect(cell.plain.chunks())
+            dual_stack += await _collect(cell.dual_stack.chunks())
+        groups += self._encoding.group({"priority": rank}, plain) if plain else ()
+        groups += dual_stack
+
+
+async def _collect(blocks: Iterator[bytes]) -> Chunks:
+    """Return the blocks, with a chance to pause after each, because it may have been encoded again."""
+    chunks = []
+    for block in blocks:
+        chunks.append(block)
+        await read_budget.checkpoint()
+    return chunks
