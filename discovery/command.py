@@ -91,10 +91,15 @@ class ReportChecks(msgspec.Struct, frozen=True, array_like=True, tag="judge"):
 
 
 class SetService(msgspec.Struct, frozen=True, array_like=True, tag="set_service"):
-    """Command that creates or replaces the settings of a service."""
+    """Command that creates or replaces the settings of a service.
+
+    Args:
+        retained: the aliases that the client may keep but not add. The command fails unless the service has them.
+    """
 
     service: Service
     if_revision: int | None = None
+    retained: tuple[str, ...] = ()
 
 
 class DeleteService(msgspec.Struct, frozen=True, array_like=True, tag="delete_service"):
@@ -279,6 +284,11 @@ class Guarded(msgspec.Struct, frozen=True, array_like=True, tag="guarded"):
         """Whether the instance has a field of feature level 8."""
         return isinstance(self.command, Register) and self.command.instance.is_extended
 
+    @property
+    def has_position(self) -> bool:
+        """Whether the instance has a field of feature level 10."""
+        return isinstance(self.command, Register) and self.command.instance.has_position
+
 
 class Guards(msgspec.Struct, frozen=True, array_like=True):
     """The reads that a :class:`Batch` depends on. Revision 0 means absent.
@@ -315,6 +325,11 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, tag="batch"):
         """Whether an instance has a field of feature level 8."""
         return any(isinstance(change, Register) and change.instance.is_extended for change in self.instances)
 
+    @property
+    def has_position(self) -> bool:
+        """Whether an instance has a field of feature level 10."""
+        return any(isinstance(change, Register) and change.instance.has_position for change in self.instances)
+
 
 _CatalogCommand = Register | Deregister | Guarded | Batch | SetStatus | ReportChecks | SetService | DeleteService
 _LeaseCommand = Grant | Revoke | Evict | Unbrake | Checkpoint
@@ -344,9 +359,11 @@ SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
         ("instance.networks", feature_levels.NETWORKS),
         ("instance.checks", feature_levels.CHECKS),
         ("instance.is_extended", feature_levels.AGENTS),
+        ("instance.has_position", feature_levels.POLICIES),
     ),
-    Guarded: (("is_extended", feature_levels.AGENTS),),
-    Batch: (("is_extended", feature_levels.AGENTS),),
+    SetService: (("service.has_routing", feature_levels.POLICIES), ("retained", feature_levels.POLICIES)),
+    Guarded: (("is_extended", feature_levels.AGENTS), ("has_position", feature_levels.POLICIES)),
+    Batch: (("is_extended", feature_levels.AGENTS), ("has_position", feature_levels.POLICIES)),
     ReportChecks: (("is_extended", feature_levels.AGENTS),),
 }
 """Fields added to existing command types, and the level required when such a field is not 0 or empty."""
@@ -357,9 +374,16 @@ _FIELD_LEVELS: Final = {
 
 def level_of(command: Command) -> int:
     """Return the feature level that must be in force before this command may enter the log."""
+    return max(format_level(command), _value_level(command))
+
+
+def _value_level(command: Command) -> int:
+    """Return the feature level that allows the values in the command's fields."""
+    if isinstance(command, PutToken) and validation.has_alias_rule(command.token):
+        return feature_levels.POLICIES
     if _has_relaxed_name(command):
         return feature_levels.NAMES
-    return feature_levels.AGENTS if _has_extended_value(command) else format_level(command)
+    return feature_levels.AGENTS if _has_extended_value(command) else feature_levels.BASE
 
 
 def _has_relaxed_name(command: Command) -> bool:

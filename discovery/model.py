@@ -142,6 +142,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
         host: the name of the agent on the instance's host, if that is known and differs from ``node``.
         locality: ``REGION/ZONE``, ``REGION`` or empty.
         inherits_locality: the locality is that of its agent, because the registration gave none.
+        inherits_host: the registration named no host, so ``host`` is that of its client, or empty.
     """
 
     namespace: str
@@ -165,6 +166,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     host: str = ""
     locality: str = ""
     inherits_locality: bool = False
+    inherits_host: bool = False
 
     @property
     def agent(self) -> str:
@@ -178,9 +180,15 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
             return True
         return self.checks is not None and self.checks.is_extended
 
+    @property
+    def has_position(self) -> bool:
+        """Whether a field of feature level 10 is set."""
+        return bool(self.host or self.locality or self.inherits_locality or self.inherits_host)
+
 
 _BASIC_CHECK_FIELDS: Final = Check.__struct_fields__.index("method")
 _BASIC_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("node")
+_EXTENDED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("host")
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True):
@@ -257,6 +265,14 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
     brake_timeout_ms: int | None = None
     policy: Policy | None = None
     aliases: tuple[str, ...] = ()
+
+    @property
+    def has_routing(self) -> bool:
+        """Whether a field of feature level 10 is set."""
+        return self.policy is not None or bool(self.aliases)
+
+
+_BASIC_SERVICE_FIELDS: Final = Service.__struct_fields__.index("policy")
 
 
 class ServiceRecord(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -395,16 +411,26 @@ def canonical_checks(checks: Checks | None) -> Any:
 
 
 def canonical_record(record: InstanceRecord) -> Any:
-    """Return a value that encodes ``record`` without the fields of feature level 8, unless one of them is set.
+    """Return a value that encodes ``record`` without the fields of feature levels 8 and 10 that it does not need.
 
     Sizes and digests are computed from this form, so they equal those of versions that lack the fields. Everything
     else may encode the record itself, because decoders ignore trailing fields that they do not know.
     """
     spec = record.spec
-    if spec.is_extended:
+    if spec.has_position:
         return record
-    fields = (*astuple(spec)[: _BASIC_INSTANCE_FIELDS - 1], canonical_checks(spec.checks))
+    if spec.is_extended:
+        fields = astuple(spec)[:_EXTENDED_INSTANCE_FIELDS]
+    else:
+        fields = (*astuple(spec)[: _BASIC_INSTANCE_FIELDS - 1], canonical_checks(spec.checks))
     return fields, *astuple(record)[1:]
+
+
+def canonical_settings(record: ServiceRecord) -> Any:
+    """Return a value that encodes service settings as :func:`canonical_record` encodes an instance."""
+    if record.spec.has_routing:
+        return record
+    return astuple(record.spec)[:_BASIC_SERVICE_FIELDS], *astuple(record)[1:]
 
 
 def lease_text(lease_id: int) -> str:

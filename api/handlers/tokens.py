@@ -36,7 +36,7 @@ CREATE: Final = Body(
         "name": Field(LABEL, "The token's name, which is also its prefix", required=True),
         "allow": Field(
             list_of(RULE, limits.TOKEN_RULES_MAX),
-            "Rules such as read, register:default/web, operate:default or read:key:config/*",
+            "Rules such as read, register:default/web, operate:default, read:key:config/* or operate:alias:*.example",
             required=True,
         ),
         "ttl": Field(nullable(DURATION), "Time until the token expires; null means never"),

@@ -5,9 +5,12 @@ There are three permissions, and each includes the ones before it: ``read``, ``r
 
 - ``read``: everything;
 - ``register:default``, ``register:default/web``, ``register:*/web-*``: services, by namespace and name;
-- ``read:key:config/*``: keys.
+- ``read:key:config/*``: keys;
+- ``operate:alias:db.example``, ``operate:alias:*.example``, ``operate:alias:*``: the aliases that the client may add to
+  a service that it operates. Such a rule grants nothing else.
 
-``*`` is allowed only at the end of a name and matches any suffix.
+In the names of namespaces, services and keys, ``*`` is allowed only at the end and matches any suffix. In an alias it
+is the first label, and matches one or more labels.
 """
 
 from __future__ import annotations
@@ -18,6 +21,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from discovery.model import is_name
+
 Permission = Literal["open", "read", "register", "operate"]
 
 LEVEL: Final[dict[str, int]] = {"open": 0, "read": 1, "register": 2, "operate": 3}
@@ -25,8 +30,9 @@ INHERIT: Final = "inherit"
 """The value of ``http.anonymous`` with which an edge (a read-only replica) requires a token if its cluster does."""
 RULE_SYNTAX: Final = (
     "must be read, register or operate, optionally with a scope: read:NAMESPACE, register:NAMESPACE/SERVICE, "
-    "read:key:KEY; a name may end in *"
+    "read:key:KEY; a name may end in *; for aliases, use operate:alias:NAME or operate:alias:*.SUFFIX in lower case"
 )
+_ALIAS_PREFIX: Final = "alias:"
 _KEY_PREFIX: Final = "key:"
 
 
@@ -55,12 +61,13 @@ EVERYTHING: Final = AccessTarget()
 
 
 class Rule(msgspec.Struct, frozen=True, gc=False):
-    """A permission (as its :data:`LEVEL`) and its scope: everything, some services or some keys."""
+    """A permission (as its :data:`LEVEL`) and its scope: everything, some services, some keys or some aliases."""
 
     level: int
     namespace: str | None = None
     service: str = "*"
     key: str | None = None
+    alias: str | None = None
 
     def covers(self, target: AccessTarget) -> bool:
         """Return whether the scope includes all of ``target``."""
@@ -70,11 +77,13 @@ class Rule(msgspec.Struct, frozen=True, gc=False):
             return self.service == "*" if target.service is None else _matches(self.service, target.service)
         if self.key is not None:
             return target.key is not None and _matches(self.key, target.key, target.prefix)
-        return True
+        return self.alias is None
 
     def covers_any_in(self, namespace: str) -> bool:
         """Return whether the scope includes at least one service in the namespace."""
-        return self.key is None and (self.namespace is None or _matches(self.namespace, namespace))
+        if self.namespace is None:
+            return self.key is None and self.alias is None
+        return _matches(self.namespace, namespace)
 
 
 def _matches(pattern: str, name: str, prefix: bool = False) -> bool:
@@ -92,6 +101,10 @@ def parse_rule(text: str) -> Rule | None:
         return Rule(level)
     if scope.startswith(_KEY_PREFIX):
         return Rule(level, key=scope.removeprefix(_KEY_PREFIX)) if len(scope) > len(_KEY_PREFIX) else None
+    if scope.startswith(_ALIAS_PREFIX):
+        alias = scope.removeprefix(_ALIAS_PREFIX)
+        is_valid = alias == "*" or all(map(is_name, alias.removeprefix("*.").split(".")))
+        return Rule(level, alias=alias) if is_valid and permission == "operate" else None
     namespace, slash, service = scope.partition("/")
     if not namespace or (slash and not service) or not all(map(_is_pattern, (namespace, service))):
         return None
@@ -114,13 +127,16 @@ class Access:
         name: the token's name, for logging; empty for an anonymous client.
 
     Attributes:
+        rules: the rules for services and keys. Those for aliases count only in :meth:`allows_alias`.
         view: cache key that is equal for clients with the same read access; empty if they can read everything.
     """
 
-    __slots__ = ("_global_level", "_max_level", "name", "rules", "view")
+    __slots__ = ("_aliases", "_global_level", "_max_level", "name", "rules", "view")
 
     def __init__(self, rules: Iterable[Rule], name: str = "") -> None:
-        self.rules: Final = tuple(rules)
+        rules = tuple(rules)
+        self.rules: Final = tuple(rule for rule in rules if rule.alias is None)
+        self._aliases: Final = tuple(rule.alias for rule in rules if rule.alias is not None)
         self.name: Final = name
         global_levels = (rule.level for rule in self.rules if rule.namespace is None and rule.key is None)
         self._global_level: Final = max(global_levels, default=0)
@@ -139,6 +155,12 @@ class Access:
             if rule.level >= level and rule.covers(target):
                 return True
         return False
+
+    def allows_alias(self, alias: str) -> bool:
+        """Return whether the client may add an alias to a service that it operates."""
+        return self._global_level >= LEVEL["operate"] or any(
+            alias.endswith(pattern[1:]) if pattern.startswith("*") else alias == pattern for pattern in self._aliases
+        )
 
     def allows_any(self, permission: Permission) -> bool:
         """Return whether the client has the permission on at least one resource."""

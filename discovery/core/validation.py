@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from discovery import limits
 from discovery.core import acl, consul_names
-from discovery.core.feature_levels import AGENTS, LEVEL, NAMES
+from discovery.core.feature_levels import AGENTS, LEVEL, NAMES, POLICIES
 from discovery.core.selection import TIERS
 from discovery.errors import FieldError
 from discovery.model import (
@@ -556,7 +556,7 @@ def _check_split(split: tuple[tuple[str, int], ...]) -> list[FieldError]:
 
 
 def aliases(names: tuple[str, ...]) -> list[FieldError]:
-    """Validate the syntax of a service's aliases. :mod:`discovery.core.aliases` decides where they may lie."""
+    """Validate the syntax of a service's aliases. :mod:`discovery.core.zones` decides where they may lie."""
     errors = _check_count("aliases", names, limits.ALIASES_PER_SERVICE_MAX)
     if errors:
         return errors
@@ -573,6 +573,8 @@ def alias_rule(text: str) -> str | None:
         return "may have * only as its whole first label, as in *.example.internal"
     if len(text) > HOST_NAME_CHARS_MAX or not all(map(is_name, name.split("."))):
         return ALIAS_RULE
+    if text.count(".") >= limits.ALIAS_LABELS_MAX:
+        return f"must have at most {limits.ALIAS_LABELS_MAX} labels"
     return "must be a DNS name, not an address" if _IPV4_LIKE.fullmatch(name) else None
 
 
@@ -621,6 +623,11 @@ def is_relaxed(*names: str) -> bool:
 def _is_relaxed_rule(text: str) -> bool:
     rule = acl.parse_rule(text) if "_" in text else None
     return rule is not None and rule.namespace is not None
+
+
+def has_alias_rule(spec: Token) -> bool:
+    """Return whether a token has a rule for aliases, which is valid only from feature level 10."""
+    return any(rule is not None and rule.alias is not None for rule in map(acl.parse_rule, spec.rules))
 
 
 def is_extended_key(key: str, value: bytes = b"") -> bool:
@@ -690,15 +697,17 @@ def token(spec: Token, level: int = LEVEL) -> list[FieldError]:
     if not spec.rules:
         errors.append(_error("allow", "must hold at least one rule"))
     if not errors:
-        chars_max = limits.TOKEN_RULE_CHARS_MAX
-        errors += [
-            _error("allow", _FROZEN_RULE_SYNTAX, rule)
-            for rule in spec.rules
-            if len(rule) > chars_max or not acl.parse_rule(rule) or (level < NAMES and _is_relaxed_rule(rule))
-        ]
+        errors += [_error("allow", _FROZEN_RULE_SYNTAX, rule) for rule in spec.rules if not _is_rule(rule, level)]
     if len(spec.digest) != 32:
         errors.append(_error("digest", "must be a SHA-256"))
     return errors + _check_range("ttl", spec.expires_ms, 0, 2**53)
+
+
+def _is_rule(text: str, level: int) -> bool:
+    rule = acl.parse_rule(text) if len(text) <= limits.TOKEN_RULE_CHARS_MAX else None
+    if rule is None or (level < NAMES and _is_relaxed_rule(text)):
+        return False
+    return rule.alias is None or level >= POLICIES
 
 
 def revision(number: int | None, field: str = "if_revision") -> list[FieldError]:

@@ -121,6 +121,7 @@ class WorkerConnection(asyncio.Protocol):
         self._view_complete = True
         self.acked = -1
         self.format = frames.FORMAT
+        self._worker_format = frames.FORMAT  # the highest that it understands
         self._view_format = frames.FORMAT
         self.bound = False  # whether the worker has bound the DNS port
         self.samples: tuple[frames.Sample, ...] = ()
@@ -195,7 +196,7 @@ class WorkerConnection(asyncio.Protocol):
         self.phase = "waiting"
         self.worker, self.pid = hello.worker, self.pid or hello.pid
         self.history, self.revision, self.bound = hello.history, hello.revision, hello.bound
-        self.format, self._view_format = min(hello.format, frames.FORMAT), hello.view_format
+        self._worker_format, self._view_format = hello.format, hello.view_format
         self._owner.on_hello(self)
 
     def _handle_ack(self, revision: int) -> None:
@@ -210,14 +211,16 @@ class WorkerConnection(asyncio.Protocol):
 
     # To the worker
 
-    def sync(self, store: Store, min_revision: int) -> None:
+    def sync(self, store: Store, min_revision: int, store_format: int) -> None:
         """Synchronize the worker with ``store``, by resuming if possible and with a full view otherwise.
 
         Args:
             min_revision: the highest revision of this history that any serving worker is known to have had. No worker
                 may serve an older one, or clients would see the state go backward.
+            store_format: the highest view format that the store can provide.
         """
         self._cancel_full_sync()
+        self.format = min(self._worker_format, store_format)
         can_resume = self._view_complete and self.history == store.history
         if not store.history or store.revision < max(min_revision, self.revision if can_resume else 0):
             self.phase = "waiting"

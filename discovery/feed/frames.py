@@ -51,8 +51,13 @@ from discovery.feed import consul_keys
 from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord, ServiceRecord, host_name
 
 PROTOCOL: Final = 1
-FORMAT: Final = 1
-"""Format 1 adds host names as addresses, node metadata, more query criteria and the cluster settings."""
+FORMAT: Final = 2
+"""Format 1 adds host names as addresses, node metadata, more query criteria and the cluster settings.
+
+Format 2 has the same frames, and promises that the records have the fields of feature level 10.
+"""
+INCOMPLETE_FORMAT: Final = 1
+"""The format of a view from the state that an older edge saved, which may lack those fields."""
 ITEMS_PER_FRAME: Final = 256
 _FORMAT_0_CRITERIA: Final = frozenset({"service", "tag", "meta"})
 _LENGTH: Final = struct.Struct("!I")

@@ -59,6 +59,7 @@ class FeedHub:
         self._clock = clock
         self._peer_pid = peer_pid
         self._store: Store | None = None
+        self._store_format = frames.FORMAT
         self._connections: dict[WorkerConnection, None] = {}
         self._on_port: dict[int, float] = {}  # by PID: since when the node has been waiting for the worker to connect
         self._supervised: dict[int, int] | None = None  # worker index by PID, as listed by the supervisor
@@ -107,9 +108,17 @@ class FeedHub:
 
     # From the node
 
-    def set_store(self, store: Store) -> None:
-        """Feed workers from this store. Called at startup, after bootstrap, and after installing a snapshot."""
+    def set_store(self, store: Store, *, is_complete: bool = True) -> None:
+        """Feed workers from this store. Called at startup, after bootstrap, and after installing a snapshot.
+
+        Args:
+            is_complete: false for a state that an older edge saved. A view of it is never resumed from a complete one.
+        """
         self._store = store
+        self._store_format = frames.FORMAT if is_complete else frames.INCOMPLETE_FORMAT
+        self._sync_all(store)
+
+    def _sync_all(self, store: Store) -> None:
         self._dns_revision = last_dns_revision(store)
         for connection in self._connections:
             self._sync(connection)
@@ -123,7 +132,7 @@ class FeedHub:
         try:
             frame = frames.changes_frame(group)
         except frames.FeedError:
-            self.set_store(store)  # too large for one frame: send every worker a full view
+            self._sync_all(store)  # too large for one frame: send every worker a full view
             return
         if frame is None:
             return
@@ -132,8 +141,7 @@ class FeedHub:
             if connection.phase == "waiting":
                 self._sync(connection)
             else:
-                is_current = connection.format == frames.FORMAT
-                converted = frame if is_current else frames.changes_frame(group, connection.format)
+                converted = frame if connection.format else frames.changes_frame(group, connection.format)
                 connection.publish(group.revision, converted or frame)
         # A check that is already scheduled before this revision's deadline is enough.
         if self._timer is None or self._timer_at > self._clock() + limits.VISIBLE_TIMEOUT_S:
@@ -308,6 +316,7 @@ class FeedHub:
             max(
                 (revision for history, revision in self._initial_views.values() if history == store.history), default=0
             ),
+            self._store_format,
         )
 
     def _send_state(self, connection: WorkerConnection) -> None:

@@ -21,6 +21,7 @@ from discovery import command as commands
 from discovery import limits
 from discovery.command import Command, Failure, Idempotency, LeaseEffect, Meta, Result
 from discovery.core import feature_levels
+from discovery.core.zones import AliasIndex
 from discovery.model import Event, Group, InstanceRecord, KeyRecord, Lease, ServiceRecord, Token
 from discovery.store import replica
 from discovery.store.apply import batch as batches
@@ -235,6 +236,11 @@ class Store:
         """Return the service's settings, or ``None``."""
         state = self._tables.catalog.find(namespace, service)
         return None if state is None else state.record
+
+    @property
+    def aliases(self) -> AliasIndex:
+        """The index of all aliases. It is live and must not be modified."""
+        return self._tables.catalog.aliases
 
     def services(self, namespace: str) -> list[str]:
         """Return the namespace's sorted service names. The list is shared and must not be modified."""

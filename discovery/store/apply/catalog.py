@@ -15,7 +15,7 @@ from discovery import limits
 from discovery.command import DeleteService, Deregister, Failure, Guarded, Register, Result, SetService, SetStatus
 from discovery.core import feature_levels, validation
 from discovery.errors import FieldError
-from discovery.model import OWN_SERVICE, Instance, InstanceRecord, ServiceRecord, Status, lease_text
+from discovery.model import OWN_SERVICE, Instance, InstanceRecord, Service, ServiceRecord, Status, lease_text
 from discovery.store.apply.context import ApplyContext, check_revision, invalid, limit_reached, unknown_lease
 from discovery.store.apply.quotas import Growth, fits_any_registration
 from discovery.store.tables.catalog import ServiceState
@@ -330,6 +330,8 @@ def set_service(ctx: ApplyContext, command: SetService) -> Result:
         return Failure("conflict", text, "type", "must not be external while instances live")
     if state is None and catalog.services >= limits.SERVICES_MAX:
         return limit_reached("services", limits.SERVICES_MAX)
+    if refusal := _alias_refusal(ctx, command, None if old is None else old.spec):
+        return refusal
     if old is not None and old.spec == spec:
         return ctx.written(dns=old.mod_revision, service=old)
     growth = Growth(ctx)
@@ -340,6 +342,25 @@ def set_service(ctx: ApplyContext, command: SetService) -> Result:
     record = ServiceRecord(spec, created, ctx.revision, version)
     ctx.put_service(record)
     return ctx.written(created=old is None, service=record)
+
+
+def _alias_refusal(ctx: ApplyContext, command: SetService, old: Service | None) -> Failure | None:
+    """Check the aliases that the command adds. The text omits the other service, which the client may not read."""
+    index, aliases = ctx.tables.catalog.aliases, command.service.aliases
+    current = () if old is None else old.aliases
+    for position, alias in enumerate(aliases):
+        if alias in current:
+            continue
+        if alias in command.retained:
+            text = f"alias {alias} was removed from the service in the meantime: read the settings again and retry"
+            return Failure("conflict", text, f"aliases[{position}]", "must still belong to the service")
+        if index.owner(alias) is not None:
+            text = f"alias {alias} belongs to another service: remove it there first, or use another name"
+            return Failure("conflict", text, f"aliases[{position}]", "must not belong to another service")
+    added = len(aliases) - len(current)
+    if added > 0 and len(index) + added > limits.ALIASES_MAX:
+        return limit_reached("aliases", limits.ALIASES_MAX)
+    return None
 
 
 def delete_service(ctx: ApplyContext, command: DeleteService) -> Result:

@@ -197,4 +197,5 @@ def usage(tables: Tables, now_ms: int, level: int) -> list[Usage]:
         report("idempotency_keys", sum(counts.values()), limits.IDEMPOTENCY_KEYS_MAX, counts),
         report("idempotency_bytes", sum(sizes.values()), limits.IDEMPOTENCY_BYTES_MAX, sizes),
         report("tokens", len(valid), limits.TOKENS_MAX, {}),
+        report("aliases", len(tables.catalog.aliases), limits.ALIASES_MAX, {}),
     ]

@@ -87,6 +87,7 @@ class ValidatingLoader(Loader):
 
     def _services(self, rows: list[ServiceRow]) -> None:
         catalog = self.tables.catalog
+        aliases = len(catalog.aliases)
         for namespace, name, _, record in rows:
             _raise_if_invalid(validation.names(namespace, name, level=self.level))
             self._empty.pop((namespace,), None)
@@ -96,9 +97,13 @@ class ValidatingLoader(Loader):
             _raise_if_invalid(validation.service(record.spec, self.level))
             if (record.spec.namespace, record.spec.name) != (namespace, name):
                 raise CorruptData(f"the settings of service {name} are another's")
+            if self.level < feature_levels.POLICIES and record.spec.has_routing:
+                raise InvalidInput(f"service {name} needs feature level {feature_levels.POLICIES}")
+            aliases += len(record.spec.aliases)
             self._track_revision(record.mod_revision)
         super()._services(rows)
         _check_unique("service", sum(len(parent.services) for parent in catalog.namespaces.values()), catalog.services)
+        _check_unique("service alias", len(catalog.aliases), aliases)
 
     def _leases(self, rows: list[LeaseRow]) -> None:
         leases = self.tables.leases.records
@@ -118,6 +123,8 @@ class ValidatingLoader(Loader):
             _raise_if_invalid(validation.identity(spec, self.level))
             if self.level < feature_levels.AGENTS and spec.is_extended:
                 raise InvalidInput(f"instance {spec.id} needs feature level {feature_levels.AGENTS}")
+            if self.level < feature_levels.POLICIES and spec.has_position:
+                raise InvalidInput(f"instance {spec.id} needs feature level {feature_levels.POLICIES}")
         super()._instances(rows)
         for record in rows:
             self._check_attachments(record.lease)

@@ -164,7 +164,9 @@ class Loader:
             parent = catalog.namespaces[namespace]
             parent.services[name] = ServiceState(parent.name, self._interner.name(name), record, {}, 0, changed)
             catalog.services += 1
-            catalog.bytes += 0 if record is None else settings_size(record.spec)
+            if record is not None:
+                catalog.bytes += settings_size(record.spec)
+                catalog.index_aliases(record.spec)
 
     def _leases(self, rows: list[LeaseRow]) -> None:
         ttls = self.tables.interner.ttls

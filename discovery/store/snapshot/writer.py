@@ -17,7 +17,16 @@ import msgspec
 
 from discovery import limits
 from discovery.core import consul_names, feature_levels, validation
-from discovery.model import Event, Group, InstanceRecord, KeyRecord, ServiceRecord, Token, canonical_record
+from discovery.model import (
+    Event,
+    Group,
+    InstanceRecord,
+    KeyRecord,
+    ServiceRecord,
+    Token,
+    canonical_record,
+    canonical_settings,
+)
 from discovery.store.tables.agent_records import is_own_key
 from discovery.store.tables.drains import Drain
 from discovery.store.tables.idempotency import StoredResult
@@ -71,10 +80,11 @@ StagedRow = tuple[int, int, bytes]  # id of the restore, log time in ms, a part 
 
 
 class Converter(NamedTuple):
-    """The functions that are applied to each instance, and to each key and its value, before they are written."""
+    """The functions that are applied to each instance, key value and service settings before they are written."""
 
     instance: Callable[[InstanceRecord], Any]
     value: Callable[[str, bytes], bytes] = lambda key, value: value
+    settings: Callable[[ServiceRecord], Any] = lambda record: record
 
     def key(self, key: str, record: KeyRecord) -> KeyRecord:
         """Return a key's record with the converted value."""
@@ -160,7 +170,7 @@ class Snapshot:
 
         Args:
             without: sections to omit, such as :data:`NODE_ONLY`.
-            convert: applied to every instance and key before it is written.
+            convert: applied to every instance, key and service settings before it is written.
         """
         pending = bytearray()
         for frame in self._frames(ordered=False, without=without, convert=convert):
@@ -174,7 +184,7 @@ class Snapshot:
     def digest(self) -> str:
         """Return the SHA-256 of the content in canonical order, so that equal states have equal digests."""
         checksum = hashlib.sha256()
-        for frame in self._frames(ordered=True, convert=Converter(canonical_record)):
+        for frame in self._frames(ordered=True, convert=Converter(canonical_record, settings=canonical_settings)):
             checksum.update(frame)
         return checksum.hexdigest()
 
@@ -208,6 +218,8 @@ class Snapshot:
 
     def level(self) -> int:
         """Return the feature level required to restore the content, or 0."""
+        if self._has_routing_data():
+            return feature_levels.POLICIES
         if self._has_relaxed_names():
             return feature_levels.NAMES
         if self._has_extended_data():
@@ -224,6 +236,14 @@ class Snapshot:
                 if record.spec.networks:
                     needed = max(needed, feature_levels.NETWORKS)
         return needed
+
+    def _has_routing_data(self) -> bool:
+        """Return whether anything needs feature level 10."""
+        return (
+            any(map(validation.has_alias_rule, self._tokens))
+            or any(service[3] is not None and service[3].spec.has_routing for service in self._services)
+            or any(record.spec.has_position for service in self._services for record in service[4].values())
+        )
 
     def _has_relaxed_names(self) -> bool:
         """Return whether anything needs feature level 9."""
@@ -252,7 +272,7 @@ class Snapshot:
         instances = _instances(services, ordered)
         return {
             "namespaces": namespaces,
-            "services": (service[:4] for service in services),
+            "services": (_service_row(service, convert) for service in services),
             "leases": (
                 (number, lease.ttl_ms, lease.version, lease.remaining_ms, lease.implicit) for number, lease in leases
             ),
@@ -267,6 +287,11 @@ class Snapshot:
             "drains": self._drains,
             "owners": owner_rows(self._owners, ordered),
         }
+
+
+def _service_row(service: tuple[Any, ...], convert: Converter | None) -> ServiceRow:
+    namespace, name, changed, record, _ = service
+    return namespace, name, changed, record if convert is None or record is None else convert.settings(record)
 
 
 def _staged_rows(staged: StagedRestore | None) -> list[StagedRow]:
@@ -294,6 +319,8 @@ def change_rows(groups: Iterable[Group], convert: Converter | None = None) -> It
             records[columns[change.resource]] = change.record
             if convert is not None and records[0] is not None:
                 records[0] = convert.instance(records[0])
+            elif convert is not None and records[1] is not None:
+                records[1] = convert.settings(records[1])
             elif convert is not None and records[2] is not None:
                 records[2] = convert.key(change.name, records[2])
             yield (

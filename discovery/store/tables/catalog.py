@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.core.zones import AliasIndex
 from discovery.model import Change, Instance, InstanceRecord, Service, ServiceRecord, canonical_checks
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -22,7 +23,7 @@ def instance_size(spec: Instance) -> int:
 
     Status, weight and flags are left out, so that a health change never needs capacity.
     """
-    return len(spec.node) + len(_encode((
+    return len(spec.node) + len(spec.host) + len(spec.locality) + len(_encode((
         spec.namespace, spec.service, spec.id, spec.addresses, spec.ports,
         spec.hostname, spec.tags, spec.meta, spec.networks, spec.checks and canonical_checks(spec.checks),
     )))  # fmt: skip
@@ -30,7 +31,17 @@ def instance_size(spec: Instance) -> int:
 
 def settings_size(spec: Service) -> int:
     """Return the bytes that service settings count for in quotas. Changing the result requires a new feature level."""
-    return len(_encode((spec.namespace, spec.name, spec.virtual_ips, spec.ports, spec.external_name)))
+    basic = _encode((spec.namespace, spec.name, spec.virtual_ips, spec.ports, spec.external_name))
+    return len(basic) + routing_size(spec)
+
+
+def routing_size(spec: Service) -> int:
+    """Return the size of a service's aliases and split tags.
+
+    The shares are left out, so that shifting traffic between tags never needs capacity.
+    """
+    names = (*spec.aliases, *(tag for tag, _ in spec.policy.split)) if spec.policy else spec.aliases
+    return len(_encode(names)) if names else 0
 
 
 class ServiceState(msgspec.Struct, gc=False):
@@ -66,14 +77,16 @@ class Catalog:
 
     Attributes:
         local: for each agent, the namespace, service and ID of the instances that fail with it.
+        aliases: the service of each alias. It is derived from the settings, so snapshots do not contain it.
     """
 
-    __slots__ = ("bytes", "changed", "instances", "local", "namespaces", "services", "tombstones")
+    __slots__ = ("aliases", "bytes", "changed", "instances", "local", "namespaces", "services", "tombstones")
 
     def __init__(self) -> None:
         self.namespaces: dict[str, NamespaceState] = {}
         self.tombstones: dict[tuple[str, ...], int] = {}
         self.local: dict[str, set[tuple[str, str, str]]] = {}
+        self.aliases = AliasIndex()
         self.changed = 0
         self.instances = 0
         self.services = 0
@@ -162,7 +175,20 @@ class Catalog:
         """Add or replace a service's settings."""
         spec = record.spec
         self.bytes += settings_size(spec) - (self.service_size(spec.namespace, spec.name) or 0)
-        self._touch(spec.namespace, spec.name, record.mod_revision).record = record
+        state = self._touch(spec.namespace, spec.name, record.mod_revision)
+        self._unindex_aliases(state)
+        self.index_aliases(spec)
+        state.record = record
+
+    def index_aliases(self, spec: Service) -> None:
+        """Record the service as the owner of its aliases."""
+        owner = (spec.namespace, spec.name)
+        for alias in spec.aliases:
+            self.aliases.add(alias, owner)
+
+    def _unindex_aliases(self, state: ServiceState) -> None:
+        for alias in () if state.record is None else state.record.spec.aliases:
+            self.aliases.remove(alias, (state.namespace, state.name))
 
     def mark_changed(self, namespace: str, service: str, revision: int) -> ServiceRecord | None:
         """Advance the index of a service that has settings, and return them. Does nothing for other services."""
@@ -173,6 +199,7 @@ class Catalog:
         """Remove the settings of a service that has them."""
         state = self._touch(namespace, service, revision)
         self.bytes -= self.service_size(namespace, service) or 0
+        self._unindex_aliases(state)
         state.record = None
         if not state.instances:
             self._remove_empty_service(state, revision)

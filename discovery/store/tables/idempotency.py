@@ -33,7 +33,7 @@ from discovery.command import (
     Written,
 )
 from discovery.core import feature_levels
-from discovery.model import canonical_record
+from discovery.model import canonical_record, canonical_settings
 from discovery.store.tables.catalog import Catalog
 from discovery.store.tables.ledger import IDEMPOTENCY_KEYS, Ledger, share
 
@@ -57,6 +57,8 @@ def canonical_result(result: Result) -> Result:
     """Return a result in the form that is stored and counted (see :func:`discovery.model.canonical_record`)."""
     if isinstance(result, Written) and result.instance is not None:
         return msgspec.structs.replace(result, instance=canonical_record(result.instance))
+    if isinstance(result, Written) and result.service is not None:
+        return msgspec.structs.replace(result, service=canonical_settings(result.service))
     return result
 
 

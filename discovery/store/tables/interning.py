@@ -127,6 +127,7 @@ class Interner:
             self.agents.intern(spec.host, errors) if spec.host else "",
             self.localities.intern(spec.locality, errors) if spec.locality else "",
             spec.inherits_locality,
+            spec.inherits_host,
         )
 
 
@@ -171,6 +172,7 @@ class LoadInterner:
             spec.host and share(spec.host, spec.host),
             spec.locality and share(spec.locality, spec.locality),
             spec.inherits_locality,
+            spec.inherits_host,
         )
 
     def event(self, event: Event) -> Event:

@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery.command import Failure, Meta
-from discovery.model import Change, InstanceRecord, canonical_record
+from discovery.model import Change, InstanceRecord, ServiceRecord, canonical_record, canonical_settings
 from discovery.store import Outcome
 from discovery.store.tables.idempotency import canonical_result
 
@@ -45,6 +45,8 @@ def fingerprint(outcome: Outcome) -> bytes:
 
 def _canonical_change(change: Change) -> Change:
     record = change.record
+    if isinstance(record, ServiceRecord):
+        return replace(change, record=canonical_settings(record))
     return replace(change, record=canonical_record(record)) if isinstance(record, InstanceRecord) else change
 
 
