@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import bisect
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Final
@@ -15,28 +16,31 @@ from discovery.api.http import read_budget
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, Page, page_of, take_page
 from discovery.api.schema import codec, requests
-from discovery.api.schema.responses import Selection, SelectionGroup
+from discovery.api.schema.responses import Selection, SelectionGroup, SelectionOutcome
 from discovery.core import selection, validation
 from discovery.core.agents import LOCALITY_RULE, is_locality
 from discovery.core.selection import Decision, Group, Position, Profile
+from discovery.core.selection_outcome import outcomes
 from discovery.model import InstanceRecord, Policy, Service
 from discovery.registry.topics import Topic
 
-QUERY: Final = PAGE_QUERY | {"tag", "meta", "port", "host", "locality"}
+QUERY: Final = PAGE_QUERY | {"tag", "meta", "port", "host", "locality", "id"}
 _INLINE_PROFILES_MAX: Final = 500  # a decision among this many takes about a millisecond
 
 
 class _Candidates(msgspec.Struct):
-    """The candidates in the order of their IDs, the profile of each, and the number of candidates per profile."""
+    """The candidates in the order of their IDs, the profile of each, and their number and total weight per profile."""
 
     records: list[InstanceRecord] = []
     profiles: list[Profile] = []
     counts: Counter[Profile] = msgspec.field(default_factory=Counter)
+    weights: Counter[Profile] = msgspec.field(default_factory=Counter)
 
 
 def topic(call: Call) -> Topic:
     """Return the topic of the service, after rejecting what the handler would reject."""
     _position(call)
+    _ids(call)
     return topics.instances(call)
 
 
@@ -59,6 +63,8 @@ async def get(call: Call) -> web.StreamResponse:
         "steps": [{"rule": step.rule, "detail": step.detail} for step in decision.steps],
         "revision": revision,
     }
+    if ids := _ids(call):
+        body["outcomes"] = _outcome_views(ids, candidates, decision, service.policy, position)
     return call.read_response(body, index, revision)
 
 
@@ -73,6 +79,12 @@ def _position(call: Call) -> Position:
     if position.locality and not is_locality(position.locality):
         codec.reject("locality", LOCALITY_RULE, locality)
     return position
+
+
+def _ids(call: Call) -> list[str]:
+    """Return the instance IDs in ``?id=``. Raises InvalidInput."""
+    text, namespace, service = call.option("id"), call.parameters["namespace"], call.parameters["service"]
+    return [] if text is None else sorted({requests.names(namespace, service, id)[2] for id in text.split(",")})
 
 
 async def _scan(call: Call, service: Service, position: Position) -> _Candidates:
@@ -91,6 +103,7 @@ async def _scan(call: Call, service: Service, position: Position) -> _Candidates
             candidates.records.append(record)
             candidates.profiles.append(interned.setdefault(profile, profile))
             candidates.counts[profile] += 1
+            candidates.weights[profile] += record.spec.weight
     return candidates
 
 
@@ -125,6 +138,25 @@ async def _group_view(
     if next_after is not None:
         view["next"] = next_after
     return view
+
+
+def _outcome_views(
+    ids: list[str], candidates: _Candidates, decision: Decision, policy: Policy | None, position: Position
+) -> list[SelectionOutcome]:
+    """Return the outcome of each candidate that has one of these IDs."""
+    records = candidates.records
+    places = ((id, bisect.bisect_left(records, id, key=lambda record: record.spec.id)) for id in ids)
+    specs = [records[place].spec for id, place in places if place < len(records) and records[place].spec.id == id]
+    return [
+        {
+            "id": spec.id,
+            "tags": list(result.tags),
+            "percent": result.percent,
+            "rule": result.rule,
+            "detail": result.detail,
+        }
+        for spec, result in zip(specs, outcomes(specs, decision, candidates.weights, policy, position), strict=True)
+    ]
 
 
 def _members(candidates: _Candidates, group: Group, after: str) -> Iterator[InstanceRecord | None]:

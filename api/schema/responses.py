@@ -73,12 +73,23 @@ class SelectionStep(TypedDict):
     detail: str
 
 
+class SelectionOutcome(TypedDict):
+    """The groups and the share of one candidate, or the ``rule`` that left it out and the reason as a phrase."""
+
+    id: str
+    tags: list[str]
+    percent: float
+    rule: RuleName | None
+    detail: str
+
+
 class Selection(TypedDict):
     """The result of a service's policy. There are no groups if no published instance passes the filters."""
 
     position: PositionView
     groups: list[SelectionGroup]
     steps: list[SelectionStep]
+    outcomes: NotRequired[list[SelectionOutcome]]
     revision: int
 
 

@@ -82,7 +82,7 @@ async def test_position_is_the_agents_unless_the_query_has_one(node: Any, regist
         assert await groups(client, "?locality=") == [(None, 100, None, ["a", "b", "c"])]
 
 
-@pytest.mark.parametrize("query", ["locality=eu/a/1", "locality=eu/", "host=a%0Ab", "limit=0"])
+@pytest.mark.parametrize("query", ["locality=eu/a/1", "locality=eu/", "host=a%0Ab", "id=a,,b", "limit=0"])
 async def test_invalid_parameter_is_rejected_before_blocking(client: Any, query: str) -> None:
     response = await client.request("GET", f"{SELECTION}?{query}&index=0&wait=10m")
     assert (response.status, response.errors[0][0]) == (400, query.partition("=")[0])
@@ -107,6 +107,20 @@ async def test_policy_change_ends_a_blocking_query(client: Any, registry: Any) -
         await asyncio.sleep(0.01)
     await configure(registry, split=(("v1", 0), ("v2", 10_000)))
     assert await asyncio.wait_for(blocked, 30) == [("v2", 100, None, ["b"])]
+
+
+async def test_outcomes_are_those_of_the_named_candidates(client: Any, registry: Any) -> None:
+    await register(registry, "a", tags=("v1",), weight=2)
+    await register(registry, "b", tags=("v1",))
+    await register(registry, "c", tags=("v2",), status="draining")
+    await register(registry, "d", tags=("v2",))
+    await register(registry, "e")
+    await configure(registry, split=CANARY, use_weight=True)
+    found = (await client.request("GET", f"{SELECTION}?limit=1&id=e,b,c,zz")).json["outcomes"]
+    assert [(each["id"], each["tags"], each["percent"], each["rule"]) for each in found] == [
+        ("b", ["v1"], 30, None),
+        ("e", [], 0, "split"),
+    ]
 
 
 async def test_each_group_has_its_own_page(client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch) -> None:
