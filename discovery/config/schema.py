@@ -156,6 +156,13 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("dns.notify", "list", TRANSFERS, "ADDRESS", "Secondary server to notify of changes: IP, IP:PORT or KEY=IP"),
     Option("dns.consul_zone", "text", DNS, "ZONE",
            "Zone with Consul-style names: a name, off, or auto to serve consul if the cluster settings enable it"),
+    Option("dns.extra_zones", "list", DNS, "ZONE", "Further zone to serve, for aliases and static records",
+           short="dns.extra_zone"),
+    Option("dns.hosts_files", "list", DNS, "FILE", "File of static addresses, like /etc/hosts. Read again on reload",
+           short="dns.hosts_file"),
+    Option("dns.zone_files", "list", DNS, "[ZONE=]FILE",
+           "Zone file of static records. ZONE is the origin if the file has no $ORIGIN. Read again on reload",
+           short="dns.zone_file"),
     Option("containers.engines", "list", CONTAINERS, "URL",
            "Docker or Podman engine whose containers are registered, as unix:///PATH or tcp://HOST:PORT",
            short="containers.engine"),
@@ -261,6 +268,9 @@ class Dns(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     notify: tuple[str, ...] = ()
     update_keys: tuple[str, ...] = ()
     consul_zone: str = AUTO
+    extra_zones: tuple[str, ...] = ()
+    hosts_files: tuple[str, ...] = ()
+    zone_files: tuple[str, ...] = ()
 
 
 class Containers(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
