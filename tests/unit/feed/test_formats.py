@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from discovery.command import Meta, StartHistory, encode
+from discovery.command import Meta, SetService, StartHistory, encode
 from discovery.feed import consul_keys, frames
 from discovery.feed.server import FeedHub
-from discovery.model import Change, Check, Checks, Group, Instance
+from discovery.model import Change, Check, Checks, Group, Instance, Policy, Service
 from discovery.store import Store
 from harness.fakes.dns_case import instance, instance_record
 
@@ -44,7 +44,15 @@ def test_format_0_refuses_queries_with_criteria_that_it_lacks(fields: bytes, ref
 
 @pytest.mark.parametrize(
     ("format", "view_format", "first"),
-    [(0, 0, frames.Resume), (1, 1, frames.Resume), (1, 0, frames.Begin), (2, 2, frames.Begin), (2, 1, frames.Resume)],
+    [
+        (0, 0, frames.Resume),
+        (1, 1, frames.Resume),
+        (1, 0, frames.Begin),
+        (2, 2, frames.Resume),
+        (2, 1, frames.Begin),
+        (frames.FORMAT + 1, frames.FORMAT + 1, frames.Begin),
+        (frames.FORMAT + 1, frames.FORMAT, frames.Resume),
+    ],
 )
 async def test_only_view_of_same_format_is_resumed(format: int, view_format: int, first: type, tmp_path: Path) -> None:
     store, hub = Store(), FeedHub(lambda pid: None)
@@ -67,5 +75,33 @@ async def test_only_view_of_same_format_is_resumed(format: int, view_format: int
     while not isinstance(frame, frames.Changes):
         frame = await receive()
     assert isinstance(frame.changes[0], frames.PutInstance if format else frames.DropInstance)
+    writer.close()
+    await hub.stop()
+
+
+async def test_view_of_an_incomplete_state_is_replaced_at_the_same_revision(tmp_path: Path) -> None:
+    """An upgraded edge first serves the state that it saved without the policies, and then a node's snapshot."""
+    saved, complete, hub = Store(), Store(), FeedHub(lambda pid: None)
+    for store, policy in ((saved, None), (complete, Policy(use_weight=True))):
+        store.apply(encode(StartHistory("h")), Meta(1, 1, 1_000))
+        store.apply(encode(SetService(Service("default", "web", policy=policy))), Meta(2, 1, 1_000))
+    hub.set_store(saved, is_complete=False)
+    await hub.start(str(tmp_path / "feed"))
+    reader, writer = await asyncio.open_unix_connection(tmp_path / "feed")
+
+    async def received_policy() -> Policy | None:
+        policies = []
+        while True:
+            frame = frames.decode_from_node(await reader.readexactly(int.from_bytes(await reader.readexactly(4))))
+            assert not isinstance(frame, frames.Resume)
+            if isinstance(frame, frames.Items):
+                policies += [record.spec.policy for record in frame.services]
+            elif isinstance(frame, frames.End):
+                return policies[0]
+
+    writer.write(frames.encode(frames.Hello(0, 0, format=frames.FORMAT)))
+    assert await received_policy() is None
+    hub.set_store(complete)
+    assert await received_policy() == Policy(use_weight=True)
     writer.close()
     await hub.stop()
