@@ -26,6 +26,7 @@ from discovery.cli.admin import (
     snapshot,
     status,
     tokens,
+    xds,
 )
 from discovery.cli.common.command import CONTEXT_SETTINGS, Group
 from discovery.cli.daemon import agent, check_config, edge, health, serve, sync, upgrade
@@ -55,6 +56,7 @@ COMMANDS: Final[dict[str, tuple[click.Command, ...]]] = {
     ),
     "Data": (
         catalog.services, catalog.instances, catalog.resolve, explain.explain, catalog.events, watch.watch, kv.kv,
+        xds.xds,
     ),
     # `attend` runs the agent that registers the containers reported by OCI hooks and the CNI plugin.
     "Containers": (agent.agent, sync.sync, attend.hook, attend.attend),

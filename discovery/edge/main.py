@@ -1,7 +1,7 @@
 """The edge process, ``python -m discovery.edge``: a read-only replica that is not a Raft member.
 
 The supervisor runs it in place of the node process. It follows a node over HTTP, passes the changes on to this host's
-DNS workers, serves API reads and forwards writes. It registers as an agent for its host.
+DNS workers, serves API reads and xDS, and forwards writes. It registers as an agent for its host.
 
 While no node is reachable, it serves its last known state. That state is also saved
 to disk, so that the edge can start during an outage.
@@ -22,7 +22,7 @@ import socket
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import uvloop
@@ -51,6 +51,9 @@ from discovery.security import client_tls
 from discovery.store import Store
 from discovery.supervisor.launch import NodeSettings
 from discovery.system import liveness, log, syscalls
+
+if TYPE_CHECKING:
+    from discovery.api.xds.server import Server as XdsServer
 
 logger: Final = logging.getLogger("discovery.edge")
 
@@ -225,6 +228,13 @@ class Edge:
         )  # fmt: skip
         self._files = ServiceFiles(config, transport, self._checks.scripts, control.request_reload)
         self._frontend.request_reload = self._files.request_reload
+        self._xds = self._xds_server() if settings.xds_fds else None
+
+    def _xds_server(self) -> XdsServer:
+        # imported at start-up, and only if xDS is enabled
+        from discovery.edge import xds
+
+        return xds.create(self._replica, self._settings.config, self._frontend)
 
     def _describe(self) -> AgentInfo | None:
         return self._frontend.agent if self._has_address else None
@@ -330,7 +340,11 @@ class Edge:
                 await self._feed_client.synced.wait()
         has_certificate = bool(os.environ.get(client_tls.CERT_VARIABLE))
         link = Link(self._upstream, self._agent_loop, self._token, self._replica.caught_up, has_certificate)
-        await self._frontend.start(link=link)
+        await self._frontend.start(streams=self._xds, link=link)
+        if self._xds is not None:
+            listeners = [socket.socket(fileno=fd) for fd in self._settings.xds_fds]
+            await self._xds.start(listeners, self._frontend.tls_context())
+            self._tasks.spawn("xds", self._xds.watch())
         if self._feed_client.following:
             await self._agent_loop.wait_decided()
         while missing := [problem.detail for problem in self._replica.readiness() if "dns" in problem.areas]:
@@ -344,6 +358,8 @@ class Edge:
     async def _drain(self) -> None:
         logger.info("draining")
         await self._frontend.stop_accepting()
+        if self._xds is not None:
+            await self._xds.stop()
         self._tasks.cancel()
         await self._frontend.finish_requests()
         self._cluster_tasks.cancel()

@@ -28,7 +28,7 @@ It is configured like `discovery serve`; in the file, set `follow` in the sectio
 `ready id=… http=… dns=…` when DNS is available. SIGTERM shuts it down gracefully."""
 
 NODE_ONLY_KEYS: Final = (
-    "peers", "restore", "backup.", "xds.", "raft.", "tls.", "dns.update_keys",
+    "peers", "restore", "backup.", "raft.", "tls.", "dns.update_keys",
 )  # fmt: skip
 
 

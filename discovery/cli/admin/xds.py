@@ -1,0 +1,185 @@
+"""``discovery xds``: print the configuration that connects Envoy or gRPC to the xDS server."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import socket
+import ssl
+from collections.abc import Sequence
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Any, Final
+
+import click
+from click.core import ParameterSource
+
+from discovery import model
+from discovery.cli.admin import xds_bootstrap
+from discovery.cli.admin.xds_bootstrap import Address, Connection, Tls
+from discovery.cli.common import options, output
+from discovery.cli.common.command import Group
+from discovery.client import profile
+from discovery.core import inputs
+from discovery.security import client_tls
+from discovery.system import user_files
+
+XDS_PORT: Final = 8502
+_FILE: Final = options.UserPath(exists=True, dir_okay=False, readable=False, path_type=Path)
+_ENVOY_ONLY: Final = ("listen", "admin", "server_name", "token_env")
+_SECTIONS: Final = {
+    "Envoy options": ("--listen", "--admin"),
+    "Security options": (
+        "--tls", "--ca-file", "--cert-file", "--key-file", "--server-name", "--token-file", "--token-env",
+    ),
+}  # fmt: skip
+
+
+class _ServerAddress(click.ParamType[Any]):
+    """The address of an xDS server: ``HOST`` or ``HOST:PORT``."""
+
+    name = "address"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Address:
+        """Return the host and the port."""
+        try:
+            host, port = inputs.host_port(value, XDS_PORT)
+            if host and not model.is_host_name(host):
+                host = "" if (ip := ip_address(host)).is_unspecified else str(ip)
+        except ValueError as error:
+            self.fail(f"{value!r} {error}" if isinstance(error, inputs.InvalidValue) else str(error), param, ctx)
+        if not host or not port:
+            self.fail(f"{value!r} must be an address that clients can connect to, such as 127.0.0.1:8502", param, ctx)
+        return host, port
+
+
+class _ListenAddress(click.ParamType[Any]):
+    """A listen address: ``IP:PORT``."""
+
+    name = "address"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Address:
+        """Return the IP address and the port."""
+        try:
+            return inputs.host_port(inputs.listen_address(value))
+        except inputs.InvalidValue as error:
+            self.fail(f"{value!r} {error}", param, ctx)
+
+
+@click.group(cls=Group)
+def xds() -> None:
+    """Connect Envoy and gRPC clients over xDS."""
+
+
+@xds.command(
+    option_sections=_SECTIONS,
+    epilog="""\b
+Examples, for an agent that runs with --xds 127.0.0.1:8502:
+  discovery xds bootstrap > envoy.json && envoy -c envoy.json
+  curl -H 'Host: web.default' http://127.0.0.1:10000/
+\b
+  discovery xds bootstrap --grpc > xds.json
+  export GRPC_XDS_BOOTSTRAP=$PWD/xds.json   # then connect to xds:///web.default""",
+)
+@click.option("--grpc", is_flag=True, help="Print the file for GRPC_XDS_BOOTSTRAP instead of Envoy's bootstrap")
+@click.option(
+    "--xds", "servers", type=_ServerAddress(), multiple=True, default=[f"127.0.0.1:{XDS_PORT}"], show_default=True,
+    metavar="HOST[:PORT]", help="xDS address of a node or an edge (repeatable)",
+)  # fmt: skip
+@click.option("--id", "node_id", metavar="ID", help="Name of the client in the server's log  [default: the host name]")
+@click.option(
+    "--listen", type=_ListenAddress(), default="127.0.0.1:10000", show_default=True, metavar="IP:PORT",
+    help="Address on which Envoy accepts requests for all services",
+)  # fmt: skip
+@click.option(
+    "--admin", type=_ListenAddress(), metavar="IP:PORT", help="Address of Envoy's admin interface  [default: none]"
+)
+@click.option("--tls", is_flag=True, help="Connect with TLS. --ca-file, --cert-file and --server-name imply it")
+@click.option(
+    "--ca-file", type=_FILE, metavar="FILE",
+    help=f"CA certificates that verify the servers  [default: ${client_tls.CA_VARIABLE}, the profile or the system's]",
+)  # fmt: skip
+@click.option("--cert-file", type=_FILE, metavar="FILE", help="Client certificate, for servers that require one")
+@click.option("--key-file", type=_FILE, metavar="FILE", help="Key of the client certificate  [default: --cert-file]")
+@click.option(
+    "--server-name", metavar="NAME", help="Name that Envoy verifies in the certificates  [default: the hosts in --xds]"
+)
+@click.option(
+    "--token-file", type=options.UserPath(path_type=Path, readable=False), metavar="FILE",
+    help="File with an API token, which is copied into the output",
+)  # fmt: skip
+@click.option("--token-env", metavar="NAME", help="Environment variable from which Envoy reads an API token at start")
+@click.pass_context
+def bootstrap(
+    context: click.Context, /, grpc: bool, servers: Sequence[Address], node_id: str | None, listen: Address,
+    admin: Address | None, token_file: Path | None, token_env: str | None, **tls_options: Any,
+) -> None:  # fmt: skip
+    """Print a bootstrap file for Envoy or gRPC.
+
+    With it, Envoy routes each request to the service in its Host header, and gRPC resolves xds:///SERVICE.NAMESPACE.
+    Both follow the service's selection policy from the position of the agent that they connect to.
+
+    The command contacts no server. The output contains a token only with --token-file.
+    """
+    for name in _ENVOY_ONLY if grpc else ():
+        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            raise click.UsageError(f"--{name.replace('_', '-')} applies only to Envoy; remove it or --grpc")
+    if token_env is not None and (token_file or not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", token_env)):
+        raise click.UsageError("--token-env must be the name of a variable, and cannot be combined with --token-file")
+    if admin == listen and listen[1]:
+        raise click.UsageError("--admin and --listen must be different addresses")
+    connection = Connection(
+        node_id or socket.gethostname(),
+        tuple(dict.fromkeys(servers)),
+        _tls(needs_ca_file=not grpc, **tls_options),
+        _read_token(token_file) if token_file else "",
+        token_env or "",
+    )
+    _warn_about_exposure(connection, listen, admin)
+    document = xds_bootstrap.grpc(connection) if grpc else xds_bootstrap.envoy(connection, listen, admin)
+    click.echo(json.dumps(document, indent=2))
+
+
+def _tls(
+    needs_ca_file: bool, tls: bool, ca_file: Path | None, cert_file: Path | None, key_file: Path | None,
+    server_name: str | None,
+) -> Tls | None:  # fmt: skip
+    """Return the TLS settings with absolute paths, because the client may run in another directory."""
+    if key_file and not cert_file:
+        raise click.UsageError("--key-file needs --cert-file")
+    if not (tls or ca_file or cert_file or server_name):
+        return None
+    try:
+        ca = ca_file or profile.resolve().ca_file or (needs_ca_file and ssl.get_default_verify_paths().cafile)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
+    if needs_ca_file and not ca:
+        raise click.UsageError("cannot find the system's CA certificates; pass --ca-file")
+    paths = [os.path.abspath(path) if path else "" for path in (ca, cert_file, key_file or cert_file)]
+    return Tls(paths[0], paths[1], paths[2], (server_name or "").lower())
+
+
+def _read_token(file: Path) -> str:
+    try:
+        token = user_files.read_token(file)
+    except user_files.InvalidFile as error:
+        raise click.UsageError(f"token file {error}") from error
+    if not token:
+        raise click.UsageError(f"the token file {file} is empty")
+    return token
+
+
+def _warn_about_exposure(connection: Connection, listen: Address, admin: Address | None) -> None:
+    if not _is_loopback(listen):
+        output.warn("--listen is not a loopback address: any client that reaches it can call every service")
+    if admin and not _is_loopback(admin):
+        output.warn("--admin is not a loopback address: any client that reaches it can stop Envoy and read its token")
+    has_token = connection.token or connection.token_variable
+    if has_token and connection.tls is None and not all(map(_is_loopback, connection.servers)):
+        output.warn("the token will cross the network unencrypted; pass --tls or --ca-file if the servers use TLS")
+
+
+def _is_loopback(address: Address) -> bool:
+    host = address[0]
+    return host == "localhost" if model.is_host_name(host) else ip_address(host).is_loopback

@@ -1,0 +1,142 @@
+"""Build the bootstrap documents that connect Envoy and gRPC to the xDS server. No I/O.
+
+Sources: envoy.config.bootstrap.v3 in its JSON form, and gRFC A27 and A65 for gRPC.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from discovery import model
+from discovery.core import inputs
+
+Address = tuple[str, int]
+Document = dict[str, Any]
+
+# The server defines these too, in modules that the command line must not load.
+ROUTES_NAME: Final = "discovery"
+ROUTES_KEY: Final = "discovery.routes"
+TOKEN_KEY: Final = "discovery.token"  # noqa: S105
+
+_CLUSTER: Final = "discovery"  # the name of a generated cluster always has a dot
+_ADS: Final = {"ads": {}, "resource_api_version": "V3"}
+_EXTENSIONS: Final = "type.googleapis.com/envoy.extensions"
+
+
+class Tls(NamedTuple):
+    """The paths of a client's TLS files, and the name to verify instead of the servers' hosts. Each may be empty."""
+
+    ca_file: str = ""
+    cert_file: str = ""
+    key_file: str = ""
+    server_name: str = ""
+
+
+class Connection(NamedTuple):
+    """The settings with which a client connects to the xDS servers.
+
+    Attributes:
+        token_variable: the environment variable from which Envoy reads the token, instead of ``token``.
+    """
+
+    node_id: str
+    servers: Sequence[Address]
+    tls: Tls | None = None
+    token: str = ""
+    token_variable: str = ""
+
+
+def grpc(connection: Connection) -> Document:
+    """Return the file for ``GRPC_XDS_BOOTSTRAP``. gRPC cannot send a header, so the token is node metadata."""
+    credentials: Document = {"type": "insecure"}
+    if (tls := connection.tls) is not None:
+        files = {
+            "ca_certificate_file": tls.ca_file,
+            "certificate_file": tls.cert_file,
+            "private_key_file": tls.key_file,
+        }
+        credentials = {"type": "tls", "config": {key: path for key, path in files.items() if path}}
+    servers = [
+        {"server_uri": inputs.join_host_port(*server), "channel_creds": [credentials], "server_features": ["xds_v3"]}
+        for server in connection.servers
+    ]
+    metadata = {"metadata": {TOKEN_KEY: connection.token}} if connection.token else {}
+    return {"xds_servers": servers, "node": {"id": connection.node_id, **metadata}}
+
+
+def envoy(connection: Connection, listen: Address, admin: Address | None) -> Document:
+    """Return the bootstrap of an Envoy that routes the requests on ``listen`` by their host name."""
+    service: Document = {
+        "envoy_grpc": {
+            "cluster_name": _CLUSTER,
+            "retry_policy": {"retry_back_off": {"base_interval": "0.25s", "max_interval": "1s"}},  # the default is 30 s
+        }
+    }
+    # The value is a format string, in which % starts a command.
+    variable = connection.token_variable
+    if token := f"%ENVIRONMENT({variable})%" if variable else connection.token.replace("%", "%%"):
+        service["initial_metadata"] = [{"key": "authorization", "value": f"Bearer {token}"}]
+    ads = {"api_type": "GRPC", "transport_api_version": "V3", "set_node_on_first_message_only": True}
+    return {
+        "node": {"id": connection.node_id, "cluster": "discovery-proxy", "metadata": {ROUTES_KEY: True}},
+        **({"admin": {"address": _address(admin)}} if admin else {}),
+        "dynamic_resources": {"ads_config": {**ads, "grpc_services": [service]}, "cds_config": _ADS},
+        "static_resources": {"listeners": [_listener(listen)], "clusters": [_cluster(connection)]},
+    }
+
+
+def _address(address: Address) -> Document:
+    return {"socket_address": {"address": address[0], "port_value": address[1]}}
+
+
+def _extension(name: str, message: str, **fields: Any) -> Document:
+    return {"name": name, "typed_config": {"@type": f"{_EXTENSIONS}.{message}", **fields}}
+
+
+def _listener(address: Address) -> Document:
+    manager = _extension(
+        "envoy.filters.network.http_connection_manager",
+        "filters.network.http_connection_manager.v3.HttpConnectionManager",
+        stat_prefix="services",
+        rds={"route_config_name": ROUTES_NAME, "config_source": _ADS},
+        strip_trailing_host_dot=True,
+        upgrade_configs=[{"upgrade_type": "websocket"}],
+        http_filters=[_extension("envoy.filters.http.router", "filters.http.router.v3.Router")],
+    )
+    return {"name": "services", "address": _address(address), "filter_chains": [{"filters": [manager]}]}
+
+
+def _cluster(connection: Connection) -> Document:
+    """Return the cluster of the xDS servers. Keep-alive pings detect a server that has vanished."""
+    has_names = any(model.is_host_name(host) for host, _ in connection.servers)
+    endpoints = [{"endpoint": {"address": _address(server)}} for server in connection.servers]
+    http2 = {"http2_protocol_options": {"connection_keepalive": {"interval": "5s", "timeout": "2s"}}}
+    options = {"@type": f"{_EXTENSIONS}.upstreams.http.v3.HttpProtocolOptions", "explicit_http_config": http2}
+    return {
+        "name": _CLUSTER,
+        **({"type": "STRICT_DNS", "dns_lookup_family": "V4_PREFERRED"} if has_names else {"type": "STATIC"}),
+        "connect_timeout": "1s",
+        "typed_extension_protocol_options": {"envoy.extensions.upstreams.http.v3.HttpProtocolOptions": options},
+        "load_assignment": {"cluster_name": _CLUSTER, "endpoints": [{"lb_endpoints": endpoints}]},
+        **({"transport_socket": _tls_socket(connection.tls, connection.servers)} if connection.tls else {}),
+    }
+
+
+def _tls_socket(tls: Tls, servers: Sequence[Address]) -> Document:
+    """Return the TLS settings. Without a list of names, Envoy would accept any certificate of the CA."""
+    hosts = [tls.server_name] if tls.server_name else list(dict.fromkeys(host for host, _ in servers))
+    names = [
+        {"san_type": "DNS" if model.is_host_name(host) else "IP_ADDRESS", "matcher": {"exact": host}} for host in hosts
+    ]
+    context: Document = {
+        "alpn_protocols": ["h2"],
+        "tls_params": {"tls_maximum_protocol_version": "TLSv1_3"},
+        "validation_context": {"trusted_ca": {"filename": tls.ca_file}, "match_typed_subject_alt_names": names},
+    }
+    if tls.cert_file:
+        pair = {"certificate_chain": {"filename": tls.cert_file}, "private_key": {"filename": tls.key_file}}
+        context["tls_certificates"] = [pair]
+    sni = {"sni": hosts[0]} if len(hosts) == 1 and model.is_host_name(hosts[0]) else {}
+    message = "transport_sockets.tls.v3.UpstreamTlsContext"
+    return _extension("envoy.transport_sockets.tls", message, common_tls_context=context, **sni)

@@ -1,0 +1,46 @@
+"""The xDS server of an edge. It is imported only if ``xds.listen`` is set, because HTTP/2 and protobuf cost memory."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from discovery.api import auth
+from discovery.api.xds.server import Server
+from discovery.config.schema import Config
+from discovery.core import acl
+from discovery.core.acl import Access
+from discovery.edge.replica import Replica
+from discovery.node.frontend import Frontend
+
+
+class EdgeServer(Server):
+    """An xDS server that serves the last known state during an outage, as the edge's DNS does.
+
+    A node that loses the leader sends its clients to another node. An edge itself tries all nodes, and its clients
+    usually have no other server.
+    """
+
+    def stale_error(self) -> None:
+        """Keep all streams, however old the state is."""
+
+
+class _InheritingAuthorizer(auth.EdgeAuthorizer):
+    """An authorizer that admits every stream while the cluster allows anonymous reads."""
+
+    def __init__(self, replica: Replica, frontend: Frontend) -> None:
+        super().__init__(replica, frontend.local_token)
+        self._replica: Final = replica
+
+    async def authenticate(self, text: str) -> Access:
+        """Return the permissions of a token. Raises Unauthorized, Unavailable."""
+        return await super().authenticate(text) if self._replica.token_required else acl.FULL
+
+
+def create(replica: Replica, config: Config, frontend: Frontend) -> Server:
+    """Return a server with the access rules of the edge's HTTP API."""
+    authorizer = (
+        _InheritingAuthorizer(replica, frontend)
+        if config.http.anonymous == acl.INHERIT
+        else auth.make_authorizer(replica, config.http.anonymous, frontend.local_token)
+    )
+    return EdgeServer(replica, config.zone, authorizer, position=frontend.agent.position)
