@@ -1,0 +1,141 @@
+"""Look up the locality of an agent by its name, and an agent by its address, without decoding their records."""
+
+from __future__ import annotations
+
+from typing import Final, Protocol
+
+import msgspec
+
+from discovery.core import placement
+from discovery.core.agents import LIVENESS_CHECK, liveness_key
+from discovery.core.consul_names import ALIVE, NODES
+from discovery.model import Group, Instance, KeyRecord, is_label
+from discovery.registry.waiters import ChangeNotifier
+from discovery.store import Store
+
+_AGENT_ALIVE: Final = f"{ALIVE}//"
+
+
+class Source(Protocol):
+    """The part of :class:`discovery.registry.Registry` that the directory uses."""
+
+    @property
+    def store(self) -> Store:
+        """The local state."""
+
+    @property
+    def waiting(self) -> ChangeNotifier:
+        """The source of change notifications."""
+
+
+class _Node(msgspec.Struct):
+    """The fields of a stored node that the directory uses."""
+
+    name: str
+    address: str
+    role: str = ""
+    locality: dict[str, str] = {}
+
+
+_decode: Final = msgspec.json.Decoder(_Node).decode
+
+
+class AgentDirectory:
+    """The :class:`discovery.core.placement.Agents` of one node. Get it with :meth:`of`.
+
+    It indexes the agents, and the other Consul nodes that have a locality.
+
+    Attributes:
+        version: increases whenever a lookup may return another result.
+    """
+
+    def __init__(self, source: Source) -> None:
+        self.version = 0
+        self._source: Final = source
+        self._entries: Final[dict[str, tuple[str, str]]] = {}  # name -> locality, and address if it identifies a host
+        self._names: Final[dict[str, set[str]]] = {}  # by address
+        self.replaced()
+
+    @classmethod
+    def of(cls, source: Source) -> AgentDirectory:
+        """Return the directory of a registry, creating it on first use."""
+        listeners = source.waiting.listeners
+        for listener in listeners:
+            if type(listener) is cls:
+                return listener
+        listeners.append(directory := cls(source))
+        return directory
+
+    # Lookups
+
+    def locality(self, name: str) -> str | None:
+        """Return the locality of an agent or Consul node, which may be empty, or ``None`` if there is no such name."""
+        entry = self._entries.get(name)
+        if entry is not None:
+            return entry[0]
+        return None if self._source.store.key(NODES + name) is None else ""
+
+    def at(self, spec: Instance) -> str:
+        """Return the name of the only live agent that has an address of the instance, or an empty string.
+
+        An address on a named network does not count, because networks may overlap.
+        """
+        if self._names.keys().isdisjoint(spec.addresses):
+            return ""
+        addresses = (
+            address for place, address in enumerate(spec.addresses) if not any(spec.networks[place : place + 1])
+        )
+        names = {name for address in addresses for name in self._names.get(address, ())}
+        alive = [name for name in names if self._source.store.key(liveness_key(name)) is not None]
+        return alive[0] if len(alive) == 1 else ""
+
+    # Change notifications
+
+    def applied(self, group: Group) -> None:
+        """Index the nodes in ``group``, the changes of one revision."""
+        for change in group.changes:
+            if change.resource != "key":
+                continue
+            if change.name.startswith(NODES):
+                self._index(change.name, change.record if isinstance(change.record, KeyRecord) else None)
+            elif change.name.startswith(_AGENT_ALIVE) and change.name.endswith(LIVENESS_CHECK):
+                self.version += change.kind == "put"
+
+    def replaced(self) -> None:
+        """Index all nodes of the current state."""
+        self._entries.clear()
+        self._names.clear()
+        self.version += 1
+        for key, record in self._source.store.keys(NODES):
+            self._index(key, record)
+
+    def closed(self) -> None:
+        """Do nothing: the directory has no task."""
+
+    def _index(self, key: str, record: KeyRecord | None) -> None:
+        name = key.removeprefix(NODES)
+        old, new = self._entries.pop(name, None), None if record is None else _entry(name, record.value)
+        if old is not None and old[1]:
+            self._names[old[1]].remove(name)
+            if not self._names[old[1]]:
+                del self._names[old[1]]
+        if new is not None:
+            self._entries[name] = new
+            if new[1]:
+                self._names.setdefault(new[1], set()).add(name)
+        self.version += old != new
+
+
+def _entry(name: str, value: bytes) -> tuple[str, str] | None:
+    """Return the locality and address of a node, or ``None`` if it is invalid or no instance can inherit from it."""
+    if b'"role"' not in value and b'"locality"' not in value:  # faster than decoding every catalog node
+        return None
+    try:
+        node = _decode(value)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return None
+    if node.name != name:
+        return None
+    is_loopback = node.address.startswith("127.") or node.address in ("::1", "localhost")
+    identifies_host = node.role and is_label(name) and not is_loopback
+    return placement.from_consul(node.locality), node.address if identifies_host else ""
