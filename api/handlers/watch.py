@@ -79,6 +79,7 @@ def _headers(call: Call, topic: Topic) -> dict[str, str]:
     store = call.store
     return {
         **call.read_headers(index_of(store, topic)),
+        **call.position_headers(),
         REVISION: str(store.revision),
         hdrs.CACHE_CONTROL: "no-store",
     }

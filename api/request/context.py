@@ -45,6 +45,7 @@ STALENESS: Final = istr("X-Registry-Staleness-Ms")
 INDEX: Final = istr("X-Registry-Index")
 VISIBLE: Final = istr("X-Registry-Visible")
 MISSING: Final = istr("X-Registry-Missing")
+POSITION: Final = istr("X-Registry-Position")
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 _KEY_HEADER: Final = istr(IDEMPOTENCY_KEY)
 
@@ -334,6 +335,10 @@ class Call:
     def read_headers(self, index: int) -> dict[str, str]:
         """Return the staleness and index headers of a read. A strong read has a staleness of 0."""
         return {STALENESS: "0" if self.strong else str(self.registry.staleness_ms()), INDEX: str(index)}
+
+    def position_headers(self) -> dict[str, str]:
+        """Return the header with this agent's name and locality, for clients that apply a policy themselves."""
+        return {POSITION: " ".join(self.app.agent.position).rstrip()}
 
     # Writes
 

@@ -31,11 +31,13 @@ class CachedList(msgspec.Struct, frozen=True, gc=False):
     Args:
         leases: the lease IDs of the instances that have one, in list order.
         template: the JSON, with placeholders for each lease's TTL and remaining time, and for the revision.
+        has_policy: the list includes the settings of the service.
     """
 
     state: State
     leases: tuple[int, ...]
     template: bytes
+    has_policy: bool = False
 
     def render(self, ttls: Sequence[int], remaining: Mapping[int, int | None], revision: int) -> bytes:
         """Return the JSON at ``revision``. ``ttls`` (0 if unknown) and ``remaining`` are in milliseconds."""
@@ -45,15 +47,24 @@ class CachedList(msgspec.Struct, frozen=True, gc=False):
         return self.template % tuple(encode(numbers)[1:-1].split(b","))
 
 
-def build_list(state: State, records: Sequence[InstanceRecord], zone: str) -> CachedList:
+def list_body(
+    items: list[views.InstanceView], next_after: str | None, revision: int, settings: views.SettingsView | None
+) -> Mapping[str, object]:
+    """Return a page of instances. ``settings`` are those of a service with a policy, which clients apply themselves."""
+    page = views.page("instances", items, next_after, revision)
+    return page if settings is None else {"settings": settings, **page}
+
+
+def build_list(
+    state: State, records: Sequence[InstanceRecord], zone: str, settings: views.SettingsView | None = None
+) -> CachedList:
     """Encode the instances as a template."""
     items = [views.instance(record, None, None, zone) for record in records]
-    first, *others = encode(views.page("instances", items, None, 0)).replace(b"%", b"%%").split(_NULL_LEASE)
+    first, *others = encode(list_body(items, None, 0, settings)).replace(b"%", b"%%").split(_NULL_LEASE)
     leases = [(_LEASE % lease_text(record.lease)).encode() if record.lease else _NULL_LEASE for record in records]
     template = first + b"".join([part for pair in zip(leases, others, strict=True) for part in pair])
-    return CachedList(
-        state, tuple([record.lease for record in records if record.lease]), template.removesuffix(b"0}") + b"%b}"
-    )
+    lease_ids = tuple([record.lease for record in records if record.lease])
+    return CachedList(state, lease_ids, template.removesuffix(b"0}") + b"%b}", settings is not None)
 
 
 class ListCache:

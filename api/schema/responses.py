@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Literal, NotRequired, TypedDict
 
-from discovery.api.schema.views import EventView, InstanceView, KeyView
+from discovery.api.schema.views import EventView, InstanceView, KeyView, SettingsView
 from discovery.core.selection import RuleName
 
 
@@ -37,8 +37,9 @@ class Services(TypedDict):
 
 
 class Instances(TypedDict):
-    """A page of instances."""
+    """A page of instances. The list of one service has its ``settings`` if it has a selection policy."""
 
+    settings: NotRequired[SettingsView]
     instances: list[InstanceView]
     revision: int
     next: NotRequired[str]
