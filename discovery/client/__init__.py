@@ -29,6 +29,7 @@ from discovery.client.errors import (
 )
 from discovery.client.instance import Instance, Status
 from discovery.client.operations import KeyValue
+from discovery.client.service_state import Selection, SelectionGroup
 from discovery.client.sync_client import KV, Client, InstanceCache, Lock, RegistrationGroup, ServiceRegistration
 
 if TYPE_CHECKING:
@@ -53,5 +54,6 @@ __all__ = [
     "AsyncServiceRegistration", "Client", "ClientClosed", "Conflict", "DiscoveryError", "Forbidden", "Instance",
     "InstanceCache", "InstanceSpec", "InvalidArgument", "InvalidRequest", "KeyValue", "Lock", "LockLost", "LockTimeout",
     "NoInstances", "NotFound", "OutcomeUnknown", "RegisterOptions", "RegistrationGroup", "RequestRejected",
-    "RevisionMismatch", "ServiceRegistration", "Status", "Unauthorized", "Unavailable", "UnexpectedResponse",
+    "RevisionMismatch", "Selection", "SelectionGroup", "ServiceRegistration", "Status", "Unauthorized", "Unavailable",
+    "UnexpectedResponse",
 ]  # fmt: skip

@@ -17,6 +17,7 @@ from discovery.client.instance import Instance, Status
 from discovery.client.lock_state import LockState
 from discovery.client.operations import Fence, KeyValue, Operations
 from discovery.client.registration_state import RegistrationState
+from discovery.client.service_state import Selection
 
 
 class AsyncClient(base.BaseClient):
@@ -48,15 +49,24 @@ class AsyncClient(base.BaseClient):
         tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None, strong: bool = False,
     ) -> list[Instance]:  # fmt: skip
         """Return the instances that have the status (any if ``None``), the tags and the metadata."""
-        operation = self._operations.instances(namespace or self.namespace, base.valid_name("service", service), strong)
-        return base.matching(await self._requests.run(operation), status, tags, meta)
+        operation = self._operations.service(namespace or self.namespace, base.valid_name("service", service), strong)
+        return base.matching((await self._requests.run(operation)).instances, status, tags, meta)
 
     async def pick(
         self, service: str, *, namespace: str | None = None, tags: str | Iterable[str] = (),
         meta: Mapping[str, str] | None = None,
     ) -> Instance:  # fmt: skip
-        """Choose a ready instance by priority and weight. Raises :class:`NoInstances`."""
-        return base.pick(await self.instances(service, namespace=namespace, tags=tags, meta=meta), service)
+        """Choose a ready instance by the service's policy, priority and weight. Raises :class:`NoInstances`."""
+        operation = self._operations.service(namespace or self.namespace, base.valid_name("service", service))
+        return base.pick(await self._requests.run(operation), tags, meta)
+
+    async def select(
+        self, service: str, *, namespace: str | None = None, tags: str | Iterable[str] = (),
+        meta: Mapping[str, str] | None = None, strong: bool = False,
+    ) -> Selection:  # fmt: skip
+        """Return the groups that :meth:`pick` chooses from, and the effect of each rule of the policy."""
+        operation = self._operations.service(namespace or self.namespace, base.valid_name("service", service), strong)
+        return (await self._requests.run(operation)).select(tags, meta)
 
     def watch(self, service: str, *, namespace: str | None = None, wait: bool = True) -> AsyncInstanceCache:
         """Return a cache of the instances of a service, which starts with ``async with`` or ``await``."""

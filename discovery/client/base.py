@@ -20,11 +20,12 @@ from discovery import limits
 from discovery.client import bulk, errors, profile
 from discovery.client.cache_state import CacheState
 from discovery.client.group_state import GroupState
-from discovery.client.instance import Instance, Status, choose, select, unique_id
+from discovery.client.instance import Instance, Status, select, unique_id
 from discovery.client.lock_state import LockState
 from discovery.client.operations import SERVER_TIMEOUT_S, Operations
 from discovery.client.protocol import Response, instance_path
 from discovery.client.registration_state import Phase, RegistrationState
+from discovery.client.service_state import Selection, ServiceState
 from discovery.core import inputs
 from discovery.security import client_tls
 from discovery.system import user_files
@@ -78,9 +79,9 @@ def matching(
     return select(instances, None if status is None else valid_status(status), tags, meta)
 
 
-def pick(instances: Iterable[Instance], service: str) -> Instance:
-    """Choose an instance at random, by priority and weight. Raises :class:`NoInstances`."""
-    return choose(instances, random.random(), service)  # noqa: S311 -- not used for security
+def pick(state: ServiceState, tags: str | Iterable[str], meta: Mapping[str, str] | None) -> Instance:
+    """Choose an instance at random, by the service's policy, priority and weight. Raises :class:`NoInstances`."""
+    return state.pick(tags, meta, random.random())  # noqa: S311 -- not used for security
 
 
 class _InstanceOptions(TypedDict, total=False):
@@ -96,6 +97,8 @@ class _InstanceOptions(TypedDict, total=False):
     meta: Mapping[str, str] | None
     weight: int | None
     priority: int | None
+    host: str | None
+    locality: str | None
     checks: Sequence[Mapping[str, object]] | None
 
 
@@ -156,6 +159,8 @@ def plan_registration(service: str, namespace: str, options: RegisterOptions) ->
         "meta": dict(options.get("meta") or {}) or None,
         "weight": options.get("weight"),
         "priority": options.get("priority"),
+        "host": options.get("host") or None,
+        "locality": options.get("locality") or None,
         "checks": options.get("checks"),
     }
     body = {name: value for name, value in fields.items() if value is not None}
@@ -322,11 +327,15 @@ class BaseCache:
         self, *, status: Status | None = "ready", tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None
     ) -> list[Instance]:
         """Return the last known instances that have the status (any if ``None``), the tags and the metadata."""
-        return matching(self._state.instances, status, tags, meta)
+        return matching(self._state.current.instances, status, tags, meta)
 
     def pick(self, *, tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None) -> Instance:
-        """Choose a ready instance by priority and weight. Raises :class:`NoInstances`."""
-        return pick(self.instances(tags=tags, meta=meta), self._state.service)
+        """Choose a ready instance by the service's policy, priority and weight. Raises :class:`NoInstances`."""
+        return pick(self._state.current, tags, meta)
+
+    def select(self, *, tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None) -> Selection:
+        """Return the groups that :meth:`pick` chooses from, and the effect of each rule of the policy."""
+        return self._state.current.select(tags, meta)
 
     @property
     def connected(self) -> bool:

@@ -14,20 +14,22 @@ from discovery.client import errors
 from discovery.client.instance import Instance
 from discovery.client.operations import SERVER_TIMEOUT_S, Operations
 from discovery.client.protocol import Operation, Response, Sleep, Stream, Unreachable, retry_delay_s
+from discovery.client.service_state import ServiceState, Settings, parse_position
 from discovery.client.watch_cursor import Group, WatchCursor
+from discovery.core.selection import Position
 
 QUIET_S: Final = 10.0
 NODE_STALENESS_S_MAX: Final = 2.0  # a node without contact to a leader for longer is avoided
 
 
 class CacheState:
-    """The instances of one service. Only :meth:`follow` changes the state; any thread may read it.
+    """The instances and settings of one service. Only :meth:`follow` changes the state; any thread may read it.
 
     Args:
         on_loaded: called when the first state has arrived, or when the first watch is rejected.
 
     Attributes:
-        instances: the last complete state, sorted by id.
+        current: the last complete state, at the position of the agent that last confirmed it.
         loaded: whether a complete state has arrived.
         connected: whether the cache follows a node that is in contact with the leader.
         error: the reason why it does not.
@@ -35,7 +37,7 @@ class CacheState:
 
     def __init__(self, operations: Operations, namespace: str, service: str, on_loaded: Callable[[], object]) -> None:
         self.service = service
-        self.instances: tuple[Instance, ...] = ()
+        self.current = ServiceState(service, (), Settings(), Position())
         self.loaded = False
         self.connected = False
         self.error: errors.DiscoveryError | None = None
@@ -44,12 +46,14 @@ class CacheState:
         self._query = {"namespace": namespace, "service": service}
         self._confirmed_at = -math.inf
         self._node_staleness_s = 0.0
+        self._position = Position()  # of the agent that serves the current stream
         self._synced = False  # the current stream has caught up
         self._restart()
 
     def _restart(self) -> None:
-        """Load the state from the start. ``instances`` is kept until the new state is complete."""
+        """Load the state from the start. ``current`` is kept until the new state is complete."""
         self._by_id: dict[str, Instance] = {}
+        self._settings = Settings()
         self._cursor = WatchCursor(self._query, None, self._on_group)
 
     @property
@@ -98,6 +102,7 @@ class CacheState:
     def _on_headers(self, headers: Mapping[str, str]) -> bool:
         staleness_ms = headers.get("x-registry-staleness-ms", "0")
         self._node_staleness_s = int(staleness_ms) / 1000 if staleness_ms.isdecimal() else math.inf
+        self._position = parse_position(headers)
         self._cursor.start(headers.get("x-registry-history"))
         return self._node_is_current or not self.loaded  # an old state is better than none
 
@@ -117,9 +122,12 @@ class CacheState:
                 self._by_id[message["id"]] = Instance.from_json(message["instance"])
             elif message.get("resource") == "instance":
                 self._by_id.pop(message["id"], None)
+            elif message.get("resource") == "service":
+                self._settings = Settings.from_json(message.get("settings", {}))
         if not self._synced or group[-1][1]["kind"] == "progress":
             return
-        self.instances = tuple(self._by_id[id] for id in sorted(self._by_id))
+        instances = [self._by_id[id] for id in sorted(self._by_id)]
+        self.current = ServiceState(self.service, instances, self._settings, self._position)
         self._confirmed_at = max(self._confirmed_at, self._operations.clock() - self._node_staleness_s)
         if self._node_is_current:
             self.connected, self.error = True, None

@@ -1,10 +1,8 @@
-"""Instances as the client library returns them, and the choice of one by priority and weight. Free of I/O."""
+"""Instances as the client library returns them, their filters and their default ids. Free of I/O."""
 
 from __future__ import annotations
 
-import bisect
 import hashlib
-import itertools
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -12,7 +10,7 @@ from types import MappingProxyType
 from typing import Any, Literal, Self, TypeAlias
 
 from discovery import limits
-from discovery.client.errors import InvalidArgument, NoInstances
+from discovery.client.errors import InvalidArgument
 
 Status: TypeAlias = Literal["ready", "not_ready", "draining", "maintenance"]
 
@@ -24,6 +22,8 @@ class Instance:
     Attributes:
         port: the unnamed port, or else the first one, or ``None`` if the instance has no port.
         ports: the named ports.
+        host: the name of the agent on its host, or an empty string.
+        locality: ``REGION/ZONE``, ``REGION`` or an empty string.
     """
 
     namespace: str
@@ -37,6 +37,8 @@ class Instance:
     meta: Mapping[str, str] = field(default_factory=dict, hash=False)
     weight: int = 1
     priority: int = 0
+    host: str = ""
+    locality: str = ""
 
     @classmethod
     def from_json(cls, view: Mapping[str, Any]) -> Self:
@@ -54,7 +56,14 @@ class Instance:
             meta=MappingProxyType(dict(view["meta"])),
             weight=view["weight"],
             priority=view["priority"],
+            host=view.get("host", ""),
+            locality=view.get("locality", ""),
         )
+
+    @property
+    def agent(self) -> str:
+        """The name by which the selection policy reads :attr:`host`."""
+        return self.host
 
     @property
     def address(self) -> str:
@@ -81,28 +90,6 @@ def select(
         for instance in instances
         if status in (None, instance.status) and required.issubset(instance.tags) and pairs <= instance.meta.items()
     ]
-
-
-def choose(instances: Iterable[Instance], fraction: float, service: str) -> Instance:
-    """Choose among the instances with the lowest priority, in proportion to their weights (RFC 2782).
-
-    An instance with weight 0 is chosen only if all of that priority have weight 0.
-
-    Args:
-        fraction: a random number, at least 0 and less than 1.
-        service: the name to use in the error.
-
-    Raises:
-        NoInstances: ``instances`` is empty.
-    """
-    candidates = list(instances)
-    if not candidates:
-        raise NoInstances(f"no ready instance of {service} matches; run `discovery explain {service}` to see why")
-    priority = min(instance.priority for instance in candidates)
-    candidates = [instance for instance in candidates if instance.priority == priority]
-    candidates = [instance for instance in candidates if instance.weight] or candidates
-    bounds = list(itertools.accumulate(instance.weight or 1 for instance in candidates))
-    return candidates[bisect.bisect(bounds, fraction * bounds[-1], hi=len(bounds) - 1)]
 
 
 def unique_id(host: str, port: int | None) -> str:

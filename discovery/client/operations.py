@@ -7,7 +7,7 @@ import json
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from typing import Any, Final, Generic, NamedTuple, Protocol
 
 from discovery.client import errors
 from discovery.client.instance import Instance
@@ -24,6 +24,7 @@ from discovery.client.protocol import (
     retry_delay_s,
     with_query,
 )
+from discovery.client.service_state import ServiceState, Settings, parse_position
 
 SERVER_TIMEOUT_S: Final = 3.0  # with several servers, the next one is tried after this time
 RETRY_S_MAX: Final = 0.5  # a caller is waiting, and an election takes less than a second
@@ -43,6 +44,14 @@ class KeyValue:
     def text(self) -> str:
         """The value, decoded as UTF-8."""
         return self.value.decode()
+
+
+class _List(NamedTuple, Generic[T]):
+    """The items of all pages, and the response and JSON body of the last one."""
+
+    items: list[T]
+    response: Response
+    page: Mapping[str, Any]
 
 
 class Fence(Protocol):
@@ -105,7 +114,7 @@ class Operations:
 
     def _pages(
         self, target: str, query: Mapping[str, object], name: str, convert: Callable[[Any], T]
-    ) -> Operation[list[T]]:
+    ) -> Operation[_List[T]]:
         items: list[T] = []
         after = None
         while True:
@@ -115,12 +124,17 @@ class Operations:
                 items += map(convert, page[name])
                 after = page.get("next")
             if after is None:
-                return items
+                return _List(items, response, page)
 
-    def instances(self, namespace: str, service: str, strong: bool) -> Operation[list[Instance]]:
-        """List all instances of a service."""
+    def service(self, namespace: str, service: str, strong: bool = False) -> Operation[ServiceState]:
+        """List all instances of a service. The response includes its settings if it has a policy."""
         target = path("namespaces", namespace, "services", service, "instances")
-        return self._pages(target, _consistency(strong), "instances", Instance.from_json)
+        instances, response, page = yield from self._pages(
+            target, _consistency(strong), "instances", Instance.from_json
+        )
+        with errors.parsing(response):
+            settings = Settings.from_json(page.get("settings", {}))
+        return ServiceState(service, instances, settings, parse_position(response.headers))
 
     def get(self, key: str, strong: bool) -> Operation[KeyValue | None]:
         """Get a key, or ``None`` if it does not exist."""
@@ -133,7 +147,8 @@ class Operations:
 
     def items(self, prefix: str, strong: bool) -> Operation[list[KeyValue]]:
         """List the keys with a prefix."""
-        return self._pages(path("kv", prefix), {"prefix": "true", **_consistency(strong)}, "items", _key_value)
+        query = {"prefix": "true", **_consistency(strong)}
+        return (yield from self._pages(path("kv", prefix), query, "items", _key_value)).items
 
     def put(self, key: str, value: bytes | str, if_revision: int | None, lock: Fence | None = None) -> Operation[int]:
         """Set a key and return its new revision."""

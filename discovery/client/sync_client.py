@@ -19,6 +19,7 @@ from discovery.client.operations import Fence, KeyValue, Operations
 from discovery.client.protocol import Operation, T
 from discovery.client.registration import KeepAlive, Registration
 from discovery.client.runner import Runner
+from discovery.client.service_state import Selection
 
 IDLE_RUNNERS_MAX: Final = 8
 
@@ -69,15 +70,24 @@ class Client(base.BaseClient):
         tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None, strong: bool = False,
     ) -> list[Instance]:  # fmt: skip
         """Return the instances that have the status (any if ``None``), the tags and the metadata."""
-        operation = self._operations.instances(namespace or self.namespace, base.valid_name("service", service), strong)
-        return base.matching(self._run(operation), status, tags, meta)
+        operation = self._operations.service(namespace or self.namespace, base.valid_name("service", service), strong)
+        return base.matching(self._run(operation).instances, status, tags, meta)
 
     def pick(
         self, service: str, *, namespace: str | None = None, tags: str | Iterable[str] = (),
         meta: Mapping[str, str] | None = None,
     ) -> Instance:  # fmt: skip
-        """Choose a ready instance by priority and weight. Raises :class:`NoInstances`."""
-        return base.pick(self.instances(service, namespace=namespace, tags=tags, meta=meta), service)
+        """Choose a ready instance by the service's policy, priority and weight. Raises :class:`NoInstances`."""
+        operation = self._operations.service(namespace or self.namespace, base.valid_name("service", service))
+        return base.pick(self._run(operation), tags, meta)
+
+    def select(
+        self, service: str, *, namespace: str | None = None, tags: str | Iterable[str] = (),
+        meta: Mapping[str, str] | None = None, strong: bool = False,
+    ) -> Selection:  # fmt: skip
+        """Return the groups that :meth:`pick` chooses from, and the effect of each rule of the policy."""
+        operation = self._operations.service(namespace or self.namespace, base.valid_name("service", service), strong)
+        return self._run(operation).select(tags, meta)
 
     def watch(self, service: str, *, namespace: str | None = None, wait: bool = True) -> InstanceCache:
         """Return a cache that follows the instances of a service. With ``wait``, it is loaded when this returns."""

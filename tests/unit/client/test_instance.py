@@ -8,7 +8,9 @@ from collections import Counter
 import pytest
 
 from discovery import model
-from discovery.client.instance import Instance, choose, unique_id
+from discovery.client.instance import Instance, unique_id
+from discovery.client.service_state import ServiceState, Settings
+from discovery.core.selection import Position
 
 
 @pytest.mark.parametrize("seed", range(50))
@@ -21,8 +23,9 @@ def test_pick_is_proportional_to_weight_within_the_lowest_priority(seed: int) ->
     best = [instance for instance in instances if instance.priority == min(other.priority for other in instances)]
     expected = +Counter({instance: instance.weight for instance in best}) or Counter(best)
     total = expected.total()
-    assert Counter(choose(instances, (step + 0.5) / total, "web") for step in range(total)) == expected
-    assert {choose(instances, fraction, "web") for fraction in (0.0, 1 - 2**-53)} <= set(expected)
+    state = ServiceState("web", instances, Settings(), Position())
+    assert Counter(state.pick((), None, (step + 0.5) / total) for step in range(total)) == expected
+    assert {state.pick((), None, fraction) for fraction in (0.0, 1 - 2**-53)} <= set(expected)
 
 
 def test_default_ids_differ_by_host_and_port() -> None:

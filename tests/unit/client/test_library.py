@@ -22,6 +22,8 @@ from harness.cluster.nodes import eventually, free_port
 from harness.fakes import http_server
 
 EMPTY = (200, {"instances": []})
+VIEW = {"namespace": "default", "service": "web", "addresses": ["10.0.0.1"], "ports": [], "status": "ready"}
+VIEW |= {"tags": [], "meta": {}, "weight": 1, "priority": 0}
 
 
 async def done(result: Any) -> Any:
@@ -43,9 +45,7 @@ async def connect(request: pytest.FixtureRequest) -> AsyncIterator[Callable[...,
 
 
 def stream(*ids: str, synced: bool = True, staleness_ms: int = 0) -> tuple[int, bytes, dict[str, str]]:
-    view = {"namespace": "default", "service": "web", "addresses": ["10.0.0.1"], "ports": [], "status": "ready"}
-    view |= {"tags": [], "meta": {}, "weight": 1, "priority": 0}
-    lines = [{"kind": "put", "resource": "instance", "id": id, "instance": {**view, "id": id}} for id in ids]
+    lines = [{"kind": "put", "resource": "instance", "id": id, "instance": {**VIEW, "id": id}} for id in ids]
     lines += [{"kind": "synced"}] * synced
     body = "".join(json.dumps({**line, "revision": 5}) + "\n" for line in lines)
     return 200, body.encode(), {"X-Registry-Staleness-Ms": str(staleness_ms)}
@@ -178,6 +178,45 @@ async def test_cache_leaves_a_node_without_a_leader(connect: Any, server: Any, s
     assert cache.staleness < 90
 
 
+def placed(id: str, locality: str) -> dict[str, Any]:
+    return {**VIEW, "id": id, "locality": locality}
+
+
+def watch_at(position: str, *lines: dict[str, Any]) -> tuple[int, bytes, dict[str, str]]:
+    body = "".join(json.dumps({**line, "revision": 5}) + "\n" for line in (*lines, {"kind": "synced"}))
+    return 200, body.encode(), {"X-Registry-Position": position}
+
+
+async def test_pick_follows_the_policy_with_one_request(connect: Any, server: Any) -> None:
+    page = {"settings": {"prefer": ["zone"]}, "instances": [placed("a", "eu/a"), placed("b", "eu/b")]}
+    server.respond_with((200, json.dumps(page).encode(), {"X-Registry-Position": "n2 eu/b"}))
+    client = connect(server.url)
+    assert {(await done(client.pick("web"))).id for _ in range(20)} == {"b"}
+    assert len(server.requests) == 20
+    selection = await done(client.select("web"))
+    assert (selection.host, selection.locality, selection.groups[0].tier) == ("n2", "eu/b", "zone")
+    assert len(await done(client.instances("web"))) == 2
+
+
+async def test_cache_takes_the_position_of_the_agent_that_it_follows(
+    connect: Any, server: Any, second_server: Any
+) -> None:
+    def selected() -> list[str]:
+        return [instance.id for instance in cache.select().groups[0].instances]
+
+    puts = [{"kind": "put", "resource": "instance", "id": id, "instance": placed(id, f"eu/{id}")} for id in "ab"]
+    policy = {"kind": "put", "resource": "service", "settings": {"prefer": ["zone"]}}
+    server.respond_with(watch_at("n1 eu/a", *puts, policy), (503, {}))
+    second_server.respond_with((200, b"", {"X-Registry-Position": "n2 eu/b", "X-Registry-Staleness-Ms": "90000"}))
+    cache = await done(connect([server.url, second_server.url]).watch("web"))
+    await asyncio.to_thread(eventually, lambda: not cache.connected)
+    assert (selected(), cache.pick().id) == (["a"], "a")
+    second_server.respond_with(watch_at("n2 eu/b"))
+    await asyncio.to_thread(eventually, lambda: selected() == ["b"])
+    second_server.respond_with(watch_at("n2 eu/b", {"kind": "delete", "resource": "service"}))
+    await asyncio.to_thread(eventually, lambda: selected() == ["a", "b"])
+
+
 def test_lists_are_read_to_their_last_page(server: Any) -> None:
     item = {"value_base64": "MQ==", "revision": 1, "create_revision": 1, "version": 1}
     server.respond_with((200, {"items": [{**item, "key": "a"}], "next": "a"}), (200, {"items": [{**item, "key": "b"}]}))
@@ -217,6 +256,7 @@ def test_client_needs_no_unix_or_server_module_and_deregisters_at_exit(server: A
         for name in (
             "core",
             "core.inputs",
+            "core.selection",
             "limits",
             "security",
             "security.client_tls",

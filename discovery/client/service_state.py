@@ -1,0 +1,170 @@
+"""A service as a client sees it, and the choice of an instance under its policy. Free of I/O.
+
+The rules are those of :mod:`discovery.core.selection`, which the servers apply too.
+"""
+
+from __future__ import annotations
+
+import bisect
+import itertools
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple, Self
+
+from discovery import limits
+from discovery.client.errors import NoInstances
+from discovery.client.instance import Instance, select
+from discovery.core import selection
+from discovery.core.selection import Position, Step
+
+FILTERS_MAX: Final = 32  # combinations of tags and metadata whose result a state remembers
+_Filter = tuple[frozenset[str], frozenset[tuple[str, str]]]
+
+
+@dataclass(frozen=True)
+class SelectionGroup:
+    """The instances that receive one share of the traffic.
+
+    Attributes:
+        tag: its tag in the split, or ``None`` if no split applies.
+        tier: ``host``, ``zone`` or ``region`` if the group is narrowed to a preferred tier.
+    """
+
+    tag: str | None
+    percent: float
+    tier: str | None
+    instances: tuple[Instance, ...]
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The result of a service's policy.
+
+    Attributes:
+        groups: empty if no instance matches.
+        steps: the effect of each rule, with the attributes ``rule`` and ``detail``.
+        host, locality: the position at which the policy was applied. Empty if the service has no policy.
+    """
+
+    groups: tuple[SelectionGroup, ...]
+    steps: tuple[Step, ...]
+    host: str
+    locality: str
+
+
+class Policy(NamedTuple):
+    """The rules of a service, as in :class:`discovery.core.selection.Rules`."""
+
+    prefer: tuple[str, ...] = ()
+    prefer_min: int = 1
+    use_priority: bool = False
+    use_weight: bool = False
+    split: tuple[tuple[str, int], ...] = ()
+
+
+class Settings(NamedTuple):
+    """The settings of a service that affect the selection."""
+
+    policy: Policy | None = None
+    publish_not_ready: bool = False
+
+    @classmethod
+    def from_json(cls, view: Mapping[str, Any]) -> Self:
+        """Convert settings from the API. A server of an earlier release sends no rules."""
+        shares = [(tag, round(percent * limits.SPLIT_TOTAL / 100)) for tag, percent in view.get("split", {}).items()]
+        policy = Policy(
+            prefer=tuple(view.get("prefer", ())),
+            prefer_min=view.get("prefer_min", 1),
+            use_priority=view.get("use_priority", False),
+            use_weight=view.get("use_weight", False),
+            split=tuple(sorted(shares)),
+        )
+        return cls(None if policy == Policy() else policy, view.get("publish_not_ready", False))
+
+
+def parse_position(headers: Mapping[str, str]) -> Position:
+    """Return the position of the agent that sent a response. It is empty if the agent does not report one."""
+    agent, _, locality = headers.get("x-registry-position", "").partition(" ")
+    return Position(agent, locality)
+
+
+class _Result(NamedTuple):
+    """A selection, the instances that can be picked from it, and their cumulative probabilities."""
+
+    selection: Selection
+    choices: Sequence[Instance]
+    bounds: Sequence[float]
+
+
+class ServiceState:
+    """The instances and settings of a service at one time, and the client's position. Any thread may use it.
+
+    Attributes:
+        instances: sorted by id.
+    """
+
+    def __init__(self, name: str, instances: Iterable[Instance], settings: Settings, position: Position) -> None:
+        self.instances: Final = tuple(instances)
+        self._name: Final = name
+        self._policy: Final = settings.policy
+        self._position: Final = Position() if settings.policy is None else position
+        # Without a policy, the client picks only ready instances, whatever DNS publishes.
+        is_lenient = settings.policy is not None and settings.publish_not_ready
+        self._statuses: Final = ("ready", "not_ready") if is_lenient else ("ready",)
+        self._results: Final[dict[_Filter, _Result]] = {}
+
+    def candidates(self) -> list[Instance]:
+        """Return the instances whose status allows them to be picked."""
+        return [instance for instance in self.instances if instance.status in self._statuses]
+
+    def select(self, tags: str | Iterable[str], meta: Mapping[str, str] | None) -> Selection:
+        """Apply the policy to the instances that have the tags and the metadata."""
+        return self._result(tags, meta).selection
+
+    def pick(self, tags: str | Iterable[str], meta: Mapping[str, str] | None, fraction: float) -> Instance:
+        """Choose a group by its share, and in it an instance by priority and weight.
+
+        Args:
+            fraction: a random number, at least 0 and less than 1.
+
+        Raises:
+            NoInstances: no instance matches.
+        """
+        _, choices, bounds = self._result(tags, meta)
+        if not choices:
+            name = self._name
+            raise NoInstances(f"no ready instance of {name} matches; run `discovery explain {name}` to see why")
+        return choices[bisect.bisect(bounds, fraction * bounds[-1], hi=len(bounds) - 1)]
+
+    def _result(self, tags: str | Iterable[str], meta: Mapping[str, str] | None) -> _Result:
+        key = frozenset([tags] if isinstance(tags, str) else tags), frozenset((meta or {}).items())
+        result = self._results.get(key)
+        if result is None:
+            if len(self._results) >= FILTERS_MAX:
+                self._results.clear()
+            result = self._results[key] = self._evaluate(select(self.candidates(), None, key[0], meta))
+        return result
+
+    def _evaluate(self, candidates: Iterable[Instance]) -> _Result:
+        decision, members = selection.select(candidates, self._policy, self._position)
+        total = sum(group.weight for group in decision.groups)
+        groups: list[SelectionGroup] = []
+        odds: list[tuple[Instance, float]] = []
+        for group, instances in zip(decision.groups, members, strict=True):
+            percent = selection.percent(group.weight, total)
+            groups.append(SelectionGroup(group.tag or None, percent, group.tier or None, instances))
+            odds += _divide(group.weight / total, instances)
+        return _Result(
+            Selection(tuple(groups), decision.steps, *self._position),
+            [instance for instance, _ in odds],
+            list(itertools.accumulate([probability for _, probability in odds])),
+        )
+
+
+def _divide(share: float, instances: Sequence[Instance]) -> list[tuple[Instance, float]]:
+    """Divide a share among the instances with the lowest priority, in proportion to their weights (RFC 2782)."""
+    priority = min(instance.priority for instance in instances)
+    best = [instance for instance in instances if instance.priority == priority]
+    weights = selection.effective_weights([instance.weight for instance in best])
+    unit = share / sum(weights)
+    return [(instance, weight * unit) for instance, weight in zip(best, weights, strict=True) if weight]
