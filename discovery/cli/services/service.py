@@ -1,21 +1,27 @@
-"""``discovery service``: show, change and delete the settings of a service."""
+"""``discovery service``: show, change and delete the settings of a service, and split its traffic."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterator, Mapping
 from http import HTTPStatus
 from typing import Any, Final
 
 import click
+from click.shell_completion import CompletionItem
 
+from discovery import limits
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Group
+from discovery.cli.services import split
 from discovery.client import http
+from discovery.client.instance import Instance
+from discovery.client.problem import format_problem
+from discovery.core import inputs, selection
 
 ATTEMPTS_MAX: Final = 10
 SETTINGS: Final = (
     "type", "virtual_ips", "ports", "external_name", "dns_ttl", "default_ttl", "publish_not_ready", "min_healthy",
-    "brake_timeout",
+    "brake_timeout", "prefer", "prefer_min", "use_priority", "use_weight", "split", "aliases",
 )  # fmt: skip
 _DURATIONS: Final = ("dns_ttl", "default_ttl", "brake_timeout")
 _READ_ONLY: Final = (
@@ -29,7 +35,27 @@ _READ_ONLY: Final = (
     "dns",
     "notes",
 )
-_UNSET_NAMES: Final = {"all": "all", "virtual_ip": "virtual_ips", "port": "ports", **{name: name for name in SETTINGS}}
+_UNSET_NAMES: Final = {
+    "all": "all", "virtual_ip": "virtual_ips", "port": "ports", "alias": "aliases", **{name: name for name in SETTINGS},
+}  # fmt: skip
+View = dict[str, Any]
+"""A service as the API returns it."""
+
+
+class _Tiers(click.ParamType[Any]):
+    """Locality tiers, separated by commas."""
+
+    name = "tiers"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the list of tiers."""
+        tier = options.Choice(selection.TIERS)
+        return [tier.convert(word, param, ctx) for word in inputs.comma_list(value) or [value]]
+
+    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
+        """Complete the last tier of the list."""
+        given, comma, last = incomplete.rpartition(",")
+        return [CompletionItem(given + comma + tier) for tier in selection.TIERS if tier.startswith(last)]
 
 
 @click.group(
@@ -39,6 +65,8 @@ Examples:
   discovery service show web
   discovery service set web --min-healthy 0.5 --brake-timeout 2m
   discovery service set web --unset min-healthy
+  discovery service set web --prefer zone,region --alias www.corp.internal
+  discovery service split web v1=90 v2=10
   discovery service set db --type external --external-name db.example.net
   discovery service delete db""",
 )
@@ -73,6 +101,17 @@ def show(name: str, namespace: str, strong: bool, as_json: bool, **connection: A
 @click.option("--min-healthy", type=click.FloatRange(0, 1), metavar="FRACTION",
               help="Eviction brake: the fraction of ready instances to keep")  # fmt: skip
 @click.option("--brake-timeout", type=options.Duration(), metavar="TIME", help="How long the brake delays evictions")
+@click.option("--prefer", multiple=True, type=_Tiers(), metavar="TIERS",
+              callback=lambda _context, _option, lists: tuple(tier for tiers in lists for tier in tiers),
+              help="Answer with the nearest instances: some of host,zone,region, in that order")  # fmt: skip
+@click.option("--prefer-min", type=click.IntRange(1), metavar="N",
+              help="Ready instances that a preferred tier needs; with fewer, the next tier is used")  # fmt: skip
+@click.option("--use-priority/--no-use-priority", default=None,
+              help="Answer only with the ready instances that have the lowest priority value")  # fmt: skip
+@click.option("--use-weight/--no-use-weight", default=None,
+              help="Choose the first address of a DNS answer by the weights of the instances")  # fmt: skip
+@click.option("--alias", "aliases", multiple=True, metavar="NAME",
+              help="Further DNS name, or *.NAME for a wildcard (repeatable; replaces the list)")  # fmt: skip
 @click.option("--unset", multiple=True, type=options.Choice(tuple(_UNSET_NAMES)), metavar="SETTING",
               help="Return a setting, such as dns-ttl, or all to the default (repeatable)")  # fmt: skip
 @options.if_revision
@@ -86,30 +125,125 @@ def set_(
 
     The write is a compare-and-swap that is retried, so a concurrent change to another setting is not lost.
     """
-    path = targets.service(name, namespace).path()
+    target = targets.service(name, namespace)
     changes = {setting: value for setting, value in values.items() if value is not None and value != ()}
     removed = {_UNSET_NAMES[setting] for setting in unset}
     if not changes and not removed:
         raise click.UsageError("give at least one setting to change, or --unset")
     if both := sorted(removed & set(changes)):
         raise click.UsageError(f"{both[0]} cannot be both set and unset")
+    if "prefer" in removed:
+        removed.add("prefer_min")  # it is invalid without prefer
     with http.Client(servers, token, timeout_s) as client:
-        for _ in range(ATTEMPTS_MAX if if_revision is None else 1):
-            response = options.send(client, "GET", f"{path}?consistency=strong")
-            current = {} if response.status == HTTPStatus.NOT_FOUND else output.require_success(response).json()
-            kept = {key: value for key, value in current.items() if key not in (*_READ_ONLY, *removed)}
-            query = {
-                "if_revision": current.get("revision", 0) if if_revision is None else if_revision,
-                "visible": "cluster" if visible == "cluster" else None,
-            }
-            response = options.send(
-                client, "PUT", http.with_query(path, query), changes if "all" in removed else kept | changes
-            )
-            if response.status != HTTPStatus.PRECONDITION_FAILED:
-                break
-        view = output.require_success(response).json()
+        _, view = _update(client, target, changes, removed, if_revision, visible)
         _print(view, as_json)
         output.print_notes(view)
+
+
+@service.command(
+    "split",
+    epilog="""\b
+Examples:
+  discovery service split web v1=90 v2=10        # canary
+  discovery service split web blue=0 green=100   # blue/green
+  discovery service split web                    # show the split
+  discovery service split web --clear""",
+)
+@click.argument("name", metavar="SERVICE")
+@click.argument("pairs", nargs=-1, metavar="[TAG=PERCENT]...")
+@options.namespace
+@click.option("--clear", is_flag=True, help="Remove the split, so that all ready instances get traffic")
+@options.strong
+@options.if_revision
+@options.visible
+@options.client
+def split_(
+    name: str, pairs: tuple[str, ...], namespace: str, clear: bool, strong: bool, if_revision: int | None,
+    visible: str, as_json: bool, **connection: Any,
+) -> None:  # fmt: skip
+    """Show or change how the traffic of a service is divided among the tags of its instances.
+
+    The shares must add up to 100, and replace the previous ones. An instance gets traffic only if it has a tag with a
+    share above 0. The share of a tag without a ready instance goes to the other tags.
+    """
+    if "=" in name:
+        raise click.UsageError(f"{name!r} is not a service: the service comes first, as in `split web v1=90 v2=10`")
+    if clear and pairs:
+        raise click.UsageError("give either shares or --clear")
+    if if_revision is not None and not clear and not pairs:
+        raise click.UsageError("--if-revision needs shares or --clear")
+    target = targets.service(name, namespace)
+    shares = split.parse(pairs) if pairs else {}
+    with http.Client(**connection) as client:
+        if not pairs:  # also before --clear, which must not create a service
+            path = http.with_query(target.path(), {"consistency": "strong" if strong or clear else None})
+            before = view = output.require_success(options.send(client, "GET", path)).json()
+        if pairs or clear:
+            changes, removed = ({"split": shares}, ()) if pairs else ({}, ("split",))
+            before, view = _update(client, target, changes, removed, if_revision, visible)
+        report = split.Report([], [])
+        if view.get("split"):  # after the write, so that a long list cannot delay a rollback
+            failure = f"{'the split is set, but ' if pairs else ''}listing the instances failed"
+            report = split.report(str(target), view, list(_instances(client, target, failure)))
+    _print_split(target, view, report, as_json)
+    previous = before.get("split", {})
+    if previous != view.get("split", {}) and (report.warnings or clear):
+        output.note(f"the split has changed; to undo that, run: {split.command_line(str(target), previous)}")
+
+
+def _update(
+    client: http.Client, target: targets.Service, changes: Mapping[str, object], removed: Collection[str],
+    if_revision: int | None, visible: str,
+) -> tuple[View, View]:  # fmt: skip
+    """Change and remove settings with compare-and-swap. Return the service before (empty if absent) and after."""
+    path = target.path()
+    for _ in range(ATTEMPTS_MAX if if_revision is None else 1):
+        response = options.send(client, "GET", f"{path}?consistency=strong")
+        current = {} if response.status == HTTPStatus.NOT_FOUND else output.require_success(response).json()
+        if current and (unknown := sorted(changes.keys() - current.keys())):
+            output.fail(f"{response.server} does not support the setting {unknown[0]}", hint="upgrade that server")
+        kept = {} if "all" in removed else current
+        body = {key: value for key, value in kept.items() if key not in (*_READ_ONLY, *removed)} | dict(changes)
+        query = {
+            "if_revision": current.get("revision", 0) if if_revision is None else if_revision,
+            "visible": "cluster" if visible == "cluster" else None,
+        }
+        response = options.send(client, "PUT", http.with_query(path, query), body)
+        if response.status != HTTPStatus.PRECONDITION_FAILED:
+            break
+    return current, output.require_success(response).json()
+
+
+def _instances(client: http.Client, target: targets.Service, failure: str) -> Iterator[Instance]:
+    """Yield all instances of a service. If a request fails, print ``failure`` and the reason, and exit with 1."""
+    query: dict[str, object] = {"limit": limits.LIST_LIMIT_MAX}
+    while True:
+        try:
+            response = client.get(http.with_query(target.path("instances"), query))
+        except http.Unreachable as error:
+            output.fail(f"{failure}: {error}")
+        if not response.ok:
+            output.fail(f"{failure}: {format_problem(response)}")
+        page = response.json()
+        yield from map(Instance.from_json, page["instances"])
+        if "next" not in page:
+            return
+        query["after"] = page["next"]
+
+
+def _print_split(target: targets.Service, view: View, report: split.Report, as_json: bool) -> None:
+    if as_json:
+        tags = [row._asdict() for row in report.rows]
+        output.print_json(
+            {"service": str(target), "revision": view["revision"], "split": view.get("split", {}), "tags": tags}
+        )
+    elif report.rows:
+        rows = [(row.tag, f"{row.share:g}%", row.ready, f"{row.traffic:g}%") for row in report.rows]
+        click.echo(output.table(("TAG", "SHARE", "READY", "TRAFFIC"), rows))
+    else:
+        click.echo(f"{target} has no split")
+    for warning in report.warnings:
+        output.warn(warning)
 
 
 @service.command()
@@ -142,12 +276,8 @@ def _print(view: Mapping[str, Any], as_json: bool) -> None:
     if as_json:
         output.print_json(view)
         return
-    settings = {name: view[name] for name in SETTINGS} | {
-        "virtual_ips": ",".join(view["virtual_ips"]),
-        "ports": output.ports(view["ports"]),
-        "publish_not_ready": str(view["publish_not_ready"]).lower(),
-        **{name: f"{view[name]:g} s" for name in _DURATIONS if view[name] is not None},
-    }
+    # A server of an earlier release lacks some settings.
+    settings = {name: _format_setting(name, view[name]) for name in SETTINGS if name in view}
     held = f", {view['braked']} held back" if view.get("braked") else ""
     pairs = [
         ("service", f"{view['namespace']}/{view['name']}"),
@@ -157,3 +287,15 @@ def _print(view: Mapping[str, Any], as_json: bool) -> None:
         ("dns", " ".join(view["dns"])),
     ]
     click.echo(output.fields(pairs))
+
+
+def _format_setting(name: str, value: Any) -> object:
+    if name == "ports":
+        return output.ports(value)
+    if name == "split":
+        return split.format_split(value)
+    if isinstance(value, list):
+        return ",".join(value)
+    if isinstance(value, bool):
+        return str(value).lower()
+    return f"{value:g} s" if name in _DURATIONS and value is not None else value

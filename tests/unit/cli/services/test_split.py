@@ -1,0 +1,116 @@
+"""``discovery service split`` and the policy options of ``discovery service set``."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from typing import Any
+
+import pytest
+
+from discovery.api.schema import views
+from discovery.cli.services import split
+from discovery.client import Instance
+
+CURRENT = json.loads(json.dumps({**views.service("default", "web", None, (0, 0), 0, "local"), "ports": []}))
+POLICY_SETTINGS = ("prefer", "prefer_min", "use_priority", "use_weight", "split", "aliases")
+OLD = {name: value for name, value in CURRENT.items() if name not in POLICY_SETTINGS}
+
+
+def instance(*tags: str, **fields: Any) -> Instance:
+    return Instance("default", "web", "a", ("10.0.0.1",), tags=tags, **fields)
+
+
+@pytest.mark.parametrize(
+    ("pairs", "shares"),
+    [
+        ("v1=90% v2=10", {"v1": 90, "v2": 10}),
+        ("a=33.33 b=33.330 c=33.34", {"a": 33.33, "b": 33.33, "c": 33.34}),
+        ("version=1=.5 version=2=99.5% old=0", {"version=1": 0.5, "version=2": 99.5, "old": 0}),
+    ],
+)
+def test_shares_are_parsed_and_formatted(pairs: str, shares: dict[str, float]) -> None:
+    assert split.parse(pairs.split()) == shares
+    assert split.parse(shlex.split(split.format_split(shares))) == shares
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("split web v1=0.9 v2=0.1", "add up to 1%"),
+        ("split web v1=90,v2=10", "separate argument"),
+        ("split web v1=50 v1=50", "twice"),
+        ("split web v1", "TAG=PERCENT"),
+        ("split web =100", "TAG=PERCENT"),
+        *((f"split web v1={share}", "0 to 100") for share in ("", "%", ".", "-1", "101", "1e2", "nan", "99.999")),
+        ("split v1=0 v2=100", "the service comes first"),
+        ("split web v1=100 --clear", "either"),
+        ("split web --if-revision 3", "needs shares"),
+        ("set web --prefer rack", "host, zone, region"),
+        ("set web --prefer ''", "host, zone, region"),
+        ("set web --alias a.b --unset alias", "both set and unset"),
+    ],
+)
+def test_usage_error_sends_nothing(cli: Any, server: Any, arguments: str, message: str) -> None:
+    result = cli("service", *shlex.split(arguments))
+    assert (result.exit_code, server.requests) == (2, [])
+    assert message in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("shares", "traffic", "warnings"),
+    [
+        ({"blue": 0, "green": 100}, [0, 100], []),
+        ({"green": 100}, [100], ["2 ready instances get no traffic, for lack of a tag in the split (tags: 'blue')"]),
+        ({"blue": 60, "green": 20, "v3": 20}, [75, 25, 0], ["no instance has the tag 'v3', so its 20% go to"]),
+        ({"blue": 90, "green": 0, "red": 10}, [100, 0, 0], ["the tag 'red' has no ready instance, so its 10% go to"]),
+        ({"blue": 90, "GREEN": 10}, [100, 0], ["did you mean 'green'?", "1 ready instance gets no traffic"]),
+        ({"blue": 0, "gren": 100}, [0, 0], ["did you mean 'green'?", "no effect: traffic goes to all ready"]),
+    ],
+)
+def test_report_warns_of_unexpected_traffic(shares: Any, traffic: list[float], warnings: list[str]) -> None:
+    instances = [instance("blue"), instance("blue"), instance("green"), instance("red", status="not_ready")]
+    report = split.report("default/web", {"split": shares}, instances)
+    assert [row.traffic for row in report.rows] == traffic
+    assert len(report.warnings) == len(warnings)
+    assert all(part in warning for part, warning in zip(warnings, report.warnings, strict=True))
+
+
+def test_report_names_standbys_and_an_empty_service() -> None:
+    settings = {"split": {"v1": 90, "v2": 10}, "use_priority": True}
+    assert (
+        "'v2' has only standbys"
+        in split.report("web", settings, [instance("v1"), instance("v2", priority=1)]).warnings[0]
+    )
+    assert "check the name" in split.report("wbe", settings, []).warnings[0]
+
+
+def test_split_keeps_a_concurrent_change_and_escapes_tags(cli: Any, server: Any) -> None:
+    tag = "\x1b[2J"
+    changed = CURRENT | {"revision": 7, "dns_ttl": 3, "split": {f"{tag}old": 100}}
+    written = changed | {"revision": 8, "split": {tag: 100}}
+    server.respond_with((200, CURRENT), (412, {}), (200, changed), (200, written), (200, {"instances": []}))
+    result = cli("service", "split", "web", f"{tag}=100")
+    body = json.loads(server.requests[3].body)
+    assert (result.exit_code, body["dns_ttl"], body["split"]) == (0, 3, {tag: 100})
+    assert server.requests[3].path.endswith("if_revision=7")
+    assert "\\x1b[2J  100%" in result.stdout
+    assert "to undo that, run: discovery service split default/web '\\x1b[2Jold=100'" in result.stderr
+    server.respond_with((200, written))
+    assert "\\x1b[2J=100" in cli("service", "show", "web").stdout
+
+
+def test_failed_listing_says_that_the_split_is_set(cli: Any, server: Any) -> None:
+    server.respond_with((200, CURRENT), (200, CURRENT | {"split": {"v1": 100}}), (429, {"detail": "slow down"}))
+    result = cli("service", "split", "web", "v1=100")
+    assert result.exit_code == 1
+    assert "the split is set, but" in result.stderr
+
+
+def test_server_of_an_earlier_release_is_shown_but_not_changed(cli: Any, server: Any) -> None:
+    server.respond_with((200, OLD))
+    shown = cli("service", "show", "web")
+    assert (shown.exit_code, "headless" in shown.stdout, "prefer" in shown.stdout) == (0, True, False)
+    assert cli("service", "split", "web").stdout == "default/web has no split\n"
+    assert "does not support the setting split" in cli("service", "split", "web", "v1=100").stderr
+    assert {request.method for request in server.requests} == {"GET"}
