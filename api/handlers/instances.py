@@ -11,6 +11,7 @@ import msgspec
 from aiohttp import web
 
 from discovery import limits
+from discovery.api.handlers.placement import place
 from discovery.api.http import read_budget
 from discovery.api.request.context import JSON, Call, new_lease_id
 from discovery.api.request.list_cache import CachedList, build_list
@@ -90,12 +91,14 @@ async def register_command(
 ) -> Register:
     """Return the command for a registration. The caller has authorized its service and the lease that it joins."""
     if registration.resubmission is None:
-        instance = _admit_checks(call, registration.instance)
+        instance, shown = _admit_checks(call, registration.instance), None
     else:
         registration = await _complete(call, registration)
         instance = registration.instance
+        record = call.store.instance(instance.namespace, instance.service, instance.id)
+        shown = None if record is None else record.spec
     return Register(
-        instance=instance,
+        instance=place(call, instance, host_given=registration.host_given, shown=shown),
         status_given=registration.status_given,
         ttl_ms=registration.ttl_ms,
         ttl_given=registration.ttl_given,

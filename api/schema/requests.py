@@ -172,7 +172,7 @@ INSTANCE: Final = Body(
             list_of(CHECK.kind, limits.CHECKS_PER_INSTANCE_MAX),
             "Health checks run by the agent. While all pass, they renew the instance's own lease",
         ),
-        "host": Field(HOST_NAME, "The name of the agent on the instance's host"),
+        "host": Field(HOST_NAME, "The agent on the instance's host; empty for none (default: that of a local client)"),
         "locality": Field(Kind(_lower, TEXT.schema), "REGION or REGION/ZONE (default: the locality of its agent)"),
         **dict.fromkeys(("namespace", "service", "id"), _IN_PATH),
         "node": Field(TEXT, "Must be the Consul node that the instance is on"),
@@ -232,6 +232,7 @@ class Registration(msgspec.Struct, frozen=True):
         join: the ID of an existing lease to attach to, or 0.
         resubmission: set if :mod:`discovery.api.schema.resubmission` must complete the registration.
         holder: the instance's current lease, which is kept with the new TTL, or 0.
+        host_given: the request names the instance's host, or states with an empty one that it has none.
     """
 
     instance: Instance
@@ -241,6 +242,7 @@ class Registration(msgspec.Struct, frozen=True):
     join: int
     resubmission: Resubmission | None = None
     holder: int = 0
+    host_given: bool = False
 
 
 _Small = Annotated[int, msgspec.Meta(ge=0, le=limits.LEASE_TTL_MS_MAX // 1000)]
@@ -378,7 +380,8 @@ def _parse_strict(
         locality=fields.get("locality", ""),
     )
     reject_all(_rename_address_errors(validation.instance(spec), "address" in fields))
-    return Registration(spec, "status" in fields, ttl_ms, ttl_given, join, _resubmission(fields, spec, can_complete))
+    resubmission = _resubmission(fields, spec, can_complete)
+    return Registration(spec, "status" in fields, ttl_ms, ttl_given, join, resubmission, host_given="host" in fields)
 
 
 def _host(fields: dict[str, Any]) -> str:
