@@ -294,6 +294,7 @@ CHECK_ANSWER_BYTES_MAX: Final = 16 * 1024  # bytes of a response that are read a
 CHECK_FRAMES_MAX: Final = 64  # HTTP/2 frames in the response to a gRPC check; servers need about ten
 CHECK_NETWORKS_MAX: Final = 256  # entries in [checks] allow
 VERDICTS_PER_COMMAND_MAX: Final = 1_000  # health check results
+RELOCATIONS_PER_COMMAND_MAX: Final = 500  # instances that follow a change of their agent's locality
 
 # Kubernetes
 KUBERNETES_PAGE_BYTES_MAX: Final = 64 * 1024 * 1024  # 500 objects, each at most 1.5 MiB (etcd) and usually a few KiB
