@@ -14,7 +14,7 @@ from discovery import limits
 from discovery.api.handlers.placement import place
 from discovery.api.http import read_budget
 from discovery.api.request.context import JSON, Call, new_lease_id
-from discovery.api.request.list_cache import CachedList, build_list
+from discovery.api.request.list_cache import CachedList, build_list, list_body
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, names_after, page_of, take_page
 from discovery.api.schema import checks, codec, requests, resubmission, views
 from discovery.api.schema.responses import Heartbeats
@@ -274,7 +274,7 @@ async def get(call: Call) -> web.StreamResponse:
     if record is None:
         return call.not_found(_not_found(names), index)
     revision = store.revision
-    [view] = await _instance_views(call, [record])
+    [view] = await instance_views(call, [record])
     return call.read_response(view, index, revision)
 
 
@@ -293,11 +293,13 @@ async def list_of_service(call: Call) -> web.StreamResponse:
     ids = names_after(store.instance_ids(*names), page.after)
     by_id = store.instances(*names)
     revision = store.revision
+    service = store.service(*names)
+    settings = None if service is None or service.spec.policy is None else views.settings(service.spec)
     matches = apply_filters(call, map(by_id.get, ids))
-    records, next_after = await take_page(matches, page.limit, lambda record: record.spec.id, _size)
+    records, next_after = await take_page(matches, page.limit, lambda record: record.spec.id, json_size)
     if not unfiltered or next_after is not None or len(records) > SLICE:
-        return await _page_response(call, records, next_after, state[1], revision)
-    entry = build_list(state, records, call.app.zone)
+        return await _page_response(call, records, next_after, state[1], revision, settings)
+    entry = build_list(state, records, call.app.zone, settings)
     cache.put(names, entry)
     return await _cached_list_response(call, entry)
 
@@ -308,7 +310,8 @@ async def _cached_list_response(call: Call, cached: CachedList) -> web.StreamRes
     revision, terms = store.revision, store.lease_terms()
     ttls = [terms[id].ttl_ms for id in cached.leases]
     remaining = await call.registry.remaining(cached.leases) if ttls else {}
-    return call.bytes_response(cached.render(ttls, remaining, revision), cached.state[1], revision, JSON, {})
+    headers = call.position_headers() if cached.has_policy else {}
+    return call.bytes_response(cached.render(ttls, remaining, revision), cached.state[1], revision, JSON, headers)
 
 
 async def list_all(call: Call) -> web.StreamResponse:
@@ -322,11 +325,11 @@ async def list_all(call: Call) -> web.StreamResponse:
     page = page_of(call)
     index, revision = store.index_of_catalog(), store.revision
     matches = apply_filters(call, _all_after(call, store, page.after))
-    records, next_after = await take_page(matches, page.limit, _full_name, _size)
+    records, next_after = await take_page(matches, page.limit, _full_name, json_size)
     return await _page_response(call, records, next_after, index, revision)
 
 
-def _size(record: InstanceRecord) -> int:
+def json_size(record: InstanceRecord) -> int:
     """Estimate the size of an instance as JSON, in bytes."""
     spec = record.spec
     lists_size = 40 * (len(spec.addresses) + len(spec.ports)) + sum(map(len, spec.tags)) + len(spec.node)
@@ -389,13 +392,14 @@ def _meta_filter(call: Call) -> tuple[str, str] | None:
 
 
 async def _page_response(
-    call: Call, records: list[InstanceRecord], next_after: str | None, index: int, revision: int
-) -> web.StreamResponse:
-    items = await _instance_views(call, records)
-    return call.read_response(views.page("instances", items, next_after, revision), index, revision)
+    call: Call, records: list[InstanceRecord], next_after: str | None, index: int, revision: int,
+    settings: views.SettingsView | None = None,
+) -> web.StreamResponse:  # fmt: skip
+    body = codec.encode(list_body(await instance_views(call, records), next_after, revision, settings))
+    return call.bytes_response(body, index, revision, JSON, {} if settings is None else call.position_headers())
 
 
-async def _instance_views(call: Call, records: Sequence[InstanceRecord]) -> list[views.InstanceView]:
+async def instance_views(call: Call, records: Sequence[InstanceRecord]) -> list[views.InstanceView]:
     """Return instances with their remaining lease times, which come from the leader and are ``null`` if unknown.
 
     A long list is built over several loop iterations. The records are immutable, so it still reflects one revision.

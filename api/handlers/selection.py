@@ -126,14 +126,14 @@ async def _group_view(
         _members(candidates, group, page.after or ""),
         page.limit,
         lambda record: record.spec.id,
-        lambda record: instances._size(record) * len(decision.groups),
+        lambda record: instances.json_size(record) * len(decision.groups),
     )
     view: SelectionGroup = {
         "tag": group.tag or None,
         "percent": selection.percent(group.weight, sum(other.weight for other in decision.groups)),
         "tier": group.tier or None,
         "size": group.size,
-        "instances": await instances._instance_views(call, records),
+        "instances": await instances.instance_views(call, records),
     }
     if next_after is not None:
         view["next"] = next_after

@@ -153,3 +153,19 @@ async def test_large_service_is_scanned_in_slices(client: Any, registry: Any, mo
     assert await groups(client) == [(None, 100, None, ["web-999"])]
     assert sum(counts) == 1_000
     assert max(counts) <= selection.SLICE
+
+
+@pytest.mark.parametrize("query", ["", "?limit=5"], ids=["cached", "paged"])
+async def test_list_has_settings_and_position_only_under_a_policy(node: Any, registry: Any, query: str) -> None:
+    await register(registry, "a")
+    registry.level = registry.apply_level
+    path = SELECTION.replace("selection", "instances") + query
+    async with node(registry, agent=agent("n7", "eu/a")) as client:
+        for split in ({}, {"100%b": 100}, {"100%b": 100}, {}):
+            await client.request("PUT", SELECTION.removesuffix("/selection"), {"split": split, "dns_ttl": 1})
+            response = await client.request("GET", path)
+            assert [instance["id"] for instance in response.json["instances"]] == ["a"]
+            assert response.json["settings"]["split"] == split if split else "settings" not in response.json
+            assert response.headers.get("X-Registry-Position") == ("n7 eu/a" if split else None)
+        async with client.watch("?namespace=default&service=web") as watch:
+            assert watch.response.headers["X-Registry-Position"] == "n7 eu/a"
