@@ -198,7 +198,9 @@ class ResourceCache:
                 return resource.encoded
             changes = resource.changes
             store = self._node.store
-            encoded = await cache_of(store).encode(store, resource.name, resource.query, messages.ENCODING)
+            encoded = await cache_of(store).encode(
+                store, resource.name, resource.query, messages.ENCODING, self._position
+            )
             if changes == resource.changes:
                 resource.encoded = encoded
             return encoded
