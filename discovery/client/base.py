@@ -159,8 +159,8 @@ def plan_registration(service: str, namespace: str, options: RegisterOptions) ->
         "meta": dict(options.get("meta") or {}) or None,
         "weight": options.get("weight"),
         "priority": options.get("priority"),
-        "host": options.get("host") or None,
-        "locality": options.get("locality") or None,
+        "host": options.get("host"),
+        "locality": options.get("locality"),
         "checks": options.get("checks"),
     }
     body = {name: value for name, value in fields.items() if value is not None}

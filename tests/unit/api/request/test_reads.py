@@ -140,8 +140,8 @@ async def test_identical_blocking_queries_share_a_response(
         builds.append(arguments)
         return await original(*arguments)
 
-    original = handlers._instance_views
-    monkeypatch.setattr(handlers, "_instance_views", counted)
+    original = handlers.instance_views
+    monkeypatch.setattr(handlers, "instance_views", counted)
     await fill(registry)
     identical = await waiting(client, 30, f"{WEB}/instances?", 1)
     other = await waiting(client, 31, f"{WEB}/instances?tag=v2&", 1)
