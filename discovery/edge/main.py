@@ -31,6 +31,7 @@ from discovery import limits
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
 from discovery.config.schema import Config
+from discovery.core import feature_levels
 from discovery.core.agents import AgentInfo
 from discovery.definitions.service import ServiceFiles
 from discovery.edge import agent, checks
@@ -71,10 +72,16 @@ _GC_THRESHOLD: Final = 50_000
 
 
 class Metadata(msgspec.Struct, frozen=True):
-    """The attributes of :class:`Replica` that are saved next to its state."""
+    """The attributes of :class:`Replica` that are saved next to its state.
+
+    Args:
+        level: the feature level of the version that saved the state. A version drops the fields of later levels.
+            Versions below level 10 rewrite the metadata without it before they first save.
+    """
 
     token_required: bool
     previous_histories: tuple[str, ...] = ()
+    level: int = 0
 
 
 class StateFile:
@@ -94,6 +101,7 @@ class StateFile:
         self._saved: tuple[str, int, object] = ("", 0, None)
         self._metadata_path = self._directory.path / METADATA_FILE
         self._saved_metadata: Metadata | None = None
+        self._saved_level = 0
         self._legacy_path = self._directory.path / LEGACY_STATE_FILE
         self._legacy_store: Store | None = None
         self._has_token = bool(config.edge.token_file)
@@ -104,7 +112,7 @@ class StateFile:
 
     @property
     def is_legacy(self) -> bool:
-        """Whether the loaded state came from :data:`LEGACY_STATE_FILE`, so that a snapshot must replace it."""
+        """Whether the loaded state was saved by an older version, so that a snapshot must replace it."""
         return self._legacy_store is not None
 
     async def load(self, replica: Replica) -> None:
@@ -120,11 +128,11 @@ class StateFile:
         except (OSError, CorruptData) as problem:
             logger.warning("cannot load the saved state from %s, waiting for a node: %s", path, problem)
             return
-        if path == self._legacy_path:
+        if path == self._legacy_path or metadata.level < feature_levels.supported():
             self._legacy_store = store
         else:
-            self._saved = (store.history, store.revision, store.token_table)
-        replica.install(store, age_s)
+            self._saved, self._saved_level = (store.history, store.revision, store.token_table), metadata.level
+        replica.install(store, age_s, is_complete=not self.is_legacy)
         logger.info("loaded the saved state at revision %d, last synced %.0f s ago", store.revision, age_s)
 
     def _load_metadata(self) -> Metadata:
@@ -147,21 +155,26 @@ class StateFile:
             return
         self._legacy_store = None
         current_at = time.time() - replica.staleness_ms() / 1000
-        metadata = Metadata(replica.token_required, tuple(replica.previous_histories))
+        metadata = Metadata(replica.token_required, tuple(replica.previous_histories), self._saved_level)
         snapshot = store.snapshot() if version != self._saved else None
         try:
             # first, so that after a crash private data is never served without a token
-            if metadata != self._saved_metadata:
-                await asyncio.to_thread(_write_atomically, self._metadata_path, [msgspec.json.encode(metadata)])
-                self._saved_metadata = metadata
+            await self._save_metadata(metadata)
             if snapshot is not None:
                 await asyncio.to_thread(_write_atomically, self._path, edge_frames.pack(snapshot))
-                self._saved = version
+                self._saved, self._saved_level = version, feature_levels.supported()
             os.utime(self._path, (current_at, current_at))
             self._path.chmod(0o600)
             self._legacy_path.unlink(missing_ok=True)
+            # last, so that after a crash the state of an older version never counts as complete
+            await self._save_metadata(msgspec.structs.replace(metadata, level=self._saved_level))
         except OSError as problem:
             logger.warning("cannot save the edge's state to disk: %s", problem)
+
+    async def _save_metadata(self, metadata: Metadata) -> None:
+        if metadata != self._saved_metadata:
+            await asyncio.to_thread(_write_atomically, self._metadata_path, [msgspec.json.encode(metadata)])
+            self._saved_metadata = metadata
 
 
 def _read_state(path: Path) -> tuple[Store, float]:

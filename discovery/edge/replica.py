@@ -74,10 +74,11 @@ class Replica:
 
     # Input from the followed node
 
-    def install(self, store: Store, age_s: float | None = None) -> None:
+    def install(self, store: Store, age_s: float | None = None, *, is_complete: bool = True) -> None:
         """Replace the state.
 
-        Workers resume or resynchronize. ``age_s`` is the age of a state that was loaded from disk.
+        Workers resume or resynchronize. ``age_s`` is the age of a state that was loaded from disk. It is not
+        complete if an older version saved it.
         """
         if self.store.history not in ("", store.history):
             self.previous_histories.append(self.store.history)
@@ -85,7 +86,7 @@ class Replica:
         if age_s is not None:
             self._fresh_at = self._clock() - age_s
         self.waiting.replaced()
-        self.hub.set_store(store)
+        self.hub.set_store(store, is_complete=is_complete)
         self.publish_freshness()
 
     def apply(self, frame: edge_frames.Groups) -> None:
