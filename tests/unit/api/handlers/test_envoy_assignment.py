@@ -157,11 +157,13 @@ async def test_one_change_encodes_one_endpoint(
 
 @pytest.mark.parametrize("dual_stack", [False, True])
 @pytest.mark.parametrize("encoding", [envoy.ENCODING, messages.ENCODING], ids=["json", "protobuf"])
+@pytest.mark.parametrize("policy", [None, Policy(use_weight=True)], ids=["plain", "policy"])
 async def test_cache_stays_within_its_bytes(
-    registry: Any, monkeypatch: pytest.MonkeyPatch, encoding: Any, dual_stack: bool
+    registry: Any, monkeypatch: pytest.MonkeyPatch, encoding: Any, dual_stack: bool, policy: Policy | None
 ) -> None:
     monkeypatch.setattr(limits, "ENVOY_CACHE_BYTES_MAX", 250_000)
     for service, count in (*((f"s{number}", 60) for number in range(10)), ("large", 500)):
+        await registry.write(SetService(Service("default", service, policy=policy)))
         await put(registry, *(instance(number, service, dual_stack) for number in range(count)))
     cache = AssignmentCache()
     tracemalloc.start()

@@ -1,0 +1,120 @@
+"""``discovery xds bootstrap``: the documents that it prints, and the options that it rejects."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner, Result
+from envoy.config.bootstrap.v3.bootstrap_pb2 import Bootstrap
+from envoy.extensions.filters.http.router.v3 import router_pb2
+from envoy.extensions.filters.network.http_connection_manager.v3 import http_connection_manager_pb2
+from envoy.extensions.transport_sockets.tls.v3.tls_pb2 import UpstreamTlsContext
+from envoy.extensions.upstreams.http.v3 import http_protocol_options_pb2
+from google.protobuf import json_format
+
+from discovery.api.xds import messages
+from discovery.cli.root import group
+
+EXTENSIONS = router_pb2, http_connection_manager_pb2, http_protocol_options_pb2  # the parser needs their types
+TOKEN = "proxy.s3cr%t"
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name, text in {"ca.pem": "", "client.pem": "", "token": f"{TOKEN}\n", "empty": ""}.items():
+        (tmp_path / name).write_text(text)
+
+
+def run(arguments: str, **environment: str) -> Result:
+    return CliRunner().invoke(group, ["xds", "bootstrap", *arguments.split()], env=environment)
+
+
+def envoy(arguments: str, **environment: str) -> Any:
+    return json_format.Parse(run(arguments, **environment).stdout, Bootstrap())
+
+
+def host_port(address: Any) -> tuple[str, int]:
+    return address.socket_address.address, address.socket_address.port_value
+
+
+def test_envoy_defaults_to_loopback_without_an_admin_interface() -> None:
+    bootstrap = envoy("")
+    [listener], [cluster] = bootstrap.static_resources.listeners, bootstrap.static_resources.clusters
+    [server] = cluster.load_assignment.endpoints[0].lb_endpoints
+    assert host_port(listener.address) == ("127.0.0.1", 10000)
+    assert host_port(server.endpoint.address) == ("127.0.0.1", 8502)
+    assert not bootstrap.HasField("admin")
+    assert bootstrap.node.metadata[messages.ROUTES_KEY] is True
+    assert run("").stderr == ""
+
+
+@pytest.mark.parametrize("arguments", ["", "--grpc"])
+def test_token_of_the_environment_is_not_printed(arguments: str) -> None:
+    assert run(arguments, DISCOVERY_TOKEN=TOKEN, DISCOVERY_TOKEN_FILE="token").stdout == run(arguments).stdout
+
+
+@pytest.mark.parametrize(
+    ("arguments", "value"), [("--token-file token", "proxy.s3cr%%t"), ("--token-env SECRET", "%ENVIRONMENT(SECRET)%")]
+)
+def test_envoy_sends_the_token_as_a_header(arguments: str, value: str) -> None:
+    [header] = envoy(arguments).dynamic_resources.ads_config.grpc_services[0].initial_metadata
+    assert (header.key, header.value) == ("authorization", f"Bearer {value}")
+
+
+def test_envoy_verifies_the_name_of_each_server(tmp_path: Path) -> None:
+    bootstrap = envoy("--xds N1.example --xds [fd00:0::1]:9 --tls", DISCOVERY_CA_FILE="ca.pem")
+    [cluster] = bootstrap.static_resources.clusters
+    context = UpstreamTlsContext.FromString(cluster.transport_socket.typed_config.value)
+    validation = context.common_tls_context.validation_context
+    assert [name.matcher.exact for name in validation.match_typed_subject_alt_names] == ["n1.example", "fd00::1"]
+    assert validation.trusted_ca.filename == str(tmp_path / "ca.pem")
+    assert cluster.type == cluster.STRICT_DNS
+
+
+def test_grpc_gets_servers_certificates_and_token(tmp_path: Path) -> None:
+    result = run("--grpc --id app --xds n1 --xds [::1]:9 --ca-file ca.pem --cert-file client.pem --token-file token")
+    document, client = json.loads(result.stdout), str(tmp_path / "client.pem")
+    files = {"ca_certificate_file": str(tmp_path / "ca.pem"), "certificate_file": client, "private_key_file": client}
+    assert [server["server_uri"] for server in document["xds_servers"]] == ["n1:8502", "[::1]:9"]
+    assert document["xds_servers"][1]["channel_creds"] == [{"type": "tls", "config": files}]
+    assert document["node"] == {"id": "app", "metadata": {messages.TOKEN_KEY: TOKEN}}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "warning"),
+    [
+        ("--listen :80", "can call every service"),
+        ("--admin 0.0.0.0:9901", "can stop Envoy"),
+        ("--xds n1.example --token-file token", "unencrypted"),
+    ],
+)
+def test_exposure_is_printed_with_a_warning(arguments: str, warning: str) -> None:
+    result = run(arguments)
+    assert (result.exit_code, warning in result.stderr, "node" in json.loads(result.stdout)) == (0, True, True)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error"),
+    [
+        ("--xds http://n1:8500", "not a URL"),
+        ("--xds 0.0.0.0:8502", "clients can connect to"),
+        ("--xds n1:0", "clients can connect to"),
+        ("--xds 300.0.0.1", "300.0.0.1"),
+        ("--listen proxy.example:80", "--listen"),
+        ("--admin 127.0.0.1:10000", "must be different"),
+        ("--grpc --listen 127.0.0.1:80", "--listen applies only to Envoy"),
+        ("--grpc --token-env SECRET", "--token-env applies only to Envoy"),
+        ("--token-env A)%", "must be the name of a variable"),
+        ("--token-file empty", "is empty"),
+        ("--token-file missing", "missing"),
+        ("--key-file client.pem", "needs --cert-file"),
+    ],
+)
+def test_invalid_option_prints_no_document(arguments: str, error: str) -> None:
+    result = run(arguments)
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert error in result.stderr
