@@ -213,12 +213,7 @@ class AssignmentCache:
         self.bytes = 0
 
     async def encode(
-        self,
-        store: Store,
-        name: str,
-        query: ResourceName,
-        encoding: Encoding,
-        position: Position = Position(),  # noqa: B008
+        self, store: Store, name: str, query: ResourceName, encoding: Encoding, position: Position
     ) -> EncodedAssignment:
         """Return an assignment that reflects one revision, which is not older than the call."""
         key = name, query, encoding, position

@@ -38,8 +38,8 @@ class Encoding(msgspec.Struct, frozen=True):
     endpoint: Callable[[Mapping[str, Any]], bytes]
     group: Callable[[Mapping[str, Any], Chunks], Chunks]
     assignment: Callable[[str, Chunks], Chunks]
-    fragment: Callable[[Mapping[str, Any]], bytes] = NotImplemented
-    join: Callable[[Sequence[bytes], Mapping[str, Any]], bytes] = NotImplemented
+    fragment: Callable[[Mapping[str, Any]], bytes]
+    join: Callable[[Sequence[bytes], Mapping[str, Any]], bytes]
 
 
 def _concatenate(block: Mapping[str, bytes]) -> bytes:

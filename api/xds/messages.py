@@ -140,7 +140,7 @@ def _assignment(name: str, groups: Chunks) -> Chunks:
     return assemble_resource(ENDPOINTS, [serialize(ClusterLoadAssignment(cluster_name=name)), *groups])
 
 
-ENCODING: Final = Encoding(endpoint=_endpoint, group=_group, assignment=_assignment)
+ENCODING: Final = Encoding(endpoint=_endpoint, group=_group, assignment=_assignment, fragment=fragment, join=join)
 
 
 def envelope(type_url: str, version: str, nonce: str, node: str) -> bytes:

@@ -14,6 +14,7 @@ from discovery.api.handlers.envoy import ENCODING
 from discovery.api.handlers.envoy_assignment import AssignmentCache
 from discovery.api.handlers.envoy_endpoints import ResourceName
 from discovery.command import Register, SetService
+from discovery.core.selection import Position
 from discovery.dns.zone.service import ServiceView
 from discovery.model import STATUSES, Instance, InstanceRecord, Port, Service
 
@@ -79,7 +80,9 @@ async def test_healthy_envoy_endpoints_are_those_that_dns_publishes(registry: An
         for address in spec.addresses:
             published[address, spec.ports[0].port].append((spec.priority, -max(1, spec.weight)))
 
-    encoded = await AssignmentCache().encode(registry.store, "web.default", ResourceName("default", "web"), ENCODING)
+    encoded = await AssignmentCache().encode(
+        registry.store, "web.default", ResourceName("default", "web"), ENCODING, Position()
+    )
     groups = json.loads(b"".join(encoded.chunks).removeprefix(b","))["endpoints"]
     sent, healthy, ranks = [], {}, set()
     for group, member in ((item, member) for item in groups for member in item["lb_endpoints"]):
