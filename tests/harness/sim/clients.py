@@ -66,6 +66,8 @@ class LeaseHolder:
         spec = Instance("default", "web", self.name, ("10.0.0.1",))
         if self._has_host_name and node.registry.status().level >= feature_levels.AGENTS:
             spec = Instance("default", "web", self.name, ("db.example",), node="e1", warning=True, local=True)
+        elif node.registry.status().level >= feature_levels.POLICIES:
+            spec = Instance("default", "web", self.name, ("10.0.0.1",), host="e1", locality="eu/a")
         command = Register(spec, False, int(self._ttl_s * 1000), True, 0, holder, lease)
 
         def on_result(result: Any) -> None:

@@ -106,3 +106,43 @@ def test_rule_does_not_cover_other_namespaces(
         namespace == other_namespace and other_service.startswith(service)
     )
     assert client.allows_any_in("read", other_namespace) == (namespace == other_namespace)
+
+
+@pytest.mark.parametrize(
+    ("rule", "inside", "outside"),
+    [
+        ("operate:alias:db.corp", ["db.corp"], ["corp", "x.db.corp", "*.db.corp", "*.corp", "mydb.corp"]),
+        (
+            "operate:alias:*.a.corp",
+            ["x.a.corp", "y.x.a.corp", "*.a.corp", "*.x.a.corp"],
+            ["a.corp", "xa.corp", "*.corp"],
+        ),
+        ("operate:alias:*", ["db.corp", "*.corp"], []),
+        ("operate", ["db.corp"], []),
+        ("operate:*", [], ["db.corp"]),
+        ("operate:alias", [], ["db.corp", "alias"]),
+        ("register", [], ["db.corp"]),
+    ],
+)
+def test_alias_rule_covers_exactly_its_names(rule: str, inside: list[str], outside: list[str]) -> None:
+    assert [alias for alias in inside + outside if access(rule).allows_alias(alias)] == inside
+
+
+def test_alias_rule_grants_nothing_else() -> None:
+    holder = access("operate:alias:*")
+    targets = (EVERYTHING, AccessTarget("alias"), AccessTarget("a", "b"), AccessTarget(key="k"))
+    assert not any(holder.allows("read", target) for target in targets)
+    assert not holder.allows_any("read")
+    assert not holder.allows_any_in("read", "default")
+    assert access("operate:alias:*", "read:default").view == access("read:default").view != ""
+
+
+@pytest.mark.parametrize(
+    "scope", ["", "a..b", "a.b.", "A.b", "a*", "a.*", "*a.b", "*.*.b", "*.", "a/b", "_tcp.b", "a b"]
+)
+def test_alias_rule_with_an_invalid_name_is_rejected(scope: str) -> None:
+    assert parse_rule(f"operate:alias:{scope}") is None
+
+
+def test_only_operate_has_an_alias_scope() -> None:
+    assert (parse_rule("read:alias:a.b"), parse_rule("register:alias:a.b")) == (None, None)

@@ -12,7 +12,7 @@ import pytest
 
 from discovery import command, errors
 from discovery.core import sync_keys
-from discovery.model import Instance, Service
+from discovery.model import Instance, Policy, Service
 from discovery.node import sync_reaper
 from discovery.node.sync_reaper import SyncReaper
 from discovery.store import Store
@@ -99,9 +99,10 @@ def test_settings_that_an_operator_replaced_stay(leader: Leader) -> None:
     assert leader.sweep() == (edited, False)
 
 
-def test_fields_that_an_operator_added_stay(leader: Leader) -> None:
-    leader.apply(command.SetService(msgspec.structs.replace(VIRTUAL, dns_ttl=7)))
-    assert leader.sweep() == (Service("shop", "web", dns_ttl=7), False)
+@pytest.mark.parametrize("fields", [{"dns_ttl": 7}, {"policy": Policy(("zone",))}, {"aliases": ("web.example",)}])
+def test_fields_that_an_operator_added_stay(leader: Leader, fields: dict[str, Any]) -> None:
+    leader.apply(command.SetService(msgspec.structs.replace(VIRTUAL, **fields)))
+    assert leader.sweep() == (Service("shop", "web", **fields), False)
 
 
 def test_remaining_claim_that_cannot_be_applied_does_not_keep_dead_settings(leader: Leader) -> None:

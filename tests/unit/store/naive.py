@@ -152,6 +152,11 @@ class Naive:
         self.check(command.if_revision, self.services, key)
         if spec.type == "external" and any(other[:2] == key for other in self.instances):
             raise Refused("conflict")
+        if any(other != key and set(row[0].aliases) & set(spec.aliases) for other, row in self.services.items()):
+            raise Refused("conflict")
+        current = self.services[key][0].aliases if key in self.services else ()
+        if any(alias in spec.aliases and alias not in current for alias in command.retained):
+            raise Refused("conflict")
         self.created = key not in self.services
         if self.created or self.services[key][0] != spec:
             self.store_row(self.services, key, spec, 0, key)
@@ -254,6 +259,8 @@ def assert_equal_state(store, naive):
     assert naive.services == {
         (record.spec.namespace, record.spec.name): row(record.spec, record) for record in store.all_services()
     }
+    owners = {alias: key for key, (spec, *_) in naive.services.items() for alias in spec.aliases}
+    assert (len(store.aliases), {alias: store.aliases.owner(alias) for alias in owners}) == (len(owners), owners)
     assert {key: row(record.value, record) for key, record in store.keys("")} == naive.keys
     leases = {lease.id: store.lease(lease.id) for lease in store.leases()}
     assert {

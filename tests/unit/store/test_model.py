@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from discovery import command as c
 from discovery import limits
-from discovery.model import Instance, Port, Service
+from discovery.model import Instance, Policy, Port, Service
 from discovery.store import Store
 
 
@@ -54,6 +54,8 @@ INSTANCES = st.builds(
     st.sampled_from([(), (Port("http", 80),)]),
     weight=st.integers(0, 1),
     status=STATUSES,
+    host=st.sampled_from(["", "h1"]),
+    locality=st.sampled_from(["", "eu/a"]),
 )
 REGISTRATIONS = st.builds(
     c.Register,
@@ -69,7 +71,15 @@ REGISTRATIONS = st.builds(
 JOINS = st.builds(
     c.Register, INSTANCES, st.booleans(), mostly(st.none(), TTLS), st.just(True), LEASES, MAYBE_LEASE, LEASES, CONDITION
 )
-SETTINGS = st.builds(Service, NAMESPACES, SERVICES, default_ttl_ms=st.sampled_from([None, 5_000]))
+ALIASES = st.sampled_from([(), (), ("a.example",), ("*.example", "a.example"), ("b.example",)])
+SETTINGS = st.builds(
+    Service,
+    NAMESPACES,
+    SERVICES,
+    default_ttl_ms=st.sampled_from([None, 5_000]),
+    policy=st.sampled_from([None, Policy(("zone",)), Policy(split=(("v1", 9_000), ("v2", 1_000)))]),
+    aliases=ALIASES,
+)
 EXTERNAL = st.builds(Service, NAMESPACES, SERVICES, st.just("external"), external_name=st.just("example.org"))
 PUTS = st.builds(c.Put, KEYS, st.sampled_from([b"", b"1"]), MAYBE_LEASE, CONDITION)
 PLAIN_PUTS = st.builds(c.Put, KEYS, st.sampled_from([b"", b"1"]), MAYBE_LEASE)
@@ -100,7 +110,7 @@ COMMANDS = st.one_of(
     JOINS,
     st.builds(c.Deregister, NAMESPACES, SERVICES, IDS, mostly(st.just(0), LEASES), CONDITION),
     st.builds(c.SetStatus, NAMESPACES, SERVICES, IDS, STATUSES, mostly(st.just(0), LEASES)),
-    st.builds(c.SetService, mostly(SETTINGS, EXTERNAL), CONDITION),
+    st.builds(c.SetService, mostly(SETTINGS, EXTERNAL), CONDITION, mostly(st.just(()), ALIASES)),
     st.builds(c.DeleteService, NAMESPACES, SERVICES),
     st.builds(c.Grant, LEASES, TTLS),
     st.builds(c.Revoke, LEASES),

@@ -15,7 +15,7 @@ from discovery import command as c
 from discovery import limits
 from discovery.errors import CorruptData
 from discovery.feed import edge_frames
-from discovery.model import Check, Checks, Instance, Port, Service, Verdict
+from discovery.model import Check, Checks, Instance, Policy, Port, Service, Verdict
 from discovery.store import Store, replica
 from discovery.store.tables.agent_records import keys_of
 
@@ -23,6 +23,8 @@ NAMES = [
     (namespace, service, name) for namespace in ("default", "prod") for service in ("web", "db") for name in "abcd"
 ]
 KEYS = [f"{left}{right}" for left in ("k", "k/", "l/") for right in "123"]
+ALIASES = ["a.example", "b.example", "*.example", "x.a.example", "*.y.b.example"]
+POLICIES = [None, Policy(("host", "zone"), 2), Policy(use_priority=True, split=(("v1", 9_000), ("v2", 1_000)))]
 
 
 class Walker:
@@ -65,6 +67,8 @@ class Walker:
             (draw(["10.0.0.1", "fd00::1"]),),
             draw([(), (Port("http", 80),)]),
             status=draw(["ready", "not_ready"]),
+            host=draw(["", "e1"]),
+            locality=draw(["", "eu", "eu/a"]),
         )
 
     def register(self, store, join=0):
@@ -96,7 +100,9 @@ class Walker:
         namespace, service, _ = self.random.choice(NAMES)
         if self.random.random() < 0.2:
             return c.SetService(Service(namespace, service, "external", external_name="example.org"))
-        return c.SetService(Service(namespace, service, default_ttl_ms=self.random.choice([None, 5_000])))
+        draw, aliases = self.random.choice, tuple(self.random.sample(ALIASES, self.random.randrange(3)))
+        spec = Service(namespace, service, default_ttl_ms=draw([None, 5_000]), policy=draw(POLICIES), aliases=aliases)
+        return c.SetService(spec, None, draw([(), (), aliases[:1]]))
 
     def delete_service(self, store):
         return c.DeleteService(*self.random.choice(NAMES)[:2])
@@ -181,6 +187,14 @@ class AgentWalker(Walker):
         return c.Stage(5, 0, b"".join(snapshot.content()), snapshot.level(), force=True)
 
 
+def alias_index(store):
+    """Return what the index knows about each alias, after comparing it with the settings."""
+    owners = {alias: (r.spec.namespace, r.spec.name) for r in store.all_services() for alias in r.spec.aliases}
+    index = {alias: (store.aliases.owner(alias), store.aliases.has_below(alias)) for alias in ALIASES}
+    assert index == {name: (owners.get(name), any(alias.endswith(f".{name}") for alias in owners)) for name in ALIASES}
+    return index
+
+
 @pytest.mark.parametrize("seed", range(10))
 def test_reloaded_node_with_agents_matches_replayed_one(new_log, seed):
     walker, original, reloaded = AgentWalker(seed), new_log(), new_log()
@@ -191,6 +205,7 @@ def test_reloaded_node_with_agents_matches_replayed_one(new_log, seed):
         outcome = original.outcome(command)
         assert outcome == reloaded.outcome(command), (seed, command)
         assert not (isinstance(command, c.Stage | c.Switch) and isinstance(outcome.result, c.Failure)), seed
+        assert alias_index(original.store) == alias_index(reloaded.store), (seed, command)
         for agent in walker.AGENTS:
             assert original.store.local_instances(agent) == reloaded.store.local_instances(agent), (seed, command)
     assert original.store.digest() == reloaded.store.digest()
@@ -250,6 +265,7 @@ def readable_state(store):
         "position": (store.history, store.revision, store.serial, store.floor),
         "instances": instances,
         "services": (services, {name: store.counts(*name[:2]) for name in instances}),
+        "aliases": alias_index(store),
         "keys": store.keys(""),
         "changes": store.changes_since(store.floor),
         "braked": {name: store.braked(*name) for name in services},
