@@ -90,6 +90,23 @@ class ReportChecks(msgspec.Struct, frozen=True, array_like=True, tag="judge"):
         return any(verdict.to == "warning" for verdict in self.verdicts)
 
 
+class Relocation(msgspec.Struct, frozen=True, array_like=True):
+    """The host and locality that an instance inherits. It is ignored unless the instance is at ``revision``."""
+
+    namespace: str
+    service: str
+    id: str
+    revision: int
+    host: str
+    locality: str
+
+
+class Relocate(msgspec.Struct, frozen=True, array_like=True, tag="relocate"):
+    """Command with which the leader makes instances follow their agents. It renews no lease."""
+
+    moves: tuple[Relocation, ...]
+
+
 class SetService(msgspec.Struct, frozen=True, array_like=True, tag="set_service"):
     """Command that creates or replaces the settings of a service.
 
@@ -331,7 +348,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, tag="batch"):
         return any(isinstance(change, Register) and change.instance.has_position for change in self.instances)
 
 
-_CatalogCommand = Register | Deregister | Guarded | Batch | SetStatus | ReportChecks | SetService | DeleteService
+_InstanceCommand = Register | Deregister | SetStatus | ReportChecks | Relocate
+_CatalogCommand = _InstanceCommand | Guarded | Batch | SetService | DeleteService
 _LeaseCommand = Grant | Revoke | Evict | Unbrake | Checkpoint
 _OtherCommand = Put | Delete | Txn | StartHistory | Stage | Switch | Unstage | PutToken | DropToken
 Command = _CatalogCommand | _LeaseCommand | _OtherCommand
@@ -348,6 +366,7 @@ SINCE: Final[dict[type, int]] = {
     ReportChecks: feature_levels.CHECKS,
     Guarded: feature_levels.EXACT,
     Batch: feature_levels.ATOMIC,
+    Relocate: feature_levels.POLICIES,
 }
 """The feature level that each command type requires. Types not listed require the base level."""
 

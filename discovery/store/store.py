@@ -25,7 +25,7 @@ from discovery.core.zones import AliasIndex
 from discovery.model import Event, Group, InstanceRecord, KeyRecord, Lease, ServiceRecord, Token
 from discovery.store import replica
 from discovery.store.apply import batch as batches
-from discovery.store.apply import catalog, check_results, kv, leases, quotas, restore, tokens
+from discovery.store.apply import catalog, check_results, kv, leases, quotas, relocation, restore, tokens
 from discovery.store.apply.context import ApplyContext
 from discovery.store.snapshot import reader
 from discovery.store.snapshot.writer import Snapshot
@@ -42,6 +42,7 @@ _HANDLERS: Final[dict[type, Callable[[ApplyContext, Any], Result]]] = {
     commands.Batch: batches.apply,
     commands.SetStatus: catalog.set_status,
     commands.ReportChecks: check_results.report_checks,
+    commands.Relocate: relocation.relocate,
     commands.SetService: catalog.set_service,
     commands.DeleteService: catalog.delete_service,
     commands.Grant: leases.grant,

@@ -13,7 +13,7 @@ import msgspec
 
 from discovery import limits
 from discovery.command import DeleteService, Deregister, Failure, Guarded, Register, Result, SetService, SetStatus
-from discovery.core import feature_levels, validation
+from discovery.core import feature_levels, placement, validation
 from discovery.errors import FieldError
 from discovery.model import OWN_SERVICE, Instance, InstanceRecord, Service, ServiceRecord, Status, lease_text
 from discovery.store.apply.context import ApplyContext, check_revision, invalid, limit_reached, unknown_lease
@@ -108,6 +108,9 @@ def _resolve_spec(
     spec = ctx.tables.interner.instance(requested, namespace, service, errors, ctx.level)
     if record is not None and not command.status_given and record.spec.status != spec.status:
         spec = _with_status(spec, record.spec.status)
+    if record is not None and spec.inherits_host:
+        same_client = record.lease != 0 and record.lease in (command.holder, command.join)
+        spec = placement.keep(spec, record.spec, same_client=same_client)
     if record is not None and spec.checks and record.spec.checks and spec.checks.items == record.spec.checks.items:
         # Registering the same checks keeps their result. It changes which agent runs them only if they probe
         # the agent's own host.
