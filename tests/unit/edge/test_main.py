@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from discovery.config.schema import Config, with_value
 from discovery.edge.main import LEGACY_STATE_FILE, METADATA_FILE, STATE_FILE, StateFile
 from discovery.edge.replica import Replica
 from discovery.errors import ConfigError
+from discovery.feed import edge_frames
 from discovery.feed.server import FeedHub
 
 
@@ -87,6 +89,40 @@ async def test_state_of_release_0_2_is_served_but_kept_only_until_a_snapshot_rep
     edge.install(before.store)
     await state_file.save(edge)
     assert (state_file.is_legacy, file.exists(), legacy.exists()) == (False, True, False)
+
+
+async def loads_as_legacy(config: Config) -> bool:
+    state_file = StateFile(config)
+    await state_file.load(replica())
+    state_file.close()
+    return state_file.is_legacy
+
+
+async def test_state_of_an_older_version_needs_a_snapshot_until_one_is_saved(
+    config: Config, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That version has dropped the policies, aliases and localities that it received."""
+    before, edge = await saved(config), replica()
+    assert not await loads_as_legacy(config)
+    (Path(config.data_dir) / METADATA_FILE).write_text('{"token_required": false}')
+    state_file = StateFile(config)
+    await state_file.load(edge)
+    await state_file.save(edge)
+    state_file.close()
+    assert edge.store.history == "h1"
+    assert await loads_as_legacy(config)
+
+    def full_disk(snapshot: object) -> Iterator[bytes]:
+        yield b""
+        raise OSError("no space left")
+
+    edge.install(before.store)
+    with monkeypatch.context() as patch:
+        patch.setattr(edge_frames, "pack", full_disk)
+        await state_file.save(edge)
+    assert await loads_as_legacy(config)
+    await state_file.save(edge)
+    assert not await loads_as_legacy(config)
 
 
 @pytest.mark.parametrize("damage", [b"", b"no state", None])
