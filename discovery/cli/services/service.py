@@ -16,7 +16,7 @@ from discovery.cli.services import split
 from discovery.client import http
 from discovery.client.instance import Instance
 from discovery.client.problem import format_problem
-from discovery.core import inputs, selection
+from discovery.core import feature_levels, inputs, selection
 
 ATTEMPTS_MAX: Final = 10
 SETTINGS: Final = (
@@ -203,6 +203,8 @@ def _update(
         if current and (unknown := sorted(changes.keys() - current.keys())):
             output.fail(f"{response.server} does not support the setting {unknown[0]}", hint="upgrade that server")
         kept = {} if "all" in removed else current
+        if kept and "split" not in kept:
+            _require_no_policies(client, response.server)
         body = {key: value for key, value in kept.items() if key not in (*_READ_ONLY, *removed)} | dict(changes)
         query = {
             "if_revision": current.get("revision", 0) if if_revision is None else if_revision,
@@ -212,6 +214,16 @@ def _update(
         if response.status != HTTPStatus.PRECONDITION_FAILED:
             break
     return current, output.require_success(response).json()
+
+
+def _require_no_policies(client: http.Client, server: str) -> None:
+    """Exit with 1 if the cluster can have policies. An older edge omits them, so writing its view would delete them."""
+    cluster = output.require_success(options.send(client, "GET", http.path("cluster"))).json()
+    if cluster.get("level", 0) >= feature_levels.POLICIES:
+        output.fail(
+            f"{server} is older than the cluster, so this change would delete the service's policy and aliases",
+            hint="upgrade that edge, or pass a node with --server",
+        )
 
 
 def _instances(client: http.Client, target: targets.Service, failure: str) -> Iterator[Instance]:

@@ -114,3 +114,11 @@ def test_server_of_an_earlier_release_is_shown_but_not_changed(cli: Any, server:
     assert cli("service", "split", "web").stdout == "default/web has no split\n"
     assert "does not support the setting split" in cli("service", "split", "web", "v1=100").stderr
     assert {request.method for request in server.requests} == {"GET"}
+
+
+@pytest.mark.parametrize(("level", "methods"), [(9, ["GET", "GET", "PUT"]), (10, ["GET", "GET"])])
+def test_older_edge_cannot_drop_the_policy(cli: Any, server: Any, level: int, methods: list[str]) -> None:
+    server.respond_with((200, OLD), (200, {"level": level}), (200, OLD))
+    result = cli("service", "set", "web", "--dns-ttl", "2")
+    assert [request.method for request in server.requests] == methods
+    assert ("older than the cluster" in result.stderr) == bool(result.exit_code) == (level == 10)
