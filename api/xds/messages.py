@@ -30,8 +30,6 @@ ENDPOINTS: Final = f"{_TYPE_PREFIX}envoy.config.endpoint.v3.ClusterLoadAssignmen
 LISTENER: Final = f"{_TYPE_PREFIX}envoy.config.listener.v3.Listener"
 ROUTES: Final = f"{_TYPE_PREFIX}envoy.config.route.v3.RouteConfiguration"
 EMPTY_TYPES: Final = (
-    LISTENER,
-    ROUTES,
     f"{_TYPE_PREFIX}envoy.config.route.v3.ScopedRouteConfiguration",
     f"{_TYPE_PREFIX}envoy.config.core.v3.TypedExtensionConfig",
     f"{_TYPE_PREFIX}envoy.extensions.transport_sockets.tls.v3.Secret",

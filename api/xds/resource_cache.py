@@ -1,4 +1,4 @@
-"""Cache of the endpoints and clusters that Envoy clients subscribe to, encoded once for all of them.
+"""Cache of the endpoints, clusters and routes that xDS clients subscribe to, encoded once for all of them.
 
 Each revision queues the services that it changed. Their cached encodings are then invalidated, and their subscribers
 woken, in small batches. Resources are encoded on demand, one at a time and in slices, so the event loop stays
@@ -8,7 +8,7 @@ responsive however many subscriptions there are.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable
 from typing import Final, Protocol
 
 from discovery import limits
@@ -19,15 +19,15 @@ from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
 from discovery.api.xds import messages
 from discovery.api.xds.clusters import encode_cluster
+from discovery.api.xds.host_names import Service
 from discovery.api.xds.messages import EncodedResource
+from discovery.api.xds.route_cache import RouteCache, all_services, has_cluster
+from discovery.api.xds.routes import RouteTable, grpc_cluster_name
 from discovery.core.selection import Position
 from discovery.errors import Overloaded
 from discovery.model import Group
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
-
-Service = tuple[str, str]
-"""Namespace and name."""
 
 SERVICES_PER_TURN: Final = 200  # services invalidated per event loop iteration
 
@@ -50,7 +50,7 @@ class Subscriber(Protocol):
     """A subscription that is notified of changes."""
 
     def touch(self, resource: Resource | None) -> None:
-        """Note that a resource may have changed. ``None`` means that the set of clusters has changed."""
+        """Note that a resource may have changed. ``None`` stands for the clusters, routes or aliases."""
 
 
 class Resource:
@@ -74,11 +74,12 @@ class ClusterSet:
         complete: whether every service has been added.
     """
 
-    __slots__ = ("_source", "complete", "parts", "subscribers", "version")
+    __slots__ = ("_grpc_parts", "_source", "complete", "parts", "subscribers", "version")
 
     def __init__(self, source: str) -> None:
         self._source: Final = source
         self.parts: Final[dict[Service, EncodedResource]] = {}
+        self._grpc_parts: Final[dict[Service, EncodedResource]] = {}
         self.version = 0
         self.complete = False
         self.subscribers: Final[dict[Subscriber, None]] = {}
@@ -91,12 +92,21 @@ class ClusterSet:
             encoded = self.parts[service] = encode_cluster(f"{service[1]}.{service[0]}", self._source)
         else:
             encoded = self.parts.pop(service)
+            self._grpc_parts.pop(service, None)
         self.version ^= encoded.digest
         return True
+
+    def grpc_cluster(self, service: Service) -> EncodedResource:
+        """Return the cluster that the gRPC route of a service names."""
+        encoded = self._grpc_parts.get(service) or encode_cluster(grpc_cluster_name(service), self._source, http2=True)
+        if service in self.parts:
+            self._grpc_parts[service] = encoded
+        return encoded
 
     def reset(self) -> None:
         """Remove all clusters, so that the set is rebuilt."""
         self.parts.clear()
+        self._grpc_parts.clear()
         self.version, self.complete = 0, False
 
 
@@ -106,16 +116,24 @@ class ResourceCache:
     Args:
         zone: the DNS suffix served.
         position: the position of this agent, and so of its clients.
+
+    Attributes:
+        alias_subscribers: these are notified when the settings of any service change.
     """
 
     def __init__(self, node: CatalogSource, zone: str, position: Position) -> None:
         self._position: Final = position
         self._node: Final = node
-        self._zone: Final = zone
+        self.zone: Final = zone
         self._resources: Final[dict[str, Resource]] = {}
         self._by_service: Final[dict[Service, dict[Resource, None]]] = {}
         self._clusters: Final[dict[str, ClusterSet]] = {}
+        self._routes: RouteCache | None = None
+        self._route_subscribers: Final[dict[Subscriber, None]] = {}
+        self._filling_routes: Final = asyncio.Lock()
+        self.alias_subscribers: Final[dict[Subscriber, None]] = {}
         self._changed_services: Final[dict[Service, None]] = {}
+        self._settings_changed = False
         self._scheduled = False
         self._encoding: Final = asyncio.Lock()
         self.subscription_count = 0
@@ -129,6 +147,11 @@ class ResourceCache:
         """
         return bool(self._node.store.history)
 
+    @property
+    def store(self) -> Store:
+        """The current store."""
+        return self._node.store
+
     async def yield_turn(self) -> None:
         """Yield to the event loop and to the other streams that have work to do."""
         await read_budget.wait_in_lane("xds")
@@ -138,7 +161,7 @@ class ResourceCache:
     def parse(self, name: str) -> ResourceName:
         """Parse a resource name. Raises InvalidInput."""
         resource = self._resources.get(name)
-        return envoy_endpoints.parse("resource_names", name, self._zone) if resource is None else resource.query
+        return envoy_endpoints.parse("resource_names", name, self.zone) if resource is None else resource.query
 
     def subscribe(self, name: str, query: ResourceName, subscriber: Subscriber) -> Resource:
         """Subscribe to the resource with this name, and return it."""
@@ -187,6 +210,16 @@ class ResourceCache:
         if not clusters.subscribers:
             del self._clusters[source]
 
+    def subscribe_routes(self, subscriber: Subscriber) -> None:
+        """Subscribe to the routes of all services."""
+        self._route_subscribers[subscriber] = None
+
+    def unsubscribe_routes(self, subscriber: Subscriber) -> None:
+        """Unsubscribe from the routes if subscribed, and drop them if they have no subscribers left."""
+        self._route_subscribers.pop(subscriber, None)
+        if not self._route_subscribers:
+            self._routes = None
+
     # Encoding
 
     async def endpoints(self, resource: Resource) -> EncodedAssignment:
@@ -210,23 +243,27 @@ class ResourceCache:
         async with self._encoding:
             while not clusters.complete:
                 store = self._node.store
-                async for service in in_slices(list(_services(store))):
-                    clusters.set(service, self._has_cluster(service))
+                async for service in in_slices(all_services(store)):
+                    clusters.set(service, has_cluster(self.store, service))
                 clusters.complete = store is self._node.store
 
-    def _has_cluster(self, service: Service) -> bool:
-        """Return whether the service exists and can have instances."""
-        store = self._node.store
-        settings = store.service(*service)
-        if settings is not None:
-            return settings.spec.type != "external"
-        return store.counts(*service)[0] > 0
+    async def routes(self) -> RouteTable:
+        """Return the routes of all services. The caller must be subscribed to them."""
+        async with self._filling_routes:
+            while self._routes is None or not self._routes.complete:
+                self._routes = RouteCache(self.store, self.zone)
+                await self._routes.fill()
+            return self._routes.table
 
     # Change notifications
 
     def applied(self, group: Group) -> None:
         """Queue the services changed by ``group``, the changes of one revision."""
-        if self._resources or self._clusters:
+        if self._routes is not None:
+            self._routes.applied(group)
+        if self.alias_subscribers and any(change.resource == "service" for change in group.changes):
+            self._settings_changed = True
+        if self._resources or self._clusters or self._routes is not None or self._settings_changed:
             self._queue_changes(
                 {(change.namespace, change.service): None for change in group.changes if change.resource != "key"}
             )
@@ -235,7 +272,9 @@ class ResourceCache:
         """Invalidate everything after the store was replaced."""
         for clusters in self._clusters.values():
             clusters.reset()
-            _notify_subscribers(clusters)
+            _notify(clusters.subscribers)
+        self._routes = None
+        _notify([*self._route_subscribers, *self.alias_subscribers])
         self._queue_changes(dict.fromkeys(self._by_service))
 
     def closed(self) -> None:
@@ -250,6 +289,9 @@ class ResourceCache:
     def _process_changes(self) -> None:
         """Invalidate one batch of the changed services, and schedule the next."""
         self._scheduled = False
+        if self._settings_changed:
+            self._settings_changed = False
+            _notify(self.alias_subscribers)
         for _ in range(min(SERVICES_PER_TURN, len(self._changed_services))):
             service = next(iter(self._changed_services))
             del self._changed_services[service]
@@ -263,16 +305,12 @@ class ResourceCache:
             for subscriber in resource.subscribers:
                 subscriber.touch(resource)
         for clusters in self._clusters.values():
-            if clusters.set(service, self._has_cluster(service)):
-                _notify_subscribers(clusters)
+            if clusters.set(service, has_cluster(self.store, service)):
+                _notify(clusters.subscribers)
+        if self._routes is not None and self._routes.update(service):
+            _notify(self._route_subscribers)
 
 
-def _notify_subscribers(clusters: ClusterSet) -> None:
-    for subscriber in clusters.subscribers:
+def _notify(subscribers: Iterable[Subscriber]) -> None:
+    for subscriber in subscribers:
         subscriber.touch(None)
-
-
-def _services(store: Store) -> Iterator[Service]:
-    for namespace in store.namespaces():
-        for name in store.services(namespace):
-            yield namespace, name

@@ -16,7 +16,7 @@ from typing import Final, Protocol
 from h2.exceptions import H2Error
 
 from discovery import limits
-from discovery.api.auth import Authorizer, bearer_token
+from discovery.api.auth import Authorizer
 from discovery.api.http.server import ACCEPTS_PER_ITERATION
 from discovery.api.request.context import permission_error
 from discovery.api.xds import grpc
@@ -200,11 +200,11 @@ class Server:
         call.on_input = stream.wake
         call.task = asyncio.get_running_loop().create_task(self._run(call, stream))
 
-    async def authenticate(self, call: GrpcCall) -> Access:
-        """Return the client's permissions. Raises Unauthorized or Forbidden."""
+    async def authenticate(self, token: str) -> Access:
+        """Return the permissions of a token, or the anonymous ones. Raises Unauthorized or Forbidden."""
         if self._authorizer is None:
             return acl.FULL
-        access = await self._authorizer.authenticate(bearer_token(call.headers.get("authorization", "")))
+        access = await self._authorizer.authenticate(token)
         if not access.allows_any("read"):
             raise permission_error(access, "read", "anything")
         return access

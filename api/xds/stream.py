@@ -7,14 +7,17 @@ Nothing is therefore queued for a slow client, and a client that does not respon
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from typing import TYPE_CHECKING, Final
 
 from discovery import limits
+from discovery.api.auth import bearer_token
 from discovery.api.schema.codec import excerpt
 from discovery.api.xds import messages
 from discovery.api.xds.grpc import Code, GrpcError
-from discovery.api.xds.messages import CLUSTER, EMPTY_TYPES, ENDPOINTS, Malformed, Request
+from discovery.api.xds.messages import CLUSTER, EMPTY_TYPES, ENDPOINTS, LISTENER, ROUTES, Malformed, Request
+from discovery.api.xds.route_subscriptions import ListenerSubscription, RouteSubscription
 from discovery.api.xds.subscription import (
     WILDCARD,
     ClusterSubscription,
@@ -31,6 +34,8 @@ if TYPE_CHECKING:
 log: Final = logging.getLogger(__name__)
 
 REASON_CHARS_MAX: Final = 1_000
+_TYPES: Final = (CLUSTER, ENDPOINTS, LISTENER, ROUTES)
+"""The types that have resources, in the order of sending: a route follows the cluster that it names."""
 
 
 class TypeState:
@@ -77,10 +82,22 @@ class Stream:
         self.opened: Final = server.now()
         self._wakeup: Final = asyncio.Event()
         self._node = ""
+        self._uses_routes = False
+        self._first: Request | None = None  # read for its token, and not yet processed
+        self._reported: Final[set[str]] = set()
 
     def wake(self) -> None:
         """Wake the stream's task."""
         self._wakeup.set()
+
+    def report_missing(self, kind: str, name: str) -> None:
+        """Log that the client requested a resource that cannot exist, once per stream and type."""
+        if kind not in self._reported:
+            self._reported.add(kind)
+            log.warning(
+                "xDS client %r (%s) requested the %s %r, which this server does not provide",
+                excerpt(self._node), self._call.peer, kind, excerpt(name),
+            )  # fmt: skip
 
     def ack_overdue(self, now: float) -> bool:
         """Return whether a response has waited too long for an ACK or NACK."""
@@ -89,21 +106,43 @@ class Stream:
 
     async def run(self) -> None:
         """Serve until the client closes the stream. Raises GrpcError, Overloaded, Unauthorized or Forbidden."""
-        self._access = await self._server.authenticate(self._call)
+        token = bearer_token(self._call.headers.get("authorization", ""))
+        self._first = None if token else await self._first_request()
+        self._access = await self._server.authenticate(self._first.token if self._first else token)
         with self._server.watch_token(self._access, self._call):
             await self._serve()
 
+    async def _first_request(self) -> Request | None:
+        """Wait briefly for the first request, whose node metadata may contain the token."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(limits.HTTP_HANDSHAKE_S_MAX):
+                while not self._call.finished:
+                    await self._wakeup.wait()
+                    self._wakeup.clear()
+                    await self._server.cache.yield_turn()
+                    if (request := self._next_request()) is not None:
+                        return request
+        return None
+
+    def _next_request(self) -> Request | None:
+        request, self._first = self._first, None
+        if request is None and (data := self._call.next_message()) is not None:
+            return _decode_request(data)
+        return request
+
     async def _serve(self) -> None:
+        self.wake()
         try:
             while not self._call.finished:
                 await self._wakeup.wait()
                 self._wakeup.clear()
                 await self._server.cache.yield_turn()
-                while (data := self._call.next_message()) is not None:
-                    await self._on_request(_decode_request(data))
-                    await self._server.cache.yield_turn()  # decoding thousands of names takes about 10 ms
-                for type_url, state in list(self._states.items()):
-                    await self._send_response(type_url, state)
+                while (request := self._next_request()) is not None:
+                    await self._on_request(request)
+                    await self._server.cache.yield_turn()
+                for type_url in (*_TYPES, *EMPTY_TYPES):
+                    if (state := self._states.get(type_url)) is not None:
+                        await self._send_response(type_url, state)
         finally:
             for state in self._states.values():
                 state.subscription.close()
@@ -111,6 +150,7 @@ class Stream:
 
     async def _on_request(self, request: Request) -> None:
         self._node = request.node or self._node
+        self._uses_routes |= request.uses_routes
         type_url = request.type_url or self._type
         state = self._states.get(type_url) or self._subscribe(type_url, request)
         if state.count and request.nonce != state.nonce:
@@ -122,8 +162,8 @@ class Stream:
             state.subscription.resend()  # neither an ACK nor a change of names, so the client has lost its state
 
     def _subscribe(self, type_url: str, request: Request) -> TypeState:
-        if type_url not in (self._type or type_url,) or type_url not in (CLUSTER, ENDPOINTS, *EMPTY_TYPES):
-            expected = self._type or f"{CLUSTER} or {ENDPOINTS}"
+        if type_url not in (self._type or type_url,) or type_url not in (*_TYPES, *EMPTY_TYPES):
+            expected = self._type or " or ".join(_TYPES)
             raise GrpcError(
                 Code.INVALID_ARGUMENT, f"type_url must be {expected} on this stream, not {excerpt(type_url)}"
             )
@@ -134,14 +174,15 @@ class Stream:
         if type_url == ENDPOINTS:
             subscription = EndpointSubscription(cache, self, self._access)
         elif type_url == CLUSTER:
-            subscription = ClusterSubscription(cache, self, self._access, self._source)
+            subscription = ClusterSubscription(cache, self, self._access, self._source, self._uses_routes)
+        elif type_url == LISTENER:
+            subscription = ListenerSubscription(cache, self, self._access)
+        elif type_url == ROUTES:
+            subscription = RouteSubscription(cache, self, self._access)
         else:
             subscription = EmptySubscription()
             if name := next((name for name in request.names if name != WILDCARD), None):
-                log.warning(
-                    "xDS client %r (%s) requested the %s %r, but this node serves only clusters and endpoints",
-                    excerpt(self._node), self._call.peer, type_url.rpartition(".")[2], excerpt(name),
-                )  # fmt: skip
+                self.report_missing(type_url.rpartition(".")[2], name)
         state = self._states[type_url] = TypeState(subscription)
         return state
 

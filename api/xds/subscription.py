@@ -1,15 +1,17 @@
 """The subscription of one stream to one resource type: the requested names, what was sent, and what is pending.
 
 This implements the state-of-the-world variant of Envoy's "xDS REST and gRPC protocol". An endpoint response contains
-only the changed resources, as the protocol allows. A cluster response contains all, because omitted clusters are
-removed. A version is a digest of the client's state after it accepts the response. It is the same on every node, so a
-client that fails over sees no new version.
+only the changed resources, as the protocol allows. Other responses contain all, because omitted clusters and listeners
+are removed. A version is a digest of the client's state after it accepts the response. It is the same on every node, so
+a client that fails over sees no new version.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
+from abc import ABC, abstractmethod
+from collections.abc import Iterable
 from typing import Final, Protocol
 
 import msgspec
@@ -19,6 +21,8 @@ from discovery.api.handlers.envoy_endpoints import ResourceName
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema.codec import excerpt
 from discovery.api.xds.clusters import encode_cluster
+from discovery.api.xds.host_names import Service
+from discovery.api.xds.messages import EncodedResource
 from discovery.api.xds.resource_cache import Resource, ResourceCache
 from discovery.core.acl import Access, AccessTarget
 from discovery.errors import InvalidInput, Overloaded
@@ -41,6 +45,9 @@ class Waker(Protocol):
 
     def wake(self) -> None:
         """Signal that an update may be pending."""
+
+    def report_missing(self, kind: str, name: str) -> None:
+        """Log that the client requested a resource that cannot exist."""
 
 
 class Subscription(Protocol):
@@ -91,7 +98,7 @@ class EndpointSubscription:
         return True
 
     def _subscribe(self, name: str) -> None:
-        _check_capacity(self._cache, 1)
+        check_capacity(self._cache, 1)
         try:
             query = self._cache.parse(name)
         except InvalidInput as error:
@@ -165,13 +172,14 @@ class EndpointSubscription:
             self._unsubscribe(name)
 
 
-def _check_capacity(cache: ResourceCache, additional: int) -> None:
+def check_capacity(cache: ResourceCache, additional: int) -> None:
+    """Raise Overloaded if this many more subscriptions would exceed the limit."""
     if cache.subscription_count + additional > limits.XDS_FOLLOWED_MAX:
         raise Overloaded(f"this node has reached its limit of {limits.XDS_FOLLOWED_MAX} xDS subscriptions")
 
 
 class EmptySubscription:
-    """A subscription to a type that has no resources here, such as listeners. See :class:`Subscription`."""
+    """A subscription to a type that has no resources here, such as secrets. See :class:`Subscription`."""
 
     def __init__(self) -> None:
         self._names_hash: int | None = None
@@ -200,88 +208,136 @@ class EmptySubscription:
         """Do nothing: the subscription holds no resources."""
 
 
-class ClusterSubscription:
-    """A subscription to the clusters (CDS) of all or some services that the client may read. See :class:`Subscription`.
+def combine(resources: Iterable[EncodedResource]) -> Update:
+    """Return the update that consists of these resources."""
+    version, parts = 0, []
+    for resource in resources:
+        version ^= resource.digest
+        parts.append(resource.data)
+    return Update(version, parts)
 
-    Args:
-        source: the name of the cluster through which Envoy reaches this node; empty for an aggregated stream.
-    """
 
-    def __init__(self, cache: ResourceCache, stream: Waker, access: Access, source: str) -> None:
+class FullStateSubscription(ABC):
+    """A subscription whose responses contain all of its resources. See :class:`Subscription`."""
+
+    def __init__(self, cache: ResourceCache, stream: Waker, access: Access) -> None:
         self._cache: Final = cache
         self._stream: Final = stream
         self._access: Final = access
-        self._source: Final = source
-        self._all: Final = cache.subscribe_clusters(source, self)
         self._names_hash: int | None = None
-        self._named: dict[str, ResourceName] = {}
-        self._wildcard = False
         self._due = False
         self._sent_version: int | None = None
 
     async def set_names(self, names: tuple[str, ...]) -> bool:
-        """Subscribe to these names. An empty list is a wildcard in the first request, and means no clusters later."""
+        """Subscribe to exactly these names. Return whether they changed."""
         if hash(names) == self._names_hash:
             return False
-        self._wildcard = WILDCARD in names or (not names and self._names_hash is None)
+        await self._subscribe(names)
         self._names_hash = hash(names)
-        named = {}
-        async for name in in_slices(dict.fromkeys(names)):
-            with contextlib.suppress(InvalidInput):  # treated as a missing cluster, which Envoy reports itself
-                named[name] = self._cache.parse(name)
-        _check_capacity(self._cache, len(named) - len(self._named))
-        self._cache.subscription_count += len(named) - len(self._named)
-        self._named = named
         self.resend()  # always respond: a response without a requested name means that it does not exist
         return True
 
     def touch(self, _: Resource | None) -> None:
-        """Mark the set of clusters as changed."""
+        """Mark the resources as possibly changed."""
         self._due = True
         self._stream.wake()
 
     def resend(self) -> None:
-        """Send all clusters again in the next update."""
+        """Send all resources again in the next update."""
         self._sent_version, self._due = None, True
 
-    def on_nack(self) -> None:
-        """Do nothing: Envoy applies the valid clusters of a rejected response."""
+    def on_nack(self) -> None:  # noqa: B027
+        """Do nothing: there is no other response to offer."""
 
     async def next_update(self) -> Update | None:
-        """Return all subscribed clusters if they have changed."""
+        """Return all subscribed resources if they have changed."""
         if not self._due or not self._cache.ready:
             return None
         self._due = False
-        await self._cache.fill_clusters(self._all)
-        update = await (self._all_clusters() if self._wildcard else self._named_clusters())
+        update = await self._state()
         if update.version == self._sent_version:
             return None
         self._sent_version = update.version
         return update
 
+    def _may_read(self, service: Service) -> bool:
+        return self._access.allows("read", AccessTarget(*service))
+
+    @abstractmethod
+    async def _subscribe(self, names: tuple[str, ...]) -> None:
+        """Replace the requested names. Raises Overloaded."""
+
+    @abstractmethod
+    async def _state(self) -> Update:
+        """Return all subscribed resources."""
+
+
+class ClusterSubscription(FullStateSubscription):
+    """A subscription to the clusters (CDS) of all or some services that the client may read.
+
+    Args:
+        source: the name of the cluster through which Envoy reaches this node; empty for an aggregated stream.
+        uses_routes: whether a wildcard includes the clusters of the gRPC routes.
+    """
+
+    def __init__(self, cache: ResourceCache, stream: Waker, access: Access, source: str, uses_routes: bool) -> None:
+        super().__init__(cache, stream, access)
+        self._source: Final = source
+        self._uses_routes: Final = uses_routes
+        self._all: Final = cache.subscribe_clusters(source, self)
+        self._named: dict[str, ResourceName] = {}
+        self._wildcard = False
+        self._follows_catalog = False
+        if uses_routes:
+            cache.subscribe_routes(self)
+
+    async def _subscribe(self, names: tuple[str, ...]) -> None:
+        """Subscribe to these names. An empty list is a wildcard in the first request, and means no clusters later."""
+        self._wildcard = WILDCARD in names or (not names and self._names_hash is None)
+        named = {}
+        async for name in in_slices(dict.fromkeys(names)):
+            with contextlib.suppress(InvalidInput):  # treated as a missing cluster, which Envoy reports itself
+                named[name] = self._cache.parse(name)
+        check_capacity(self._cache, len(named) - len(self._named))
+        self._cache.subscription_count += len(named) - len(self._named)
+        self._named = named
+        self._follows_catalog = self._wildcard or not all(query.proxyless for query in named.values())
+
+    def touch(self, resource: Resource | None) -> None:
+        """Mark the set of clusters as changed. The clusters of a gRPC client exist even without their services."""
+        if self._follows_catalog:
+            super().touch(resource)
+
+    async def _state(self) -> Update:
+        if self._follows_catalog:
+            await self._cache.fill_clusters(self._all)
+        if not self._wildcard:
+            return await self._named_clusters()
+        update = await self._all_clusters()
+        if not self._uses_routes:
+            return update
+        services = in_slices(list((await self._cache.routes()).grpc_services))
+        more = combine([self._all.grpc_cluster(service) async for service in services if self._may_read(service)])
+        return Update(update.version ^ more.version, update.parts + more.parts)
+
     async def _all_clusters(self) -> Update:
         if self._access.allows("read"):
             return Update(self._all.version, [encoded.data for encoded in self._all.parts.values()])
-        version, parts = 0, []
-        async for service, resource in in_slices(list(self._all.parts.items())):
-            if self._access.allows("read", AccessTarget(*service)):
-                version ^= resource.digest
-                parts.append(resource.data)
-        return Update(version, parts)
+        clusters = in_slices(list(self._all.parts.items()))
+        return combine([encoded async for service, encoded in clusters if self._may_read(service)])
 
     async def _named_clusters(self) -> Update:
         """Return the requested clusters, each under the name that the client used."""
-        version, parts = 0, []
+        clusters = []
         async for name, query in in_slices(list(self._named.items())):
             service = (query.namespace, query.service)
-            if service in self._all.parts and self._access.allows("read", AccessTarget(*service)):
-                encoded = encode_cluster(name, self._source)
-                version ^= encoded.digest
-                parts.append(encoded.data)
-        return Update(version, parts)
+            if (query.proxyless or service in self._all.parts) and self._may_read(service):
+                clusters.append(encode_cluster(name, self._source))
+        return combine(clusters)
 
     def close(self) -> None:
         """Unsubscribe from everything."""
         self._cache.unsubscribe_clusters(self._source, self)
+        self._cache.unsubscribe_routes(self)
         self._cache.subscription_count -= len(self._named)
         self._named = {}

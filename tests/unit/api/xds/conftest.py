@@ -23,10 +23,10 @@ from h2.events import DataReceived, ResponseReceived, StreamEnded, TrailersRecei
 from discovery.api.auth import Authorizer
 from discovery.api.xds import server
 from discovery.api.xds.messages import CLUSTER, ENDPOINTS, LISTENER, ROUTES
-from discovery.command import Deregister, Register, SetStatus
+from discovery.command import Deregister, Register, SetService, SetStatus
 from discovery.core import acl
 from discovery.core.acl import Access
-from discovery.model import Instance, Port
+from discovery.model import Instance, Port, Service
 
 WAIT_S = 30.0
 KINDS = {CLUSTER: Cluster, ENDPOINTS: ClusterLoadAssignment, LISTENER: Listener, ROUTES: RouteConfiguration}
@@ -214,15 +214,20 @@ class Services:
     def __init__(self, registry: Any) -> None:
         self.registry = registry
 
-    async def put(self, service: str, id: str, host: str = "10.0.0.1", **more: Any) -> None:
-        instance = Instance("default", service, id, (host,), (Port("http", 80),), **more)
+    async def put(
+        self, service: str, id: str, host: str = "10.0.0.1", port: str = "http", namespace: str = "default", **more: Any
+    ) -> None:
+        instance = Instance(namespace, service, id, (host,), (Port(port, 80),), **more)
         await self.registry.write(Register(instance, True, None, True, 0, 0, 0))
+
+    async def configure(self, service: str, **settings: Any) -> None:
+        await self.registry.write(SetService(Service("default", service, **settings)))
 
     async def drain(self, service: str, id: str) -> None:
         await self.registry.write(SetStatus("default", service, id, "draining"))
 
-    async def remove(self, service: str, id: str) -> None:
-        await self.registry.write(Deregister("default", service, id))
+    async def remove(self, service: str, id: str, namespace: str = "default") -> None:
+        await self.registry.write(Deregister(namespace, service, id))
 
 
 @pytest.fixture

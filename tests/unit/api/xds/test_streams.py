@@ -59,7 +59,6 @@ async def test_changed_service_settings_are_sent(xds: Any, services: Any) -> Non
 @pytest.mark.parametrize(
     "kind",
     [
-        "config.listener.v3.Listener",
         "config.route.v3.RouteConfiguration",
         "extensions.transport_sockets.tls.v3.Secret",
     ],
@@ -76,7 +75,7 @@ async def test_type_without_resources_gets_empty_list_and_stream_continues(
     assert await envoy.receives_nothing()
     envoy.send(ENDPOINTS, "web.default")
     assert (await envoy.receive()).resources == {"web.default": []}
-    assert caplog.text.count("serves only clusters and endpoints") == len(names)
+    assert caplog.text.count("which this server does not provide") == len(names)
 
 
 @pytest.mark.parametrize(
@@ -314,7 +313,9 @@ async def test_client_receives_only_readable_services(xds_for: Any, services: An
 
 async def test_client_without_read_permission_is_rejected(xds_for: Any) -> None:
     async with xds_for("") as xds:
-        trailers = await (await xds.envoy()).end()
+        envoy = await xds.envoy()
+        envoy.send(CLUSTER)
+        trailers = await envoy.end()
     assert (trailers["grpc-status"], "a token with permission to read" in trailers["grpc-message"]) == ("16", True)
 
 
@@ -331,6 +332,25 @@ async def test_token_authenticates_stream_and_revocation_ends_it(xds_for: Any, s
         await services.registry.write(DropToken("envoys"))
         trailers = await envoy.end()
     assert (trailers["grpc-status"], "revoked" in trailers["grpc-message"]) == ("16", True)
+
+
+async def test_token_in_node_metadata_authenticates_stream(xds_for: Any, services: Any) -> None:
+    text, token = tokens.generate("clients", ("read:default/web",))
+    await services.registry.write(PutToken(token))
+    async with xds_for("") as xds:
+        stranger, client = await xds.envoy(), await xds.envoy()
+        stranger.send(ENDPOINTS, "web.default", metadata={"discovery.token": f"{text}x"})
+        assert ((await stranger.end())["grpc-status"], stranger.data) == ("16", b"")
+        client.send(ENDPOINTS, "web.default", "db.default", metadata={"discovery.token": text})
+        assert set((await client.receive()).resources) == {"web.default"}
+        await services.registry.write(DropToken("clients"))
+        assert (await client.end())["grpc-status"] == "16"
+
+
+async def test_silent_stream_without_token_is_rejected(xds_for: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "HTTP_HANDSHAKE_S_MAX", 0.01)
+    async with xds_for("") as xds:
+        assert (await (await xds.envoy()).end())["grpc-status"] == "16"
 
 
 async def test_large_update_is_split_into_several_responses(

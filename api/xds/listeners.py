@@ -1,0 +1,69 @@
+"""The listeners of gRPC clients without a proxy (gRFC A27). No I/O.
+
+For the target ``xds:///NAME``, gRPC requests the listener ``NAME``. It has one route, to a cluster that is named after
+the service. gRPC waits 15 s before it considers a resource missing, so every name gets a listener, and an unknown
+service gets a cluster without endpoints. Calls then fail at once.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+from envoy.config.listener.v3.listener_pb2 import Listener
+from envoy.extensions.filters.http.router.v3.router_pb2 import Router
+from envoy.extensions.filters.network.http_connection_manager.v3.http_connection_manager_pb2 import (
+    HttpConnectionManager,
+)
+
+from discovery.api.xds.host_names import Service, service_of
+from discovery.api.xds.messages import EncodedResource, encode_resource, pack
+
+_DEFAULT_NAMESPACE: Final = "default"
+_TARGET: Final = re.compile(
+    r"(?P<prefixes>(?:_instances\.|_ipv6\.){0,2}(?:_[\w-]{1,63}\._tcp\.)?)"
+    r"(?P<host>[\w.-]{1,254})"
+    r"(?::(?:\d{1,5}|(?P<port>[\w-]{1,63})))?",
+    re.ASCII,
+)
+_FILTERS: Final = [{"name": "envoy.filters.http.router", "typed_config": pack(Router())}]
+
+
+class Target(NamedTuple):
+    """A parsed listener name.
+
+    Attributes:
+        prefixes: those of an endpoint resource name, each with its final dot.
+        service: the service that ``host`` names if it is not an alias.
+    """
+
+    prefixes: str
+    host: str
+    service: Service | None
+
+    def cluster(self, service: Service) -> str:
+        """Return the name of the cluster, given the service that the host stands for."""
+        return f"_proxyless.{self.prefixes}{service[1]}.{service[0]}"
+
+
+def parse_target(name: str, zone: str) -> Target | None:
+    """Parse ``[PREFIXES]HOST[:PORT]``. A port number is ignored, because each instance has its own.
+
+    A single label is always in the default namespace. If it could match others, traffic would move to another
+    namespace as services come and go.
+    """
+    match = _TARGET.fullmatch(name.lower())
+    if match is None:
+        return None
+    host = match["host"].removesuffix(".")
+    prefixes = match["prefixes"] + (f"_{match['port']}._tcp." if match["port"] else "")
+    return Target(prefixes, host, service_of(host, zone) if "." in host else (_DEFAULT_NAMESPACE, host))
+
+
+def encode_listener(name: str, cluster: str) -> EncodedResource:
+    """Encode a listener that sends all calls to a cluster. If that is an empty string, the calls fail."""
+    host = {"name": name, "domains": ["*"], "routes": [{"match": {"prefix": ""}, "route": {"cluster": cluster}}]}
+    manager = HttpConnectionManager(
+        route_config={"name": name, "virtual_hosts": [host] if cluster else []}, http_filters=_FILTERS
+    )
+    return encode_resource(Listener(name=name, api_listener={"api_listener": pack(manager)}))

@@ -1,0 +1,72 @@
+"""Keep the route table in step with the store while a client subscribes to it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from discovery.api.request.pagination import in_slices
+from discovery.api.xds.host_names import Service
+from discovery.api.xds.routes import Destination, RouteTable, has_grpc_port
+from discovery.model import Group, InstanceRecord
+from discovery.store import Store
+
+
+def has_cluster(store: Store, service: Service) -> bool:
+    """Return whether the service exists and can have instances."""
+    settings = store.service(*service)
+    if settings is not None:
+        return settings.spec.type != "external"
+    return store.counts(*service)[0] > 0
+
+
+def all_services(store: Store) -> list[Service]:
+    """Return the services that have settings or instances."""
+    return [(namespace, name) for namespace in store.namespaces() for name in store.services(namespace)]
+
+
+class RouteCache:
+    """The routes of one store. After :meth:`fill`, a change of an instance takes constant time.
+
+    Attributes:
+        complete: whether every service has been added.
+    """
+
+    def __init__(self, store: Store, zone: str) -> None:
+        self._store: Final = store
+        self._grpc_instances: Final[dict[Service, set[str]]] = {}
+        self.table: Final = RouteTable(zone)
+        self.complete = False
+
+    async def fill(self) -> None:
+        """Add every service. The store may change meanwhile, if :meth:`applied` and :meth:`update` are called."""
+        async for service in in_slices(all_services(self._store)):
+            async for id in in_slices(list(self._store.instances(*service))):
+                self._track(service, id, self._store.instance(*service, id))
+            self.update(service)
+        self.complete = True
+
+    def applied(self, group: Group) -> None:
+        """Note which of the changed instances have a port for gRPC."""
+        for change in group.changes:
+            if change.resource == "instance":
+                record = change.record if isinstance(change.record, InstanceRecord) else None
+                self._track((change.namespace, change.service), change.name, record)
+
+    def _track(self, service: Service, id: str, record: InstanceRecord | None) -> None:
+        if record is not None and has_grpc_port(record.spec.ports):
+            self._grpc_instances.setdefault(service, set()).add(id)
+        elif (ids := self._grpc_instances.get(service)) is not None:
+            ids.discard(id)
+            if not ids:
+                del self._grpc_instances[service]
+
+    def update(self, service: Service) -> bool:
+        """Update the virtual host of a service. Return whether that changed the table."""
+        if not has_cluster(self._store, service):
+            return self.table.set(service, None)
+        aliases, has_port = tuple[str, ...](), service in self._grpc_instances
+        if (record := self._store.service(*service)) is not None:
+            aliases = record.spec.aliases
+            if record.spec.type == "virtual" and record.spec.ports:
+                has_port = has_grpc_port(record.spec.ports)
+        return self.table.set(service, Destination(aliases, has_port))

@@ -1,0 +1,103 @@
+"""The listeners (LDS) and clusters of gRPC clients without a proxy."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from envoy.extensions.filters.network.http_connection_manager.v3.http_connection_manager_pb2 import (
+    HttpConnectionManager,
+)
+
+from discovery import limits
+from discovery.api.xds.messages import CLUSTER, LISTENER
+
+TARGETS = {
+    "web.default": "_proxyless.web.default",
+    "web": "_proxyless.web.default",
+    "Web.Default.svc.cluster.local.": "_proxyless.web.default",
+    "web.default:50051": "_proxyless.web.default",
+    "web.default:admin": "_proxyless._admin._tcp.web.default",
+    "_admin._tcp.web.default": "_proxyless._admin._tcp.web.default",
+    "_instances.web.default": "_proxyless._instances.web.default",
+    "unknown.prod": "_proxyless.unknown.prod",
+    "www.cluster.local:admin": "_proxyless._admin._tcp.web.default",
+    "a.b.shop.cluster.local": "_proxyless.web.default",
+    "a.db.shop.cluster.local": "_proxyless.db.default",
+    "shop.cluster.local": "",
+    "_admin._tcp.web.default:other": "",
+    "..": "",
+}
+
+
+async def clusters(client: Any, *names: str) -> dict[str, str]:
+    """Accept the next response, and return the cluster of each listener, or an empty string if it has no route."""
+    response, result = await client.receive(), {}
+    client.accept(response, *names)
+    for name, listener in response.resources.items():
+        hosts = HttpConnectionManager.FromString(listener.api_listener.api_listener.value).route_config.virtual_hosts
+        result[name] = hosts[0].routes[0].route.cluster if hosts else ""
+    return result
+
+
+async def test_target_selects_cluster(xds: Any, services: Any) -> None:
+    await services.configure("web", aliases=("www.cluster.local", "*.shop.cluster.local"))
+    await services.configure("db", aliases=("*.db.shop.cluster.local",))
+    client = await xds.envoy()
+    client.send(LISTENER, *TARGETS)
+    assert await clusters(client, *TARGETS) == TARGETS
+
+
+@pytest.mark.parametrize("names", [(), ("*",), ("grpc/server?xds.resource.listening_address=0.0.0.0:9000",)])
+async def test_wildcard_and_server_listeners_get_empty_list(xds: Any, services: Any, names: tuple[str, ...]) -> None:
+    await services.put("web", "a")
+    client = await xds.envoy()
+    client.send(LISTENER, *names)
+    assert await clusters(client, *names) == {}
+
+
+async def test_listener_follows_alias_until_a_service_has_that_name(xds: Any, services: Any) -> None:
+    name = "db.internal"
+    client = await xds.envoy()
+    client.send(LISTENER, name)
+    assert await clusters(client, name) == {name: "_proxyless.db.internal"}
+    await services.configure("web", aliases=(name,))
+    assert await clusters(client, name) == {name: "_proxyless.web.default"}
+    await services.put("db", "a", namespace="internal")
+    assert await clusters(client, name) == {name: "_proxyless.db.internal"}
+    await services.remove("db", "a", namespace="internal")
+    assert await clusters(client, name) == {name: "_proxyless.web.default"}
+    client.writer.close()
+    async with asyncio.timeout(20):
+        while xds.server.cache.subscription_count or xds.server.cache.alias_subscribers:
+            await asyncio.sleep(0)
+
+
+async def test_listener_does_not_reveal_an_unreadable_service(xds_for: Any, services: Any) -> None:
+    await services.configure("db", aliases=("db.cluster.local",))
+    names = ("db.cluster.local", "db.default", "web.default")
+    async with xds_for("read:default/web") as xds:
+        client = await xds.envoy()
+        client.send(LISTENER, *names)
+        assert list((await clusters(client, *names)).values()) == ["", "", "_proxyless.web.default"]
+        client.send(CLUSTER, "_proxyless.db.default", "_proxyless.web.default")
+        assert set((await client.receive()).resources) == {"_proxyless.web.default"}
+
+
+async def test_cluster_of_a_grpc_client_outlives_its_service(xds: Any, services: Any) -> None:
+    client = await xds.envoy()
+    client.send(CLUSTER, "_proxyless.web.default")
+    response = await client.receive()
+    assert set(response.resources) == {"_proxyless.web.default"}
+    client.accept(response, "_proxyless.web.default")
+    await services.put("web", "a")
+    await services.remove("web", "a")
+    assert await client.receives_nothing()
+
+
+async def test_listeners_count_toward_the_subscription_limit(xds: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "XDS_FOLLOWED_MAX", 1)
+    client = await xds.envoy()
+    client.send(LISTENER, "web.default", "db.default")
+    assert ((await client.end())["grpc-status"], xds.server.cache.subscription_count) == ("8", 0)
