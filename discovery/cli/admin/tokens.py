@@ -38,7 +38,8 @@ WRONG_NODE_HINT: Final = f"{FILE} is valid only on the node that wrote it; pass 
 allow_option = click.option(
     "--allow", multiple=True, metavar="RULE",
     help="Permission to grant (repeatable): read, register or operate. Limit it to services with "
-         "register:NAMESPACE/SERVICE or to keys with read:key:KEY; a trailing * is a wildcard",
+         "register:NAMESPACE/SERVICE or to keys with read:key:KEY; a trailing * is a wildcard. "
+         "operate:alias:NAME or operate:alias:*.SUFFIX allows adding these aliases",
 )  # fmt: skip
 ttl_option = click.option(
     "--ttl", type=options.Duration(), metavar="TIME", help="Lifetime of the token  [default: no expiry]"

@@ -11,7 +11,7 @@ from discovery import command as c
 from discovery import limits
 from discovery.core import feature_levels
 from discovery.core.agents import SETTINGS_KEY
-from discovery.model import STATUSES, Check, Checks, Instance, Port, Service, Token, Verdict
+from discovery.model import STATUSES, Check, Checks, Instance, Policy, Port, Service, Token, Verdict
 from discovery.store import Store
 from discovery.store.tables.agent_records import keys_of
 from harness.checkers import level_log
@@ -43,6 +43,17 @@ SMALL_AGENT_LIMITS = {
     "CONSUL_RECORDS_BYTES_MAX": 1_500,
     "CONSUL_RECORDS_MAX": 16,
 }
+SMALL_POLICY_LIMITS = {"ALIASES_MAX": 2, "RELOCATIONS_PER_COMMAND_MAX": 2}
+ALIASES = ("db.example", "*.example", "x.db.example", "my_db.example", "a.*.example")
+POLICIES = (
+    None,
+    Policy(("host", "region"), 2),
+    Policy(use_priority=True, use_weight=True),
+    Policy(split=(("v1", 9_000), ("v2", 1_000), ("v3", 0))),
+    Policy(("zone", "host")),
+    Policy(prefer_min=2),
+    Policy(split=(("v1", 9_000),)),
+)
 AGENTS = ("e1", "e2", "e3")
 NEW_CHECKS = (
     Check("https", 443, path="/", method="POST", headers=(("X-Key", "k"),), body="{}", warning_statuses=(429,)),
@@ -100,6 +111,32 @@ class Recorder:
             c.PutToken(Token(pick("a", "b", "a_b"), bytes(32), (rule,))),
         )
 
+    def at_policies_level(self, probability):
+        """Like :meth:`at_agents_level`, for the level of policies."""
+        return self.level >= feature_levels.POLICIES and self.random.random() < probability
+
+    def position(self):
+        """Return a host and a locality."""
+        return self.pick("", *AGENTS * 4, "Not a host"), self.pick(*["", "eu", "eu/a", "eu/b"] * 3, "eu/a/1")
+
+    def policy_command(self):
+        pick = self.pick
+        aliases = tuple(self.random.sample(ALIASES, pick(0, 1, 1, 2)))
+        spec = Service(*pick(*SERVICES), policy=pick(*POLICIES[:4], *POLICIES), aliases=aliases)
+        external = replace(spec, name="ext", type="external", external_name="example.org")
+        names = [self.name() for _ in range(pick(1, 2, 3))]
+        moves = (
+            c.Relocation(*name, self.store.index_of_instance(*name) - pick(0, 0, 1), *self.position()) for name in names
+        )
+        rule = pick("operate:alias:*.example", "operate:alias:db.example", "read:alias:db.example")
+        return pick(
+            *[c.SetService(spec, None, pick((), (), aliases[:1]))] * 4,
+            *[c.Relocate(tuple(moves))] * 3,
+            c.SetService(external),
+            c.DeleteService(spec.namespace, "ext"),
+            c.PutToken(Token(pick("a", "b"), bytes(32), (rule,))),
+        )
+
     def at_agents_level(self, probability):
         """Return true with a probability from the level of agents on. It draws no random number below that level."""
         return self.level >= feature_levels.AGENTS and self.random.random() < probability
@@ -135,6 +172,10 @@ class Recorder:
             alias = Checks("n1", (Check("alias", 0, alias=(*self.pick(*RELAXED_SERVICES), "")),))
             hostname, checks = self.pick(None, "db_1", "db_1", "_db"), self.pick(spec.checks, spec.checks, alias)
             spec = replace(spec, ports=self.relaxed_ports(), hostname=hostname, checks=checks)
+        if self.at_policies_level(0.7):
+            host, locality = self.position()
+            inherits = {"inherits_host": self.pick(True, True, False), "inherits_locality": self.pick(True, False)}
+            spec = replace(spec, host=host, locality=locality, **inherits)
         old = self.store.instance(*name)
         join = self.pick(0, 0, 0, 0, self.lease())
         ttl_ms = None if join else self.pick(None, 3_000, 3_000, 120_000)
@@ -188,6 +229,8 @@ class Recorder:
         )
 
     def command(self):
+        if self.at_policies_level(0.15):
+            return self.policy_command()
         if self.at_names_level(0.08):
             return self.relaxed_command()
         if self.at_agents_level(0.1):
@@ -267,4 +310,5 @@ if __name__ == "__main__":
     level = int(sys.argv[1])
     small = SMALL_LIMITS | (SMALL_QUOTAS if level >= feature_levels.QUOTAS else {})
     small |= SMALL_AGENT_LIMITS if level >= feature_levels.AGENTS else {}
+    small |= SMALL_POLICY_LIMITS if level >= feature_levels.POLICIES else {}
     level_log.write(Path(__file__).with_name(f"{level}.msgpack.xz"), [record(level, {}), record(level, small)])

@@ -150,6 +150,7 @@ class AgentWalker(Walker):
     def __init__(self, seed):
         super().__init__(seed)
         self.choices += [(self.agent, 4), (self.brake, 1), (self.report, 4), (self.unbrake, 1), (self.restore, 1)]
+        self.choices.append((self.relocate, 2))
         self.switch = None
 
     def command(self, store):
@@ -161,6 +162,7 @@ class AgentWalker(Walker):
         node = draw(["", *self.AGENTS])
         checks = draw([None, Checks("e1", (Check("https", 443, path="/", body="b"),), loopback=draw([True, False]))])
         addresses = draw([spec.addresses, ("db.example",)])
+        spec = replace(spec, inherits_host=draw([True, False]), inherits_locality=draw([True, False]))
         return replace(spec, addresses=addresses, checks=checks, node=node, local=bool(node) and draw([True, False]))
 
     def agent(self, store):
@@ -176,6 +178,10 @@ class AgentWalker(Walker):
         names = self.random.choice(NAMES)
         record, to = store.instance(*names), self.random.choice(["ready", "warning", "not_ready", "gone"])
         return c.ReportChecks((Verdict(*names, record.mod_revision if record else 1, to),))
+
+    def relocate(self, store):
+        names, host = self.random.choice(NAMES), self.random.choice(self.AGENTS)
+        return c.Relocate((c.Relocation(*names, store.index_of_instance(*names), host, "us/b"),))
 
     def unbrake(self, store):
         return c.Unbrake(1, (self.lease(store),))
