@@ -6,7 +6,8 @@ selections, so it is deterministic.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator
+from collections import Counter
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from functools import lru_cache
 from math import gcd
 from typing import Final, Generic, TypeVar
@@ -78,6 +79,28 @@ class RoundRobin(Generic[T]):
         self._duplicates: dict[T, int] | None = None  # occurrences beyond the first
         self._start = 0
         self.ttls = _NO_TTLS
+
+    @staticmethod
+    def counting(items: Iterable[T]) -> RoundRobin[T]:
+        """Return the set that adding each of ``items`` without a TTL would give, in a fraction of the time."""
+        rotation: RoundRobin[T] = RoundRobin()
+        occurrences = list(items)
+        positions = dict(zip(occurrences, range(len(occurrences)), strict=True))
+        if len(positions) < len(occurrences):
+            rotation._duplicates = {item: count - 1 for item, count in Counter(occurrences).items() if count > 1}
+            positions = dict(zip(positions, range(len(positions)), strict=True))
+        rotation._items = list(positions)
+        rotation._positions = positions if len(positions) > LINEAR_SEARCH_MAX else None
+        return rotation
+
+    @property
+    def elements(self) -> Sequence[T]:
+        """The distinct elements. The sequence is live."""
+        return self._items
+
+    def occurrences(self, item: T) -> int:
+        """Return how often an element of the set was added."""
+        return 1 + self._duplicates.get(item, 0) if self._duplicates else 1
 
     def __len__(self) -> int:
         return len(self._items)
