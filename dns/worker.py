@@ -39,6 +39,7 @@ from discovery.dns.server.rate_limit import RateLimitedServer, RateLimiter
 from discovery.dns.transport.loop import READ, Loop
 from discovery.dns.transport.tcp import TcpServer
 from discovery.dns.transport.udp import Server, UdpSocket
+from discovery.dns.zone import static_file
 from discovery.dns.zone.catalog import Origin, Zone
 from discovery.dns.zone.settings import Settings
 from discovery.feed import frames
@@ -75,7 +76,7 @@ class Worker:
         logs.setup(settings.log_format, settings.log_level, process=f"dns-{options.index}")
         self.responder = make_responder(settings, discovery.__version__, Cookies(_cookie_secret(settings.cookie_fd)))
         self._limiter = RateLimiter(settings.rate_limit, settings.rate_slip, settings.rate_exempt, time.monotonic)
-        origin = Origin(options.zone.lower(), settings)
+        origin = Origin(options.zone.lower(), settings, static=static_file.read(settings))
         zone = JournaledZone if settings.tsig_keys else Zone
         self.feed = FeedClient(self.loop, options.feed, options.index, origin, self.responder, time.monotonic, zone)
         self.tcp = TcpServer(self.loop, self.responder.handle_message, time.monotonic)

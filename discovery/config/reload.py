@@ -16,7 +16,7 @@ from discovery.config.schema import OPTIONS, Config, value_of, with_value
 RELOADABLE: Final = frozenset({
     "networks", "dns.ttl", "dns.udp_max", "dns.max_answers", "dns.rate_limit", "dns.rate_slip", "dns.rate_exempt",
     "dns.forward", "dns.forward_clients", "dns.reverse_zones", "dns.tsig_keys", "dns.notify", "dns.update_keys",
-    "log.format", "log.level",
+    "dns.extra_zones", "dns.hosts_files", "dns.zone_files", "log.format", "log.level",
 })  # fmt: skip
 
 
@@ -26,6 +26,10 @@ class Change(msgspec.Struct, frozen=True):
     config: Config
     applied: tuple[str, ...]
     needs_restart: tuple[str, ...]
+
+    def with_new_records(self) -> Change:
+        """Return this change, given that the content of a hosts file or zone file has changed too."""
+        return Change(self.config, (*self.applied, "static DNS records"), self.needs_restart)
 
     def __str__(self) -> str:
         """Describe the change for the log."""

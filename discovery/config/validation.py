@@ -20,12 +20,13 @@ from urllib.parse import SplitResult, urlsplit
 import msgspec
 
 from discovery import limits, model
-from discovery.config import cluster_secret, upstreams
+from discovery.config import cluster_secret, static_names, upstreams
 from discovery.config.engines import is_engine_url
 from discovery.config.schema import AUTO, OPTIONS, Config, RawConfig, value_of, with_value
 from discovery.core.acl import INHERIT
 from discovery.core.agents import LOCALITY_RULE, is_locality
 from discovery.core.validation import canonical_host, host_rule
+from discovery.core.zones import is_reverse
 from discovery.errors import ConfigError
 from discovery.security import client_tls, server_tls, tsig_keyfile
 from discovery.system import user_files
@@ -481,6 +482,32 @@ def _check_forward(config: Config, raw: RawConfig) -> None:
         raw.reject("dns.forward", f"must list at most {limits.DNS_FORWARD_UPSTREAMS_MAX} servers")
 
 
+def _check_extra_zones(config: Config, raw: RawConfig) -> None:
+    if len(config.dns.extra_zones) > limits.DNS_EXTRA_ZONES_MAX:
+        rule = f"must list at most {limits.DNS_EXTRA_ZONES_MAX} zones"
+        raw.reject("dns.extra_zones", rule, len(config.dns.extra_zones))
+    zones = static_names.configured_zones(config)
+    for text in config.dns.extra_zones:
+        _check_zone_name("dns.extra_zones", text, raw)
+        if is_reverse(_canonical(text)):
+            raw.reject("dns.extra_zones", "must not be a reverse zone; list its network in --dns-reverse-zones", text)
+        if (problem := zones.extra_zone_rule(_canonical(text))) is not None:
+            raw.reject("dns.extra_zones", problem, text)
+
+
+def _check_static_files(config: Config, raw: RawConfig) -> None:
+    count = len(config.dns.hosts_files) + len(config.dns.zone_files)
+    if count > limits.DNS_STATIC_FILES_MAX:
+        rule = f"must list at most {limits.DNS_STATIC_FILES_MAX} hosts files and zone files together"
+        raw.reject("dns.zone_files" if config.dns.zone_files else "dns.hosts_files", rule, count)
+    try:
+        raw.warnings += static_names.load(config).warnings
+    except user_files.InvalidFile as error:
+        entries = {static_names.split_entry(entry)[1]: entry for entry in config.dns.zone_files}
+        key = "dns.zone_files" if error.path in entries else "dns.hosts_files"
+        raw.reject(key, error.reason, entries.get(error.path, error.path))
+
+
 def _check_tsig_keys(config: Config, raw: RawConfig) -> None:
     """Check that the keys can be loaded. Otherwise the error would surface hours later, on a secondary."""
     if len(config.dns.tsig_keys) > limits.TSIG_KEYS_MAX:
@@ -572,7 +599,6 @@ def _check_node_only_options(config: Config, raw: RawConfig) -> None:
     for key, value, remedy in (
         ("peers", config.peers, "an edge is not a cluster member"),
         ("dns.update_keys", config.dns.update_keys, "send dynamic updates to a node"),
-        ("xds.listen", config.xds.listen, "connect Envoy to a node"),
     ):
         if config.edge.follow and value:
             raw.reject(key, f"is not supported on an edge: {remedy}")
@@ -618,6 +644,8 @@ _RULES: Final[tuple[Callable[[Config, RawConfig], None], ...]] = (
     _check_client_networks,
     _check_total_size,
     _check_forward,
+    _check_extra_zones,
+    _check_static_files,
     _check_tsig_keys,
     _check_notify,
     _check_update_keys,
@@ -639,6 +667,7 @@ def _normalize(config: Config, raw: RawConfig) -> Config:
     own = config.peers.get(config.id, "") if is_wildcard(config.raft.listen) else ""
     consul_zone = AUTO if config.dns.consul_zone.lower() == AUTO else _canonical(_named_consul_zone(config))
     hosts = tuple(map(_canonical, config.http.hosts))
+    extra_zones = tuple(dict.fromkeys(map(_canonical, config.dns.extra_zones)))
     return msgspec.structs.replace(
         config,
         datacenter=config.datacenter.lower(),
@@ -649,7 +678,7 @@ def _normalize(config: Config, raw: RawConfig) -> Config:
         if config.edge.follow and "id" not in raw.origins
         else config.id,
         zone=_canonical(config.zone),
-        dns=msgspec.structs.replace(config.dns, consul_zone=consul_zone),
+        dns=msgspec.structs.replace(config.dns, consul_zone=consul_zone, extra_zones=extra_zones),
         peers=others,
         raft=msgspec.structs.replace(config.raft, advertise=config.raft.advertise or own),
         http=msgspec.structs.replace(config.http, advertise=config.http.advertise.rstrip("/"), hosts=hosts),

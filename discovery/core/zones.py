@@ -5,7 +5,7 @@ Names are text in lower case, without the final dot.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 RESERVED_LABELS: Final = ("svc", "dns", "dns-version")
@@ -23,6 +23,12 @@ def is_reverse(name: str) -> bool:
     return any(is_within(name, root) for root in REVERSE_ROOTS)
 
 
+def forward_zones(entries: Iterable[str]) -> tuple[str, ...]:
+    """Return the zones that the entries of ``dns.forward`` name, as in ``ZONE=ADDRESS``."""
+    zones = (entry.rpartition("=")[0].strip().lower().removesuffix(".") for entry in entries if entry[:1] != "/")
+    return tuple(filter(None, zones))
+
+
 class Zones(NamedTuple):
     """The zones that one node or edge serves. A name belongs to the innermost zone that contains it.
 
@@ -37,6 +43,18 @@ class Zones(NamedTuple):
     consul: str = ""
     extra: tuple[str, ...] = ()
     forwarded: tuple[str, ...] = ()
+
+    def extra_zone_rule(self, zone: str) -> str | None:
+        """Return the rule that an extra zone violates, or ``None``. It may contain other zones."""
+        if not zone or "*" in zone:
+            return "must not be the root or a wildcard"
+        if is_within(zone, self.main):
+            return f"must not be at or below the main zone {self.main}, which can hold such names itself"
+        if is_within(zone, self.consul):
+            return f"must not be at or below the Consul zone {self.consul}; choose another name or --dns-consul-zone"
+        if zone in self.forwarded:
+            return "must not be forwarded too; remove it from --dns-forward, or forward only a part of it"
+        return None
 
     def reserved_rule(self, name: str) -> str | None:
         """Return the rule that keeps aliases and static records from a name, or ``None`` if there is none."""

@@ -21,22 +21,28 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from discovery.config import static_names
 from discovery.config.schema import AUTO, Config, value_of
 from discovery.config.validation import is_loopback, is_wildcard, listen_address, read_secret
 from discovery.containers.model.settings import Settings as AgentSettings
+from discovery.errors import ConfigError
 from discovery.model import is_host_name
 from discovery.security import tokens
 from discovery.supervisor.sockets import Sockets, bound_address, preferred_address
-from discovery.system import host, liveness, process, syscalls
+from discovery.system import host, liveness, process, syscalls, user_files
 
 CommandLine = tuple[Sequence[str], Sequence[int]]
 """The module and arguments of a process, and the file descriptors that it inherits."""
 
 FEED_SOCKET: Final = "feed"
+STATIC_FILE: Final = "static-records"
 NODE_SLOT: Final = 0  # in the liveness table; the workers use the following slots
 _COOKIE_SECRET_BYTES: Final = 32
-_OPTIONAL_KEYS: Final = ("datacenter", "agent", "http.hosts", "dns.consul_zone", "services_dir", "checks.scripts")
-"""Keys that are left out while they have their default, because children of release 0.2 reject or misread them."""
+_OPTIONAL_KEYS: Final = (
+    "datacenter", "agent", "http.hosts", "dns.consul_zone", "services_dir", "checks.scripts", "dns.extra_zones",
+    "dns.hosts_files", "dns.zone_files",
+)  # fmt: skip
+"""Keys that are left out while they have their default, because children of older releases reject or misread them."""
 
 
 class NodeSettings(msgspec.Struct, frozen=True):
@@ -101,6 +107,7 @@ def dns_settings(config: Config, addresses: Sequence[str]) -> dict[str, Any]:
         "consul_zone": "" if config.dns.consul_zone == AUTO else config.dns.consul_zone,
         "consul_auto": config.dns.consul_zone == AUTO,
         "datacenter": config.datacenter,
+        "extra_zones": list(config.dns.extra_zones),
         "tsig_keys": config.dns.tsig_keys,
         "notify": list(config.dns.notify),
         "update_keys": list(config.dns.update_keys),
@@ -169,10 +176,31 @@ class Launcher:
         self.dns_address = preferred_address(sockets.dns)
         self._cookie_fd = _memfd(cookie_secret(config))
         self._liveness = liveness.LivenessTable()
+        self._static_file = directory / STATIC_FILE
+        self._snapshot = b""
+
+    def save_static_records(self, config: Config) -> bool:
+        """Save the records of the hosts files and zone files for the children. Return whether they have changed.
+
+        Raises:
+            ConfigError: a file has become invalid since it was validated, or the records cannot be saved.
+        """
+        try:
+            has_files = config.dns.hosts_files or config.dns.zone_files
+            snapshot = static_names.load(config).snapshot if has_files else b""
+            has_changed = snapshot != self._snapshot or (bool(snapshot) and not self._static_file.exists())
+            if snapshot and has_changed:
+                temporary = self._static_file.with_suffix(".new")
+                temporary.write_bytes(snapshot)
+                temporary.replace(self._static_file)
+        except (OSError, user_files.InvalidFile) as error:
+            raise ConfigError(f"cannot save the static DNS records: {error}") from error
+        self._snapshot = snapshot
+        return has_changed
 
     def settings(self) -> dict[str, Any]:
         """Return the current DNS and log settings."""
-        return dns_settings(self.config, self._dns)
+        return dns_settings(self.config, self._dns) | {"static_file": str(self._static_file) if self._snapshot else ""}
 
     def node(self, control_fd: int) -> CommandLine:
         """Return the command line of the node or edge process."""

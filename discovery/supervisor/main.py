@@ -71,6 +71,15 @@ def serve(config: Config, reread: Callable[[], Config] | None = None) -> int:
         )
         try:
             launcher = launch.Launcher(effective_config(sockets.addresses(), config), sockets, directory.path)
+            try:
+                launcher.save_static_records(config)
+            except ConfigError as error:
+                if handover is None:
+                    logger.error("cannot start the daemon: %s", error.detail)
+                    return 2
+                logger.error(
+                    "cannot load the static DNS records; reload the configuration", extra={"error": error.detail}
+                )
             return Supervisor(launcher, signals, directory.fd, handover, reread or (lambda: config)).run()
         finally:
             directory.remove()
@@ -272,6 +281,7 @@ class Supervisor:
         """Reload the configuration. The node process reloads its certificates even if this fails."""
         try:
             change = reload.compare(self._launcher.config, self._reread())
+            has_new_records = self._launcher.save_static_records(change.config)
         except Exception as error:  # no error in the file may take DNS down
             detail = error.detail if isinstance(error, ConfigError) else ""
             logger.error(
@@ -281,6 +291,8 @@ class Supervisor:
             )
             self._children.notify_node(reload={}, reload_error=detail[:1000] or "internal error; see the log")
             return
+        if has_new_records:
+            change = change.with_new_records()
         self._launcher.config = change.config
         log.setup(change.config.log.format, change.config.log.level, process="supervisor")
         logger.info("SIGHUP: %s; reloading TLS certificates, if configured", change)

@@ -109,7 +109,7 @@ class ForwardPolicy:
         if response.ede == codes.EDE_NOT_READY and reverse.is_reverse(labels) and not zone:  # 3
             return None
         if response.ede in (codes.EDE_NOT_AUTHORITATIVE, codes.EDE_NOT_READY):
-            is_nxdomain = is_special_use(labels) and labels not in origin.ancestors
+            is_nxdomain = is_special_use(labels) and not origin.is_ancestor(labels)
             return labels if zone is not None or is_nxdomain else None
         return labels if zone and response.rcode == codes.NXDOMAIN else None  # 4
 

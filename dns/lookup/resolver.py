@@ -8,14 +8,20 @@ Nothing is cached, so nothing can become stale.
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Protocol
 
+from msgspec.structs import replace
+
+from discovery.core import static_records
+from discovery.core.static_records import StaticRecords
+from discovery.core.zones import AliasIndex
+from discovery.dns.lookup import free_names
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.protocol import codes, presentation
 from discovery.dns.protocol.name import BadName, Labels, from_text, from_wire, to_text
 from discovery.dns.protocol.sections import RRSet
-from discovery.dns.zone.catalog import CONSUL_SWITCH, Origin
+from discovery.dns.zone.catalog import CONSUL_SWITCH, Origin, key_of
 from discovery.dns.zone.instance import packed
 from discovery.dns.zone.networks import Networks
 from discovery.dns.zone.ptr_index import relative_name
@@ -36,6 +42,10 @@ class Source(Protocol):
     def serial(self) -> int:
         """The zone's SOA serial."""
 
+    @property
+    def aliases(self) -> AliasIndex:
+        """The aliases of all services."""
+
     def instances(self, namespace: str, service: str) -> Mapping[str, InstanceRecord]:
         """Return the service's instances by ID."""
 
@@ -55,14 +65,46 @@ class Source(Protocol):
         """Iterate over the settings of all services that have any."""
 
 
+class _AllowedAliases:
+    """The :class:`discovery.dns.zone.aliases.Aliases` of a source, without those that the local zones do not allow."""
+
+    def __init__(self, origin: Origin, index: AliasIndex) -> None:
+        self._origin = origin
+        self._index = index
+
+    @property
+    def top_labels(self) -> Container[bytes]:
+        """The labels directly below the apex of the main zone that have an alias or a static record at or below."""
+        return self
+
+    def __contains__(self, label: object) -> bool:
+        assert isinstance(label, bytes)
+        name, static = key_of((label, *self._origin.labels)), self._origin.static
+        return self.owner(name) is not None or self.has_below(name) or name in static.names or static.has_below(name)
+
+    def owner(self, alias: str) -> tuple[str, str] | None:
+        """Return the service that has exactly this alias."""
+        owner = self._index.owner(alias)
+        return owner if owner is not None and self._origin.zones.alias_rule(alias) is None else None
+
+    def has_below(self, name: str) -> bool:
+        """Return whether an alias lies below a name. One that is not allowed lies in another zone, which exists too."""
+        return self._index.has_below(name)
+
+
 class StoreCatalog:
     """A :class:`discovery.dns.zone.catalog.Catalog` that reads from a source. It is valid for one query."""
 
-    def __init__(self, origin: Origin, source: Source, network: str | None = None) -> None:
-        """Create the catalog for a client on ``network``, or on no known network if that is ``None``."""
+    def __init__(self, origin: Origin, source: Source, network: str | None = None, has_policies: bool = True) -> None:
+        """Create the catalog for a client on ``network``, or on no known network if that is ``None``.
+
+        Without ``has_policies``, every name has the records of all published instances.
+        """
+        self._has_policies = has_policies
         self.origin = origin
         self._network = network
         self._source = source
+        self.aliases = _AllowedAliases(origin, source.aliases)
         self._views: dict[tuple[bytes, bytes], ServiceView] = {}
         self.origin = origin.for_cluster(consul_zone=self.find(*CONSUL_SWITCH) is not None)
 
@@ -82,7 +124,7 @@ class StoreCatalog:
         view = self.origin.new_view(namespace, service, self._network)
         settings = self._source.service(namespace, service)
         if settings is not None:
-            view.configure(settings.spec)
+            view.configure(settings.spec if self._has_policies else replace(settings.spec, policy=None))
         for prefix, location in consul_keys.DNS_LOCATIONS.items():
             if location == (namespace, service):
                 specs = (consul_keys.dns_instance(key, record.value) for key, record in self._source.keys(prefix))
@@ -170,19 +212,25 @@ class Resolver:
         source: returns the current state, or ``None`` if there is none yet. It is called for each query, because the
             node may replace its store.
         stale: returns whether that state may be out of date.
+        static: the static records.
     """
 
     def __init__(
-        self, zone: str, settings: Settings, source: Callable[[], Source | None], stale: Callable[[], bool]
+        self,
+        zone: str,
+        settings: Settings,
+        source: Callable[[], Source | None],
+        stale: Callable[[], bool],
+        static: StaticRecords = static_records.NONE,
     ) -> None:
         self._zone = zone.lower()
         self._source = source
         self._stale = stale
-        self.set_settings(settings)
+        self.set_settings(settings, static)
 
-    def set_settings(self, settings: Settings) -> None:
-        """Use new settings for later queries."""
-        self._origin = Origin(self._zone, settings)
+    def set_settings(self, settings: Settings, static: StaticRecords = static_records.NONE) -> None:
+        """Use new settings and static records for later queries."""
+        self._origin = Origin(self._zone, settings, static=static)
         self._networks = Networks(settings.networks)
 
     @property
@@ -190,8 +238,27 @@ class Resolver:
         """The server's limit on the TTL of a registration's records, in seconds."""
         return self._origin.settings.ttl
 
+    def alias_rule(self, alias: str) -> str | None:
+        """Return the rule that an alias violates under this server's zones, or ``None`` if it is allowed."""
+        return self._origin.zones.alias_rule(alias)
+
+    def has_static(self, name: str) -> bool:
+        """Return whether static A, AAAA or CNAME records would override an alias of this name."""
+        return self._origin.static.has_address(name)
+
+    def service_of_alias(self, name: str) -> tuple[str, str] | None:
+        """Return the namespace and name of the service that answers for a name through an alias, or ``None``."""
+        source = self._source()
+        try:
+            found = None if source is None else free_names.locate(StoreCatalog(self._origin, source), from_text(name))
+        except BadName:
+            return None
+        return None if found is None else found.service
+
     def query(self, name: str, type: str, client: str = "") -> dict[str, Any]:
         """Return the response as ``{"rcode", "answers": [{"name", "type", "ttl", "data"}], "stale", "ttl_max"}``.
+
+        It also has ``zone`` if a local zone contains the name, and ``source`` if an alias or a static record matches.
 
         Args:
             name: a domain name, with or without the final dot. No search list is applied.
@@ -207,14 +274,31 @@ class Resolver:
         ttl_max = self.ttl_max
         if source is None:
             return {"rcode": codes.RCODE_TEXT[codes.SERVFAIL], "answers": [], "stale": True, "ttl_max": ttl_max}
-        response = resolve(StoreCatalog(self._origin, source, network), labels, rtype)
+        catalog = StoreCatalog(self._origin, source, network)
+        response = resolve(catalog, labels, rtype)
         records = [record for rrset in response.answer for record in _format_records(rrset, labels)]
         return {
             "rcode": codes.RCODE_TEXT[response.rcode],
             "answers": records,
             "stale": self._stale(),
             "ttl_max": ttl_max,
+            **_describe_source(catalog, labels, rtype),
         }
+
+
+def _describe_source(catalog: StoreCatalog, labels: Labels, rtype: int) -> dict[str, Any]:
+    """Return the fields ``zone`` and ``source`` of a response, as far as they apply."""
+    fields: dict[str, Any] = {}
+    origin = catalog.origin.enclosing_zone(labels)
+    if origin is not None and origin.name:
+        fields["zone"] = origin.name
+    found = free_names.locate(catalog, labels)
+    if found is not None and found.service is not None and rtype not in found.static:
+        namespace, service = found.service
+        fields["source"] = {"kind": "alias", "name": found.name, "namespace": namespace, "service": service}
+    elif found is not None and found.static:
+        fields["source"] = {"kind": "static", "name": found.name}
+    return fields
 
 
 def _format_records(rrset: RRSet, qname: Labels) -> Iterator[dict[str, Any]]:

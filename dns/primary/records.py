@@ -1,6 +1,7 @@
 """Enumerates all records of the zone for transfers. No I/O.
 
-Each name gets the same records as in a query response, except that ``max_answers`` does not apply. A secondary
+Each name gets the same records as in a query response, except that ``max_answers`` does not apply, and that a
+selection policy applies only as far as it is the same for all clients. An alias becomes a CNAME. A secondary
 cannot rotate a CNAME or hold other records beside it, so a name that has only aliases gets one fixed CNAME and no SRV.
 :func:`service_records` takes a *view* (one service, indexed for lookups) and yields small RRsets, so that the caller
 can pause between any two. The DNS-SD lists of a namespace are assembled from what each service contributes.
@@ -8,12 +9,15 @@ can pause between any two. The DNS-SD lists of a namespace are assembled from wh
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from collections import Counter
+from collections.abc import Callable, Generator, Iterable, Iterator
+from itertools import compress, islice
 from typing import Final
 
 from msgspec.structs import replace
 
+from discovery.core import selection
+from discovery.core.zones import is_within
 from discovery.dns.lookup import dnssd, svcb
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.lookup.records import additional_addresses
@@ -26,6 +30,7 @@ from discovery.dns.zone.service import DNSSD_PROTOCOLS, ServiceType, ServiceView
 from discovery.dns.zone.settings import Settings
 
 CHUNK_RECORDS: Final = 32  # records per yielded RRset; 32 of the largest (SVCB, 1.5 KB) still fit in one message
+_STEP_INSTANCES: Final = 256
 _UNLIMITED: Final = 2**31
 _TYPES_AT: Final = {
     Kind.SERVICE: (codes.A, codes.AAAA, codes.SRV, codes.SVCB, codes.HTTPS),
@@ -50,8 +55,9 @@ class SingleServiceZone(Zone):
 
 
 def transfer_origin(zone_text: str, settings: Settings) -> Origin:
-    """Return the origin to use for transfers, which has no limit on records per RRset and no Consul zone."""
-    return Origin(zone_text, replace(settings, max_answers=_UNLIMITED, consul_zone="", consul_auto=False))
+    """Return the origin to use for transfers, which has no limit on records per RRset and only the main zone."""
+    plain = replace(settings, max_answers=_UNLIMITED, consul_zone="", consul_auto=False, extra_zones=())
+    return Origin(zone_text, plain)
 
 
 def apex_records(origin: Origin) -> Iterator[RRSet]:
@@ -61,8 +67,8 @@ def apex_records(origin: Origin) -> Iterator[RRSet]:
         yield from _resolved(apex, (*below, *origin.labels), kind)
 
 
-def service_records(origin: Origin, view: ServiceView) -> Iterator[RRSet]:
-    """Yield all records of one service, including its entries in the namespace's DNS-SD lists.
+def service_records(origin: Origin, view: ServiceView) -> Iterator[RRSet | None]:
+    """Yield all records of one service, including its entries in the namespace's DNS-SD lists. ``None`` is a pause.
 
     Args:
         origin: the result of :func:`transfer_origin`.
@@ -71,6 +77,7 @@ def service_records(origin: Origin, view: ServiceView) -> Iterator[RRSet]:
     zone = SingleServiceZone(origin, view)
     labels = (view.name, view.namespace, b"svc", *origin.labels)
     ttl = view.ttl_cap(origin.settings.ttl)
+    yield from _alias_records(origin, view, ttl)
     if view.external_name() is not None:
         yield from _resolved(zone, labels, Kind.SERVICE)
         return
@@ -79,6 +86,19 @@ def service_records(origin: Origin, view: ServiceView) -> Iterator[RRSet]:
         yield from _virtual(zone, view, labels)
     else:
         yield from _headless(zone, view, ttl)
+
+
+def _alias_records(origin: Origin, view: ServiceView, ttl: int) -> Iterator[RRSet]:
+    """Yield a CNAME at each alias in the main zone, and at its TCP and UDP port names unless it is a wildcard."""
+    for alias in view.settings.aliases if view.settings is not None else ():
+        if not is_within(alias, origin.name) or origin.zones.alias_rule(alias) is not None:
+            continue
+        owner = name.to_wire(name.from_text(alias))
+        yield RRSet(codes.CNAME, ttl, [rdata(view.wire)], owner)
+        for key in () if alias.startswith("*") or view.external_name() is not None else sorted(view.types()):
+            port_owner, target = _type_name(key, owner), _type_name(key, view.wire)
+            if max(len(port_owner), len(target)) <= name.NAME_BYTES_MAX:
+                yield RRSet(codes.CNAME, ttl, [rdata(target)], port_owner)
 
 
 def _resolved(zone: SingleServiceZone, labels: Labels, kind: Kind) -> Iterator[RRSet]:
@@ -124,28 +144,58 @@ def _virtual(zone: SingleServiceZone, view: ServiceView, labels: Labels) -> Iter
                 yield _type_listing(zone, view, key, names)
 
 
-def _headless(zone: SingleServiceZone, view: ServiceView, ttl: int) -> Iterator[RRSet]:
+def _headless(zone: SingleServiceZone, view: ServiceView, ttl: int) -> Iterator[RRSet | None]:
     """Yield the RRsets of a headless service in chunks. They have a record per instance, or per instance and port."""
-    yield from _addresses(view.addresses, ttl, view.wire)
-    is_alias = view.addresses.is_alias()
+    addresses = yield from _selected_addresses(view)
+    yield from _addresses(addresses, ttl, view.wire)
+    is_alias = addresses.is_alias()
     if not is_alias:
         for rtype, members, encode in (
             (codes.SRV, view.with_ports, _srv_encoder(None)),
             (codes.SVCB, view.with_named_ports, _svcb_encoder(None)),
         ):
-            yield from _instance_rrsets(
-                view, members.select(_UNLIMITED), rtype, members.ttls.minimum(ttl), view.wire, encode
-            )
+            chosen = yield from _selected(view, members.select(_UNLIMITED))
+            yield from _instance_rrsets(view, chosen, rtype, members.ttls.minimum(ttl), view.wire, encode)
     for protocol, names in view.ports.items():
         for port, rotation in names.items():
             key, instances, port_ttl = (protocol, port), rotation.select(_UNLIMITED), rotation.ttls.minimum(ttl)
             owner = _type_name(key, view.wire)
-            yield from _instance_rrsets(view, instances, codes.SRV, port_ttl, owner, _srv_encoder(key))
-            yield from _instance_rrsets(view, instances, codes.SVCB, port_ttl, owner, _svcb_encoder(key))
+            chosen = yield from _selected(view, instances)
+            yield from _instance_rrsets(view, chosen, codes.SRV, port_ttl, owner, _srv_encoder(key))
+            yield from _instance_rrsets(view, chosen, codes.SVCB, port_ttl, owner, _svcb_encoder(key))
             if key == svcb.HTTPS_PORT and not is_alias:
-                yield from _instance_rrsets(view, instances, codes.HTTPS, port_ttl, view.wire, _svcb_encoder(key))
+                yield from _instance_rrsets(view, chosen, codes.HTTPS, port_ttl, view.wire, _svcb_encoder(key))
             if protocol in DNSSD_PROTOCOLS:
                 yield from _dnssd_records(zone, view, key, instances, port_ttl)
+
+
+def _selected(view: ServiceView, candidates: list[PublishedInstance]) -> Generator[None, None, list[PublishedInstance]]:
+    """Return the candidates that the policy selects for a client without a position, in all groups together."""
+    policy = view.settings.policy if view.settings is not None else None
+    if policy is None:
+        return candidates
+    position = selection.Position()
+    profiles: list[selection.Profile] = []
+    counts: Counter[selection.Profile] = Counter()
+    for start in range(0, len(candidates), _STEP_INSTANCES):
+        step = [selection.profile(item.spec, policy, position) for item in candidates[start : start + _STEP_INSTANCES]]
+        profiles += step
+        counts.update(step)
+        yield
+    selected = {key for group in selection.decide(counts, policy, position).groups for key in group.profiles}
+    return list(compress(candidates, map(selected.__contains__, profiles)))
+
+
+def _selected_addresses(view: ServiceView) -> Generator[None, None, Addresses]:
+    """Return the addresses of the instances that :func:`_selected` chooses among all."""
+    if view.settings is None or view.settings.policy is None:
+        return view.addresses
+    addresses = Addresses()
+    for number, instance in enumerate((yield from _selected(view, list(view.published.values()))), 1):
+        addresses.add_instance(instance)
+        if not number % _STEP_INSTANCES:
+            yield
+    return addresses
 
 
 def _dnssd_records(

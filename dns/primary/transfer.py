@@ -167,7 +167,8 @@ class _NamespaceRecords:
         self._types |= view.types()
         rows: set[Row] = set()
         for rrset in records.service_records(self._origin, view):
-            rows |= _rows(rrset)
+            if rrset is not None:
+                rows |= _rows(rrset)
             yield
         return rows
 

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.command import Deregister, Register
-from discovery.dns.lookup import consul
+from discovery.dns.lookup import consul, free_names
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.lookup.resolver import Source, StoreCatalog
 from discovery.dns.protocol import codes, name, presentation
@@ -146,7 +146,7 @@ def plan(request: Request, origin: Origin, source: Source) -> Command:
         UpdateRejected: if a prerequisite fails (section 3.2), the update is malformed (section 3.4.1), or the change is
             not allowed.
     """
-    catalog = StoreCatalog(origin, source)
+    catalog = StoreCatalog(origin, source, has_policies=False)
     for prerequisite in request.prerequisites:
         _check_prerequisite(prerequisite, request.prerequisites, catalog)
     for update in request.updates:
@@ -247,6 +247,8 @@ def _check_prerequisite(prerequisite: Record, prerequisites: Iterable[Record], c
     """Check one prerequisite (section 3.2.5)."""
     if prerequisite.ttl or (prerequisite.rclass in (_CLASS_ANY, _CLASS_NONE) and prerequisite.data):
         raise UpdateRejected(codes.FORMERR)
+    if free_names.locate(catalog, prerequisite.labels) is not None:  # no command can be conditional on an alias
+        raise UpdateRejected(codes.REFUSED)
     first = resolve(catalog, prerequisite.labels, prerequisite.rtype).answer[:1]
     rrsets = [rrset for rrset in first if prerequisite.rtype in (codes.ANY, rrset.rtype)]
     if prerequisite.rclass == _CLASS_ANY and not rrsets:

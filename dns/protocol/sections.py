@@ -34,6 +34,7 @@ class Response(msgspec.Struct):
         ede: the extended DNS error (RFC 8914) for clients with EDNS, or ``None``.
         view: the indexed service, if the response depends on only one. Other responses are not cached.
         negative: whether the authority section holds the SOA, so that the response depends on the zone's serial.
+        is_free_name: whether the name is an alias or static. A wildcard has any number of those.
         truncated: whether to set TC regardless of size, because an upstream did or the client must retry over TCP.
     """
 
@@ -46,3 +47,4 @@ class Response(msgspec.Struct):
     view: ServiceView | None = None
     negative: bool = False
     truncated: bool = False
+    is_free_name: bool = False

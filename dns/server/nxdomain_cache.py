@@ -5,7 +5,8 @@ A *pattern* matches all queries that differ only in the text of that label, and 
 A sample of the queries that match a pattern also get an entry in the response cache's table, where a hit costs half as
 much. Frequent queries soon have one, while a flood creates few. This module bounds and evicts those entries.
 
-Each hit checks that the service in the name still does not exist, so a change of the zone invalidates nothing.
+Each hit checks that the service in the name still does not exist, so a change of a service invalidates nothing. A
+name outside ``svc`` is stored only while no alias or static record shares its label below the apex.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import msgspec
 from discovery.dns.protocol import message
 from discovery.dns.protocol.name import NS_LABELS
 from discovery.dns.server.cache import SERIAL_FROM_END, ResponseCache
-from discovery.dns.zone.catalog import Catalog
+from discovery.dns.zone.catalog import Catalog, Zone
 
 ENTRIES_MAX: Final = 16_384  # of each kind; an entry takes about 400 bytes, and never more than 1 KiB
 _SAMPLE_ONE_IN: Final = 32
@@ -102,6 +103,12 @@ class NxdomainCache:
         for key in self._sampled:
             self._ready.pop(key, None)
         self._sampled.clear()
+
+    def watch(self, catalog: Catalog) -> None:
+        """Remove all entries now, and whenever an alias brings a new label below the apex into existence."""
+        self.clear()
+        if isinstance(catalog, Zone):
+            catalog.aliases.on_new_label = self.clear
 
     def put(self, labels: Sequence[bytes], body: bytes, question_end: int, reply: bytes, opt_bytes: int) -> None:
         """Store an NXDOMAIN response, if it applies to other first labels. The name must not be below a service.

@@ -9,17 +9,21 @@ from __future__ import annotations
 import struct
 import weakref
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, groupby
+from functools import cached_property
+from itertools import chain, filterfalse, groupby
 from operator import attrgetter
 from typing import Final, Protocol
 
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.core import consul_names
+from discovery.core import consul_names, static_records
+from discovery.core.static_records import StaticRecords
+from discovery.core.zones import Zones, ancestors, forward_zones, is_reverse, is_within
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.zone import reverse
+from discovery.dns.zone.aliases import Aliases, AliasTable, top_label
 from discovery.dns.zone.budget import IndexBudget
 from discovery.dns.zone.instance import Addresses, address_rdata, rdata
 from discovery.dns.zone.ptr_index import PtrIndex
@@ -47,6 +51,11 @@ CONSUL_LABELS: Final = (b"service", b"node", b"addr", b"query", b"dc", *name.CON
 """The labels directly below the apex of the Consul zone, besides the datacenter and those of ``_SERVICE._TAG``."""
 
 
+def key_of(labels: Labels) -> str:
+    """Return the text under which aliases and static records are indexed. A label with a dot in it matches none."""
+    return b".".join([label.replace(b".", b"?") for label in labels]).decode("latin-1")
+
+
 class Origin:
     """The parts of a zone that are constant while the server runs: its names, settings and reverse zones.
 
@@ -54,8 +63,14 @@ class Origin:
         zone: the zone name in lower case, such as ``cluster.local``.
         settings: the DNS server's settings.
         server: the labels of the name server, relative to the apex.
+        static: the static records.
 
     Attributes:
+        name: the zone name. It is empty for the static names that are outside all zones.
+        is_extra: whether the zone has only aliases and static records.
+        zones: the names of all local zones and forward zones.
+        zone_parents: the names above those.
+        static_view: stands in for a service in the cached responses of static records. It never changes.
         consul: the origin of the Consul zone, if there is one. See :meth:`for_cluster`.
         datacenter: the datacenter's label in the Consul zone.
         forwarded_datacenters: the labels below the automatic Consul zone that have a forward zone. Their names are
@@ -63,7 +78,16 @@ class Origin:
         ancestors: all proper ancestors of the local zones, except the root.
     """
 
-    def __init__(self, zone: str, settings: Settings, server: Labels = name.NS_LABELS) -> None:
+    def __init__(
+        self,
+        zone: str,
+        settings: Settings,
+        server: Labels = name.NS_LABELS,
+        static: StaticRecords = static_records.NONE,
+    ) -> None:
+        self.name = zone
+        self.is_extra = False
+        self.static = static
         self.settings = settings
         self.labels = name.from_text(zone)
         self.label_count = len(self.labels)
@@ -74,20 +98,50 @@ class Origin:
         for address in settings.ns_addresses:
             self.ns_addresses.add(address_rdata(address), None)
         self.reverse_zones = reverse.zones(settings.reverse_zones)
+        self.reverse_zones |= dict.fromkeys(map(name.from_text, filter(is_reverse, static.zones)))
         self._reverse_lengths = sorted({len(labels) for labels in self.reverse_zones}, reverse=True)
         self.consul: Origin | None = None
         self.datacenter = settings.datacenter.lower().encode()
         self.forwarded_datacenters: frozenset[bytes] = frozenset()
         self._without_consul = self
         plain = replace(settings, consul_zone="", consul_auto=False)
+        bare = replace(plain, extra_zones=())
         if settings.consul_zone:
-            self.consul = Origin(settings.consul_zone, plain, name.CONSUL_NS_LABELS)
+            self.consul = Origin(settings.consul_zone, bare, name.CONSUL_NS_LABELS)
         elif settings.consul_auto and (forwarded := self._other_datacenters(settings.forward)) is not None:
             self.forwarded_datacenters = forwarded
-            self.consul = Origin(consul_names.ZONE, plain, name.CONSUL_NS_LABELS)
-            self._without_consul = Origin(zone, plain)
-        apexes = (self.labels, *self.reverse_zones, *((self.consul.labels,) if self.consul else ()))
+            self.consul = Origin(consul_names.ZONE, bare, name.CONSUL_NS_LABELS)
+            self._without_consul = Origin(zone, plain, static=static)
+        self._add_extra_zones()
+        apexes = (self.labels, *self.reverse_zones, *self._extra, *((self.consul.labels,) if self.consul else ()))
         self.ancestors = frozenset(apex[start:] for apex in apexes for start in range(1, len(apex)))
+
+    def _add_extra_zones(self) -> None:
+        """Index the extra zones, and the forward zones that take names away from them."""
+        settings = self.settings
+        extra = tuple(dict.fromkeys([*settings.extra_zones, *filterfalse(is_reverse, self.static.zones)]))
+        forwarded = [zone for zone in forward_zones(settings.forward) if any(is_within(zone, own) for own in extra)]
+        self.zones = Zones(self.name, self.consul.name if self.consul else "", extra, tuple(forwarded))
+        self.zone_parents = {
+            parent for zone in (self.name, self.zones.consul, *extra, *forwarded) for parent in ancestors(zone)
+        }
+        self._extra: dict[Labels, Origin | None] = dict.fromkeys(map(name.from_text, forwarded))
+        self._extra |= {name.from_text(zone): self._extra_origin(zone) for zone in extra}
+        self._extra_lengths = sorted({len(labels) for labels in self._extra}, reverse=True)
+        self._outside = self._extra_origin("") if self.static.names else None
+        self.static_view = ServiceView("", "", self.wire)
+
+    def _extra_origin(self, zone: str) -> Origin:
+        """Return the origin of an extra zone. It has the name server of the main zone."""
+        bare = replace(self.settings, consul_zone="", consul_auto=False, extra_zones=(), reverse_zones=())
+        origin = Origin(zone, bare)
+        origin.is_extra, origin.ns, origin._soa_names = True, self.ns, self._soa_names
+        return origin
+
+    @cached_property
+    def static_labels(self) -> frozenset[bytes]:
+        """The labels directly below the apex that have a static record at or below them."""
+        return frozenset(filter(None, [top_label(owner, self.name) for owner in self.static.names]))
 
     def _other_datacenters(self, forward: Iterable[str]) -> frozenset[bytes] | None:
         """Return the labels below ``consul`` that forward zones (``ZONE=ADDRESS``) name.
@@ -95,8 +149,7 @@ class Origin:
         Return ``None`` if the main zone lies in ``consul``, or if a forward zone has names that the Consul zone serves.
         """
         apex = consul_names.ZONE.encode()
-        zones = [entry.rpartition("=")[0].lower().removesuffix(".") for entry in forward if not entry.startswith("/")]
-        names = [f".{zone}".encode().split(b".") for zone in zones]
+        names = [f".{zone}".encode().split(b".") for zone in forward_zones(forward)]
         labels = frozenset(parts[-2] for parts in names if parts[-1] == apex)
         is_ours = any(label in (b"", self.datacenter, *CONSUL_LABELS) or label.startswith(b"_") for label in labels)
         return None if is_ours or self.labels[-1] == apex else labels
@@ -114,12 +167,26 @@ class Origin:
         return rdata(self._soa_names + _SOA_TIMES.pack(serial, REFRESH_S, RETRY_S, EXPIRE_S, NEGATIVE_TTL_S))
 
     def enclosing_zone(self, labels: Labels) -> Origin | None:
-        """Return this zone or the Consul zone if it contains the name, else ``None``."""
+        """Return the innermost local zone that contains the name, or ``None``. Reverse zones do not count.
+
+        A static name outside these zones gets an origin without a name.
+        """
         if labels[-self.label_count :] == self.labels:
             return self
-        if self.consul is None or (len(labels) > 1 and labels[-2] in self.forwarded_datacenters):
-            return None
-        return self.consul.enclosing_zone(labels)
+        consul = self.consul
+        if consul is not None and labels[-consul.label_count :] == consul.labels:
+            return None if len(labels) > 1 and labels[-2] in self.forwarded_datacenters else consul
+        for length in self._extra_lengths:
+            if labels[-length:] in self._extra:
+                if (origin := self._extra[labels[-length:]]) is not None:
+                    return origin
+                break
+        is_static = self._outside is not None and key_of(labels) in self.static.names
+        return self._outside if is_static and not reverse.is_reverse(labels) else None
+
+    def is_ancestor(self, labels: Labels) -> bool:
+        """Return whether a local zone or a static record lies below a name, which therefore must not be denied."""
+        return labels in self.ancestors or (self._outside is not None and self.static.has_below(key_of(labels)))
 
     def new_view(self, namespace: str, service: str, network: str | None = None) -> ServiceView:
         """Return an empty view of a service, for clients on ``network``."""
@@ -137,6 +204,10 @@ class Catalog(Protocol):
     """The data that DNS lookups read."""
 
     origin: Origin
+
+    @property
+    def aliases(self) -> Aliases:
+        """The aliases that the local zones allow."""
 
     @property
     def serial(self) -> int:
@@ -174,6 +245,7 @@ class Zone:
         self._configured = origin
         self.origin = origin.for_cluster(consul_zone=False)
         self.serial = 0
+        self.aliases: Final = AliasTable(origin.zones, origin.static_labels)
         self.budget: Final = IndexBudget(index_bytes_max)
         self._names: dict[bytes, dict[bytes, ServiceView]] = {}  # the services that exist in DNS
         self._absent: dict[tuple[bytes, bytes], ServiceView] = {}  # the others, such as those with no ready instance
@@ -271,12 +343,22 @@ class Zone:
         """Change the settings. Return the instances that this unpublished and those that it published."""
         types = view.types()
         self._ptr_index.replace_service(view.settings, settings)
+        self._update_aliases(view, settings)
         removed, added = view.configure(settings)
         for spec in removed:
             self._ptr_index.replace_instance(spec, None)
         self._ptr_index.add_instances(added)
         self._reindex(view, types)
         return removed, added
+
+    def _update_aliases(self, view: ServiceView, settings: Service | None) -> None:
+        """Index the new aliases of a service, and invalidate the responses of services that lose names to them."""
+        old, new = (() if spec is None else spec.aliases for spec in (view.settings, settings))
+        for key in self.aliases.update(view.key, old, new) if old != new else ():
+            displaced = self._view(*key)
+            for cached in (displaced, *displaced.network_views.values()):
+                if cached.on_change is not None:
+                    cached.on_change(cached, None)
 
     def _reindex(self, view: ServiceView, previous_types: frozenset[ServiceType]) -> None:
         """Update the indexes by name and by type after a change."""

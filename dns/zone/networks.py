@@ -60,6 +60,7 @@ class NetworkCatalog:
 
     def __init__(self, zone: Zone, network: str) -> None:
         self.origin: Origin = zone.origin
+        self.aliases = zone.aliases
         self._zone = zone
         self._network = network
 

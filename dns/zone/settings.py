@@ -35,6 +35,8 @@ class Settings(msgspec.Struct, frozen=True):
         consul_zone: the name of the Consul zone, or empty if none is configured.
         consul_auto: without ``consul_zone``, whether to serve ``consul`` while the cluster settings enable it.
         datacenter: the datacenter's label in the Consul zone.
+        extra_zones: the zones for aliases and static records, besides those that zone files define.
+        static_file: the snapshot of the static records (:mod:`discovery.core.static_records`), or empty.
         tsig_keys: TSIG key files by key name. Any of these keys permits zone transfers.
         update_keys: names of the keys that permit dynamic updates.
         notify: secondaries that get NOTIFY, see :class:`discovery.dns.primary.notify.Notifier`.
@@ -60,6 +62,8 @@ class Settings(msgspec.Struct, frozen=True):
     consul_zone: str = ""
     consul_auto: bool = False
     datacenter: str = consul_names.DATACENTER
+    extra_zones: tuple[str, ...] = ()
+    static_file: str = ""
     tsig_keys: dict[str, str] = {}
     notify: tuple[str, ...] = ()
     update_keys: tuple[str, ...] = ()

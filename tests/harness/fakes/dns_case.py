@@ -9,7 +9,9 @@ from typing import Any, NamedTuple
 
 import dnslib
 
-from discovery.core import consul_names
+from discovery.core import consul_names, static_records
+from discovery.core.static_records import StaticRecords
+from discovery.core.zones import AliasIndex
 from discovery.dns.server import network_responder
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.catalog import Origin, Zone
@@ -50,9 +52,11 @@ class Registry:
                 self.settings[spec.namespace, spec.name] = spec
         return self
 
-    def zone(self, settings: Settings | None = None, zone: str = ZONE) -> Zone:
+    def zone(
+        self, settings: Settings | None = None, zone: str = ZONE, static: StaticRecords = static_records.NONE
+    ) -> Zone:
         """Build a new worker zone from the current contents."""
-        result = Zone(Origin(zone, settings or Settings()))
+        result = Zone(Origin(zone, settings or Settings(), static=static))
         result.serial = self.serial
         for service in self.settings.values():
             result.put_service(service)
@@ -65,6 +69,15 @@ class Registry:
         return result
 
     # The resolver's Source protocol
+
+    @property
+    def aliases(self) -> AliasIndex:
+        """The aliases of all services."""
+        index = AliasIndex()
+        for key, service in self.settings.items():
+            for alias in service.aliases:
+                index.add(alias, key)
+        return index
 
     def instances(self, namespace: str, service: str) -> Mapping[str, InstanceRecord]:
         """Return the service's instances by ID."""

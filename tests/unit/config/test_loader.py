@@ -260,7 +260,7 @@ def test_variable_error_names_the_variable() -> None:
         ({"follow": ("http://n1",) * 2}, "--follow: lists a node twice"),
         ({"follow": tuple(f"http://n{i}" for i in range(33))}, "--follow: must list at most 32 nodes"),
         ({"follow": ("http://n1",), "token_file": "/nowhere"}, "--token-file: cannot be read"),
-        ({"follow": ("http://n1",), "xds": ("127.0.0.1:1",)}, "--xds: is not supported on an edge"),
+        ({"follow": ("http://n1",), "xds": ("0.0.0.0:1",)}, "--xds: a non-loopback address needs --http-anon"),
         (
             {"follow": ("http://n1",), "id": "e", "peer": ("n2=h:1",)},
             "--peer: is not supported on an edge: an edge is not a cluster member",

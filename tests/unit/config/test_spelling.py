@@ -70,7 +70,8 @@ def test_list_of_several_for_a_single_value_is_ambiguous() -> None:
 @pytest.mark.parametrize("key", [option.key for option in OPTIONS if option.metavar in ("FILE", "DIR")])
 def test_tilde_is_the_home_directory_in_every_path_option(key: str, tmp_path: Path) -> None:
     _, raw = loader.load_with_errors(None, {}, {BY_KEY[key].name: "~/x"})
-    assert raw.values[key] == str(tmp_path / "x")
+    path = str(tmp_path / "x")
+    assert raw.values[key] == ([path] if BY_KEY[key].kind == "list" else path)
 
 
 def test_existing_directory_named_tilde_keeps_its_data(tmp_path: Path) -> None:

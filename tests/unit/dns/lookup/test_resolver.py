@@ -60,7 +60,8 @@ ROWS = [
 @pytest.mark.parametrize(("name", "rtype", "rcode", "answers"), ROWS)
 def test_query_matches_table(name: str, rtype: str, rcode: str, answers: list[tuple[object, ...]]) -> None:
     expected = [dict(zip(("name", "type", "ttl", "data"), row, strict=True)) for row in answers]
-    assert resolver().query(name, rtype) == {"rcode": rcode, "answers": expected, "stale": False, "ttl_max": 5}
+    zone = {"zone": "cluster.local"} if name.lower().rstrip(".").endswith("cluster.local") else {}
+    assert resolver().query(name, rtype) == {"rcode": rcode, "answers": expected, "stale": False, "ttl_max": 5, **zone}
 
 
 def test_stale_flag_is_reported() -> None:

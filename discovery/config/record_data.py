@@ -1,0 +1,292 @@
+"""Convert the names and record data of zone files to the wire format. No I/O.
+
+dnslib encodes the records. Each field is checked first, because dnslib ignores surplus fields, accepts malformed
+addresses, reads escapes as octal and leaves some relative names incomplete.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+import struct
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import dnslib
+
+from discovery import limits
+
+DATA_BYTES_MAX: Final = limits.DNS_STATIC_RECORD_BYTES_MAX
+_NAME_CHARS_MAX: Final = 253
+_LABEL: Final = re.compile(r"[a-z0-9_/-]{1,63}|\*")  # "/" occurs in classless reverse zones (RFC 2317)
+_MAILBOX: Final = re.compile(r"((?:[!-\-/-\[\]-~]|\\\.){1,63})\.(.+)")
+_ESCAPE: Final = re.compile(rb"\\([0-9]{1,3}|.)", re.DOTALL)
+_UNIT_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
+_DURATION: Final = re.compile(r"[0-9]{1,10}|([0-9]{1,10}[smhdw])+")
+_GENERIC_TYPE: Final = re.compile(r"TYPE([0-9]{1,5})")
+_NUMBERS: Final[dict[str, int]] = {**dnslib.QTYPE.reverse, "SVCB": 64, "HTTPS": 65}
+# DNAME and the DNSSEC types change how a server must answer. OPT and 128 to 255 are not zone data (RFC 6895).
+_REFUSED_TYPES: Final = frozenset({0, 39, 41, 43, 46, 47, 48, 50, 51, *range(128, 256)})
+_HINT_TYPES: Final = {"ipv4hint": ipaddress.IPv4Address, "ipv6hint": ipaddress.IPv6Address}
+
+
+class InvalidRecord(ValueError):
+    """A record is malformed or unsupported. The message says why and what to do."""
+
+
+class _UncompressedBuffer(dnslib.DNSBuffer):  # type: ignore[misc]
+    """A buffer for data that is copied into many messages, where a compression pointer would be wrong."""
+
+    encode_name = dnslib.DNSBuffer.encode_name_nocompress
+
+
+def quoted(text: str) -> str:
+    """Return text from a file in a form that is safe and short enough for a message."""
+    return repr(text if len(text) <= 80 else f"{text[:80]}...")
+
+
+def domain(text: str, origin: str | None) -> str:
+    """Return a name in lower case and without the final dot. The root is the empty string.
+
+    Args:
+        origin: completes ``@`` and a name without a final dot. If it is ``None``, those are errors.
+    """
+    if not text.isascii():
+        raise InvalidRecord(f"the name {quoted(text)} is not ASCII; write it in its xn-- form")
+    if text == ".":
+        return ""
+    if text.endswith("."):
+        name = text[:-1].lower()
+    elif origin is None:
+        raise InvalidRecord(
+            f"the name {quoted(text)} is relative, but there is no origin; add $ORIGIN, or give the file as ZONE=FILE"
+        )
+    elif text == "@":
+        return origin
+    else:
+        name = f"{text.lower()}.{origin}" if origin else text.lower()
+    if len(name) > _NAME_CHARS_MAX or not all(map(_LABEL.fullmatch, name.split("."))):
+        raise InvalidRecord(
+            f"invalid name {quoted(text)}: use labels of 1 to 63 letters, digits, hyphens or underscores, "
+            f"and at most {_NAME_CHARS_MAX} characters in all"
+        )
+    return name
+
+
+def duration_s(text: str) -> int:
+    """Parse a TTL, such as ``300`` or ``1h30m``."""
+    if _DURATION.fullmatch(text.lower()):
+        seconds = sum(int(count) * _UNIT_S[unit] for count, unit in re.findall(r"([0-9]+)(\D?)", text.lower()))
+        if seconds <= limits.DNS_TTL_S_MAX:
+            return seconds
+    raise InvalidRecord(f"invalid time {quoted(text)}: use 0 to {limits.DNS_TTL_S_MAX} seconds, or a form like 1h30m")
+
+
+def name_data(name: str) -> bytes:
+    """Return the data of a record that points to a result of :func:`domain`."""
+    return _pack(dnslib.PTR(_label(name)))
+
+
+def _label(name: str) -> Any:
+    return dnslib.DNSLabel(name.encode().split(b".") if name else [])
+
+
+def _pack(record: Any) -> bytes:
+    buffer = _UncompressedBuffer()
+    record.pack(buffer)
+    return bytes(buffer.data)
+
+
+def _unescape(match: re.Match[bytes]) -> bytes:
+    if not match[1].isdigit():
+        return match[1]
+    if len(match[1]) != 3 or int(match[1]) > 255:
+        raise InvalidRecord(f"invalid escape \\{match[1].decode()}: use three decimal digits, from \\000 to \\255")
+    return bytes((int(match[1]),))
+
+
+class _Fields:
+    """The data fields of one record. Each method consumes one or more, and names them ``what`` in an error."""
+
+    def __init__(self, rtype: str, tokens: Sequence[str], origin: str | None) -> None:
+        self._rtype = rtype
+        self._origin = origin
+        self.remaining = list(reversed(tokens))
+
+    def take(self, what: str) -> str:
+        """Return the next field as it was written."""
+        if not self.remaining:
+            raise InvalidRecord(f"the {self._rtype} record lacks its {what}")
+        return self.remaining.pop()
+
+    def number(self, what: str, bits: int = 16) -> int:
+        """Return an unsigned integer."""
+        text = self.take(what)
+        if not (text.isascii() and text.isdecimal() and len(text) <= 20 and int(text) < 1 << bits):
+            raise InvalidRecord(f"invalid {what} {quoted(text)}: use a number from 0 to {(1 << bits) - 1}")
+        return int(text)
+
+    def address(self, version: int) -> tuple[int, ...]:
+        """Return the bytes of an IP address."""
+        text = self.take("address")
+        try:
+            address = ipaddress.ip_address(text)
+        except ValueError:
+            address = None
+        if address is None or address.version != version or "%" in text:
+            raise InvalidRecord(
+                f"invalid address {quoted(text)}: an {self._rtype} record needs an IPv{version} address"
+            )
+        return tuple(address.packed)
+
+    def name(self, what: str = "target") -> Any:
+        """Return a name as a dnslib label."""
+        return _label(domain(self.take(what), self._origin))
+
+    def mailbox(self) -> Any:
+        """Return the name of a mailbox, whose first label may contain any character and escaped dots."""
+        text = self.take("mailbox")
+        parts = _MAILBOX.fullmatch(text)
+        if parts is None or "@" in text:
+            return _label(domain(text, self._origin))
+        return dnslib.DNSLabel([parts[1].replace("\\.", ".").encode(), *_label(domain(parts[2], self._origin)).label])
+
+    def string(self, what: str, bytes_max: int = 255) -> bytes:
+        """Return a character string, without its quotes and escapes (RFC 1035 section 5.1)."""
+        text = self.take(what)
+        data = _ESCAPE.sub(_unescape, (text[1:-1] if text[0] == '"' else text).encode("utf-8", "surrogateescape"))
+        if len(data) > bytes_max:
+            remedy = "; split it into several quoted strings" if self._rtype == "TXT" else ""
+            raise InvalidRecord(f"the {what} has {len(data)} bytes, but the limit is {bytes_max}{remedy}")
+        return data
+
+    def strings(self) -> list[bytes]:
+        """Return all remaining fields, at least one, as character strings."""
+        return [self.string("text") for _ in range(max(1, len(self.remaining)))]
+
+    def hexadecimal(self, what: str) -> bytes:
+        """Return all remaining fields, at least one, as one hexadecimal string."""
+        text = "".join([self.take(what) for _ in range(max(1, len(self.remaining)))])
+        try:
+            return bytes.fromhex(text)
+        except ValueError:
+            raise InvalidRecord(f"invalid {what} {quoted(text)}: use pairs of hexadecimal digits") from None
+
+
+def _soa(fields: _Fields) -> Any:
+    server, mailbox, serial = fields.name("name server"), fields.mailbox(), fields.number("serial", 32)
+    times = [duration_s(fields.take(f"{what} time")) for what in ("refresh", "retry", "expire", "minimum")]
+    return dnslib.SOA(server, mailbox, (serial, *times))
+
+
+def _naptr(fields: _Fields) -> Any:
+    numbers = [fields.number(what) for what in ("order", "preference")]
+    strings = [fields.string(what) for what in ("flags", "service", "regular expression")]
+    return dnslib.NAPTR(*numbers, *strings, fields.name("replacement"))
+
+
+def _caa(fields: _Fields) -> Any:
+    flags, tag, value = fields.number("flags", 8), fields.string("tag"), fields.string("value", DATA_BYTES_MAX)
+    if not tag.isalnum() or not value.isascii():
+        raise InvalidRecord("a CAA record needs a tag of letters and digits, and an ASCII value")
+    return dnslib.CAA(flags, tag.decode(), value.decode())
+
+
+def _service_binding(fields: _Fields) -> Any:
+    priority, target = fields.number("priority"), fields.name()
+    params = [_service_param(fields.take("parameter")) for _ in range(len(fields.remaining))]
+    if len(dict(params)) < len(params):
+        raise InvalidRecord("the record has the same parameter twice; remove one")
+    return dnslib.HTTPS(priority, target.label, sorted(params))
+
+
+def _service_param(text: str) -> tuple[int, bytes]:
+    """Parse a parameter of SVCB or HTTPS (RFC 9460 section 7)."""
+    key, _, value = text.partition("=")
+    value = value.removeprefix('"').removesuffix('"')
+    try:
+        if "\\" in value or (not value and key != "no-default-alpn" and not key.startswith("key")):
+            raise ValueError
+        if key in _HINT_TYPES:
+            return dnslib.HTTPS.zf_parse_key(key.encode()), b"".join(
+                _HINT_TYPES[key](item).packed for item in value.split(",")
+            )
+        if key == "mandatory":
+            numbers = sorted({_service_key(item) for item in value.split(",")})
+            return 0, struct.pack(f"!{len(numbers)}H", *numbers)
+        number = _service_key(key)
+        if key.startswith("key"):
+            return number, value.encode("ascii")
+        return number, bytes(dnslib.HTTPS.zf_parse_param(b"key%d" % number, bytearray(value, "ascii"))[1])
+    except (ValueError, struct.error, dnslib.DNSError, dnslib.buffer.BufferError):
+        raise InvalidRecord(
+            f"invalid parameter {quoted(text)}: use alpn, no-default-alpn, port, ipv4hint, ipv6hint, ech, mandatory or "
+            "keyN, with a value that has no escapes"
+        ) from None
+
+
+def _service_key(key: str) -> int:
+    number: int = dnslib.HTTPS.zf_parse_key(b"echconfig" if key == "ech" else key.encode("ascii"))
+    if not 0 <= number < 1 << 16:
+        raise ValueError(key)
+    return number
+
+
+_PARSERS: Final[dict[str, Callable[[_Fields], Any]]] = {
+    "A": lambda fields: dnslib.A(fields.address(4)),
+    "AAAA": lambda fields: dnslib.AAAA(fields.address(6)),
+    "CAA": _caa,
+    "CNAME": lambda fields: dnslib.CNAME(fields.name()),
+    "HINFO": lambda fields: dnslib.TXT([fields.string("CPU"), fields.string("operating system")]),
+    "HTTPS": _service_binding,
+    "MX": lambda fields: dnslib.MX(preference=fields.number("preference"), label=fields.name()),
+    "NAPTR": _naptr,
+    "NS": lambda fields: dnslib.NS(fields.name()),
+    "PTR": lambda fields: dnslib.PTR(fields.name()),
+    "SOA": _soa,
+    "SRV": lambda fields: dnslib.SRV(*map(fields.number, ("priority", "weight", "port")), fields.name()),
+    "SSHFP": lambda fields: dnslib.SSHFP(
+        fields.number("algorithm", 8), fields.number("fingerprint type", 8), fields.hexadecimal("fingerprint")
+    ),
+    "SVCB": _service_binding,
+    "TLSA": lambda fields: dnslib.TLSA(
+        *[fields.number(what, 8) for what in ("usage", "selector", "matching type")], fields.hexadecimal("data")
+    ),
+    "TXT": lambda fields: dnslib.TXT(fields.strings()),
+}
+_NAMED_TYPES: Final = {_NUMBERS[text]: text for text in _PARSERS}
+
+
+def _generic(fields: _Fields) -> Any:
+    """Parse the generic form of record data (RFC 3597 section 5)."""
+    fields.take("data")
+    length = fields.number("length")
+    data = fields.hexadecimal("data") if fields.remaining else b""
+    if len(data) != length:
+        raise InvalidRecord(f"the data has {len(data)} bytes, but its length says {length}")
+    return dnslib.RD(data)
+
+
+def parse(rtype: str, tokens: Sequence[str], origin: str | None) -> tuple[int, bytes]:
+    """Return the number of a type and the RDATA of a record. Raises InvalidRecord.
+
+    Args:
+        tokens: the fields after the type, with their quotes and escapes.
+    """
+    text = rtype.upper()
+    number = int(generic[1]) if (generic := _GENERIC_TYPE.fullmatch(text)) else _NUMBERS.get(text)
+    if number is None or number >= 1 << 16:
+        raise InvalidRecord(f"unknown type {quoted(rtype)}: write each record as NAME [TTL] [IN] TYPE DATA")
+    if number in _REFUSED_TYPES:
+        raise InvalidRecord(f"{text} records are not supported; remove them, or forward the zone with --dns-forward")
+    text, is_generic = _NAMED_TYPES.get(number, text), list(tokens[:1]) == ["\\#"]
+    if is_generic == (text in _PARSERS):
+        form = "its usual form, not as \\#" if is_generic else f"the generic form, TYPE{number} \\# LENGTH HEX"
+        raise InvalidRecord(f"write the {text} record in {form}")
+    fields = _Fields(text, tokens, origin)
+    data = _pack(_PARSERS.get(text, _generic)(fields))
+    if fields.remaining:
+        raise InvalidRecord(f"unexpected {quoted(fields.take(''))} after the {text} record; a comment starts with ;")
+    if len(data) > DATA_BYTES_MAX:
+        raise InvalidRecord(f"the record has {len(data)} bytes, but the limit is {DATA_BYTES_MAX}")
+    return number, data

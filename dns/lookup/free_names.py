@@ -1,0 +1,180 @@
+"""Looks up *free names*: aliases and static records, as opposed to the names that the server generates. No I/O.
+
+Both kinds form one tree per zone, in which wildcards match by RFC 4592. A name exists if it has an alias or a static
+record, or if such a name or another zone lies below it. Whether the service of an alias has a ready instance does not
+matter, so the health of one service never sends its clients to another.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
+
+from discovery.core.static_records import RecordSet
+from discovery.core.zones import RESERVED_LABELS, ancestors
+from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult
+from discovery.dns.protocol import codes
+from discovery.dns.protocol.name import Kind, Labels, ParsedName, to_wire
+from discovery.dns.protocol.sections import Response, RRSet
+from discovery.dns.zone.aliases import ServiceKey
+from discovery.dns.zone.catalog import Catalog, Origin, key_of
+
+_PROTOCOLS: Final = frozenset({b"_tcp", b"_udp", b"_sctp"})
+_RESERVED: Final = frozenset(label.encode() for label in RESERVED_LABELS)
+_NO_SETS: Final[Mapping[int, RecordSet]] = {}
+
+ServiceLookup = Callable[[Catalog, ParsedName, int], LookupResult]
+
+
+class Match(NamedTuple):
+    """The name in the tree that answers for a query name.
+
+    Attributes:
+        name: the query name or a wildcard. For ``_PORT._PROTOCOL.ALIAS`` it is the alias.
+        static: its static records by type.
+        service: the service whose alias it is, unless static addresses override the alias.
+        port_labels: the labels ``_PORT._PROTOCOL`` or ``_PROTOCOL`` in front of the alias, if any.
+    """
+
+    name: str
+    static: Mapping[int, RecordSet]
+    service: ServiceKey | None
+    port_labels: Labels = ()
+
+
+def match(catalog: Catalog, origin: Origin, labels: Labels) -> Match | None:
+    """Return what answers for a name in the zone ``origin``, or ``None`` if the name does not exist.
+
+    1. A name that exists answers for itself.
+    2. ``_PORT._PROTOCOL.NAME`` and ``_PROTOCOL.NAME`` belong to the service that answers for ``NAME``, or else to the
+    one whose wildcard matches them.
+    3. Any other name is matched by the wildcard directly below its closest existing ancestor.
+    """
+    name = key_of(labels)
+    found = _closest(catalog, origin, name)
+    if found is not None and found.name == name:  # 1
+        return found
+    relative = labels[: len(labels) - origin.label_count]
+    if relative[0] in _PROTOCOLS:  # 2
+        count = 1
+    elif len(relative) > 1 and relative[1] in _PROTOCOLS and relative[0].startswith(b"_"):
+        count = 2
+    else:
+        return found  # 3
+    for base in (_closest(catalog, origin, key_of(labels[count:])), found):
+        if base is not None and base.service is not None:
+            return Match(base.name, _NO_SETS, base.service, labels[:count])
+    return found
+
+
+def locate(catalog: Catalog, labels: Labels) -> Match | None:
+    """Like :func:`match`, for any name. Return ``None`` for the names that the server generates."""
+    main = catalog.origin
+    origin = main.enclosing_zone(labels)
+    if origin is None:
+        name = key_of(labels)
+        return Match(name, main.static.names[name], None) if name in main.static.names else None
+    is_free = origin.is_extra or (origin is main and may_exist(catalog, labels[: -main.label_count]))
+    return match(catalog, origin, labels) if is_free else None
+
+
+def may_exist(catalog: Catalog, relative: Labels) -> bool:
+    """Return whether a name, given relative to the apex of the main zone, can be a free name that exists."""
+    return bool(relative) and relative[-1] not in _RESERVED and relative[-1] in catalog.aliases.top_labels
+
+
+def _closest(catalog: Catalog, origin: Origin, name: str) -> Match | None:
+    """Return the name itself, or the source of synthesis (RFC 4592 section 3.3.1), if that exists."""
+    found = _existing(catalog, origin, name)
+    if found is not None:
+        return found
+    encloser = next(ancestor for ancestor in ancestors(name) if _existing(catalog, origin, ancestor))
+    return _existing(catalog, origin, f"*.{encloser}")
+
+
+def _existing(catalog: Catalog, origin: Origin, name: str) -> Match | None:
+    main, aliases = catalog.origin, catalog.aliases
+    static = main.static.names.get(name)
+    service = None if static is not None and main.static.has_address(name) else aliases.owner(name)
+    if static is not None or service is not None:
+        return Match(name, static or _NO_SETS, service)
+    is_empty_non_terminal = aliases.has_below(name) or name in main.zone_parents or main.static.has_below(name)
+    return Match(name, _NO_SETS, None) if is_empty_non_terminal or name == origin.name else None
+
+
+def find(
+    catalog: Catalog, origin: Origin, labels: Labels, rtype: int, lookup: ServiceLookup
+) -> tuple[LookupResult, bool]:
+    """Look up a free name. Return the result, and whether the name can own records at all.
+
+    Args:
+        lookup: looks up one of a service's own names.
+    """
+    found = match(catalog, origin, labels)
+    if found is None:
+        return NXDOMAIN, False
+    if found.service is None or rtype in found.static:
+        return _static(catalog.origin, found, rtype), bool(found.static)
+    parsed = _service_name(found.service, found.port_labels)
+    result = lookup(catalog, parsed, rtype)
+    if not result.exists:
+        is_denied = found.port_labels and not found.name.startswith("*")
+        return (NXDOMAIN if is_denied else NODATA), bool(found.static)
+    if result.view is not None:
+        result.is_free_name = True
+    return result, parsed.kind is not Kind.PROTOCOL
+
+
+def _service_name(service: ServiceKey, port_labels: Labels) -> ParsedName:
+    namespace, name = service[0].encode(), service[1].encode()
+    if not port_labels:
+        return ParsedName(Kind.SERVICE, namespace, name)
+    if len(port_labels) == 1:
+        return ParsedName(Kind.PROTOCOL, namespace, name, protocol=port_labels[0][1:])
+    return ParsedName(Kind.PORT, namespace, name, protocol=port_labels[1][1:], port=port_labels[0][1:])
+
+
+def _static(main: Origin, found: Match, rtype: int) -> LookupResult:
+    """Return the static records of a name. The result is cached only if no new alias could change it."""
+    if (cname := found.static.get(codes.CNAME)) is not None:
+        return LookupResult(cname=cname.data[0][2:], cname_ttl=cname.ttl)
+    rrset = static_rrset(main, found.static, rtype)
+    is_final = not found.name.startswith("*") and (rrset is not None or main.static.has_address(found.name))
+    return LookupResult(rrset=rrset, view=main.static_view if is_final else None, is_free_name=True)
+
+
+def static_rrset(main: Origin, sets: Mapping[int, RecordSet], rtype: int) -> RRSet | None:
+    """Return the static records of one type in their next rotation, or ``None`` if there are none."""
+    records = sets.get(rtype)
+    return None if records is None else RRSet(rtype, records.ttl, records.select(main.settings.max_answers))
+
+
+def fixed_authority(main: Origin, origin: Origin) -> list[RRSet] | None:
+    """Return the authority section of a negative response from an extra zone, or ``None`` if its SOA is generated."""
+    if not origin.name:
+        return []
+    soa = _negative_soa(main, origin.name, origin.wire)
+    return None if soa is None else [soa]
+
+
+def _negative_soa(main: Origin, zone: str, apex: bytes) -> RRSet | None:
+    """Return the SOA record for a negative response (RFC 2308 section 3), if a zone file defines the zone."""
+    soa = main.static.names.get(zone, _NO_SETS).get(codes.SOA)
+    return None if soa is None else RRSet(codes.SOA, min(soa.ttl, int.from_bytes(soa.data[0][-4:])), soa.data, apex)
+
+
+def with_static_reverse(main: Origin, labels: Labels, rtype: int, response: Response) -> Response:
+    """Add the static records of a reverse name to the registry's response. Registered PTR records come first."""
+    apex = main.reverse_zone(labels)
+    if apex is not None and response.authority and (soa := _negative_soa(main, key_of(apex), to_wire(apex))):
+        response.authority = [soa]
+    sets = main.static.names.get(key_of(labels))
+    if sets is None:
+        return response
+    rrset = static_rrset(main, sets, next(iter(sets)) if rtype == codes.ANY else rtype)
+    if rrset is None:
+        return response if response.rcode == codes.NOERROR else Response(authority=response.authority, negative=True)
+    if rrset.rtype == codes.PTR and response.answer and (registered := response.answer[0]).rtype == codes.PTR:
+        data = list(dict.fromkeys(registered.data + rrset.data))[: main.settings.max_answers]
+        rrset = RRSet(codes.PTR, min(registered.ttl, rrset.ttl), data)
+    return Response(answer=[rrset])

@@ -1,0 +1,26 @@
+"""Read the snapshot of the static records that the supervisor has saved."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from discovery.core import static_records
+from discovery.core.static_records import StaticRecords
+from discovery.dns.zone.settings import Settings
+
+log: Final = logging.getLogger(__name__)
+
+
+def read(settings: Settings) -> StaticRecords:
+    """Return the static records. If they cannot be read, return none, so that the registry is still served."""
+    if not settings.static_file:
+        return static_records.NONE
+    try:
+        return static_records.decode(Path(settings.static_file).read_bytes())
+    except (OSError, msgspec.DecodeError) as error:
+        log.error("cannot load the static DNS records; reload the configuration", extra={"error": str(error)})
+        return static_records.NONE
