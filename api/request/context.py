@@ -59,6 +59,12 @@ class Resolver(Protocol):
     def ttl_max(self) -> int:
         """The zone's maximum TTL in seconds."""
 
+    def alias_rule(self, alias: str) -> str | None:
+        """Return the rule that keeps this node's zones from serving an alias, or ``None``."""
+
+    def has_static(self, name: str) -> bool:
+        """Return whether this node has a static record with that name."""
+
     def query(self, name: str, type: str, client: str = "") -> Mapping[str, Any]:
         """Return ``{"rcode", "answers", "stale"}``. Raises InvalidInput for an invalid name or type."""
 
