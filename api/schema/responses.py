@@ -285,6 +285,15 @@ class Restored(TypedDict):
     history: str
 
 
+class ResolvedSource(TypedDict):
+    """The alias or static name that matches a DNS query. Only an alias has a namespace and a service."""
+
+    kind: Literal["alias", "static"]
+    name: str
+    namespace: NotRequired[str]
+    service: NotRequired[str]
+
+
 class Resolved(TypedDict):
     """The result of a DNS lookup."""
 
@@ -292,6 +301,8 @@ class Resolved(TypedDict):
     answers: list[Any]
     stale: bool
     ttl_max: NotRequired[int]
+    zone: NotRequired[str]
+    source: NotRequired[ResolvedSource]
 
 
 class Targets(TypedDict):
