@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 log: Final = logging.getLogger(__name__)
 
 REASON_CHARS_MAX: Final = 1_000
+TOKEN_REQUEST_BYTES_MAX: Final = 128 * 1024  # a larger request is not parsed before authentication
 _TYPES: Final = (CLUSTER, ENDPOINTS, LISTENER, ROUTES)
 """The types that have resources, in the order of sending: a route follows the cluster that it names."""
 
@@ -83,7 +84,7 @@ class Stream:
         self._wakeup: Final = asyncio.Event()
         self._node = ""
         self._uses_routes = False
-        self._first: Request | None = None  # read for its token, and not yet processed
+        self._first: bytes | None = None  # read for its token, and not yet processed
         self._reported: Final[set[str]] = set()
 
     def wake(self) -> None:
@@ -106,29 +107,27 @@ class Stream:
 
     async def run(self) -> None:
         """Serve until the client closes the stream. Raises GrpcError, Overloaded, Unauthorized or Forbidden."""
-        token = bearer_token(self._call.headers.get("authorization", ""))
-        self._first = None if token else await self._first_request()
-        self._access = await self._server.authenticate(self._first.token if self._first else token)
+        token = bearer_token(self._call.headers.get("authorization", "")) or await self._metadata_token()
+        self._access = await self._server.authenticate(token)
         with self._server.watch_token(self._access, self._call):
             await self._serve()
 
-    async def _first_request(self) -> Request | None:
-        """Wait briefly for the first request, whose node metadata may contain the token."""
+    async def _metadata_token(self) -> str:
+        """Wait briefly for the first request, and return the token in its node metadata, if any."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.HTTP_HANDSHAKE_S_MAX):
-                while not self._call.finished:
+                while self._first is None and not self._call.finished:
                     await self._wakeup.wait()
                     self._wakeup.clear()
                     await self._server.cache.yield_turn()
-                    if (request := self._next_request()) is not None:
-                        return request
-        return None
+                    self._first = self._call.next_message()
+        if self._first is None or len(self._first) > TOKEN_REQUEST_BYTES_MAX:
+            return ""
+        return _decode_request(self._first).token
 
-    def _next_request(self) -> Request | None:
-        request, self._first = self._first, None
-        if request is None and (data := self._call.next_message()) is not None:
-            return _decode_request(data)
-        return request
+    def _next_message(self) -> bytes | None:
+        first, self._first = self._first, None
+        return self._call.next_message() if first is None else first
 
     async def _serve(self) -> None:
         self.wake()
@@ -137,8 +136,8 @@ class Stream:
                 await self._wakeup.wait()
                 self._wakeup.clear()
                 await self._server.cache.yield_turn()
-                while (request := self._next_request()) is not None:
-                    await self._on_request(request)
+                while (data := self._next_message()) is not None:
+                    await self._on_request(_decode_request(data))
                     await self._server.cache.yield_turn()
                 for type_url in (*_TYPES, *EMPTY_TYPES):
                     if (state := self._states.get(type_url)) is not None:

@@ -1,4 +1,5 @@
-# Envoy receives all services through xDS and listens on 127.0.0.1:8004.
+# Envoy receives all services through xDS, and has its own route from 127.0.0.1:8004 to the service "web".
+# To route to every service by host name, use the output of `discovery xds bootstrap` instead.
 # Run: discovery serve --xds 127.0.0.1:8502; envoy -c envoy-xds.yaml
 node: {id: envoy-1, cluster: edge}
 dynamic_resources: # one stream delivers a cluster per service, named SERVICE.NAMESPACE, and its endpoints
