@@ -104,8 +104,8 @@ class _Assignment:
         settings = _settings(store, self._service)
         if store.history != self._history or _without_shares(settings) != _without_shares(self._settings):
             return False
-        if settings != self._settings and isinstance(self._layout, PolicyLayout) and self._layout.policy:
-            self._layout.policy, self._encoded = settings and settings.policy, None
+        if settings and settings != self._settings and isinstance(self._layout, PolicyLayout) and self._layout.policy:
+            self._layout.policy, self._encoded = settings.policy, None
         self._settings = settings
         return True
 

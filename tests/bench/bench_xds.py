@@ -1,7 +1,8 @@
 """Compare the CPU time of one change in a large service with release 0.1.0, over gRPC and REST. Run by ``make bench``.
 
 Each release runs as one node. The figure is the CPU time of its node process for the write and for the response that
-shows it to one client. docs/internals/benchmarks.md describes the method.
+shows it to one client. A second table compares a service under a policy with one without.
+docs/internals/benchmarks.md describes the method.
 
     bench_xds.py                              run everything (under half a minute) and print the tables
     bench_xds.py grpc                         run only the rows with these prefixes
@@ -20,12 +21,12 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import uvloop
+from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
 from h2.connection import H2Connection
 from h2.events import DataReceived
 from h2.settings import SettingCodes
 
 from discovery.api.xds.messages import ENDPOINTS
-from discovery.api.xds.protobuf import fields, message, string
 from discovery.api.xds.server import AGGREGATED
 from harness.bench.dns_load import on_cpu_s
 from harness.bench.http_clients import Connection
@@ -43,17 +44,20 @@ WINDOW_BYTES = 256 * 2**20  # Envoy's default
 COST_MAX = 0.1
 PREVIOUS = "release 0.1.0"
 TABLE = f"CPU time of one change in a service of {INSTANCES:,} instances"
-
-encode_request = message({"version": string(1), "name": string(3), "type_url": string(4), "nonce": string(5)})
+POLICY = {"prefer": ["zone", "region"], "split": {"v1": 90, "v2": 10}}
+POLICY_COST_MAX = 1.3
+POLICY_TABLE = f"{TABLE}, with a split and locality"
+SERVICE = "/api/v1/namespaces/default/services/web"
 
 
 def address(number: int) -> str:
     return f"10.{100 + number // 10_000}.{100 + number // 100 % 100}.{100 + number % 100}"
 
 
-def registration(number: int, host: int) -> Request:
-    body = json.dumps({"address": address(host), "ports": {"http": 8080}, "ttl": None}).encode()
-    return Request("PUT", f"/api/v1/namespaces/default/services/web/instances/i{number}", body)
+def registration(number: int, host: int, with_locality: bool) -> Request:
+    body = {"address": address(host), "ports": {"http": 8080}, "ttl": None, "tags": ["v2" if number % 5 else "v1"]}
+    locality = {"locality": ("eu/a", "eu/b", "us/a")[number % 3]} if with_locality else {}
+    return Request("PUT", f"{SERVICE}/instances/i{number}", json.dumps(body | locality).encode())
 
 
 class GrpcClient:
@@ -71,7 +75,9 @@ class GrpcClient:
         self._request("", "")
 
     def _request(self, version: str, nonce: str) -> None:
-        data = encode_request({"version": version, "name": RESOURCE, "type_url": ENDPOINTS, "nonce": nonce})
+        data = DiscoveryRequest(
+            version_info=version, resource_names=[RESOURCE], type_url=ENDPOINTS, response_nonce=nonce
+        ).SerializeToString()
         self._http.send_data(1, b"\0" + len(data).to_bytes(4) + data)
         self._sock.sendall(self._http.data_to_send())
 
@@ -84,9 +90,9 @@ class GrpcClient:
                 raise ConnectionError("the node closed the xDS connection")
             data += b"".join(item.data for item in self._http.receive_data(received) if isinstance(item, DataReceived))
             self._sock.sendall(self._http.data_to_send())
-        response = {number: value for number, value in fields(bytes(data[5:]), 10) if isinstance(value, bytes)}
-        self._request(response[1].decode(), response[5].decode())
-        return response[2]
+        response = DiscoveryResponse.FromString(bytes(data[5:]))
+        self._request(response.version_info, response.nonce)
+        return bytes(response.resources[0].value)
 
     def close(self) -> None:
         self._sock.close()
@@ -110,9 +116,11 @@ class RestClient:
 class Server:
     """A node with the large service."""
 
-    def __init__(self, make_node: Callable[..., Node]) -> None:
+    def __init__(self, make_node: Callable[..., Node], has_policy: bool = False) -> None:
         self.xds_port = free_port()
-        self.node = make_node(options=("--xds", f"{HOST}:{self.xds_port}"))
+        locality = ("--locality", "eu/a") if has_policy else ()
+        self.node = make_node(options=("--xds", f"{HOST}:{self.xds_port}", *locality))
+        self._has_policy = has_policy
         self._hosts = iter(range(INSTANCES, 10 * INSTANCES))
 
     @contextmanager
@@ -120,6 +128,8 @@ class Server:
         """Start the node and register the service."""
         try:
             self.node.start().wait_ready()
+            if self._has_policy and self.node.request("PUT", SERVICE, POLICY).status >= 300:
+                raise RuntimeError("the node rejected the policy")
             uvloop.run(self._fill())
             yield self
         finally:
@@ -127,7 +137,7 @@ class Server:
 
     async def _fill(self) -> None:
         clients = await connect_clients([self.node.http_port], 64)
-        await send_all(clients, (registration(number, number) for number in range(INSTANCES)))
+        await send_all(clients, (registration(number, number, self._has_policy) for number in range(INSTANCES)))
         for client in clients:
             client.close()
 
@@ -135,7 +145,7 @@ class Server:
         """Add an instance or, on odd turns, move one. Return the CPU time until the client has the new address."""
         host, pids = next(self._hosts), [self.node.node_process()]
         before = on_cpu_s(pids)
-        writer.call(registration(turn * 601 if turn % 2 else host, host))
+        writer.call(registration(turn * 601 if turn % 2 else host, host, self._has_policy))
         response = client.receive()
         used_s = on_cpu_s(pids) - before
         if address(host).encode() not in response or response.count(b"10.100.1") < INSTANCES - 2 * CHANGES:
@@ -150,7 +160,7 @@ ROWS: dict[str, tuple[str, Callable[[Server], GrpcClient | RestClient]]] = {
 
 
 def compare(report: Report, servers: list[Server], row: str) -> None:
-    """Change the service on both nodes in turn, and report the costs."""
+    """Change the service on each node in turn, and report the costs."""
     title, connect = ROWS[row]
     costs: list[list[float]] = [[] for _ in servers]
     with ExitStack() as stack:
@@ -161,21 +171,32 @@ def compare(report: Report, servers: list[Server], row: str) -> None:
         for turn in range(CHANGES):
             for server, writer, client, own in zip(servers, writers, clients, costs, strict=True):
                 own.append(server.change_ms(writer, client, turn))
-    ratio = Range.of_ratios(*costs)
-    cells = [*(f"{Range.of(own).median:.1f} ms" for own in costs), str(ratio)]
-    progress(title, " ".join(cells))
-    report.row(TABLE, title, *cells)
-    report.check_goal(f"{title}, one change: CPU relative to {PREVIOUS}", ratio, COST_MAX)
+    plain, previous, policy = costs
+    _report_ratio(report, POLICY_TABLE, title, policy, plain, "under a policy, relative to none", POLICY_COST_MAX)
+    ratio = _report_ratio(report, TABLE, title, plain, previous, f"relative to {PREVIOUS}", COST_MAX)
     report.compare(f"{title}, CPU per change", PREVIOUS, ratio.inverse())
+
+
+def _report_ratio(
+    report: Report, table: str, title: str, costs: list[float], baseline: list[float], goal: str, limit: float
+) -> Range:
+    ratio = Range.of_ratios(costs, baseline)
+    cells = [*(f"{Range.of(own).median:.1f} ms" for own in (costs, baseline)), str(ratio)]
+    progress(f"{title}, {goal}", " ".join(cells))
+    report.row(table, title, *cells)
+    report.check_goal(f"{title}, one change: CPU {goal}", ratio, limit)
+    return ratio
 
 
 def main() -> None:
     options, report = parse_options("The xDS benchmark.", ROWS), Report()
     report.table(TABLE, "protocol", "discovery", PREVIOUS, "ratio")
+    report.table(POLICY_TABLE, "protocol", "with the policy", "without", "ratio")
     with publishing("xds", report, options.page), ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         nodes = (partial(Node, "n1", folder / "new"), partial(previous_release, folder))
         servers = [stack.enter_context(Server(make_node).running()) for make_node in nodes]
+        servers.append(stack.enter_context(Server(partial(Node, "n1", folder / "policy"), has_policy=True).running()))
         for row in filter(options.selects, ROWS):
             compare(report, servers, row)
 

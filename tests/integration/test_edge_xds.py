@@ -71,16 +71,15 @@ class Site:
     def metrics(self) -> str:
         headers = {"Authorization": f"Bearer {self.token_file.read_text()}"}
         query = Request(f"https://{HOST}:{self.edge.http_port}/metrics", headers=headers)
-        with urlopen(query, context=ssl.create_default_context(cafile=self.ca)) as response:  # noqa: S310
+        with urlopen(query, context=ssl.create_default_context(cafile=self.ca)) as response:
             return str(response.read().decode())
 
     @contextlib.contextmanager
     def envoy(self, path: Path, *options: str) -> Iterator[None]:
         command = [require_client("envoy"), "-c", self.bootstrap(path, *options), "--concurrency", "1"]
-        environment = {**os.environ, "PROXY_TOKEN": self.token_file.read_text()}
         with (
             path.with_suffix(".log").open("wb") as log,
-            subprocess.Popen([*command, "--disable-hot-restart"], env=environment, stderr=log) as process,
+            subprocess.Popen([*command, "--disable-hot-restart"], stderr=log) as process,
         ):
             try:
                 yield
@@ -147,7 +146,7 @@ def test_envoy_follows_the_edge_through_an_upgrade_and_an_outage(
     register(near, "eu/a")
     register(far, "eu/b")
     port = free_port()
-    with site.envoy(tmp_path / "first.json", f"--listen={HOST}:{port}", "--token-env=PROXY_TOKEN"):
+    with site.envoy(tmp_path / "first.json", f"--listen={HOST}:{port}", f"--token-file={site.token_file}"):
         expect(port, near)
         assert "discovery_xds_streams 1" in site.metrics()
         os.kill(site.edge.supervisor, signal.SIGUSR2)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import socket
 import ssl
 from collections.abc import Sequence
@@ -27,13 +26,11 @@ from discovery.system import user_files
 
 XDS_PORT: Final = 8502
 _FILE: Final = options.UserPath(exists=True, dir_okay=False, readable=False, path_type=Path)
-_ENVOY_ONLY: Final = ("listen", "admin", "server_name", "token_env")
+_ENVOY_ONLY: Final = ("listen", "admin", "server_name")
 _SECTIONS: Final = {
     "Envoy options": ("--listen", "--admin"),
-    "Security options": (
-        "--tls", "--ca-file", "--cert-file", "--key-file", "--server-name", "--token-file", "--token-env",
-    ),
-}  # fmt: skip
+    "Security options": ("--tls", "--ca-file", "--cert-file", "--key-file", "--server-name", "--token-file"),
+}
 
 
 class _ServerAddress(click.ParamType[Any]):
@@ -78,7 +75,6 @@ def xds() -> None:
 Examples, for an agent that runs with --xds 127.0.0.1:8502:
   discovery xds bootstrap > envoy.json && envoy -c envoy.json
   curl -H 'Host: web.default' http://127.0.0.1:10000/
-\b
   discovery xds bootstrap --grpc > xds.json
   export GRPC_XDS_BOOTSTRAP=$PWD/xds.json   # then connect to xds:///web.default""",
 )
@@ -109,11 +105,10 @@ Examples, for an agent that runs with --xds 127.0.0.1:8502:
     "--token-file", type=options.UserPath(path_type=Path, readable=False), metavar="FILE",
     help="File with an API token, which is copied into the output",
 )  # fmt: skip
-@click.option("--token-env", metavar="NAME", help="Environment variable from which Envoy reads an API token at start")
 @click.pass_context
 def bootstrap(
     context: click.Context, /, grpc: bool, servers: Sequence[Address], node_id: str | None, listen: Address,
-    admin: Address | None, token_file: Path | None, token_env: str | None, **tls_options: Any,
+    admin: Address | None, token_file: Path | None, **tls_options: Any,
 ) -> None:  # fmt: skip
     """Print a bootstrap file for Envoy or gRPC.
 
@@ -125,8 +120,6 @@ def bootstrap(
     for name in _ENVOY_ONLY if grpc else ():
         if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
             raise click.UsageError(f"--{name.replace('_', '-')} applies only to Envoy; remove it or --grpc")
-    if token_env is not None and (token_file or not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", token_env)):
-        raise click.UsageError("--token-env must be the name of a variable, and cannot be combined with --token-file")
     if admin == listen and listen[1]:
         raise click.UsageError("--admin and --listen must be different addresses")
     connection = Connection(
@@ -134,7 +127,6 @@ def bootstrap(
         tuple(dict.fromkeys(servers)),
         _tls(needs_ca_file=not grpc, **tls_options),
         _read_token(token_file) if token_file else "",
-        token_env or "",
     )
     _warn_about_exposure(connection, listen, admin)
     document = xds_bootstrap.grpc(connection) if grpc else xds_bootstrap.envoy(connection, listen, admin)
@@ -175,8 +167,7 @@ def _warn_about_exposure(connection: Connection, listen: Address, admin: Address
         output.warn("--listen is not a loopback address: any client that reaches it can call every service")
     if admin and not _is_loopback(admin):
         output.warn("--admin is not a loopback address: any client that reaches it can stop Envoy and read its token")
-    has_token = connection.token or connection.token_variable
-    if has_token and connection.tls is None and not all(map(_is_loopback, connection.servers)):
+    if connection.token and connection.tls is None and not all(map(_is_loopback, connection.servers)):
         output.warn("the token will cross the network unencrypted; pass --tls or --ca-file if the servers use TLS")
 
 

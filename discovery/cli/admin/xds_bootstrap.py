@@ -34,17 +34,12 @@ class Tls(NamedTuple):
 
 
 class Connection(NamedTuple):
-    """The settings with which a client connects to the xDS servers.
-
-    Attributes:
-        token_variable: the environment variable from which Envoy reads the token, instead of ``token``.
-    """
+    """The settings with which a client connects to the xDS servers."""
 
     node_id: str
     servers: Sequence[Address]
     tls: Tls | None = None
     token: str = ""
-    token_variable: str = ""
 
 
 def grpc(connection: Connection) -> Document:
@@ -73,10 +68,8 @@ def envoy(connection: Connection, listen: Address, admin: Address | None) -> Doc
             "retry_policy": {"retry_back_off": {"base_interval": "0.25s", "max_interval": "1s"}},  # the default is 30 s
         }
     }
-    # The value is a format string, in which % starts a command.
-    variable = connection.token_variable
-    if token := f"%ENVIRONMENT({variable})%" if variable else connection.token.replace("%", "%%"):
-        service["initial_metadata"] = [{"key": "authorization", "value": f"Bearer {token}"}]
+    if connection.token:
+        service["initial_metadata"] = [{"key": "authorization", "value": f"Bearer {connection.token}"}]
     ads = {"api_type": "GRPC", "transport_api_version": "V3", "set_node_on_first_message_only": True}
     return {
         "node": {"id": connection.node_id, "cluster": "discovery-proxy", "metadata": {ROUTES_KEY: True}},

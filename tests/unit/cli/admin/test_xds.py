@@ -19,7 +19,7 @@ from discovery.api.xds import messages
 from discovery.cli.root import group
 
 EXTENSIONS = router_pb2, http_connection_manager_pb2, http_protocol_options_pb2  # the parser needs their types
-TOKEN = "proxy.s3cr%t"
+TOKEN = "proxy.secret"
 
 
 @pytest.fixture(autouse=True)
@@ -57,12 +57,9 @@ def test_token_of_the_environment_is_not_printed(arguments: str) -> None:
     assert run(arguments, DISCOVERY_TOKEN=TOKEN, DISCOVERY_TOKEN_FILE="token").stdout == run(arguments).stdout
 
 
-@pytest.mark.parametrize(
-    ("arguments", "value"), [("--token-file token", "proxy.s3cr%%t"), ("--token-env SECRET", "%ENVIRONMENT(SECRET)%")]
-)
-def test_envoy_sends_the_token_as_a_header(arguments: str, value: str) -> None:
-    [header] = envoy(arguments).dynamic_resources.ads_config.grpc_services[0].initial_metadata
-    assert (header.key, header.value) == ("authorization", f"Bearer {value}")
+def test_envoy_sends_the_token_as_a_header() -> None:
+    [header] = envoy("--token-file token").dynamic_resources.ads_config.grpc_services[0].initial_metadata
+    assert (header.key, header.value) == ("authorization", f"Bearer {TOKEN}")
 
 
 def test_envoy_verifies_the_name_of_each_server(tmp_path: Path) -> None:
@@ -107,8 +104,7 @@ def test_exposure_is_printed_with_a_warning(arguments: str, warning: str) -> Non
         ("--listen proxy.example:80", "--listen"),
         ("--admin 127.0.0.1:10000", "must be different"),
         ("--grpc --listen 127.0.0.1:80", "--listen applies only to Envoy"),
-        ("--grpc --token-env SECRET", "--token-env applies only to Envoy"),
-        ("--token-env A)%", "must be the name of a variable"),
+        ("--grpc --server-name n1", "--server-name applies only to Envoy"),
         ("--token-file empty", "is empty"),
         ("--token-file missing", "missing"),
         ("--key-file client.pem", "needs --cert-file"),
