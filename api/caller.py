@@ -19,6 +19,7 @@ from discovery.api.http.problem import BadRequest
 from discovery.api.http.server import Connection
 from discovery.api.request.context import Call
 from discovery.api.request.locality import HostNetworks
+from discovery.api.schema import codec
 from discovery.core.agents import PERMISSION_TARGET, AgentInfo, Caller, Locality
 from discovery.errors import Forbidden, NotApplied, Unauthorized
 from discovery.model import is_label
@@ -36,6 +37,8 @@ ANONYMOUS: Final = istr("X-Registry-Anonymous")
 """The most that the edge permits without a token. It can only lower the client's permissions."""
 HOPS: Final = istr("X-Registry-Hops")
 """A random ID of each edge that the request has passed, separated by commas."""
+LEVEL: Final = istr("X-Registry-Level")
+"""The highest feature level that the client's edge supports. Edges below level 10 do not send it."""
 
 NETWORKS_TTL_S: Final = 1.0
 _LOCALITIES: Final = frozenset(get_args(Locality))
@@ -98,6 +101,12 @@ def described_client(call: Call) -> tuple[str, Locality]:
     if locality not in _LOCALITIES:
         raise BadRequest(f"{CLIENT} must be an IP address followed by host, container or remote")
     return address, cast(Locality, locality)
+
+
+def is_from_older_edge(call: Call, level: int) -> bool:
+    """Return whether an edge forwarded the request that does not support a feature level of 10 or above."""
+    headers = call.request.headers
+    return CLIENT in headers and codec.decimal(str(LEVEL), headers.get(LEVEL, "0")) < level
 
 
 async def is_from_edge(call: Call, authorizer: Authorizer | None) -> bool:

@@ -14,15 +14,16 @@ from aiohttp import hdrs
 
 from discovery.api import caller as callers
 from discovery.api.auth import Authorizer, request_token
-from discovery.api.caller import AGENT, AGENT_TOKEN, ANONYMOUS, CLIENT, HOPS
+from discovery.api.caller import AGENT, AGENT_TOKEN, ANONYMOUS, CLIENT, HOPS, LEVEL
 from discovery.api.http.problem import BadRequest
 from discovery.api.request.context import IDEMPOTENCY_KEY, Call
-from discovery.core import acl
+from discovery.core import acl, feature_levels
 from discovery.errors import NotApplied
 from discovery.model import Token, is_host_name
 from discovery.security import tokens
 
 HOPS_MAX: Final = 8
+_LEVEL: Final = str(feature_levels.supported())
 _CONSUL_PREFIX: Final = "x-consul-"
 _CONSUL_TOKEN: Final = "x-consul-token"  # noqa: S105 -- the name of a header
 _PASSED_ON: Final = frozenset(
@@ -95,7 +96,7 @@ class Identity:
     def own_description(self, address: str, locality: str, agent: str = "") -> dict[str, str]:
         """Return the headers that describe a client of this edge."""
         headers = {CLIENT: f"{address} {locality}", HOPS: self._hop, AGENT: agent, AGENT_TOKEN: self._token()}
-        return {name: value for name, value in headers.items() if value}
+        return {name: value for name, value in headers.items() if value} | {LEVEL: _LEVEL}
 
     async def description(self, call: Call, *, is_agent: bool) -> dict[str, str]:
         """Return the headers that describe the client. Raises BadRequest, Forbidden, NotApplied."""
@@ -112,7 +113,7 @@ class Identity:
         hops = _checked(HOPS, received[HOPS]).split(",")
         if self._hop in hops or len(hops) >= HOPS_MAX:
             raise NotApplied(f"the request went in a circle or through {HOPS_MAX} edges; check their --follow options")
-        names: list[str] = [name for name in (CLIENT, AGENT, AGENT_TOKEN) if name in received]
+        names: list[str] = [name for name in (CLIENT, AGENT, AGENT_TOKEN, LEVEL) if name in received]
         headers = {name: _checked(name, received[name]) for name in names}
         if self.has_policy and not await callers.is_from_edge(call, self._authorizer):
             if AGENT in received:

@@ -5,16 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from aiohttp import web
+from msgspec.structs import replace
 
 from discovery import limits
-from discovery.api.handlers import topics
+from discovery.api import caller
+from discovery.api.handlers import aliases, topics
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import filter_names, in_slices, names_after, page_of, take_page
 from discovery.api.schema import codec, requests, views
 from discovery.api.schema.responses import Namespaces, ServiceCount
 from discovery.command import DeleteService, SetService
-from discovery.errors import NotFound
-from discovery.model import Service
+from discovery.core import feature_levels
+from discovery.errors import Conflict, NotFound
+from discovery.model import Policy, Service
 from discovery.registry.topics import index_of
 from discovery.store import Store
 
@@ -73,10 +76,17 @@ async def put(call: Call) -> web.StreamResponse:
     """Replace the settings of a service."""
     namespace, name = _names(call)
     spec = requests.service(namespace, name, call.body)
-    if _service_in_zone(spec.external_name, call.app.zone) is not None:
+    if_revision = call.number("if_revision")
+    if caller.is_from_older_edge(call, feature_levels.POLICIES):
+        spec, if_revision = await _keep_routing(call, spec, if_revision)
+    if _target(call.store, spec, spec.external_name, call.app.zone) is not None:
         await call.registry.barrier()
     _check_loop(call.store, spec, call.app.zone)
-    result = await call.write(SetService(spec, if_revision=call.number("if_revision")))
+    retained = await aliases.check(call, spec, if_revision)
+    try:
+        result = await call.write(SetService(spec, if_revision, retained))
+    except Conflict as conflict:
+        raise aliases.with_owner(call, spec, conflict) from None
     counts = call.store.counts(namespace, name)
     braked = call.store.braked(namespace, name)
     view = views.service(namespace, name, result.service, counts, braked, call.app.zone)
@@ -85,13 +95,30 @@ async def put(call: Call) -> web.StreamResponse:
     return await call.write_response(result, 201 if result.created else 200, view)
 
 
+async def _keep_routing(call: Call, spec: Service, if_revision: int | None) -> tuple[Service, int | None]:
+    """Add the stored policy and aliases to settings that do not mention them, and return the revision to replace.
+
+    An older edge does not show them, so a client that reads and writes the settings there would remove them unawares.
+    """
+    await call.registry.barrier()
+    record = call.store.service(spec.namespace, spec.name)
+    if record is None or not record.spec.has_routing:
+        return spec, if_revision
+    fields = requests.SERVICE.read(call.body)
+    if "aliases" not in fields:
+        spec = replace(spec, aliases=record.spec.aliases)
+    if fields.keys().isdisjoint(Policy.__struct_fields__):
+        spec = replace(spec, policy=record.spec.policy)
+    return spec, record.mod_revision if if_revision is None else if_revision
+
+
 async def delete(call: Call) -> web.StreamResponse:
     """Delete the settings of a service. 409 while it has instances."""
     return await call.write_response(await call.write(DeleteService(*_names(call))), 204)
 
 
 def _check_loop(store: Store, spec: Service, zone: str) -> None:
-    """Reject an external name whose CNAME chain within the zone leads back to the service.
+    """Reject an external name whose CNAME chain through service names and exact aliases leads back to the service.
 
     Two concurrent writes can still create a loop, so the DNS server also limits the length of a chain.
     """
@@ -102,7 +129,7 @@ def _check_loop(store: Store, spec: Service, zone: str) -> None:
 def _chain(store: Store, spec: Service, zone: str) -> Iterator[tuple[str, str]]:
     external = spec.external_name
     for _ in range(limits.CNAME_CHAIN_MAX):
-        target = _service_in_zone(external, zone)
+        target = _target(store, spec, external, zone)
         if target is None:
             return
         yield target
@@ -110,10 +137,21 @@ def _chain(store: Store, spec: Service, zone: str) -> Iterator[tuple[str, str]]:
         external = None if record is None else record.spec.external_name
 
 
-def _service_in_zone(name: str | None, zone: str) -> tuple[str, str] | None:
+def _target(store: Store, spec: Service, name: str | None, zone: str) -> tuple[str, str] | None:
+    """Return the service that has ``name`` as its DNS name or as an alias, once ``spec`` is stored."""
+    if name is None:
+        return None
+    own = (spec.namespace, spec.name)
+    if name in spec.aliases:
+        return own
+    owner = store.aliases.owner(name)
+    return _service_in_zone(name, zone) if owner in (None, own) else owner
+
+
+def _service_in_zone(name: str, zone: str) -> tuple[str, str] | None:
     """Return (namespace, service) if ``name`` is the DNS name of a service in ``zone``."""
     suffix = f".svc.{zone}"
-    if name is None or not name.endswith(suffix):
+    if not name.endswith(suffix):
         return None
     service, _, namespace = name.removesuffix(suffix).partition(".")
     return (namespace, service) if namespace and "." not in namespace else None

@@ -23,6 +23,7 @@ from discovery.api.http.server import Server
 from discovery.command import Command, Failure, Idempotency, Meta, Put, StartHistory, TxnDone, Written, encode
 from discovery.core import feature_levels
 from discovery.core.agents import NEW_CLUSTER, SETTINGS_KEY, AgentInfo, ClusterSettings, Locality
+from discovery.core.zones import Zones
 from discovery.errors import FieldError
 from discovery.feed.frames import Sample
 from discovery.lease.heartbeats import Beat, Records
@@ -194,6 +195,19 @@ class EchoResolver:
     """A resolver that echoes the query."""
 
     ttl_max = 5
+
+    def __init__(self) -> None:
+        self.zones = Zones("cluster.local", "consul", ("corp.internal",))
+        self.static_names = {"printer.corp.internal"}
+
+    def alias_rule(self, alias: str) -> str | None:
+        return self.zones.alias_rule(alias)
+
+    def has_static(self, name: str) -> bool:
+        return name in self.static_names
+
+    def service_of_alias(self, name: str) -> tuple[str, str] | None:
+        return None
 
     def query(self, name: str, type: str, client: str = "") -> Mapping[str, Any]:
         self.client = client
