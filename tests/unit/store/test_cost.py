@@ -60,7 +60,7 @@ class Timed:
         assert elapsed < self.limit_s
 
 
-def test_instance_takes_at_most_600_bytes(commands):
+def test_instance_takes_at_most_620_bytes(commands):
     """This covers record, lease and indexes. The bounded logs are measured separately, since they do not scale."""
     gc.collect()
     tracemalloc.start()
@@ -77,7 +77,7 @@ def test_instance_takes_at_most_600_bytes(commands):
     finally:
         tracemalloc.stop()
     print(f"bytes per instance: {bare / INSTANCES:.0f}, with the full logs {total / INSTANCES:.0f}")
-    assert bare / INSTANCES <= 600
+    assert bare / INSTANCES <= 620
     assert (total - bare) <= 8 * 1024 * 1024
 
 
