@@ -65,6 +65,9 @@ class Resolver(Protocol):
     def has_static(self, name: str) -> bool:
         """Return whether this node has a static record with that name."""
 
+    def service_of_alias(self, name: str) -> tuple[str, str] | None:
+        """Return the namespace and name of the service that answers for a name through an alias, or ``None``."""
+
     def query(self, name: str, type: str, client: str = "") -> Mapping[str, Any]:
         """Return ``{"rcode", "answers", "stale"}``. Raises InvalidInput for an invalid name or type."""
 
