@@ -23,7 +23,6 @@ from discovery.model import Token, is_host_name
 from discovery.security import tokens
 
 HOPS_MAX: Final = 8
-_LEVEL: Final = str(feature_levels.supported())
 _CONSUL_PREFIX: Final = "x-consul-"
 _CONSUL_TOKEN: Final = "x-consul-token"  # noqa: S105 -- the name of a header
 _PASSED_ON: Final = frozenset(
@@ -96,7 +95,8 @@ class Identity:
     def own_description(self, address: str, locality: str, agent: str = "") -> dict[str, str]:
         """Return the headers that describe a client of this edge."""
         headers = {CLIENT: f"{address} {locality}", HOPS: self._hop, AGENT: agent, AGENT_TOKEN: self._token()}
-        return {name: value for name, value in headers.items() if value} | {LEVEL: _LEVEL}
+        headers[LEVEL] = str(feature_levels.supported())
+        return {name: value for name, value in headers.items() if value}
 
     async def description(self, call: Call, *, is_agent: bool) -> dict[str, str]:
         """Return the headers that describe the client. Raises BadRequest, Forbidden, NotApplied."""
