@@ -31,6 +31,10 @@ class Owners:
         self._owners: Final[dict[tuple[str, int], InstanceRecord]] = {}
         self._shared = False
 
+    def is_shared(self) -> bool:
+        """Return whether any address and port has several claims."""
+        return self._shared
+
     def claim(self, record: InstanceRecord, addresses: Iterable[str], port: int) -> None:
         """Make the instance the owner of each address at this port, unless a better instance has it."""
         for address in addresses:

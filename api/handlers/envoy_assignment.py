@@ -61,7 +61,7 @@ class _Layout(Protocol[_M]):
         """The estimated memory in bytes, besides the encodings."""
 
     def claim(self, record: InstanceRecord) -> None:
-        """Note an instance that is about to be added, or that shares a socket with one."""
+        """Note an instance of an update in which some instances share a socket."""
 
     def add(
         self, id: str, record: InstanceRecord | None, sockets: tuple[str, ...], endpoints: Iterable[Endpoint]
@@ -152,6 +152,7 @@ class _Assignment:
         owners = Owners(self._selector.rank)
         async for id in in_slices([*sockets, *rivals]):
             self._selector.claim(owners, records[id])
+        async for id in in_slices([*sockets, *rivals] if owners.is_shared() else ()):
             self._layout.claim(records[id])
         async for id, own in in_slices(sockets.items()):
             record = records[id]

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from discovery.core.selection import Decision, Profile, effective_weights
 
 WEIGHT_TOTAL: Final = 10**9  # of a priority whose weights are scaled; it fits a signed 32-bit integer
+_SIGNIFICANT_BITS: Final = 9  # of a scaled weight; a share is then off by at most 0.1 points
 
 
 class Role(NamedTuple):
@@ -92,9 +93,14 @@ def _levels(
 def _integer_weights(level: Mapping[Kind, float], sizes: Mapping[Kind, int]) -> dict[Kind, int]:
     """Convert relative weights to integers from 1, and sort the kinds.
 
-    Scaled weights have four significant digits, so that most changes in a large group leave the others as they are.
+    Scaled weights are rounded coarsely, so that most changes in a large group leave the others as they are.
     """
     total = math.fsum(weight * sizes[kind] for kind, weight in level.items())
     if total <= WEIGHT_TOTAL and all(weight >= 1 and weight.is_integer() for weight in level.values()):
         return {kind: int(level[kind]) for kind in sorted(level)}
-    return {kind: max(1, round(float(f"{level[kind] * WEIGHT_TOTAL / total:.4g}"))) for kind in sorted(level)}
+    return {kind: _round(level[kind] * WEIGHT_TOTAL / total) for kind in sorted(level)}
+
+
+def _round(weight: float) -> int:
+    shift = max(0, int(weight).bit_length() - _SIGNIFICANT_BITS)
+    return max(1, round(weight / (1 << shift)) << shift)

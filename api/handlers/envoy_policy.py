@@ -29,7 +29,7 @@ from discovery.model import InstanceRecord, Policy
 
 INLINE_KINDS_MAX: Final = 500  # a plan for more takes several milliseconds, and is made in a thread
 _KIND_BYTES: Final = 2_500
-_ENDPOINT_BYTES: Final = 200  # memory per endpoint, besides its encodings
+_KEY_BYTES: Final = 200  # memory per endpoint whose key is not one of its instance's sockets
 _VIRTUAL: Final = Role(Profile((), 0, 0), 0, 1)
 
 
@@ -39,26 +39,30 @@ class Member(msgspec.Struct, frozen=True, gc=False):
     Args:
         sockets: each of its addresses with the selected port, even if another instance represents it.
         profile: its profile, if it is a candidate.
-        places: the cell and the key of each of its endpoints.
+        kinds, keys: of each of its endpoints.
+
+    A large service has many members, so they share their values with the cells and with ``sockets`` where possible.
     """
 
     sockets: tuple[str, ...]
     profile: Profile | None
-    places: tuple[tuple[_Cell, str], ...]
+    kinds: tuple[Kind, ...]
+    keys: tuple[str, ...]
 
 
 class _Cell:
     """The endpoints of one kind. They are stored without health and weight, which are cheap to add again.
 
     Attributes:
+        kinds: only its kind, for the members that have one endpoint.
         plain: the endpoints that need no locality of their own.
         dual_stack: the others. The key of each has all its addresses and is the name of its locality.
     """
 
-    __slots__ = ("_fields", "_rank", "dual_stack", "kind", "plain", "size")
+    __slots__ = ("_fields", "_rank", "dual_stack", "kinds", "plain", "size")
 
     def __init__(self, kind: Kind) -> None:
-        self.kind: Final = kind
+        self.kinds: Final = (kind,)
         self.plain: Final = SortedParts()
         self.dual_stack: Final = SortedParts()
         self.size = 0
@@ -102,13 +106,13 @@ class PolicyLayout:
         self._position: Final = position
         self._cells: Final[dict[Kind, _Cell]] = {}
         self._candidates: Final[Counter[Profile]] = Counter()
-        self._claims: dict[str, set[Role]] = {}  # the roles at each socket, during an update
-        self._endpoint_count = 0
+        self._claims: dict[str, set[Role]] = {}  # the roles at each socket, during an update that has shared ones
+        self._key_count = 0
 
     @property
     def size(self) -> int:
         """The estimated memory in bytes, besides the encodings."""
-        return len(self._cells) * _KIND_BYTES + self._endpoint_count * _ENDPOINT_BYTES
+        return len(self._cells) * _KIND_BYTES + self._key_count * _KEY_BYTES
 
     def claim(self, record: InstanceRecord) -> None:
         """Note the role of an instance, for whichever instance represents its addresses."""
@@ -127,28 +131,44 @@ class PolicyLayout:
     ) -> Member:
         """Add the endpoints of an instance after all claims, or the virtual IPs if there is no record."""
         role = _VIRTUAL if record is None else self._role(record) if sockets else None
-        places = []
+        profile = None if role is None else role.profile
+        kinds: tuple[Kind, ...] = ()
+        keys: tuple[str, ...] = ()
         for addresses, port, endpoint in endpoints:
-            roles = {each for address in addresses for each in self._claims.get(socket_key(address, port), ())}
-            kind = Kind((_VIRTUAL,) if record is None else tuple(sorted(roles)), endpoint["health_status"])
+            kind = Kind(self._roles(role, addresses, port), endpoint["health_status"])
             cell = self._cells.get(kind) or self._cells.setdefault(kind, _Cell(kind))
             key = socket_key(",".join(addresses), port)
+            key = sockets[0] if (key,) == sockets else key
             self._parts(cell, key).add(key, self._encoding.fragment({"endpoint": endpoint["endpoint"]}))
             cell.size += 1
-            places.append((cell, key))
-        self._endpoint_count += len(places)
-        if role is not None:
-            self._candidates[role.profile] += 1
-        return Member(sockets, role and role.profile, tuple(places))
+            kinds += cell.kinds
+            keys += (key,)
+            if kind.roles == (role,):
+                profile = cell.kinds[0].roles[0].profile
+        if keys == sockets:
+            keys = sockets
+        else:
+            self._key_count += len(keys)
+        if profile is not None:
+            self._candidates[profile] += 1
+        return Member(sockets, profile, kinds, keys)
+
+    def _roles(self, own: Role | None, addresses: Iterable[str], port: int) -> tuple[Role, ...]:
+        """Return the roles of all instances that have one of these addresses."""
+        if not self._claims:
+            return () if own is None else (own,)
+        return tuple(sorted({role for host in addresses for role in self._claims.get(socket_key(host, port), ())}))
 
     def remove(self, id: str, member: Member) -> None:
         """Undo :meth:`add`."""
-        for cell, key in member.places:
+        for kind, key in zip(member.kinds, member.keys, strict=True):
+            cell = self._cells[kind]
             self._parts(cell, key).remove(key)
             cell.size -= 1
             if not cell.size:
-                del self._cells[cell.kind]
-        self._endpoint_count -= len(member.places)
+                del self._cells[kind]
+        if member.keys is not member.sockets:
+            self._key_count -= len(member.keys)
         if member.profile is not None:
             self._candidates[member.profile] -= 1
             if not self._candidates[member.profile]:

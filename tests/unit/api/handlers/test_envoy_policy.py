@@ -167,6 +167,15 @@ def test_weights_of_a_large_service_fit_in_32_bits(policy: Policy) -> None:
     assert second / (first + second) == pytest.approx(0.0001 if policy.split else 0.5, rel=0.01)
 
 
+async def test_policy_does_not_push_a_large_service_out_of_the_cache(web: Web) -> None:
+    await web.set(None, *(instance(number, "v1" if number % 5 else "v2") for number in range(1_000)))
+    await web.assignment()
+    plain_bytes = web.cache.bytes
+    await web.set(CANARY)
+    await web.assignment()
+    assert web.cache.bytes < 1.05 * plain_bytes
+
+
 async def test_new_instance_or_share_encodes_no_other_endpoint(web: Web, monkeypatch: pytest.MonkeyPatch) -> None:
     built = Mock(wraps=envoy_endpoints._endpoint)
     monkeypatch.setattr(envoy_endpoints, "_endpoint", built)
