@@ -141,10 +141,12 @@ class EndpointSubscription:
     async def next_update(self) -> Update | None:
         """Return the changed resources, if any. Those beyond the size limit are left for the next update."""
         parts: list[bytes] = []
-        last: list[Resource] = []
+        last: dict[Resource, None] = {}
         size = examined = 0
         while self._due and size < limits.XDS_RESPONSE_BYTES and self._cache.ready:
             resource = next(iter(self._due))
+            if resource in last:
+                break  # it has changed again, and Envoy would ignore a second copy in this response
             if parts and resource in self._isolated:
                 break
             del self._due[resource]
@@ -154,7 +156,7 @@ class EndpointSubscription:
                 self._sent_digests[resource] = encoded.digest
                 self._version ^= encoded.digest ^ (previous or 0)
                 parts += encoded.chunks
-                last.append(resource)
+                last[resource] = None
                 size += encoded.size
                 if self._isolated.pop(resource, False):
                     break
@@ -163,7 +165,7 @@ class EndpointSubscription:
                 await self._cache.yield_turn()
         if not parts:
             return None
-        self._last_sent = last
+        self._last_sent = list(last)
         return Update(self._version, parts)
 
     def close(self) -> None:

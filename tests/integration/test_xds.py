@@ -243,7 +243,7 @@ def test_clients_use_their_zone_and_fail_over(mesh: Mesh) -> None:
         mesh.write("DELETE", "near/instances/b-1")
         mesh.write("PUT", "near/instances/v1-a/status", {"status": "not_ready"})
         mesh.expect(name, "v3-a")
-        mesh.register("near", "v1-a", locality="eu/a")
+        mesh.register("near", "v1-a", locality="eu/a", status="ready")
         mesh.register("near", "v1-b", locality="eu/b")
         mesh.expect(name, "v1-a", on="node")
         mesh.expect(name, "v1-b", on="edge")

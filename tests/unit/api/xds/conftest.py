@@ -55,6 +55,7 @@ def read(data: bytes) -> Response:
             assert resource.name not in response.resources
             response.resources[resource.name] = resource
             continue
+        assert resource.cluster_name not in response.resources
         response.resources[resource.cluster_name] = [
             (group.priority, address.address, address.port_value, endpoint.health_status)
             for group in resource.endpoints

@@ -125,6 +125,27 @@ async def test_one_response_is_in_flight_and_next_has_latest_state(xds: Any, ser
     assert (await envoy.receive()).resources == {"web.default": [(0, "10.0.0.5", 80, HEALTHY)]}
 
 
+async def test_resource_that_changes_while_a_response_is_built_goes_into_the_next(
+    xds: Any, services: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If a response had both versions, Envoy would keep the first."""
+    encode_endpoints = xds.server.cache.endpoints
+
+    async def change_web_meanwhile(resource: Resource) -> Any:
+        if resource.name == "db.default":
+            await services.put("web", "a")
+            await asyncio.sleep(0)
+        return await encode_endpoints(resource)
+
+    monkeypatch.setattr(xds.server.cache, "endpoints", change_web_meanwhile)
+    envoy = await xds.envoy()
+    envoy.send(ENDPOINTS, "web.default", "db.default")
+    first = await envoy.receive()
+    assert first.resources == {"web.default": [], "db.default": []}
+    envoy.accept(first, "web.default", "db.default")
+    assert (await envoy.receive()).resources == {"web.default": [(0, "10.0.0.1", 80, HEALTHY)]}
+
+
 async def test_nack_is_logged_and_response_is_not_repeated(
     xds: Any, services: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
