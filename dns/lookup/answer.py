@@ -2,7 +2,8 @@
 
 The *main zone* has Kubernetes-style names, and the optional *Consul zone* has Consul's. A *view* is one service,
 indexed for lookups. A service resolves to its instances (headless), to its own IPs (virtual) or to a CNAME (external).
-A name whose instances all have host names as their addresses is a CNAME too.
+A name whose instances all have host names as their addresses is a CNAME too. If tags or a selection policy choose
+among the instances, :mod:`discovery.dns.lookup.selected` builds the records.
 
 ``docs/reference/dns.md`` lists the names and records. Sources: Kubernetes DNS-Based Service Discovery 1.1.0, RFC 1034
 section 4.3.2, RFC 2308 (negative responses), RFC 8020 (empty non-terminals), RFC 8482 (ANY), RFC 2782 (SRV), RFC 9460
@@ -17,15 +18,15 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.dns.lookup import consul, dnssd, svcb
+from discovery.dns.lookup import consul, dnssd, selected, svcb
 from discovery.dns.lookup.records import (
     NODATA,
     NXDOMAIN,
     LookupResult,
-    additional_addresses,
     address_records,
     external_cname,
     host_records,
+    srv_records,
 )
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Kind, Labels, ParsedName
@@ -46,8 +47,11 @@ from discovery.dns.zone.service import DNSSD_PROTOCOLS, VIRTUAL_PRIORITY, VIRTUA
 from discovery.model import Port
 
 _WITHOUT_RECORDS: Final = frozenset(
-    {Kind.EMPTY_NON_TERMINAL, Kind.NAMESPACE, Kind.PROTOCOL, Kind.BROWSE_PROTOCOL, Kind.NONEXISTENT}
-)
+    {
+        Kind.EMPTY_NON_TERMINAL, Kind.NAMESPACE, Kind.PROTOCOL, Kind.TAG_ROOT, Kind.TAGGED_PROTOCOL,
+        Kind.BROWSE_PROTOCOL, Kind.NONEXISTENT,
+    }
+)  # fmt: skip
 
 
 def resolve(catalog: Catalog, labels: Labels, rtype: int) -> Response:
@@ -100,7 +104,7 @@ def _find(catalog: Catalog, origin: Origin, relative: Labels, rtype: int) -> tup
         result = _LOOKUPS[parsed.kind](catalog, parsed, rtype)
         if result is NXDOMAIN and b"_" in parsed.service:
             result = _under_consul_name(catalog, parsed, rtype)
-        return result, parsed.kind not in _WITHOUT_RECORDS
+        return result, parsed.kind not in _WITHOUT_RECORDS and not (parsed.tags and result is NODATA)
     if relative == name.CONSUL_NS_LABELS:
         return _server_addresses(origin, rtype), True
     result = consul.find(catalog, relative, rtype)
@@ -197,12 +201,14 @@ def _service(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
     alias = view.external_name()
     if alias is not None:
         return external_cname(alias, ttl)
+    if view.has_policy() and not view.is_virtual() and (pool := view.selector(catalog.origin).pool(())):
+        return selected.service(catalog.origin.settings, view, pool, rtype)
     addresses = view.virtual if view.is_virtual() else view.addresses
     if rtype == codes.SRV and (view.with_ports or not addresses.is_alias()):
         return (
             _virtual_srv(catalog, view, view.settings.ports if view.settings else ())
             if view.is_virtual()
-            else (_headless_srv(catalog, view, None, None))
+            else (_headless_srv(catalog, view, None))
         )
     if rtype in svcb.TYPES and not addresses.is_alias():
         return svcb.find(view, rtype, None, ttl, catalog.origin.settings.max_answers)
@@ -239,12 +245,33 @@ def _port(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
         result = dnssd.list_instances(catalog, (view,), key)
         result.view = view
         return result
+    if view.has_policy() and not view.is_virtual() and (pool := view.selector(catalog.origin).pool(())):
+        return selected.port(catalog.origin.settings, view, pool, rtype, key)
     if rtype == codes.SVCB:
         settings = catalog.origin.settings
         return svcb.find(view, rtype, key, view.ttl_cap(settings.ttl), settings.max_answers)
     if rtype != codes.SRV:
         return LookupResult(view=view)
-    return _virtual_srv(catalog, view, ports) if view.is_virtual() else _headless_srv(catalog, view, *key)
+    return _virtual_srv(catalog, view, ports) if view.is_virtual() else _headless_srv(catalog, view, key)
+
+
+def _tagged(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
+    """Look up ``_tag`` or a name below it. These names list instances, even for a virtual service."""
+    view = catalog.find(parsed.namespace, parsed.service)
+    if view is None:
+        return NXDOMAIN
+    if parsed.kind is Kind.TAG_ROOT:
+        return LookupResult(view=view)
+    selector, settings = view.selector(catalog.origin), catalog.origin.settings
+    pool = selector.pool(parsed.tags)
+    if pool is None:
+        return NODATA if parsed.kind is Kind.TAGGED_SERVICE and selector.has_name_below(parsed.tags) else NXDOMAIN
+    if parsed.kind is Kind.TAGGED_SERVICE:
+        return selected.service(settings, view, pool, rtype)
+    if parsed.kind is Kind.TAGGED_PROTOCOL:
+        return LookupResult(view=view) if any(key[0] == parsed.protocol for key in pool.ports()) else NXDOMAIN
+    key = (parsed.protocol, parsed.port)
+    return selected.port(settings, view, pool, rtype, key) if key in pool.ports() else NXDOMAIN
 
 
 def _virtual_ports(view: ServiceView, protocol: bytes, port: bytes | None) -> Iterable[Port]:
@@ -271,27 +298,17 @@ def _virtual_srv(catalog: Catalog, view: ServiceView, ports: Sequence[Port]) -> 
     )
 
 
-def _headless_srv(catalog: Catalog, view: ServiceView, protocol: bytes | None, port: bytes | None) -> LookupResult:
+def _headless_srv(catalog: Catalog, view: ServiceView, key: tuple[bytes, bytes] | None) -> LookupResult:
     """Return one SRV record per published instance and named port (Kubernetes specification 2.4.2).
 
-    ``protocol`` and ``port`` select one port. If they are ``None``, all named ports are included, and the unnamed
+    ``key`` is the protocol and name of one port. If it is ``None``, all named ports are included, and the unnamed
     ports of each instance that has no named one.
     """
     count_max = catalog.origin.settings.max_answers
     ttl = view.ttl_cap(catalog.origin.settings.ttl)
-    rotation = view.with_ports if protocol is None or port is None else view.ports[protocol][port]
-    data: dict[bytes, None] = {}  # instances with the same alias and port make one record
-    additional: list[RRSet] = []
-    for instance in rotation.select_by_priority(count_max):
-        owner = view.target_name(instance)
-        spec = instance.spec
-        for number in instance.port_numbers(protocol, port):
-            data[srv_rdata(spec.priority, spec.weight, number, owner)] = None
-        additional += additional_addresses(instance, ttl, owner)
-        if len(data) >= count_max:
-            break
-    rrset = RRSet(codes.SRV, rotation.ttls.minimum(ttl), list(data)[:count_max])
-    return LookupResult(rrset=rrset, additional=additional, view=view)
+    rotation = view.with_ports if key is None else view.ports[key[0]][key[1]]
+    data, additional = srv_records(view, rotation.select_by_priority(count_max), key, ttl, count_max)
+    return LookupResult(rrset=RRSet(codes.SRV, rotation.ttls.minimum(ttl), data), additional=additional, view=view)
 
 
 def _resolve_reverse(catalog: Catalog, labels: Labels, rtype: int) -> Response:
@@ -366,6 +383,10 @@ _LOOKUPS: Final[dict[Kind, Callable[[Catalog, ParsedName, int], LookupResult]]] 
     Kind.HOST: _host,
     Kind.PROTOCOL: _protocol,
     Kind.PORT: _port,
+    Kind.TAG_ROOT: _tagged,
+    Kind.TAGGED_SERVICE: _tagged,
+    Kind.TAGGED_PROTOCOL: _tagged,
+    Kind.TAGGED_PORT: _tagged,
     Kind.BROWSE_PROTOCOL: dnssd.find_protocol,
     Kind.BROWSE_TYPE: dnssd.find_type,
     Kind.BROWSE_META: dnssd.find_meta,

@@ -13,18 +13,19 @@ answers SRV (a service) or TXT (a node) itself.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Final
 
 from discovery.core import consul_names
-from discovery.dns.lookup import prepared_query
+from discovery.dns.lookup import prepared_query, selected
 from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult, address_records, external_cname, host_records
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import Catalog
 from discovery.dns.zone.instance import HostGroup, PublishedInstance, rdata, srv_rdata
+from discovery.dns.zone.selector import Pool
 from discovery.dns.zone.service import ServiceView
 from discovery.dns.zone.tag_index import PASSING, InstanceGroup
 from discovery.feed import consul_keys
@@ -101,7 +102,12 @@ def _tagged(catalog: Catalog, service: bytes, tag: bytes, rtype: int) -> LookupR
     view = _find_service(catalog, service)
     if view is None:
         return NXDOMAIN
-    if not tag and (rtype != codes.SRV or not view.has_instances()):
+    if view.has_policy() and (tag or (view.has_instances() and (rtype == codes.SRV or not view.is_virtual()))):
+        pool = view.selector(catalog.origin).pool((tag,) if tag else ())
+        if pool is None:
+            return NXDOMAIN
+        result = _selected_records(catalog, view, pool, rtype)
+    elif not tag and (rtype != codes.SRV or not view.has_instances()):
         result = _service_records(catalog, view, rtype)
     elif (group := view.index().with_tag(tag)) is not None:
         result = _group_records(catalog, view, group, rtype, is_unfiltered=not tag)
@@ -134,6 +140,18 @@ def _service_records(catalog: Catalog, view: ServiceView, rtype: int) -> LookupR
     return address_records(catalog.origin.settings, addresses, rtype, ttl, view)
 
 
+def _selected_records(catalog: Catalog, view: ServiceView, pool: Pool, rtype: int) -> LookupResult:
+    """Look up a service that has a selection policy."""
+    settings = catalog.origin.settings
+    plan = pool.instances(rtype, None) if rtype == codes.SRV else None
+    if plan is None:
+        return LookupResult() if rtype == _NO_TYPE else selected.addresses(settings, view, pool, rtype)
+    ttl = plan.ttl_below(view.ttl_cap(settings.ttl))
+    result = selected.next_answer(view, plan, lambda _, instances: _srv_records(catalog, view, instances, ttl))
+    result.view = _srv_dependency(view)
+    return result
+
+
 def _group_records(
     catalog: Catalog, view: ServiceView, group: InstanceGroup, rtype: int, *, is_unfiltered: bool
 ) -> LookupResult:
@@ -146,16 +164,28 @@ def _group_records(
 
 
 def _srv(catalog: Catalog, view: ServiceView, group: InstanceGroup, ttl_cap: int) -> LookupResult:
-    """Return one SRV record per instance.
+    instances = group.instances.select_by_priority(catalog.origin.settings.max_answers)
+    rrset, additional = _srv_records(catalog, view, instances, group.instances.ttls.minimum(ttl_cap))
+    return LookupResult(rrset=rrset, additional=additional, view=_srv_dependency(view))
+
+
+def _srv_dependency(view: ServiceView) -> ServiceView | None:
+    """Return the view to cache SRV records under. Those of the servers depend on their agents too."""
+    return None if (view.namespace, view.name) == _SERVERS else view
+
+
+def _srv_records(
+    catalog: Catalog, view: ServiceView, instances: Iterable[PublishedInstance], ttl: int
+) -> tuple[RRSet, list[RRSet]]:
+    """Return one SRV record per instance, and the addresses of the targets.
 
     The target is the instance's alias, else the name of the node whose address it inherits, else a name that encodes
     its first address, such as ``0a000007.addr.dc1``.
     """
-    ttl = group.instances.ttls.minimum(ttl_cap)
     is_servers = (view.namespace, view.name) == _SERVERS
     data: dict[bytes, None] = {}
     glue: dict[bytes, RRSet] = {}
-    for instance in group.instances.select_by_priority(catalog.origin.settings.max_answers):
+    for instance in instances:
         spec, target = instance.spec, instance.alias
         if not target:
             address = instance.addresses[0]
@@ -164,9 +194,7 @@ def _srv(catalog: Catalog, view: ServiceView, group: InstanceGroup, ttl_cap: int
             glue[target] = RRSet(_ADDRESS_TYPES[len(address) - 2], ttl, [address], target)
         priority = min(1 + spec.priority, _PRIORITY_MAX)  # Consul always uses priority 1
         data[srv_rdata(priority, spec.weight, _port(spec.ports, is_server=is_servers), target)] = None
-    rrset = RRSet(codes.SRV, ttl, list(data))
-    # The targets of the servers depend on their agents too, so that result is not cached.
-    return LookupResult(rrset=rrset, additional=list(glue.values()), view=None if is_servers else view)
+    return RRSet(codes.SRV, ttl, list(data)), list(glue.values())
 
 
 def _port(ports: tuple[Port, ...], *, is_server: bool) -> int:

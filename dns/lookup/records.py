@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -9,7 +10,7 @@ import msgspec
 from discovery.dns.protocol import name
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import ADDRESS_SIZES, ADDRESS_TYPES
-from discovery.dns.zone.instance import Addresses, HostGroup, PublishedInstance
+from discovery.dns.zone.instance import Addresses, HostGroup, PublishedInstance, srv_rdata
 from discovery.dns.zone.service import ServiceView
 from discovery.dns.zone.settings import Settings
 
@@ -84,3 +85,22 @@ def additional_addresses(instance: PublishedInstance, ttl_cap: int, owner: bytes
     """Return the instance's A and AAAA records at ``owner``, for the additional section."""
     sets = [instance_addresses(instance, rtype, ttl_cap, owner) for rtype in ADDRESS_TYPES]
     return [rrset for rrset in sets if rrset.data]
+
+
+def srv_records(
+    view: ServiceView, instances: Iterable[PublishedInstance], key: tuple[bytes, bytes] | None, ttl_cap: int,
+    count_max: int,
+) -> tuple[list[bytes], list[RRSet]]:  # fmt: skip
+    """Return up to ``count_max`` SRV RDATA for the port ``key`` or for all ports, and the addresses of the targets."""
+    protocol, port = key or (None, None)
+    data: dict[bytes, None] = {}  # instances with the same alias and port make one record
+    additional: list[RRSet] = []
+    for instance in instances:
+        owner = view.target_name(instance)
+        spec = instance.spec
+        for number in instance.port_numbers(protocol, port):
+            data[srv_rdata(spec.priority, spec.weight, number, owner)] = None
+        additional += additional_addresses(instance, ttl_cap, owner)
+        if len(data) >= count_max:
+            break
+    return list(data)[:count_max], additional

@@ -51,16 +51,24 @@ def find(view: ServiceView, rtype: int, key: tuple[bytes, bytes] | None, ttl_cap
     rotation = view.with_named_ports if key is None else view.ports.get(key[0], {}).get(key[1])
     if not rotation:
         return LookupResult(view=view)
+    data, additional = records(view, rotation.select_by_priority(count_max), key, ttl_cap, count_max)
+    return LookupResult(rrset=RRSet(rtype, rotation.ttls.minimum(ttl_cap), data), additional=additional, view=view)
+
+
+def records(
+    view: ServiceView, instances: Iterable[PublishedInstance], key: tuple[bytes, bytes] | None, ttl_cap: int,
+    count_max: int,
+) -> tuple[list[bytes], list[RRSet]]:  # fmt: skip
+    """Return up to ``count_max`` RDATA for the port ``key`` or all named ports, and the addresses of the targets."""
     data: dict[bytes, None] = {}  # instances with the same alias and port make one record
     additional: list[RRSet] = []
-    for instance in rotation.select_by_priority(count_max):
+    for instance in instances:
         owner = view.target_name(instance)
         data |= dict.fromkeys(instance_rdata(instance, key, owner))
         additional += additional_addresses(instance, ttl_cap, owner)
         if len(data) >= count_max:
             break
-    rrset = RRSet(rtype, rotation.ttls.minimum(ttl_cap), list(data)[:count_max])
-    return LookupResult(rrset=rrset, additional=additional, view=view)
+    return list(data)[:count_max], additional
 
 
 def instance_rdata(instance: PublishedInstance, key: tuple[bytes, bytes] | None, owner: bytes) -> Iterable[bytes]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import ipaddress
+from collections.abc import Container, Iterable
 from enum import Enum
 from typing import Final
 
@@ -17,6 +18,8 @@ import msgspec
 from discovery import model
 
 Labels = tuple[bytes, ...]
+TagReadings = frozenset[frozenset[bytes]]
+"""The sets of tags that the labels of a tag query can stand for. An instance matches if it has one of the sets."""
 
 NAME_BYTES_MAX: Final = 255  # RFC 1035 section 2.3.4; includes the length octets and the root
 LABEL_BYTES_MAX: Final = 63
@@ -27,6 +30,9 @@ UNIQUE_HEX_CHARS: Final = 8
 
 NS_LABELS: Final = (b"ns", b"dns")
 CONSUL_NS_LABELS: Final = (b"ns",)  # in the Consul zone
+TAG_LABEL: Final = b"_tag"
+DOTTED_TAG_LABELS_MAX: Final = 8  # in a query with more tag labels, each label is a tag
+_PROTOCOL_LABELS: Final = frozenset({f"_{protocol}".encode() for protocol in model.PROTOCOLS})
 
 
 class BadName(ValueError):
@@ -147,6 +153,10 @@ class Kind(Enum):
     HOST = "host"
     PROTOCOL = "protocol"
     PORT = "port"
+    TAG_ROOT = "parent of tag queries"
+    TAGGED_SERVICE = "service with tags"
+    TAGGED_PROTOCOL = "protocol with tags"
+    TAGGED_PORT = "port with tags"
     BROWSE_PROTOCOL = "DNS-SD protocol"
     BROWSE_TYPE = "DNS-SD service type"
     BROWSE_META = "DNS-SD enumeration"
@@ -163,6 +173,7 @@ class ParsedName(msgspec.Struct, frozen=True, gc=False):
     host: bytes = b""
     protocol: bytes = b""
     port: bytes = b""
+    tags: Labels = ()
 
 
 _APEX: Final = ParsedName(Kind.APEX)
@@ -186,8 +197,11 @@ def parse(relative: Labels) -> ParsedName:
     7. ``<host>.<service>.<namespace>.svc``: an instance, by hostname or unique label
     8. ``_<port>._<protocol>.<service>.<namespace>.svc``: SRV, sections 2.3.2 and 2.4.2
     9. DNS-SD names (RFC 6763): a protocol in place of the service, or an instance label in front of form 8
-    10. any other name does not exist
+    10. tag queries: forms 5, 6 and 8 with ``<tag>[.<tag>...]._tag`` in front of the service
+    11. any other name does not exist
     """
+    if len(relative) > 3 and relative[-4] == TAG_LABEL and not relative[-3].startswith(b"_"):  # 10
+        return _parse_tagged(relative[:-4], *relative[-3:])
     if len(relative) >= 3 and (
         len(relative) > 5 or relative[-3].startswith(b"_")
     ):  # 9; a service name never starts with "_"
@@ -213,7 +227,42 @@ def parse(relative: Labels) -> ParsedName:
             return _NAME_SERVER
         case (b"dns",) | (b"svc",):
             return _EMPTY_NON_TERMINAL
-    return NONEXISTENT  # 10
+    return NONEXISTENT  # 11
+
+
+def _parse_tagged(labels: Labels, service: bytes, namespace: bytes, last: bytes) -> ParsedName:
+    """Classify a name, given the labels in front of ``_tag``. The label of a protocol is never a tag."""
+    if last != b"svc":
+        return NONEXISTENT
+    if _PROTOCOL_LABELS.isdisjoint(labels):
+        return ParsedName(Kind.TAGGED_SERVICE if labels else Kind.TAG_ROOT, namespace, service, tags=labels)
+    if len(labels) > 1 and _PROTOCOL_LABELS.isdisjoint(labels[1:]):
+        return ParsedName(Kind.TAGGED_PROTOCOL, namespace, service, protocol=labels[0][1:], tags=labels[1:])
+    tags = labels[2:]
+    if tags and labels[0].startswith(b"_") and _PROTOCOL_LABELS.isdisjoint(tags):
+        return ParsedName(Kind.TAGGED_PORT, namespace, service, b"", labels[1][1:], labels[0][1:], tags)
+    return NONEXISTENT
+
+
+def tag_readings(labels: Labels, known: Container[bytes]) -> TagReadings:
+    """Return the ways to read the labels of a tag query as ``known`` tags, all in lower case.
+
+    Each label is a tag, or a part of a tag that contains dots: ``1.2`` means the tag ``1.2``, or ``1`` and ``2``.
+    """
+    if not 1 < len(labels) <= DOTTED_TAG_LABELS_MAX:
+        return frozenset([frozenset(labels)] if all(label in known for label in labels) else ())
+    readings: list[set[frozenset[bytes]]] = [{frozenset()}]  # of each prefix of the labels
+    for end in range(1, len(labels) + 1):
+        readings.append(set())
+        for start in range(end):
+            if readings[start] and (tag := b".".join(labels[start:end])) in known:
+                readings[end].update([before | {tag} for before in readings[start]])
+    return frozenset(readings[-1])
+
+
+def has_tags(labels: Labels, tags: Iterable[str]) -> bool:
+    """Return whether an instance with these tags matches the lower-case labels of a tag query."""
+    return bool(tag_readings(labels, {tag.encode().lower() for tag in tags}))
 
 
 def _parse_dnssd(relative: Labels) -> ParsedName:

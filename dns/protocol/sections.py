@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from discovery.dns.protocol import codes
 
 if TYPE_CHECKING:
+    from discovery.dns.zone.plan import Group, Plan
     from discovery.dns.zone.service import ServiceView
 
 
@@ -18,6 +19,7 @@ class RRSet(msgspec.Struct, gc=False):
 
     Each item of ``data`` is RDATA prefixed with its length. An ``owner`` of ``None`` means the query name.
     ``by_priority`` is set when ``data`` is not in priority order. It reorders the records if they do not all fit.
+    ``planned`` is set if tags or a selection policy chose the records.
     """
 
     rtype: int
@@ -25,6 +27,20 @@ class RRSet(msgspec.Struct, gc=False):
     data: list[bytes]
     owner: bytes | None = None
     by_priority: Callable[[int], list[bytes]] | None = None
+    planned: Planned | None = None
+
+
+class Planned(msgspec.Struct):
+    """The plan that an RRset came from, and a function that builds each of its answers."""
+
+    plan: Plan[Any]
+    build: Callable[[Group[Any], list[Any]], tuple[RRSet, list[RRSet]]]
+
+    def answer(self, group: Group[Any], items: list[Any]) -> tuple[RRSet, list[RRSet]]:
+        """Return the RRset and the additional section for some items of a group."""
+        rrset, additional = self.build(group, items)
+        rrset.planned = self
+        return rrset, additional
 
 
 class Response(msgspec.Struct):

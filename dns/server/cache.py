@@ -1,7 +1,8 @@
 """The response cache: encoded responses, keyed by the exact bytes of the query. No I/O.
 
 Records are served round-robin, so an entry holds one response per *rotation* (order of the records). A hit costs one
-dictionary lookup and one call, which returns the next rotation.
+dictionary lookup and one call, which returns the next rotation. Under a selection policy, the entry draws each response
+from the sequences of the answer's plan (:mod:`discovery.dns.zone.plan`).
 
 A hit needs no validation. Each service's index (its *view*) removes the affected entries when it changes
 (:attr:`ServiceView.on_change`), and a negative response gets the current SOA serial each time it is served.
@@ -16,8 +17,8 @@ bytes, and holds no reference to a view. See ``docs/internals/dns-fast-path.md``
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from itertools import chain, cycle, repeat
+from collections.abc import Callable, Iterator
+from itertools import chain, cycle, islice, repeat
 from typing import Final
 
 import msgspec
@@ -27,14 +28,20 @@ from discovery import limits
 from discovery.dns.protocol import codes, edns, message
 from discovery.dns.protocol.edns import Edns
 from discovery.dns.protocol.message import Query
+from discovery.dns.protocol.name import TAG_LABEL
 from discovery.dns.zone.instance import ENTIRE_SERVICE, Dependency
-from discovery.dns.zone.rotation import SMALL_SET_MAX
+from discovery.dns.zone.plan import Group, Plan
+from discovery.dns.zone.rotation import SMALL_SET_MAX, T
 from discovery.dns.zone.service import ServiceView
 
 ROTATIONS_MAX: Final = SMALL_SET_MAX
 # An RRset of more than 8 records is cached in only 8 rotations. They expire after this many hits, so that the load does
 # not stay on the same 8 instances.
 LARGE_SET_USES: Final = 64
+SAMPLE_USES: Final = 10  # a plan with a large group expires after this many hits per stored response
+EAGER_RECORDS_MAX: Final = 256  # a plan whose responses have more records is stored only once it has been used
+TAGGED: Final[Dependency] = TAG_LABEL  # tag queries depend on the entire service, but are bounded separately
+TAGGED_ENTRIES_MAX: Final = 1024  # per service, because clients can combine and repeat its tags without limit
 SERIAL_FROM_END: Final = 20  # an SOA ends with serial, refresh, retry, expire and minimum (RFC 1035 section 3.3.13)
 _COMMON_FLAGS: Final = message.RD | message.AD | message.CD
 _EVICTED_SHARE: Final = 128  # a full cache frees 1/128 of its size at once, which takes about a millisecond
@@ -45,6 +52,7 @@ _HOST_BYTES: Final = 200  # the name of a host's group, and its slot in the labe
 _LABELS_BYTES: Final = 280  # the set of those labels
 _NEGATIVE_BYTES: Final = 240  # the supplier of a negative response, its slot in ``ready`` and its index entry
 _POSITIVE_BYTES: Final = 370  # the same for a positive response
+_SEQUENCE_BYTES: Final = 700  # the iterators that serve a group of a plan, or that choose among its groups
 
 NextReply = Callable[[], bytes]
 # The index groups the entries by service (its wire name). Those that depend on a host label have a group per label, so
@@ -84,6 +92,14 @@ def set_size(records: int, max_answers: int) -> int:
     entry expires and the other records are served too.
     """
     return records if records < max_answers else max(records, ROTATIONS_MAX + 1)
+
+
+def cookie_reserve(plan: Plan[T], opt: bytes) -> int:
+    """Return the bytes that the cached responses of a plan must leave free for a cookie.
+
+    A response without room for the cookie is replaced by the plan's next one, which would favor the shorter groups.
+    """
+    return edns.COOKIE_OPTION_BYTES if opt and len(plan.groups) > 1 else 0
 
 
 class _Indexed(msgspec.Struct, gc=False):
@@ -167,6 +183,45 @@ class ResponseCache:
         self.ready[key] = _cycle(replies)
         self._add_to_index(key, view, dependency, _POSITIVE_BYTES + _memory(replies))
 
+    def put_plan(
+        self, key: bytes, view: ServiceView, plan: Plan[T], encode: Callable[[Group[T], list[T]], bytes | None],
+        dependency: Dependency,
+    ) -> NextReply | None:  # fmt: skip
+        """Store the responses of a plan: all rotations of each small group, and a sample of each large one.
+
+        Args:
+            encode: returns the response without its ID for some items of a group, or ``None`` if it cannot.
+
+        Returns:
+            The entry, or ``None`` if ``encode`` failed or the plan is too large to encode for a few queries.
+        """
+        groups, total = plan.groups, sum(plan.shares)
+        counts = [
+            group.size if group.is_small else max(1, round(ROTATIONS_MAX * share / total))
+            for group, share in zip(groups, plan.shares, strict=True)
+        ]
+        records = sum([group.size * count for group, count in zip(groups, counts, strict=True)])
+        if records > EAGER_RECORDS_MAX and plan.uses < sum(counts):
+            return None
+        sources: list[Iterator[bytes]] = []
+        size = _POSITIVE_BYTES + _SEQUENCE_BYTES * (len(groups) > 1)
+        for group, count in zip(groups, counts, strict=True):
+            replies = []
+            for items in group.rotations() if group.is_small else group.sample(count, plan.batches):
+                if (reply := encode(group, items)) is None:
+                    return None
+                replies.append(reply)
+            sources.append(cycle(replies) if group.firsts is None else map(replies.__getitem__, group.firsts))
+            size += _memory(replies) + _SEQUENCE_BYTES * (len(groups) > 1 or group.firsts is not None)
+        source = sources[0] if len(sources) == 1 else map(next, map(sources.__getitem__, plan.picks))
+        if not all(group.is_small for group in groups):
+            source = islice(source, SAMPLE_USES * sum(counts))
+            plan.batches += 1
+        self._incomplete.pop(key, None)
+        entry = self.ready[key] = source.__next__
+        self._add_to_index(key, view, dependency, size)
+        return entry
+
     def put_negative(
         self, key: bytes, view: ServiceView, reply: bytes, opt_bytes: int, dependency: Dependency = ENTIRE_SERVICE
     ) -> None:
@@ -185,7 +240,7 @@ class ResponseCache:
         service = view.wire
         labels = self._labels.get(service)
         if labels is not None:
-            for label in labels.copy() if changed is None else labels.intersection(changed):
+            for label in labels.copy() if changed is None else labels.intersection((*changed, TAGGED)):
                 self._remove_from((service, label), None)
         if service in self._index:
             self._remove_from(service, changed)
@@ -213,6 +268,10 @@ class ResponseCache:
         view.on_change = self._on_change
         group = (view.wire, dependency) if isinstance(dependency, bytes) else view.wire
         entries = self._index.get(group) or self._add_group(group)
+        if len(entries) >= TAGGED_ENTRIES_MAX and dependency == TAGGED and key not in entries:
+            oldest = next(iter(entries))
+            self.size -= entries.pop(oldest).size
+            self.remove(oldest)
         size += _STRING_BYTES + len(key)
         replaced = entries.get(key)
         if replaced is not None:

@@ -4,7 +4,7 @@ A *template* holds everything about a query except its name: flags, type, class 
 general path (:mod:`discovery.dns.lookup.answer`, :mod:`discovery.dns.protocol.message`) has parsed and validated one
 such query. For later queries with the same template, this module splits the name and builds NXDOMAIN, NODATA, A, AAAA
 and SRV responses. For anything else it returns ``None``, and the general path takes over. Both paths must produce the
-same bytes.
+same bytes, except that each advances the rotation of a plan (:mod:`discovery.dns.zone.plan`) in its own way.
 
 The end of the name is found by searching for the first zero byte. A label may also contain a zero byte, so the result
 is accepted only if the label lengths lead exactly to the zone's suffix.
@@ -22,11 +22,13 @@ from typing import Final, NamedTuple
 from discovery.dns.lookup import consul
 from discovery.dns.protocol import codes, message
 from discovery.dns.protocol.message import Query
-from discovery.dns.protocol.name import LABEL_BYTES_MAX, NAME_BYTES_MAX, NS_LABELS
-from discovery.dns.server.cache import ROTATIONS_MAX, ResponseCache, set_size
+from discovery.dns.protocol.name import LABEL_BYTES_MAX, NAME_BYTES_MAX, NS_LABELS, TAG_LABEL, Kind, parse
+from discovery.dns.server.cache import ROTATIONS_MAX, TAGGED, ResponseCache, cookie_reserve, set_size
 from discovery.dns.server.nxdomain_cache import NxdomainCache
 from discovery.dns.zone.catalog import ADDRESS_SIZES, NEGATIVE_TTL_S, Catalog, Origin
 from discovery.dns.zone.instance import ENTIRE_SERVICE, Addresses, Dependency, PublishedInstance, srv_rdata
+from discovery.dns.zone.plan import Group, Plan
+from discovery.dns.zone.selector import Pool
 from discovery.dns.zone.service import ServiceView
 from discovery.dns.zone.settings import Settings
 
@@ -177,6 +179,9 @@ class FastPath:
             if split is None:
                 return None
             labels = split
+            if len(labels) > 4 and labels[-4] == TAG_LABEL and (view := catalog.find(labels[-2], labels[-3])):
+                request = _Request(tag + body, body, end, template, labels, view, catalog.origin.settings)
+                return self._tagged(catalog, request)
             is_absent = is_nxdomain(catalog, labels)
             if len(labels) == 3 and labels[2] == b"svc" and catalog.has_namespace(labels[1]):
                 self._remember_namespace(body[label_end:end], labels[1])
@@ -186,9 +191,84 @@ class FastPath:
         view = catalog.find(labels[-2], labels[-3]) if build is not None else None
         if build is None or view is None or view.external_name() is not None:
             return None
-        reply = build(self, _Request(tag + body, body, end, template, labels, view, catalog.origin.settings))
+        request = _Request(tag + body, body, end, template, labels, view, catalog.origin.settings)
+        if view.settings is not None and view.settings.policy is not None and len(labels) != 4:
+            reply = build(self, request) if view.is_virtual() else self._with_policy(catalog, request)
+        else:
+            reply = build(self, request)
         self.noerror_count += reply is not None
         return reply
+
+    def _with_policy(self, catalog: Catalog, request: _Request) -> bytes | None:
+        """Build the response for the name of a headless service that has a policy, or for the name of its port."""
+        labels, pool = request.labels, request.view.selector(catalog.origin).pool(())
+        key = (labels[1][1:], labels[0][1:]) if len(labels) > 3 else None
+        return None if pool is None else self._selected(request, pool, key, ENTIRE_SERVICE)
+
+    def _tagged(self, catalog: Catalog, request: _Request) -> bytes | None:
+        """Build the response to a tag query for a service that exists."""
+        parsed = parse(tuple(request.labels))
+        if parsed.kind not in (Kind.TAGGED_SERVICE, Kind.TAGGED_PORT):
+            return None
+        selector = request.view.selector(catalog.origin)
+        pool = selector.pool(parsed.tags)
+        key = (parsed.protocol, parsed.port) if parsed.kind is Kind.TAGGED_PORT else None
+        if pool is not None and (key is None or key in pool.ports()):
+            reply = self._selected(request, pool, key, TAGGED)
+            self.noerror_count += reply is not None
+            return reply
+        if key is None and selector.has_name_below(parsed.tags):
+            return None
+        return self._nxdomain(catalog, request.labels, request.template, request.body, request.end)
+
+    def _selected(
+        self, request: _Request, pool: Pool, key: tuple[bytes, bytes] | None, dependency: Dependency
+    ) -> bytes | None:
+        """Build the response from the plan of a pool. ``key`` is the port in the name, if it has one.
+
+        No group is drawn before it is certain that all can be served here. Otherwise the general path would draw again,
+        which favors the groups that are short enough.
+        """
+        rtype = request.template.rtype
+        if rtype in _RECORD_BYTES:
+            if key is None and (addresses := pool.addresses(rtype)) is not None:
+                return self._planned_addresses(request, addresses, dependency)
+            return self._nodata(request, dependency) if key or pool.addresses(codes.CNAME) is None else None
+        plan = pool.instances(rtype, key) if rtype == codes.SRV and key is not None else None
+        if plan is None:
+            return None
+        ttl = plan.ttl_below(request.view.ttl_cap(request.settings.ttl))
+        head, template = _QUESTION_POINTER + _TYPE_CLASS_TTL.pack(rtype, codes.IN, ttl), request.template
+        bytes_max = template.bytes_max - cookie_reserve(plan, template.opt)
+
+        def encode(group: Group[PublishedInstance], instances: list[PublishedInstance]) -> bytes | None:
+            records = self._srv_records(request, instances)
+            if records is None:
+                return None
+            data, additional, count = records
+            reply = b"".join((_start(request, len(data), count), head, head.join(data), additional, template.opt))
+            return reply if len(reply) <= bytes_max else None
+
+        entry = self._cache.put_plan(request.key, request.view, plan, encode, dependency)
+        return None if entry is None else entry()
+
+    def _planned_addresses(self, request: _Request, plan: Plan[bytes], dependency: Dependency) -> bytes | None:
+        template = request.template
+        records_bytes = max([group.size for group in plan.groups]) * _RECORD_BYTES[template.rtype]
+        size = request.end + _TYPE_BYTES + records_bytes + len(template.opt) + cookie_reserve(plan, template.opt)
+        if size > template.bytes_max:
+            return None
+        ttl = plan.ttl_below(request.view.ttl_cap(request.settings.ttl))
+        head = _QUESTION_POINTER + _TYPE_CLASS_TTL.pack(template.rtype, codes.IN, ttl)
+
+        def encode(group: Group[bytes], data: list[bytes]) -> bytes:
+            return b"".join((_start(request, len(data), 0), head, head.join(data), template.opt))
+
+        entry = self._cache.put_plan(request.key, request.view, plan, encode, dependency)
+        if entry is not None:
+            return entry()
+        group = plan.pick()
+        return encode(group, group.select())
 
     def _nxdomain(
         self, catalog: Catalog, labels: list[bytes], template: Template, body: bytes, end: int
@@ -299,10 +379,9 @@ class FastPath:
             additional: the encoded additional section, which has ``additional_count`` records.
             in_priority_order: the records are sorted by priority, so other rotations cannot be derived from them.
         """
-        body, end, template = request.body, request.end, request.template
+        template = request.template
         head = _QUESTION_POINTER + _TYPE_CLASS_TTL.pack(template.rtype, codes.IN, ttl)
-        header = _AFTER_ID.pack(template.flags, 1, len(data), 0, additional_count + (1 if template.opt else 0))
-        start = header + body[_NAME_AT : end + _TYPE_BYTES]
+        start = _start(request, len(data), additional_count)
         records = head + head.join(data)
         additional += template.opt
         reply = b"".join((start, records, additional))
@@ -343,7 +422,7 @@ class FastPath:
         view, labels = request.view, request.labels
         ttl_cap = view.ttl_cap(request.settings.ttl)
         protocol, port = labels[1][1:], labels[0][1:]
-        service = (_NAME_AT + 2 + len(labels[0]) + len(labels[1]) + 2 | 0xC000).to_bytes(2, "big")
+        service = (request.end + 2 - len(view.wire) | 0xC000).to_bytes(2, "big")
         size = request.end + _TYPE_BYTES + len(request.template.opt)
         data, glue = [], []
         for instance in instances:
@@ -362,6 +441,13 @@ class FastPath:
         additional = _additional(glue, size - len(request.template.opt) + 2)
         size += sum(map(len, additional))
         return (data, b"".join(additional), len(additional)) if size <= request.template.bytes_max else None
+
+
+def _start(request: _Request, answers: int, additional: int) -> bytes:
+    """Return the header without the ID, and the question, of a positive response."""
+    template = request.template
+    header = _AFTER_ID.pack(template.flags, 1, answers, 0, additional + (1 if template.opt else 0))
+    return header + request.body[_NAME_AT : request.end + _TYPE_BYTES]
 
 
 def _rotations(start: bytes, records: bytes, additional: bytes, sizes: list[int]) -> list[bytes]:
@@ -401,14 +487,14 @@ def is_nxdomain(catalog: Catalog, labels: Sequence[bytes]) -> bool:
         labels: lower-case labels relative to the apex.
     """
     count = len(labels)
-    if count < 3 or count > 6:
-        return count > 6 or _is_nxdomain_near_apex(catalog, labels)
-    if labels[-1] != b"svc":
+    if count < 3:
+        return _is_nxdomain_near_apex(catalog, labels)
+    if labels[-1] != b"svc" or (count > 6 and labels[-4] != TAG_LABEL):
         return True
     view = catalog.find(labels[-2], labels[-3])
     if view is None:
         return _UNDERSCORE not in labels[-3]  # else a DNS-SD name or a Consul service may exist there
-    if count == 3:
+    if count == 3 or labels[-4] == TAG_LABEL:
         return False
     first = labels[0]
     if count == 4 and not first.startswith(b"_"):

@@ -20,6 +20,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Container, Iterable
+from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
 from discovery import limits
@@ -27,13 +28,14 @@ from discovery.dns.lookup.answer import resolve
 from discovery.dns.protocol import codes, edns, message
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.protocol.message import Query
-from discovery.dns.protocol.name import Labels
-from discovery.dns.protocol.sections import Response, RRSet
-from discovery.dns.server.cache import ResponseCache, cache_key, common_form, set_size
+from discovery.dns.protocol.name import TAG_LABEL, Labels
+from discovery.dns.protocol.sections import Planned, Response, RRSet
+from discovery.dns.server.cache import TAGGED, ResponseCache, cache_key, common_form, cookie_reserve, set_size
 from discovery.dns.server.edns_options import EdnsOptions, packed_address
 from discovery.dns.server.fast_path import FastPath
 from discovery.dns.zone.catalog import Catalog
-from discovery.dns.zone.instance import rdata
+from discovery.dns.zone.instance import ENTIRE_SERVICE, rdata
+from discovery.dns.zone.plan import Group
 from discovery.dns.zone.settings import Settings
 
 log: Final = logging.getLogger(__name__)
@@ -409,11 +411,17 @@ class Responder:
         key, view = self._key_prefix + body, response.view
         if view is None or response.rcode != codes.NOERROR or key in self._cache.ready:
             return
+        dependency = TAGGED if TAG_LABEL in query.labels else ENTIRE_SERVICE
+        if response.answer and (planned := response.answer[0].planned) is not None:
+            bytes_max = self._bytes_max(query) - cookie_reserve(planned.plan, opt)
+            encode = partial(_encode_planned, query, planned, bytes_max, opt)
+            self._cache.put_plan(key, view, planned.plan, encode, dependency)
+            return
         reply = (reply or self.encode_for_cache(query, response))[2:]
         if not response.negative:
             self._cache.put(key, view, set_size(len(response.answer[0].data), self.settings.max_answers), reply)
         elif reply[_NSCOUNT_AT : _NSCOUNT_AT + 2] == b"\0\1":  # the SOA fit in the response
-            self._cache.put_negative(key, view, reply, len(opt))
+            self._cache.put_negative(key, view, reply, len(opt), dependency)
 
     def resolve_locally(self, query: Query) -> Response:
         """Resolve a query from local data, without forwarding."""
@@ -498,6 +506,14 @@ class Responder:
             return _refused()
         data = text.encode()[:255]
         return Response(answer=[RRSet(codes.TXT, 0, [rdata(bytes((len(data),)) + data)], None)])
+
+
+def _encode_planned(
+    query: Query, planned: Planned, bytes_max: int, opt: bytes, group: Group[Any], items: list[Any]
+) -> bytes:
+    """Return the response without its ID for some items of a group."""
+    rrset, additional = planned.answer(group, items)
+    return message.encode_response(query, Response(answer=[rrset], additional=additional), bytes_max, opt)[2:]
 
 
 def _refused() -> Response:

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import struct
 import weakref
+import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
-from itertools import chain, filterfalse, groupby
+from itertools import chain, count, filterfalse, groupby
 from operator import attrgetter
 from typing import Final, Protocol
 
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.core import consul_names, static_records
+from discovery.core.selection import Position
 from discovery.core.static_records import StaticRecords
 from discovery.core.zones import Zones, ancestors, forward_zones, is_reverse, is_within
 from discovery.dns.protocol import codes, name
@@ -75,6 +77,8 @@ class Origin:
         datacenter: the datacenter's label in the Consul zone.
         forwarded_datacenters: the labels below the automatic Consul zone that have a forward zone. Their names are
             not local.
+        position: the position of all clients, which is that of this agent.
+        turns: yields the first turn of each service (:mod:`discovery.dns.zone.plan`). Agents start at different turns.
         ancestors: all proper ancestors of the local zones, except the root.
     """
 
@@ -89,6 +93,8 @@ class Origin:
         self.is_extra = False
         self.static = static
         self.settings = settings
+        self.position = Position(settings.node, settings.locality)
+        self.turns: Iterator[int] = count(zlib.crc32(settings.node.encode()))
         self.labels = name.from_text(zone)
         self.label_count = len(self.labels)
         self.wire = name.to_wire(self.labels)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from discovery.dns.zone.instance import HostGroup, PublishedInstance
 from discovery.dns.zone.priority import PriorityRoundRobin
+from discovery.dns.zone.selector import Selector
 from discovery.dns.zone.tag_index import TagIndex
 
 ByPort = dict[bytes, dict[bytes, PriorityRoundRobin[PublishedInstance]]]
@@ -16,7 +17,7 @@ ByPort = dict[bytes, dict[bytes, PriorityRoundRobin[PublishedInstance]]]
 class InstanceIndex:
     """The published instances of one service. :class:`discovery.dns.zone.service.ServiceView` describes the fields."""
 
-    __slots__ = ("hosts", "ports", "published", "tags", "with_named_ports", "with_ports")
+    __slots__ = ("hosts", "ports", "published", "selector", "tags", "with_named_ports", "with_ports")
 
     def __init__(self) -> None:
         self.published: dict[str, PublishedInstance] = {}
@@ -25,6 +26,7 @@ class InstanceIndex:
         self.with_named_ports: PriorityRoundRobin[PublishedInstance] = PriorityRoundRobin()
         self.with_ports = self.with_named_ports  # the same object until an instance has only unnamed ports
         self.tags: TagIndex | None = None
+        self.selector: Selector | None = None
 
     def add(self, instance: PublishedInstance) -> None:
         """Add an instance whose ID is not in the index."""
@@ -34,6 +36,8 @@ class InstanceIndex:
         self.published[instance.spec.id] = instance
         if self.tags is not None:
             self.tags.add(instance)
+        if self.selector is not None:
+            self.selector.add(instance)
 
     def remove(self, instance: PublishedInstance) -> None:
         """Remove an instance that is in the index."""
@@ -43,6 +47,8 @@ class InstanceIndex:
         self._unindex_ports(instance)
         if self.tags is not None:
             self.tags.remove(instance)
+        if self.selector is not None:
+            self.selector.remove(instance)
 
     def replace(self, old: PublishedInstance, new: PublishedInstance) -> None:
         """Replace an instance with a version for which :meth:`PublishedInstance.can_replace` holds."""
@@ -56,6 +62,9 @@ class InstanceIndex:
         if self.tags is not None:
             self.tags.remove(old)
             self.tags.add(new)
+        if self.selector is not None:
+            self.selector.remove(old)
+            self.selector.add(new)
         del self.published[old.spec.id]  # ``_index_ports`` must not find either version there
         if old.ports is not new.ports or bool(old.spec.ports) != bool(new.spec.ports):
             self._unindex_ports(old)

@@ -99,7 +99,7 @@ class Group(Generic[T]):
         is_ranked: whether answers are in priority order even if all items fit.
 
     Attributes:
-        size: the number of items in an answer.
+        size: the number of items in an answer. It can be fewer if large parts have items in common.
         parts, items: the number of its parts and of their items.
         is_small: whether each answer has all items, and the response cache can hold every rotation.
         firsts: for a small group with weights, the sequence of indexes into :meth:`rotations`.

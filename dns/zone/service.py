@@ -10,11 +10,12 @@ query, so it is *resident*: its indexes are permanent and are updated incrementa
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
+from itertools import count
 from sys import intern
 from types import MappingProxyType
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -33,8 +34,12 @@ from discovery.dns.zone.instance import (
 )
 from discovery.dns.zone.instance_index import ByPort, InstanceIndex
 from discovery.dns.zone.priority import PriorityRoundRobin
+from discovery.dns.zone.selector import Selector
 from discovery.dns.zone.tag_index import TagIndex
 from discovery.model import Instance, Port, Service, host_name, is_host_name
+
+if TYPE_CHECKING:
+    from discovery.dns.zone.catalog import Origin
 
 ServiceType = tuple[bytes, bytes]
 """A DNS-SD service type: protocol and port name (RFC 6763 section 7)."""
@@ -79,8 +84,8 @@ class ServiceView:
     """
 
     __slots__ = (
-        "_addresses", "_budget", "_count", "_generation", "_had_alias", "_index", "_network", "_packed", "_types",
-        "_unpublished", "name", "namespace", "network_views", "on_change", "settings", "virtual", "wire",
+        "_addresses", "_budget", "_count", "_generation", "_had_alias", "_index", "_network", "_packed", "_turns",
+        "_types", "_unpublished", "name", "namespace", "network_views", "on_change", "settings", "virtual", "wire",
     )  # fmt: skip
 
     def __init__(
@@ -99,6 +104,7 @@ class ServiceView:
         self._types = _NO_TYPES  # of published instances
         self._had_alias = False
         self._generation = 0  # how often the indexes were dropped
+        self._turns: Iterator[int] | None = None  # outlives the indexes, so that shares hold across rebuilds
         self._addresses: Addresses | None = None
         self._index: InstanceIndex | None = None
         self._packed = packing.EMPTY  # all instances while packed
@@ -149,6 +155,25 @@ class ServiceView:
         if index.tags is None:
             index.tags = TagIndex(index.published.values(), self._charge if self._unpublished is None else _ignore)
         return index.tags
+
+    def has_policy(self) -> bool:
+        """Return whether the service has a selection policy."""
+        return self.settings is not None and self.settings.policy is not None
+
+    def selector(self, origin: Origin) -> Selector:
+        """Return the index for tag queries and the selection policy. It is built on first use."""
+        index = self._index or self._build_index()
+        if index.selector is None:
+            self._turns = self._turns or count(next(origin.turns))
+            index.selector = Selector(
+                index.published.values(),
+                self.settings.policy if self.settings is not None else None,
+                origin.position,
+                origin.settings.max_answers,
+                self._turns,
+                self._charge if self._unpublished is None else _ignore,
+            )
+        return index.selector
 
     def types(self) -> frozenset[ServiceType]:
         """Return the DNS-SD service types: the named ports of the instances, or of a virtual service itself."""
@@ -282,6 +307,11 @@ class ServiceView:
         if self.on_change is not None:
             self.on_change(self, None)
         previous, self.settings = self.settings, settings
+        selector = self._index.selector if self._index is not None else None
+        if self._index and selector and not selector.set_policy(settings.policy if settings is not None else None):
+            self._index.selector = None
+            if self._unpublished is None:
+                self.drop_indexes()
         self.virtual = NO_ADDRESSES
         if settings is not None and settings.type == "virtual":
             self.virtual = Addresses()
@@ -476,9 +506,9 @@ def _ignore(size: int) -> None:
     """Charge nothing, because the indexes of a resident service cannot be dropped."""
 
 
-def _shuffled(count: int, seed: int) -> list[int]:
-    """Return the numbers below ``count`` in a pseudo-random order that is the same in every process."""
-    return sorted(range(count), key=lambda position: hash((seed, position, seed)))
+def _shuffled(size: int, seed: int) -> list[int]:
+    """Return the numbers below ``size`` in a pseudo-random order that is the same in every process."""
+    return sorted(range(size), key=lambda position: hash((seed, position, seed)))
 
 
 @lru_cache(1024)

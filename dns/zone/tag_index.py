@@ -1,4 +1,7 @@
-"""An index of a service's published instances by tag and by other criteria, for the Consul zone. No I/O.
+"""Indexes of a service's published instances by tag and by other criteria. No I/O.
+
+:class:`TagSets` finds the candidates of a tag query for :mod:`discovery.dns.zone.selector`. :class:`TagIndex` holds
+complete answers for prepared queries, and for the Consul names of a service without a selection policy.
 
 Each part is built on first use and then updated incrementally, so later queries do not scan the service. A tag needs
 one dictionary lookup. New criteria, which the client of a prepared query template can choose, are tested only against
@@ -7,9 +10,11 @@ the instances that have their rarest trait.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final, NamedTuple
 
+from discovery.dns.protocol.name import DOTTED_TAG_LABELS_MAX, NAME_BYTES_MAX, Labels, TagReadings, tag_readings
 from discovery.dns.zone.instance import Addresses, PublishedInstance
 from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.model import OWN_SERVICE
@@ -139,7 +144,7 @@ class TagIndex:
         """Remove an instance that is no longer published."""
         self.all.remove(instance)
         if self._by_tag is not None:
-            for tag in _tags(instance):
+            for tag in lower_tags(instance):
                 self._by_tag[tag].remove(instance)
                 if not self._by_tag[tag].instances:
                     del self._by_tag[tag]
@@ -153,12 +158,85 @@ class TagIndex:
                 group.remove(instance)
 
 
+class TagSets:
+    """The instances that have each lower-case tag."""
+
+    __slots__ = ("_by_tag", "_endings")
+
+    def __init__(self, instances: Iterable[PublishedInstance]) -> None:
+        by_text: defaultdict[str, dict[PublishedInstance, None]] = defaultdict(dict)
+        for instance in instances:  # twice as fast as calling ``add`` for each
+            for text in instance.spec.tags:
+                by_text[text][instance] = None
+        self._by_tag: dict[bytes, dict[PublishedInstance, None]] = {}
+        for text, having in by_text.items():
+            if text and (merged := self._by_tag.setdefault(text.encode().lower(), having)) is not having:
+                merged.update(having)
+        self._endings = Counter([ending for tag in self._by_tag if b"." in tag for ending in _endings(tag)])
+
+    def size(self) -> int:
+        """Return the estimated memory in bytes."""
+        tags = sum([_TRAIT_BYTES + len(tag) + len(having) * _RECORD_BYTES for tag, having in self._by_tag.items()])
+        return _GROUP_BYTES + tags + sum([_RECORD_BYTES + len(ending) for ending in self._endings])
+
+    def add(self, instance: PublishedInstance) -> None:
+        """Index an instance that was published."""
+        for tag in lower_tags(instance):
+            if tag not in self._by_tag:
+                self._by_tag[tag] = {}
+                self._endings.update(_endings(tag))
+            self._by_tag[tag][instance] = None
+
+    def remove(self, instance: PublishedInstance) -> None:
+        """Remove an instance that is no longer published."""
+        for tag in lower_tags(instance):
+            del self._by_tag[tag][instance]
+            if not self._by_tag[tag]:
+                del self._by_tag[tag]
+                for ending in _endings(tag):
+                    self._endings[ending] -= 1
+                    if not self._endings[ending]:
+                        del self._endings[ending]
+
+    def readings(self, labels: Labels) -> TagReadings:
+        """Return the sets of existing tags that the labels of a query can stand for."""
+        if self._endings:
+            return tag_readings(labels, self._by_tag)
+        tags = frozenset(labels)
+        return frozenset([tags] if self._by_tag.keys() >= tags else ())
+
+    def matching(self, readings: TagReadings) -> Collection[PublishedInstance]:
+        """Return the instances that have all tags of a reading. Only those with its rarest tag are tested."""
+        matches: dict[PublishedInstance, None] = {}
+        for tags in sorted(map(sorted, readings)):
+            rarest, *others = sorted([self._by_tag[tag] for tag in tags], key=len)
+            found: Iterable[PublishedInstance] = rarest
+            for having in others:
+                found = filter(having.__contains__, found)
+            matches.update(dict.fromkeys(found))
+        return matches
+
+    def after_partial_tag(self, labels: Labels) -> Iterator[Labels]:
+        """Yield the remaining labels for each run of first labels that is the end of a tag with dots."""
+        for end in range(1, len(labels) + 1) if len(labels) < DOTTED_TAG_LABELS_MAX else ():
+            if b".".join(labels[:end]) in self._endings:
+                yield labels[end:]
+
+
+def _endings(tag: bytes) -> list[bytes]:
+    """Return what follows each dot of a tag, if a query can spell the tag as several labels."""
+    if len(tag) > NAME_BYTES_MAX or tag.count(b".") >= DOTTED_TAG_LABELS_MAX:
+        return []
+    parts = tag.split(b".")
+    return [b".".join(parts[start:]) for start in range(1, len(parts))]
+
+
 def _size(trait: Trait) -> int:
     return _TRAIT_BYTES + len(trait[1])
 
 
 def _add_tags(groups: dict[bytes, InstanceGroup], instance: PublishedInstance) -> None:
-    for tag in _tags(instance):
+    for tag in lower_tags(instance):
         if tag not in groups:
             groups[tag] = InstanceGroup()
         groups[tag].add(instance)
@@ -178,7 +256,8 @@ def _candidates(by_trait: _ByTrait, criteria: Criteria, everyone: InstanceGroup)
     return sets[0] if sets else everyone.instances
 
 
-def _tags(instance: PublishedInstance) -> set[bytes]:
+def lower_tags(instance: PublishedInstance) -> set[bytes]:
+    """Return the tags of an instance as queries spell them."""
     return {tag.encode().lower() for tag in instance.spec.tags if tag}
 
 

@@ -1,0 +1,80 @@
+"""Builds the records of a name whose instances are chosen by tags or by a selection policy. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from discovery.dns.lookup import svcb
+from discovery.dns.lookup.records import LookupResult, srv_records
+from discovery.dns.protocol import codes
+from discovery.dns.protocol.sections import Planned, RRSet
+from discovery.dns.zone.catalog import ADDRESS_TYPES
+from discovery.dns.zone.instance import PublishedInstance
+from discovery.dns.zone.plan import Group, Plan
+from discovery.dns.zone.rotation import T
+from discovery.dns.zone.selector import Pool
+from discovery.dns.zone.service import ServiceView
+from discovery.dns.zone.settings import Settings
+
+_RECORD_HEAD_BYTES: Final = 10  # a pointer, type, class, TTL
+
+
+def service(settings: Settings, view: ServiceView, pool: Pool, rtype: int) -> LookupResult:
+    """Look up the name of a service, or that name with tags."""
+    if rtype == codes.SRV and (plan := pool.instances(rtype, "any")) is not None:
+        return _port_records(settings, view, plan, rtype, None)
+    if rtype in svcb.TYPES and pool.addresses(codes.CNAME) is None:
+        key = svcb.HTTPS_PORT if rtype == codes.HTTPS else None
+        plan = pool.instances(rtype, key or "named")
+        return LookupResult(view=view) if plan is None else _port_records(settings, view, plan, rtype, key)
+    return addresses(settings, view, pool, rtype)
+
+
+def port(settings: Settings, view: ServiceView, pool: Pool, rtype: int, key: tuple[bytes, bytes]) -> LookupResult:
+    """Look up the name of a port that an instance in ``pool`` has."""
+    plan = pool.instances(rtype, key) if rtype in (codes.SRV, codes.SVCB) else None
+    return LookupResult(view=view) if plan is None else _port_records(settings, view, plan, rtype, key)
+
+
+def addresses(settings: Settings, view: ServiceView, pool: Pool, rtype: int) -> LookupResult:
+    """Return A or AAAA records, or NODATA for any other type. If only host names are selected, return a CNAME."""
+    ttl_cap = view.ttl_cap(settings.ttl)
+    if (names := pool.addresses(codes.CNAME)) is not None:
+        return LookupResult(cname=names.pick().select()[0], cname_ttl=names.ttl_below(ttl_cap))
+    plan = pool.addresses(rtype) if rtype in ADDRESS_TYPES else None
+    if plan is None:
+        return LookupResult(view=view)
+    ttl = plan.ttl_below(ttl_cap)
+
+    def build(group: Group[bytes], data: list[bytes]) -> tuple[RRSet, list[RRSet]]:
+        return RRSet(rtype, ttl, data, by_priority=group.select_by_priority if group.can_rank else None), []
+
+    return next_answer(view, plan, build)
+
+
+def _port_records(
+    settings: Settings, view: ServiceView, plan: Plan[PublishedInstance], rtype: int, key: tuple[bytes, bytes] | None
+) -> LookupResult:
+    """Return the SRV, SVCB or HTTPS records for the port ``key``, or for all ports."""
+    ttl_cap = view.ttl_cap(settings.ttl)
+    ttl = plan.ttl_below(ttl_cap)
+    records = srv_records if rtype == codes.SRV else svcb.records
+
+    def build(group: Group[PublishedInstance], instances: Sequence[PublishedInstance]) -> tuple[RRSet, list[RRSet]]:
+        data, additional = records(view, instances, key, ttl_cap, settings.max_answers)
+        return RRSet(rtype, ttl, data), additional
+
+    return next_answer(view, plan, build)
+
+
+def next_answer(
+    view: ServiceView, plan: Plan[T], build: Callable[[Group[T], list[T]], tuple[RRSet, list[RRSet]]]
+) -> LookupResult:
+    """Return the plan's next answer. ``build`` returns the answer and the additional section for some items."""
+    if len(plan.groups) > 1 and not plan.answer_bytes:
+        answers = [build(group, group.rotation(0))[0].data for group in plan.groups]
+        plan.answer_bytes = max([len(data) * _RECORD_HEAD_BYTES + sum(map(len, data)) for data in answers])
+    group = plan.pick()
+    rrset, additional = Planned(plan, build).answer(group, group.select())
+    return LookupResult(rrset=rrset, additional=additional, view=view)
