@@ -18,7 +18,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.dns.lookup import consul, dnssd, selected, svcb
+from discovery.dns.lookup import consul, dnssd, free_names, selected, svcb
 from discovery.dns.lookup.records import (
     NODATA,
     NXDOMAIN,
@@ -57,7 +57,7 @@ _WITHOUT_RECORDS: Final = frozenset(
 def resolve(catalog: Catalog, labels: Labels, rtype: int) -> Response:
     """Return the response to a class IN query. ``labels`` must be in lower case.
 
-    1. A name in the main zone or the Consul zone is resolved by that zone's grammar.
+    1. A name in a local zone is resolved by that zone's grammar, or as an alias or static record.
     2. A reverse name is resolved from the registered addresses.
     3. For any other name this server is not authoritative.
     """
@@ -65,12 +65,15 @@ def resolve(catalog: Catalog, labels: Labels, rtype: int) -> Response:
     if origin is not None:  # 1
         return _resolve_in_zone(catalog, origin, labels, rtype)
     if reverse.is_reverse(labels):  # 2
-        return _resolve_reverse(catalog, labels, rtype)
+        response = _resolve_reverse(catalog, labels, rtype)
+        if catalog.origin.static.names:
+            return free_names.with_static_reverse(catalog.origin, labels, rtype, response)
+        return response
     return _resolve_out_of_zone(catalog.origin, labels)  # 3
 
 
 def is_in_zone(origin: Origin, labels: Labels) -> bool:
-    """Return whether the name is at or below the apex of the main zone or the Consul zone."""
+    """Return whether the name is static, or in a local zone other than a reverse zone."""
     return origin.enclosing_zone(labels) is not None
 
 
@@ -82,7 +85,7 @@ def _resolve_in_zone(catalog: Catalog, origin: Origin, labels: Labels, rtype: in
     chain: list[RRSet] = []
     owner = None
     while len(chain) < limits.CNAME_CHAIN_MAX:
-        result, has_records = _find(catalog, origin, labels[: -origin.label_count], rtype)
+        result, has_records = _find(catalog, origin, labels, rtype)
         if result.cname is None:
             return _build_response(catalog, origin, result, rtype, chain, owner, has_records)
         labels = name.from_wire(result.cname)
@@ -95,12 +98,17 @@ def _resolve_in_zone(catalog: Catalog, origin: Origin, labels: Labels, rtype: in
     return Response(answer=chain)
 
 
-def _find(catalog: Catalog, origin: Origin, relative: Labels, rtype: int) -> tuple[LookupResult, bool]:
-    """Look up a name relative to the apex. Return the result, and whether the name can own records at all."""
+def _find(catalog: Catalog, origin: Origin, labels: Labels, rtype: int) -> tuple[LookupResult, bool]:
+    """Look up a name in its zone. Return the result, and whether the name can own records at all."""
+    if origin.is_extra:
+        return _find_in_extra_zone(catalog, origin, labels, rtype)
+    relative = labels[: -origin.label_count]
     if not relative:
         return _apex(catalog, origin, rtype), True
     if origin is catalog.origin:
         parsed = name.parse(relative)
+        if parsed is name.NONEXISTENT and free_names.may_exist(catalog, relative):
+            return free_names.find(catalog, origin, labels, rtype, _lookup)
         result = _LOOKUPS[parsed.kind](catalog, parsed, rtype)
         if result is NXDOMAIN and b"_" in parsed.service:
             result = _under_consul_name(catalog, parsed, rtype)
@@ -109,6 +117,19 @@ def _find(catalog: Catalog, origin: Origin, relative: Labels, rtype: int) -> tup
         return _server_addresses(origin, rtype), True
     result = consul.find(catalog, relative, rtype)
     return result, result is not NODATA
+
+
+def _find_in_extra_zone(catalog: Catalog, origin: Origin, labels: Labels, rtype: int) -> tuple[LookupResult, bool]:
+    """Like :func:`_find`. The apex has generated SOA and NS records, unless a zone file has them."""
+    if labels == origin.labels and rtype in (codes.SOA, codes.NS, codes.ANY):
+        rtype = codes.SOA if rtype == codes.ANY else rtype
+        if rtype not in catalog.origin.static.names.get(origin.name, ()):
+            return _apex(catalog, origin, rtype), True
+    return free_names.find(catalog, origin, labels, rtype, _lookup)
+
+
+def _lookup(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
+    return _LOOKUPS[parsed.kind](catalog, parsed, rtype)
 
 
 def _under_consul_name(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
@@ -137,11 +158,12 @@ def _build_response(
     if rrset is None or not rrset.data:
         rcode = codes.NOERROR if result.exists else codes.NXDOMAIN  # RFC 2308 section 2.1: refers to the last name
         view = result.view if not chain else None
-        soa = _soa(catalog, origin, origin.wire)
-        return Response(rcode=rcode, answer=chain, authority=[soa], view=view, negative=True)
+        fixed = free_names.fixed_authority(catalog.origin, origin) if origin.is_extra else None
+        authority = [_soa(catalog, origin, origin.wire)] if fixed is None else fixed
+        return Response(rcode, chain, authority, view=view, negative=fixed is None, is_free_name=result.is_free_name)
     rrset.owner = owner
     view = result.view if not chain else None
-    return Response(answer=[*chain, rrset], additional=result.additional, view=view)
+    return Response(answer=[*chain, rrset], additional=result.additional, is_free_name=result.is_free_name, view=view)
 
 
 def _soa(catalog: Catalog, origin: Origin, apex: bytes | None, ttl: int = NEGATIVE_TTL_S) -> RRSet:
@@ -332,7 +354,7 @@ def _resolve_reverse(catalog: Catalog, labels: Labels, rtype: int) -> Response:
         result = LookupResult(rrset=_ptr_rrset(catalog, ptr_names) if rtype in (codes.PTR, codes.ANY) else None)
         return _build_reverse_response(catalog, result, apex)
     is_ancestor = prefix is not None and prefix.bits < prefix.address_bits and catalog.has_address_below(prefix)
-    if is_ancestor or labels in origin.ancestors:  # 3
+    if is_ancestor or origin.is_ancestor(labels):  # 3
         return (
             _build_reverse_response(catalog, NODATA, apex) if apex is not None else _resolve_out_of_zone(origin, labels)
         )
@@ -369,7 +391,7 @@ def _resolve_out_of_zone(origin: Origin, labels: Labels) -> Response:
     other resolvers report a temporary failure instead of "not found". A single label that is an ancestor of a local
     zone still gets REFUSED, because NXDOMAIN would deny everything below it (RFC 8020).
     """
-    is_nxdomain = len(labels) == 1 and labels not in origin.ancestors
+    is_nxdomain = len(labels) == 1 and not origin.is_ancestor(labels)
     rcode = codes.NXDOMAIN if is_nxdomain else codes.REFUSED
     return Response(rcode=rcode, authoritative=False, ede=codes.EDE_NOT_AUTHORITATIVE)
 

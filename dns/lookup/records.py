@@ -23,6 +23,7 @@ class LookupResult(msgspec.Struct):
         rrset: the records of the queried type.
         cname: the target as a wire name, if the name is an alias.
         refused: the worker lacks the data to answer.
+        is_free_name: see :class:`discovery.dns.protocol.sections.Response`.
         view: the indexed service, if the result depends on only one. Other results are not cached.
     """
 
@@ -33,6 +34,7 @@ class LookupResult(msgspec.Struct):
     cname_ttl: int = 0
     refused: bool = False
     view: ServiceView | None = None
+    is_free_name: bool = False
 
 
 NXDOMAIN: Final = LookupResult(exists=False)

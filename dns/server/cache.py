@@ -235,6 +235,11 @@ class ResponseCache:
         self.ready.pop(key, None)
         self._incomplete.pop(key, None)
 
+    def make_room(self, view: ServiceView, entries_max: int) -> None:
+        """Remove the entries of a service if it has ``entries_max``, so that a wildcard cannot displace all others."""
+        if len(self._index.get(view.wire, ())) >= entries_max:
+            self._remove_from(view.wire, None)
+
     def _invalidate(self, view: ServiceView, changed: frozenset[Dependency] | None) -> None:
         """Remove the entries that depend on the ``changed`` parts of a view, or on any part if that is ``None``."""
         service = view.wire

@@ -182,6 +182,8 @@ class FastPath:
             if len(labels) > 4 and labels[-4] == TAG_LABEL and (view := catalog.find(labels[-2], labels[-3])):
                 request = _Request(tag + body, body, end, template, labels, view, catalog.origin.settings)
                 return self._tagged(catalog, request)
+            if labels and labels[-1] != b"svc" and labels[-1] in catalog.aliases.top_labels:
+                return None  # an alias or a static record may match
             is_absent = is_nxdomain(catalog, labels)
             if len(labels) == 3 and labels[2] == b"svc" and catalog.has_namespace(labels[1]):
                 self._remember_namespace(body[label_end:end], labels[1])
@@ -484,7 +486,7 @@ def is_nxdomain(catalog: Catalog, labels: Sequence[bytes]) -> bool:
     This mirrors the grammar of :func:`discovery.dns.protocol.name.parse`.
 
     Args:
-        labels: lower-case labels relative to the apex.
+        labels: lower-case labels relative to the apex. The last is not a top label of the catalog's aliases.
     """
     count = len(labels)
     if count < 3:

@@ -151,6 +151,7 @@ class Responder:
         """Serve from ``catalog`` and clear the response cache."""
         self.catalog = catalog
         self._cache.clear()
+        self._nxdomain_cache.watch(catalog)
         if self._forwarded is not None:
             self._forwarded.clear_replies()
 
@@ -411,6 +412,8 @@ class Responder:
         key, view = self._key_prefix + body, response.view
         if view is None or response.rcode != codes.NOERROR or key in self._cache.ready:
             return
+        if response.is_free_name:
+            self._cache.make_room(view, limits.DNS_FREE_NAME_RESPONSES_MAX)
         dependency = TAGGED if TAG_LABEL in query.labels else ENTIRE_SERVICE
         if response.answer and (planned := response.answer[0].planned) is not None:
             bytes_max = self._bytes_max(query) - cookie_reserve(planned.plan, opt)
@@ -419,7 +422,12 @@ class Responder:
             return
         reply = (reply or self.encode_for_cache(query, response))[2:]
         if not response.negative:
-            self._cache.put(key, view, set_size(len(response.answer[0].data), self.settings.max_answers), reply)
+            self._cache.put(
+                key,
+                view,
+                set_size(len(response.answer[0].data) if response.answer else 0, self.settings.max_answers),
+                reply,
+            )
         elif reply[_NSCOUNT_AT : _NSCOUNT_AT + 2] == b"\0\1":  # the SOA fit in the response
             self._cache.put_negative(key, view, reply, len(opt), dependency)
 
