@@ -16,7 +16,7 @@ from discovery.api.request.context import JSON, VISIBLE, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import TEXT, Body, Field, Kind, choice, integer_range, map_of
-from discovery.core import validation
+from discovery.core import placement, validation
 from discovery.core.agents import LOCALITY_RULE, PERMISSION_TARGET, AgentInfo, Registration, is_locality
 from discovery.errors import Conflict, NotFound
 from discovery.registry.agent_contacts import AgentContacts, Lag
@@ -30,6 +30,7 @@ class AgentView(msgspec.Struct):
     """An agent.
 
     Args:
+        locality: ``REGION/ZONE``, ``REGION`` or empty.
         lag_revisions: how many revisions it was behind at its last contact; null if unknown.
         last_contact_ms: the time since that contact; null if unknown.
     """
@@ -38,6 +39,7 @@ class AgentView(msgspec.Struct):
     role: str
     id: str
     address: str
+    locality: str
     meta: dict[str, str]
     version: str
     url: str
@@ -80,6 +82,7 @@ def _view(call: Call, agent: NodeRecord, lag: Lag) -> AgentView:
         role=agent.role,
         id=agent.id or names.node_id(agent.name),
         address=agent.address,
+        locality=placement.from_consul(agent.locality),
         meta=agent.meta,
         version=agent.version,
         url=agent.url,

@@ -29,7 +29,7 @@ from discovery.api.consul.protocol.records import (
     service_by_id,
 )
 from discovery.api.consul.protocol.request import ConsulRequest, reject
-from discovery.core import feature_levels
+from discovery.core import feature_levels, placement
 from discovery.core.agents import FILE_CLIENT, AgentInfo, Caller
 from discovery.model import Instance
 from discovery.store import Store
@@ -164,6 +164,7 @@ class AgentScope:
             ),
             address="" if inherits else address,
             checks=tuple(self.owned(check, node) for check in registration.checks),
+            caller=self.caller,
         )
         catalog.put_service(placed, replace_checks=replace_checks, predecessor=predecessor)
 
@@ -256,7 +257,10 @@ class AgentScope:
                 409,
             )
         if name == own.name:
-            catalog.put_agent(NodeRecord(name, own.address, meta=own.meta, role=own.role, url=own.url))
+            locality = placement.to_consul(own.locality)
+            catalog.put_agent(
+                NodeRecord(name, own.address, meta=own.meta, role=own.role, url=own.url, locality=locality)
+            )
         else:
             catalog.put_agent(NodeRecord(name, self.caller.agent_address, role="edge"))
 

@@ -49,6 +49,13 @@ def inherit(spec: Instance, agents: Agents, *, host_given: bool, local_agent: st
     return replace(spec, host=host, locality=locality, inherits_host=inherits_host, inherits_locality=True)
 
 
+def by_address(spec: Instance, agents: Agents) -> Instance:
+    """Complete an instance that a dynamic update writes. Its sender is often a DHCP server, so only addresses count."""
+    if spec.node or (spec.host and not spec.inherits_host):
+        return spec
+    return inherit(without_inherited(spec, spec), agents, host_given=False)
+
+
 def resubmit(spec: Instance, stored: Instance, agents: Agents) -> Instance | None:
     """Complete a registration that repeats a response, so that the inherited values in it stay inherited.
 

@@ -107,7 +107,10 @@ class ClusterClient:
 
     async def register(self, agent: AgentInfo) -> str:
         """Register the agent and return its registration. Raises RegistryError."""
-        body = await self._send("PUT", f"/api/v1/agents/{agent.name}", msgspec.json.encode(agent))
+        fields = msgspec.structs.asdict(agent)
+        if not agent.locality:
+            del fields["locality"]  # nodes before release 0.6 reject the field
+        body = await self._send("PUT", f"/api/v1/agents/{agent.name}", msgspec.json.encode(fields))
         try:
             return msgspec.json.decode(body, type=Registration).registration
         except msgspec.MsgspecError as error:

@@ -11,8 +11,19 @@ import logging
 from collections.abc import Callable
 from typing import Final, Protocol
 
+import msgspec
+
 from discovery.core.agents import HEARTBEAT_S, PERMISSION_TARGET, AgentInfo
-from discovery.errors import ClientError, Forbidden, MethodNotAllowed, NotFound, Overloaded, RegistryError, Unauthorized
+from discovery.errors import (
+    ClientError,
+    Forbidden,
+    InvalidInput,
+    MethodNotAllowed,
+    NotFound,
+    Overloaded,
+    RegistryError,
+    Unauthorized,
+)
 
 logger: Final = logging.getLogger(__name__)
 
@@ -20,6 +31,7 @@ RETRY_S: Final = 0.25
 RETRY_S_MAX: Final = 1.0
 UNSUPPORTED_RETRY_S: Final = 10.0
 """The pause after a refusal that only an operator can resolve."""
+LOCALITY_RETRY_RENEWALS: Final = 3
 LAST_RENEWAL_TIMEOUT_S: Final = 1.0
 READY_WAIT_S: Final = 2.0
 
@@ -49,6 +61,7 @@ class AgentLoop:
         self._transport = transport
         self._agent: AgentInfo | None = None
         self._registration = ""
+        self._locality_retry_in = 0  # renewals; 0 if the locality is registered
         self._decided = asyncio.Event()
         self._wake = asyncio.Event()
         self.refusal = ""
@@ -103,15 +116,38 @@ class AgentLoop:
         if self._registration and agent == self._agent:
             try:
                 await self._transport.renew(agent.name, self._registration)
+                await self._retry_locality(agent)
                 return HEARTBEAT_S
             except NotFound:
                 logger.info("the registration of agent %s was lost; registering again", agent.name)
                 self._registration = ""
-        self._registration, self._agent = await self._transport.register(agent), agent
+        self._registration, self._agent = await self._register(agent), agent
         self.refusal = ""
         self._decided.set()
         logger.info("registered as agent %s with the address %s", agent.name, agent.address)
         return HEARTBEAT_S
+
+    async def _register(self, agent: AgentInfo) -> str:
+        """Register the agent, and leave out its locality if the node is of a release that rejects the field."""
+        self._locality_retry_in = 0
+        try:
+            return await self._transport.register(agent)
+        except InvalidInput:
+            if not agent.locality:
+                raise
+        registration = await self._transport.register(msgspec.structs.replace(agent, locality=""))
+        logger.warning("the cluster does not accept this agent's locality yet; upgrade its nodes")
+        self._locality_retry_in = LOCALITY_RETRY_RENEWALS
+        return registration
+
+    async def _retry_locality(self, agent: AgentInfo) -> None:
+        """Offer the locality again after every few renewals, if the cluster has rejected it."""
+        if self._locality_retry_in != 1:
+            self._locality_retry_in = max(0, self._locality_retry_in - 1)
+            return
+        self._locality_retry_in = LOCALITY_RETRY_RENEWALS
+        with contextlib.suppress(InvalidInput):
+            self._registration, self._locality_retry_in = await self._transport.register(agent), 0
 
     def _on_refusal(self, error: RegistryError) -> float:
         """Log a refusal once, and return the seconds until the next attempt."""

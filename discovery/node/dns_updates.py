@@ -12,15 +12,18 @@ import hashlib
 import logging
 from typing import Final
 
+from msgspec.structs import replace
+
 from discovery import limits
-from discovery.command import Command, Guarded, Idempotency, Txn, Written
-from discovery.core import feature_levels
+from discovery.command import Command, Guarded, Idempotency, Register, Txn, Written
+from discovery.core import feature_levels, placement
 from discovery.dns.primary import records, update
 from discovery.dns.protocol import codes
 from discovery.dns.zone.settings import Settings
 from discovery.errors import ClientError, PreconditionFailed, RegistryError
 from discovery.feed import frames
 from discovery.feed.connection import WorkerConnection
+from discovery.registry.agent_directory import AgentDirectory
 from discovery.registry.service import Registry
 
 logger: Final = logging.getLogger(__name__)
@@ -125,6 +128,10 @@ class UpdateHandler:
         """
         store = self._registry.store
         command = update.plan(request, self._origin, store)
+        if isinstance(command, Register) and self._registry.level >= feature_levels.POLICIES:
+            command = replace(
+                command, instance=placement.by_address(command.instance, AgentDirectory.of(self._registry))
+            )
         dependencies = update.dependencies(request, self._origin, store)
         # Guarded commands need this feature level (supported by all members). Below it, only the instance is guarded.
         if not dependencies or self._registry.status().level < feature_levels.EXACT:

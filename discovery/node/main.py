@@ -43,6 +43,7 @@ from discovery.node.certificates import Certificates
 from discovery.node.control import Control, WorkerList
 from discovery.node.dns_updates import UpdateHandler
 from discovery.node.frontend import Frontend, report_liveness
+from discovery.node.relocation import Relocator
 from discovery.node.service_files import NodeTransport
 from discovery.node.sync_reaper import SyncReaper
 from discovery.raft.core.syncobj_patch import verify_source
@@ -148,6 +149,7 @@ class Node:
             self._spawn("self-registration", self._self_registration.run())
         self._spawn("service files", self._files.run())
         self._spawn("consul", CheckReaper(self._registry).run())
+        self._spawn("locality", Relocator(self._registry).run())
         self._spawn("sync settings", SyncReaper(self._registry).run())
         await self._stop.wait()
         await self._drain()
@@ -209,7 +211,7 @@ class Node:
 
         config = self._settings.config
         authorizer = auth.make_authorizer(self._registry, config.http.anonymous, self._frontend.local_token)
-        return server.Server(self._registry, config.zone, authorizer)
+        return server.Server(self._registry, config.zone, authorizer, position=self._frontend.agent.position)
 
     async def _report_readiness(self) -> None:
         """Report what the node is waiting for until it is ready.
@@ -282,7 +284,7 @@ def _create_self_registration(settings: NodeSettings, registry: Registry) -> sel
     if instance is None:
         logger.warning("cannot register this node in discovery.system.svc without an IP address: set --dns-advertise")
         return None
-    return self_registration.SelfRegistration(registry, instance)
+    return self_registration.SelfRegistration(registry, instance, settings.config.agent.locality)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -18,8 +18,10 @@ from urllib.parse import urlsplit
 
 from discovery.command import Deregister, Register, Written
 from discovery.config.validation import split_address
+from discovery.core import feature_levels, placement
 from discovery.errors import RegistryError
 from discovery.model import OWN_SERVICE, Instance, Port
+from discovery.registry.agent_directory import AgentDirectory
 from discovery.registry.service import Registry
 
 logger: Final = logging.getLogger(__name__)
@@ -75,11 +77,12 @@ def _first_ip(texts: Iterable[str]) -> str | None:
 
 
 class SelfRegistration:
-    """Keeps ``instance`` registered while :meth:`run` runs."""
+    """Keeps ``instance`` registered while :meth:`run` runs. It inherits ``locality``, which is the node's."""
 
-    def __init__(self, registry: Registry, instance: Instance) -> None:
+    def __init__(self, registry: Registry, instance: Instance, locality: str = "") -> None:
         self._registry = registry
         self._instance = instance
+        self._locality = locality
         self._lease = 0
 
     async def run(self) -> None:
@@ -109,8 +112,12 @@ class SelfRegistration:
         """
         await self._registry.barrier()
         existing = self._registry.store.instance(*self._name())
+        spec = self._instance
+        if self._registry.level >= feature_levels.POLICIES:
+            agents = AgentDirectory.of(self._registry)
+            spec = placement.inherit(spec, agents, host_given=False, local_agent=spec.id, locality=self._locality)
         command = Register(
-            instance=self._instance,
+            instance=spec,
             status_given=True,
             ttl_ms=TTL_MS,
             ttl_given=True,

@@ -13,7 +13,7 @@ from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.catalog_writer import CatalogWriter, Registry
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.records import NodeRecord, encode, node_named
-from discovery.core import feature_levels, validation
+from discovery.core import feature_levels, placement, validation
 from discovery.core.agents import LIVENESS_CHECK, TTL_MS, AgentInfo, liveness_key
 from discovery.errors import Conflict, NotFound
 from discovery.lease.leadership import require_level
@@ -129,7 +129,10 @@ async def register(registry: Registry, agent: AgentInfo, actor: str) -> str:
     """
     address = validation.canonical_host(agent.address)
     id = agent.id or names.node_id(agent.name)
-    node = NodeRecord(agent.name, address, id, meta=agent.meta, role=agent.role, url=agent.url, version=agent.version)
+    node = NodeRecord(
+        agent.name, address, id, meta=agent.meta, role=agent.role, url=agent.url, version=agent.version,
+        locality=placement.to_consul(agent.locality),
+    )  # fmt: skip
     await registry.barrier()
     status = registry.status()
     require_level(status, feature_levels.AGENTS)

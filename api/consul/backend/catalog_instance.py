@@ -1,12 +1,15 @@
-"""Derive the addresses of an instance from its Consul records. No I/O."""
+"""Derive the addresses, host and locality of an instance from its Consul records. No I/O."""
 
 from __future__ import annotations
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from discovery import model
 from discovery.api.consul.protocol.records import NodeRecord, ServiceRecord
-from discovery.core import validation
+from discovery.core import placement, validation
+from discovery.core.agents import Caller
 
 _FAMILY_TAGS: Final = ("lan_ipv4", "lan_ipv6")
 
@@ -40,3 +43,26 @@ def inherited_addresses(record: ServiceRecord, node: NodeRecord | None) -> tuple
     """Return the addresses that a service inherits; none if its node has no valid address."""
     address = node_address(node) if node else ""
     return addresses(address, record, node) if address else ()
+
+
+def at_caller(spec: model.Instance, caller: Caller, agent: NodeRecord | None) -> model.Instance:
+    """Place an instance of the cluster node, which covers many hosts, like a registration through ``/api/v1``."""
+    locality = placement.from_consul(agent.locality) if agent else ""
+    host = caller.agent if caller.is_local else ""
+    return replace(spec, host=host, locality=locality, inherits_host=True, inherits_locality=True)
+
+
+def located(spec: model.Instance, record: ServiceRecord, node: NodeRecord | None) -> model.Instance:
+    """Return the instance with the ``Locality`` of its service, or else that of its node.
+
+    Without either, an instance from an earlier feature level stays as it is.
+    """
+    if spec.node and spec.inherits_host:
+        spec = replace(spec, host="", inherits_host=False)
+    given = record.extra.get("Locality")
+    if isinstance(given, dict) and (own := placement.from_consul(given)):
+        return replace(spec, locality=own, inherits_locality=False)
+    if node is None or not spec.node or spec.host or not placement.is_inherited(spec):
+        return spec
+    locality = placement.from_consul(node.locality)
+    return spec if locality == spec.locality else replace(spec, locality=locality, inherits_locality=bool(locality))

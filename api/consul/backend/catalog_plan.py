@@ -159,7 +159,7 @@ class CatalogPlan:
             )
 
     def _write_node(self, node: NodeRecord, stored: NodeRecord | None) -> bool:
-        """Return whether the record changes. Services that inherit the node's address follow it."""
+        """Return whether the record changes. Services that inherit the node's address or locality follow it."""
         changed = self.plan.ensure(names.key(names.NODES, node.name), encode(replace(node, create=1, modify=1)))
         if changed and stored is not None and self.level >= feature_levels.AGENTS:
             self.instances.affected.add(("", node.name))
@@ -248,6 +248,8 @@ class CatalogPlan:
             instance="" if instance == names.instance_id(record.node, record.id) else instance,
             inherits_address=spec.inherits_address,
         )
+        if record.node == names.CLUSTER_NODE and registration.caller and self.level >= feature_levels.POLICIES:
+            spec = catalog_instance.at_caller(spec, registration.caller, self.node(registration.caller.agent))
         self.instances.specs[record.label, instance] = replace(spec, id=instance)
         self.instances.affected.add((record.label, instance))
         self._write_service(record, previous)

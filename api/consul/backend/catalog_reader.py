@@ -397,6 +397,7 @@ def node_json(node: NodeRecord, datacenter: str) -> dict[str, Any]:
         "Datacenter": datacenter,
         "TaggedAddresses": tagged,
         "Meta": node.meta,
+        **({"Locality": node.locality} if node.locality else {}),
         "CreateIndex": node.create,
         "ModifyIndex": node.modify,
     }
@@ -445,6 +446,7 @@ def catalog_json(reader: CatalogReader, entry: ServiceEntry) -> dict[str, Any]:
         "ServiceEnableTagOverride": service["EnableTagOverride"],
         "ServiceProxy": service["Proxy"],
         "ServiceConnect": service["Connect"],
+        **({"ServiceLocality": service["Locality"]} if "Locality" in service else {}),
         "CreateIndex": service["CreateIndex"],
         "ModifyIndex": service["ModifyIndex"],
     }

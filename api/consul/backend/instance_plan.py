@@ -20,7 +20,7 @@ from discovery.api.consul.protocol.records import (
     instance_status,
 )
 from discovery.command import Register, SetStatus
-from discovery.core import feature_levels
+from discovery.core import feature_levels, placement
 from discovery.model import Instance
 
 NODE_SERVICES_PER_PLAN: Final = 256  # planning does not pause; removing this many takes about 0.1 s
@@ -100,9 +100,12 @@ class InstancePlan:
             spec = replace(spec, addresses=catalog_instance.inherited_addresses(record, node) or spec.addresses)
         if self._level >= feature_levels.AGENTS:
             spec = replace(spec, warning=warning)
-            # An instance from an earlier level gets its node only if DNS can select it by metadata, and there is space.
-            if spec.node or location in self.specs or (node and node.meta and self._has_space):
+            # An instance from an earlier level gets its node only if DNS can select it by that, and there is space.
+            if spec.node or location in self.specs or (node and (node.meta or node.locality) and self._has_space):
                 spec = replace(spec, node="" if record.node == names.CLUSTER_NODE else record.node, local=record.local)
+        if self._level >= feature_levels.POLICIES and (self._has_space or location in self.specs):
+            spec = catalog_instance.located(spec, record, node)
+            spec = spec if stored is None else placement.keep(spec, stored.spec, same_client=True)
         if stored is None or replace(stored.spec, status=status) != spec or (stored.lease and location in self.specs):
             return Register(spec, status_given=True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0)
         return None if stored.spec.status == status else SetStatus(names.NAMESPACE, *location, status)

@@ -19,6 +19,7 @@ from discovery.api.consul.protocol.known_fields import fold
 from discovery.api.consul.protocol.records import STATUSES, CheckRecord, NodeRecord, ServiceRecord, Status, instance_of
 from discovery.api.consul.protocol.request import reject, string_field
 from discovery.core import consul_names, inputs, validation
+from discovery.core.agents import Caller
 
 _WEIGHT_MAX: Final = 65_535
 _DEFAULT_WEIGHTS: Final = (1, 1)
@@ -30,12 +31,14 @@ class ServiceRegistration(msgspec.Struct, frozen=True):
 
     Args:
         address: a canonical IP address or host name; empty if the service inherits one.
+        caller: the client of an agent registration.
     """
 
     record: ServiceRecord
     address: str
     port: int
     checks: tuple[CheckRecord, ...]
+    caller: Caller | None = None
 
 
 def service(
@@ -117,16 +120,25 @@ def _named_ports(fields: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 
 def _extra_fields(fields: Mapping[str, Any], ports: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return the fields that are only stored and shown again, in Consul's JSON form."""
-    locality = object_field(fields, "Locality")
+    """Return the fields that are stored as given and shown again, in Consul's JSON form."""
+    locality = _locality(fields)
     if not (ports or locality or "socketpath" in fields):
         return {}
     extra = {
         "Ports": ports,
         "SocketPath": check_name("SocketPath", string_field(fields, "SocketPath")),
-        "Locality": {name: check_name(f"Locality.{name}", string_field(locality, name)) for name in ("Region", "Zone")},
+        "Locality": locality,
     }
     return {name: value for name, value in extra.items() if not is_empty(value)}
+
+
+def _locality(fields: Mapping[str, Any]) -> dict[str, str]:
+    """Return the ``Locality`` of a service or node in Consul's JSON form, which is empty for none."""
+    given = object_field(fields, "Locality")
+    if not given:
+        return {}
+    locality = {name: check_name(f"Locality.{name}", string_field(given, name)) for name in ("Region", "Zone")}
+    return locality if any(locality.values()) else {}
 
 
 def _service_checks(record: ServiceRecord, fields: Mapping[str, Any], *, catalog: bool) -> tuple[CheckRecord, ...]:
@@ -153,9 +165,8 @@ def node(fields: Mapping[str, Any], datacenter: str = consul_names.DATACENTER) -
     if not name or not (bool_field(fields, "SkipNodeUpdate") or host):
         reject("Must provide node and address")
     tagged = {kind: "" if text is None else str(text) for kind, text in object_field(fields, "TaggedAddresses").items()}
-    return NodeRecord(
-        check_name("Node", name), _bare_ip(host), string_field(fields, "ID"), tagged, string_map(fields, "NodeMeta")
-    )
+    id, meta = string_field(fields, "ID"), string_map(fields, "NodeMeta")
+    return NodeRecord(check_name("Node", name), _bare_ip(host), id, tagged, meta, locality=_locality(fields))
 
 
 def check(

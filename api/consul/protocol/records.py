@@ -37,6 +37,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         url, version: the API URL and the release of an agent.
         left: the agent was removed. Its node lasts as long as it has services of remote clients.
         external: ``catalog/register`` created it at feature level 8. Older nodes show a passing ``serfHealth``.
+        locality: in Consul's JSON form.
         create, modify: the revisions of the key, filled in by :func:`read`.
     """
 
@@ -50,6 +51,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     version: str = ""
     left: bool = False
     external: bool = False
+    locality: dict[str, str] = {}
     create: int = 1
     modify: int = 1
 
@@ -67,7 +69,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         origin: the host of the client that registered it (:attr:`discovery.core.agents.Caller.origin`).
         instance: the instance ID, if it differs from the one that follows from the node and the ID.
         file_agent: the agent whose files define the service; empty if a client registered it.
-        extra: fields that are only returned to clients, in Consul's JSON form.
+        extra: ``Ports``, ``SocketPath`` and ``Locality``, in Consul's JSON form.
         agent_tags: the tags of the last agent registration, if a catalog write has overridden them.
     """
 

@@ -1,0 +1,115 @@
+"""Keep the inherited hosts and localities of instances up to date (:func:`discovery.core.placement.follow`).
+
+Only the leader acts. It scans all instances when it takes office and when an agent changes, and otherwise examines the
+instances that are written. The latter covers registrations that a lagging node completed with an outdated locality.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from discovery import limits
+from discovery.command import Relocate, Relocation
+from discovery.core import feature_levels, placement
+from discovery.errors import RegistryError
+from discovery.model import Group, InstanceRecord
+from discovery.registry.agent_directory import AgentDirectory
+from discovery.registry.service import Registry
+from discovery.store import Store
+
+logger: Final = logging.getLogger(__name__)
+
+ACTOR: Final = "locality"
+INTERVAL_S: Final = 0.25
+SLICE: Final = 250
+"""The instances that are examined, and at most moved, before other work gets a turn."""
+SCAN_SHARE: Final = 0.1
+"""The most that repeated scans may take of the leader's time, as during a rolling restart of many agents."""
+
+
+class Relocator:
+    """The part of a node that makes instances follow their agents. Run :meth:`run` as a task."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        self._agents = AgentDirectory.of(registry)
+        self._scanned: tuple[int, int] | None = None  # the term and the directory's version at the last scan
+        self._next_scan = 0.0
+        self._due: set[tuple[str, str, str]] = set()
+        registry.waiting.listeners.append(self)
+
+    def _is_active(self) -> bool:
+        return self._registry.lead.ready and self._registry.level >= feature_levels.POLICIES
+
+    async def run(self) -> None:
+        """Update instances whenever this node is the leader."""
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            try:
+                await self.step()
+            except RegistryError as error:
+                logger.debug("cannot update inherited localities, will retry: %s", error.detail)
+
+    async def step(self) -> None:
+        """Do what is due. Raises RegistryError, after which the next step scans again."""
+        due, self._due = self._due, set()
+        scanned, self._scanned = self._scanned, None
+        if not self._is_active():
+            return
+        store = self._registry.store
+        await self._update(filter(None, (store.instance(*names) for names in due)))
+        state = (self._registry.lead.term, self._agents.version)
+        if state != scanned and time.monotonic() >= self._next_scan:
+            scanned = state
+            self._next_scan = await self._update(_all_instances(store)) / SCAN_SHARE + time.monotonic()
+        self._scanned = scanned
+
+    async def _update(self, records: Iterable[InstanceRecord]) -> float:
+        """Move the instances that need it, and return the seconds spent on finding them."""
+        moves: list[Relocation] = []
+        spent_s, started = 0.0, time.monotonic()
+        for number, record in enumerate(records, 1):
+            spec = record.spec
+            if target := placement.follow(spec, self._agents):
+                moves.append(Relocation(spec.namespace, spec.service, spec.id, record.mod_revision, *target))
+            if number % SLICE == 0:
+                spent_s += time.monotonic() - started
+                await (self._send(moves) if len(moves) >= SLICE else asyncio.sleep(0))
+                started = time.monotonic()
+        await self._send(moves)
+        return spent_s
+
+    async def _send(self, moves: list[Relocation]) -> None:
+        """Write and clear ``moves``. An instance that changed meanwhile is skipped, but its change has queued it."""
+        if not moves:
+            return
+        assert len(moves) <= limits.RELOCATIONS_PER_COMMAND_MAX
+        await self._registry.write(Relocate(tuple(moves)), actor=ACTOR)
+        moves.clear()
+
+    # Change notifications
+
+    def applied(self, group: Group) -> None:
+        """Queue the outdated instances in ``group``, the changes of one revision."""
+        if not self._is_active():
+            return
+        for change in group.changes:
+            if isinstance(change.record, InstanceRecord) and placement.follow(change.record.spec, self._agents):
+                self._due.add((change.namespace, change.service, change.name))
+
+    def replaced(self) -> None:
+        """Do nothing: the directory's version changes, which starts a scan."""
+
+    def closed(self) -> None:
+        """Do nothing: the node cancels the task when it shuts down."""
+
+
+def _all_instances(store: Store) -> Iterator[InstanceRecord]:
+    """Yield the instances while the store may change between any two. Each service is copied when it is reached."""
+    for namespace in store.namespaces():
+        for service in store.services(namespace):
+            yield from list(store.instances(namespace, service).values())
