@@ -30,6 +30,7 @@ from discovery.config.validation import WILDCARDS, advertised_host, is_wildcard,
 from discovery.core.agents import AgentInfo
 from discovery.core.validation import canonical_host, host_rule
 from discovery.dns.lookup.resolver import Resolver
+from discovery.dns.zone import static_file
 from discovery.dns.zone.settings import Settings as DnsSettings
 from discovery.model import Token
 from discovery.node.self_registration import own_names
@@ -134,7 +135,7 @@ class Frontend:
         if settings:
             dns = msgspec.convert(settings, DnsSettings)
             log.setup(dns.log_format, dns.log_level, process=process)
-            self._resolver.set_settings(dns)
+            self._resolver.set_settings(dns, static_file.read(dns))
             logger.debug("applied the new DNS and log options")
 
     # Shutdown
@@ -246,4 +247,5 @@ def _create_resolver(settings: NodeSettings, registry: Registry) -> Resolver:
     def stale() -> bool:
         return registry.staleness_ms() >= limits.STALE_AFTER_S * 1000
 
-    return Resolver(settings.config.zone, msgspec.convert(settings.dns, DnsSettings), source, stale)
+    dns = msgspec.convert(settings.dns, DnsSettings)
+    return Resolver(settings.config.zone, dns, source, stale, static_file.read(dns))
