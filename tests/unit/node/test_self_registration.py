@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from discovery.command import Deregister, Meta, Register, encode
+from discovery.core import feature_levels
 from discovery.errors import NotApplied
 from discovery.lease.heartbeats import HeartbeatResult
 from discovery.model import Port
@@ -29,6 +30,7 @@ class FakeRegistry:
     written: list[Any] = field(default_factory=list)
     beats: asyncio.Queue[Any] = field(default_factory=asyncio.Queue)
     conflict: bool = False
+    level: int = feature_levels.POLICIES - 1
 
     async def write(self, command: Any, **_: Any) -> Any:
         self.written.append(command)

@@ -118,6 +118,7 @@ async def test_repeated_registration_and_heartbeats_write_nothing(client: Any, r
             "role": "edge",
             "id": FIRST,
             "address": "10.0.0.4",
+            "locality": "",
             "meta": {"rack": "r1"},
             "version": "0.3.0",
             "url": "http://10.0.0.4:8500",
