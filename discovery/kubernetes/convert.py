@@ -21,7 +21,7 @@ from typing import Final, Literal
 
 from discovery import limits, model
 from discovery.core import validation
-from discovery.kubernetes.engine.model import Body, DesiredState
+from discovery.kubernetes.engine.model import REGION_META_KEY, Body, DesiredState
 from discovery.kubernetes.objects import Endpoint, EndpointPort, EndpointSlice, Ingress, Service
 
 AnswerMode = Literal["endpoints", "cluster-ip", "load-balancer"]
@@ -29,6 +29,8 @@ ANSWER_MODES: Final[tuple[AnswerMode, ...]] = ("endpoints", "cluster-ip", "load-
 
 CLUSTER_META_KEY: Final = "kubernetes-cluster"
 """The ``meta`` key that identifies the instances synced from a cluster."""
+_NODE_META_KEY: Final = "kubernetes-node"
+_ZONE_META_KEY: Final = "kubernetes-zone"
 _FAMILIES: Final = ("IPv4", "IPv6")
 _PROTOCOLS: Final = ("tcp", "udp", "sctp")
 
@@ -49,6 +51,28 @@ def desired_state(
     instances = _instances(cluster, sorted(slices, key=lambda item: item.key), long_port_names, warnings)
     settings = {"type": "headless", "publish_not_ready": True} if spec.publish_not_ready_addresses else None
     return DesiredState(settings, instances, tuple(dict.fromkeys(warnings)))
+
+
+def located(desired: DesiredState, region: str) -> DesiredState:
+    """Give each instance its node as its host, and with ``region`` its zone. This needs feature level 10.
+
+    An empty host keeps the registry from assuming that the pod runs where the sync does.
+    """
+    warnings = list(desired.warnings)
+    instances = {id: _located(body, region, warnings) for id, body in desired.instances.items()}
+    return DesiredState(desired.settings, instances, tuple(dict.fromkeys(warnings)))
+
+
+def _located(body: Body, region: str, warnings: list[str]) -> Body:
+    meta = body["meta"]
+    node, zone = meta.get(_NODE_META_KEY, "").lower(), meta.get(_ZONE_META_KEY, "").lower()
+    body = {**body, "host": "" if validation.host(node) else node}
+    if not (region and zone):
+        return body
+    if not model.is_label(zone):
+        warnings.append(f"zone {zone!r} is not a DNS label; its endpoints get only the region as their locality")
+    locality = f"{region}/{zone}" if model.is_label(zone) else region
+    return {**body, "locality": locality, "meta": {**meta, REGION_META_KEY: region}}
 
 
 def _external(name: str) -> DesiredState:
@@ -144,8 +168,8 @@ def _body(
     meta = {
         CLUSTER_META_KEY: cluster,
         "kubernetes-pod": target.name if target and target.kind == "Pod" else "",
-        "kubernetes-node": endpoint.node_name or "",
-        "kubernetes-zone": endpoint.zone or "",
+        _NODE_META_KEY: endpoint.node_name or "",
+        _ZONE_META_KEY: endpoint.zone or "",
     }
     return {
         "addresses": [validation.canonical_address(endpoint.addresses[0])],

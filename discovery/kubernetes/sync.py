@@ -15,7 +15,7 @@ from prometheus_client.registry import Collector
 
 from discovery.core import feature_levels
 from discovery.kubernetes.cache import RESOURCES, ObjectCache
-from discovery.kubernetes.convert import AnswerMode, desired_state
+from discovery.kubernetes.convert import AnswerMode, desired_state, located
 from discovery.kubernetes.engine.model import Coverage, DesiredState, Key, SourceUnavailable
 from discovery.kubernetes.objects import EndpointSlice, ReflectorStatus, Service
 from discovery.kubernetes.reflector import ApiServerError, Reflector, read_service
@@ -64,17 +64,19 @@ class KubernetesSource(Collector):
     Args:
         name: the name of the Kubernetes cluster, an RFC 1123 label. It is part of every instance ID.
         grace_s: how long a namespace that was selected by name may be forbidden before it is given up.
+        region: the region of the endpoints' zones; empty if instances inherit their locality from their host.
     """
 
     def __init__(
         self, cluster: Cluster, cache: ObjectCache, name: str, answer_mode: AnswerMode, grace_s: float, *,
-        clock: Callable[[], float] = time.monotonic,
+        region: str = "", clock: Callable[[], float] = time.monotonic,
     ) -> None:  # fmt: skip
         self._cluster = cluster
         self._cache = cache
         self._name = name
         self._answer_mode: AnswerMode = answer_mode
         self._grace_s = grace_s
+        self._region = region
         self._clock = clock
         self._forbidden_since: dict[str, float] = {}
         self._given_up: set[str] = set()
@@ -134,7 +136,8 @@ class KubernetesSource(Collector):
         service, slices = objects
         if service is None:
             return DesiredState()
-        return desired_state(self._name, self._answer_mode, service, slices, level >= feature_levels.NAMES)
+        desired = desired_state(self._name, self._answer_mode, service, slices, level >= feature_levels.NAMES)
+        return located(desired, self._region) if level >= feature_levels.POLICIES else desired
 
     def problems(self) -> Collection[str]:
         """Return a line for each watch that is not running."""

@@ -110,6 +110,14 @@ process dies. For high availability, run two copies with the same options.""",
     help="Name of the Kubernetes cluster. It prefixes instance ids, so that clusters do not collide",
 )
 @click.option(
+    "--region",
+    default="",
+    callback=lambda ctx, param, value: value and _validate_label(ctx, param, value.lower()),
+    metavar="REGION",
+    help="Give each pod the locality REGION/ZONE, with the zone of its endpoint  "
+    "[default: the locality of the agent that is named like its node]",
+)
+@click.option(
     "--namespace",
     "-n",
     "namespaces",
@@ -160,7 +168,7 @@ process dies. For high availability, run two copies with the same options.""",
 def kubernetes(
     api: str | None, kubeconfig: Path | None, context: str | None, api_token_file: Path | None, api_ca: Path | None,
     cluster: str, namespaces: Sequence[str], exclude: Sequence[str], selector: str, answer: AnswerMode, ttl_s: float,
-    listen: str, log_format: str, log_level: str, servers: Sequence[str], token_file: Path | None,
+    region: str, listen: str, log_format: str, log_level: str, servers: Sequence[str], token_file: Path | None,
 ) -> None:  # fmt: skip
     """Mirror Kubernetes Services and EndpointSlices."""
     # Imported late, so that other commands start without the Kubernetes client and aiohttp.
@@ -179,7 +187,7 @@ def kubernetes(
     queue, stopped = WorkQueue(), threading.Event()
     cache = ObjectCache(namespaces or ("",), set(exclude) - set(namespaces), queue.add)
     connection = Cluster(config, cache, selector)
-    source = KubernetesSource(connection, cache, cluster, answer, ttl_s)
+    source = KubernetesSource(connection, cache, cluster, answer, ttl_s, region=region)
     with contextlib.ExitStack() as stack:
         client = stack.enter_context(Client(servers, options.fixed_token(), token_file=token_file))
         reconciler = Reconciler(client, source, queue, Owner(cluster, CLUSTER_META_KEY), ttl_s)

@@ -14,6 +14,8 @@ Key = tuple[str, str]
 Body = dict[str, Any]
 Version = tuple[frozenset[tuple[str, int]], int]
 """The revisions of an owner's instances of one service, and that of its claim."""
+REGION_META_KEY: Final = "kubernetes-region"
+"""The ``meta`` key of the instances whose locality the sync has set. All others inherit theirs."""
 
 
 class DesiredState(msgspec.Struct, frozen=True):
@@ -149,4 +151,13 @@ def registered_body(view: Mapping[str, Any]) -> Body:
         "status": view["status"],
         "meta": dict(view["meta"]),
         "hostname": view["hostname"],
+        "host": view.get("host", ""),
+        **({"locality": view.get("locality", "")} if REGION_META_KEY in view["meta"] else {}),
     }
+
+
+def is_registered(desired: Body, actual: Body | None) -> bool:
+    """Return whether an instance is as desired. Its host counts only if one is desired, as from feature level 10."""
+    if actual is None:
+        return False
+    return actual == (desired if "host" in desired or "host" not in actual else {**desired, "host": actual["host"]})

@@ -15,7 +15,7 @@ import msgspec
 
 from discovery.core import sync_keys
 from discovery.core.sync_keys import Settings
-from discovery.kubernetes.engine.model import ActualState, Body, Claim, DesiredState
+from discovery.kubernetes.engine.model import ActualState, Body, Claim, DesiredState, is_registered
 
 NEWEST_CLAIM: Final = 2**63  # the create revision of a claim that is not written yet
 FOREIGN_SETTINGS: Final = "has settings that the sync did not create; remove them or exclude the Service"
@@ -65,7 +65,11 @@ class Plan(msgspec.Struct, frozen=True):
 
 def plan(desired: DesiredState, actual: ActualState) -> Plan:
     """Return the writes that turn ``actual`` into ``desired``."""
-    changed = [PutInstance(id, body) for id, body in desired.instances.items() if actual.instances.get(id) != body]
+    changed = [
+        PutInstance(id, body)
+        for id, body in desired.instances.items()
+        if not is_registered(body, actual.instances.get(id))
+    ]
     puts = sorted(changed, key=lambda write: (write.body["status"] != "ready", write.id))
     deletes = [DeleteInstance(id) for id in sorted(actual.instances.keys() - desired.instances.keys())]
     wanted = None if desired.settings is None else msgspec.convert(desired.settings, Settings)

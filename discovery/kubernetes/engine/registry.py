@@ -24,7 +24,16 @@ from discovery.kubernetes.engine.model import ActualState, Body, Claim, Key, Own
 REQUEST_S_MAX: Final = 5.0  # timeout per server, after which the next one is tried
 # The request itself is valid, and may succeed with a new token or after a pause.
 _RETRYABLE_STATUSES: Final = frozenset({401, 429})
-_OPERATOR_SETTINGS: Final = ("dns_ttl", "default_ttl", "min_healthy", "brake_timeout")
+_POLICY_FIELDS: Final = ("prefer", "prefer_min", "use_priority", "use_weight", "split")
+_OPERATOR_SETTINGS: Final = ("dns_ttl", "default_ttl", "min_healthy", "brake_timeout", "aliases", *_POLICY_FIELDS)
+_DEFAULTS: Final[Body] = {
+    "aliases": [],
+    "prefer": [],
+    "prefer_min": 1,
+    "use_priority": False,
+    "use_weight": False,
+    "split": {},
+}
 
 
 class TemporaryError(Exception):
@@ -113,7 +122,7 @@ class Registry:
         if not response.ok:
             return StoredSettings()
         view = response.json()
-        others = {name: view[name] for name in _OPERATOR_SETTINGS if view.get(name) is not None}
+        others = {name: view[name] for name in _OPERATOR_SETTINGS if view.get(name) not in (None, _DEFAULTS.get(name))}
         return StoredSettings(msgspec.convert(view, Settings), others, view["revision"])
 
     def read_claims(self, key: Key, owners: Iterable[str]) -> dict[str, Claim]:
@@ -165,7 +174,10 @@ class Registry:
 
     def set_settings(self, key: Key, settings: Settings, stored: StoredSettings) -> None:
         """Replace the managed settings and keep the operator's. If only defaults remain, delete the settings."""
-        body = msgspec.to_builtins(settings) | stored.others
+        dropped = _POLICY_FIELDS if settings.type == "external" else ()  # it has no instances to select from
+        body = msgspec.to_builtins(settings) | {
+            name: value for name, value in stored.others.items() if name not in dropped
+        }
         self.request("PUT", f"{_service_path(key)}?if_revision={stored.revision}", body)
         if not body:
             self.request("DELETE", _service_path(key), allow=(409,))  # refused while there are instances

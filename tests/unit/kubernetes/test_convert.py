@@ -15,8 +15,9 @@ from discovery.kubernetes.convert import (
     AnswerMode,
     desired_state,
     instance_id,
+    located,
 )
-from discovery.kubernetes.engine.model import DesiredState, registered_body
+from discovery.kubernetes.engine.model import DesiredState, is_registered, registered_body
 from discovery.kubernetes.objects import Endpoint, EndpointSlice, Service
 from harness.fakes.kubernetes import pod
 
@@ -152,7 +153,8 @@ def test_registered_body_equals_desired_body() -> None:
     [(id, body)] = convert(service(), slice_of(pod("web-0", "10.0.0.7"))).instances.items()
     view = {**body, "id": id, "namespace": "default", "service": "web", "tags": [], "weight": 1, "revision": 7}
     view["ports"] = [{"name": "http", "port": 8080, "protocol": "tcp"}]
-    assert registered_body(view) == body
+    assert registered_body(view) == body | {"host": ""}
+    assert is_registered(body, registered_body(view | {"host": "h1", "locality": "eu/a"}))
 
 
 def test_pod_in_two_slices_keeps_one_number_per_port_name() -> None:
@@ -172,3 +174,19 @@ def test_virtual_addresses_have_the_form_that_the_registry_returns() -> None:
     status = {"loadBalancer": {"ingress": [{"ip": "2001:DB8:0::1"}, {"ip": "2001:db8::1"}]}}
     settings = convert(service(status), mode="load-balancer").settings
     assert settings == {"type": "virtual", "virtual_ips": ["2001:db8::1"], "ports": []}
+
+
+@pytest.mark.parametrize(
+    ("fields", "region", "expected"),
+    [
+        ({"nodeName": None}, "eu", ("", None)),
+        ({"nodeName": "Node-1.example", "zone": "a"}, "", ("node-1.example", None)),
+        ({"nodeName": "node-1", "zone": "A"}, "eu", ("node-1", "eu/a")),
+        ({"nodeName": "no name", "zone": "no.label"}, "eu", ("", "eu")),
+    ],
+)
+def test_host_is_the_node_and_locality_needs_a_region(fields: Any, region: str, expected: Any) -> None:
+    desired = located(convert(service(), slice_of(pod("web-0", "10.0.0.7") | fields)), region)
+    [body] = desired.instances.values()
+    assert (body["host"], body.get("locality")) == expected
+    assert bool(desired.warnings) == (expected[1] == "eu")

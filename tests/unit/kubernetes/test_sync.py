@@ -1104,3 +1104,35 @@ def test_namespace_stays_while_any_replica_mirrors_it(world: World) -> None:
     world.kill(only)
     world.run(TTL_S + 2, 1)
     assert (pods, world.registry.pods()) == ([[], ["a"], []], ["a"])
+
+
+# Selection policies
+
+
+def test_inherited_locality_is_not_drift_but_an_inherited_host_is(world: World) -> None:
+    def relocate(host: str) -> int:
+        [record] = world.registry.store.instances("default", "web").values()
+        move = command.Relocation("default", "web", record.spec.id, record.mod_revision, host, "eu/a")
+        return int(world.registry.apply(command.Relocate((move,))).revision)
+
+    world.cluster.set("web", "a")
+    world.start()
+    world.run(1)
+    revision = relocate("")
+    world.run(5)
+    assert world.registry.store.revision == revision
+    relocate("host-of-the-sync")
+    world.run(5)
+    assert world.registry.store.instance("default", "web", "blue:a").spec.host == ""
+
+
+def test_policy_and_aliases_survive_changes_of_the_managed_settings(world: World) -> None:
+    policy, aliases = model.Policy(("zone",), 2, True, True, (("v1", 10_000),)), ("web.cluster.local",)
+    world.registry.apply(command.SetService(model.Service("default", "web", policy=policy, aliases=aliases)))
+    world.start()
+    for spec, expected in ((PUBLISH, policy), ({}, policy), (external("example.org"), None)):
+        world.cluster.set("web", "a", **spec)
+        world.run(2)
+        settings = world.registry.settings()
+        assert (settings.publish_not_ready, settings.type == "external") == (spec == PUBLISH, expected is None)
+        assert (settings.policy, settings.aliases) == (expected, aliases)
