@@ -8,13 +8,15 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from discovery.api.consul.protocol.names import NAMESPACE
-from discovery.core import inputs
+from discovery.core import inputs, placement
+from discovery.core.agents import LOCALITY_RULE, is_locality
 from discovery.definitions.model import InvalidFile
 
 INTERVAL_DEFAULT: Final = "10s"
 _SECTIONS: Final = ("services", "service", "checks", "check")
 _SERVICE: Final = (
     "name", "id", "namespace", "address", "port", "ports", "tags", "meta", "weight", "token", "checks", "check",
+    "locality",
 )  # fmt: skip
 _RENAMED: Final = {
     "id": "CheckID", "name": "Name", "notes": "Notes", "status": "Status", "token": "Token",
@@ -94,6 +96,10 @@ def _service(table: Table) -> dict[str, Any]:
         "tags": _listed(table.get("tags")),
         "checks": _each("check", table, lambda c: _check(c, address, ports)),
     }
+    if locality := _text(table, "locality").lower():
+        if not is_locality(locality):
+            raise ValueError(f'"locality" {LOCALITY_RULE}')
+        service["locality"] = placement.to_consul(locality)
     if "weight" in table:
         service["weights"] = {"passing": table["weight"], "warning": table["weight"]}
     if "" in ports:

@@ -153,10 +153,11 @@ def test_repeated_init_keeps_everything_and_its_printed_commands_restart_the_nod
 
 
 def test_edge_joins_from_a_pasted_command_and_resumes_from_a_variable(first: Host, new: Host) -> None:
-    new.flags += ["--id", "worker"]
+    new.flags += ["--id", "worker", "--locality", "EU/b"]
     command = first.output("tokens", "join", "--edge")
     assert "ready as an edge" in succeeded(new.set_up("join", "-", "--edge", stdin=f"\ufeff  {command}\r\n"))
     assert 'zone = "example.test"' in new.layout.config.read_text()
+    assert re.search(r"^worker .* eu/b$", first.output("members"), re.M)
     new.kill()
     succeeded(new.set_up("join", "--edge", DISCOVERY_JOIN_TOKEN=command.split()[2]))
     assert b"DISCOVERY_JOIN_TOKEN" not in Path(f"/proc/{runners.running_pid(new.layout)}/environ").read_bytes()

@@ -24,6 +24,8 @@ def fetch(cluster: Mapping[str, Any], server: str, token: str, timeout_s: float)
 
 def edge_table(agents: Sequence[Mapping[str, Any]] | None) -> list[str]:
     """Return a table of the edges as a list of one item, or an empty list if there are no edges."""
+    edges = [agent for agent in agents or () if agent["role"] == "edge"]
+    extra = ("locality",) if any(agent.get("locality") for agent in edges) else ()
     rows = [
         (
             agent["name"],
@@ -32,11 +34,12 @@ def edge_table(agents: Sequence[Mapping[str, Any]] | None) -> list[str]:
             agent["lag_revisions"],
             last_contact(agent),
             agent["version"],
+            *(agent[name] or None for name in extra),
         )
-        for agent in agents or ()
-        if agent["role"] == "edge"
+        for agent in edges
     ]
-    return [output.table(("EDGE", "ALIVE", "ADDRESS", "LAG", "LAST CONTACT", "VERSION"), rows)] if rows else []
+    headings = ("EDGE", "ALIVE", "ADDRESS", "LAG", "LAST CONTACT", "VERSION", *map(str.upper, extra))
+    return [output.table(headings, rows)] if rows else []
 
 
 def last_contact(agent: Mapping[str, Any]) -> str | None:

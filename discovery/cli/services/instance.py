@@ -21,10 +21,11 @@ from discovery.model import STATUSES
 Callback = TypeVar("Callback", bound=Callable[..., Any])
 
 ATTEMPTS_MAX: Final = 5
-OPTIONAL_FIELDS: Final = ("hostname", "weight", "priority", "dns_ttl", "status")
+OPTIONAL_FIELDS: Final = ("hostname", "weight", "priority", "dns_ttl", "status", "host", "locality")
 INSTANCE_SECTION: Final = {
     "Instance": ("--address", "--port", "--namespace", "--id", "--tag", "--meta", "--status"),
     "DNS records": ("--hostname", "--weight", "--priority", "--dns-ttl"),
+    "Location": ("--locality", "--host"),
 }
 
 
@@ -44,6 +45,11 @@ def registration_options(command: Callback) -> Callback:
             click.option("--weight", type=int, metavar="N", help="SRV weight  [default: 1]"),
             click.option("--priority", type=int, metavar="N", help="SRV priority  [default: 0]"),
             click.option("--dns-ttl", type=options.Duration(), metavar="TIME", help="TTL of its DNS records"),
+            click.option("--locality", metavar="REGION/ZONE",
+                         help="Region and zone of the instance  [default: those of its host, or else of the server]"),
+            click.option("--host", metavar="NAME",
+                         help="Name of the node or edge on the instance's host; empty for none  "
+                              "[default: the server, if it runs on this host]"),
             click.option("--tag", "tags", multiple=True, metavar="TAG", help="Tag (repeatable)"),
             click.option("--meta", multiple=True, type=options.Pair(), metavar="KEY=VALUE",
                          help="Metadata entry (repeatable)"),
@@ -149,6 +155,7 @@ def describe(instance: Mapping[str, Any]) -> str:
             ("addresses", output.addresses(instance)),
             ("ports", output.ports(instance["ports"])),
             ("status", instance["status"]),
+            *((name, instance[name]) for name in ("host", "locality") if instance.get(name)),
             *(("check", agent_checks.describe(check)) for check in instance.get("checks") or ()),
             ("lease", lease_text),
             ("revision", instance["revision"]),

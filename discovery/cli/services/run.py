@@ -167,6 +167,8 @@ def _validate_instance(service: str, namespace: str, name: str, ttl: float | Non
         tuple(validation.canonical_host(address) for address, _ in addresses),
         tuple(Port(port.get("name", "").lower() or None, port["port"], port["protocol"]) for port in fields["ports"]),
         networks=networks if any(networks) else (),
+        host=(fields["host"] or "").lower(),
+        locality=(fields["locality"] or "").lower(),
     )
     errors = validation.instance(spec) + ([] if ttl is None else validation.ttl(round(ttl * 1000)))
     if errors:

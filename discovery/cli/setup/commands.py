@@ -22,6 +22,7 @@ from discovery.cli.setup.layout import Layout, default_layout
 from discovery.client import profile
 from discovery.client.http import Unreachable
 from discovery.core import inputs
+from discovery.core.agents import LOCALITY_RULE, is_locality
 from discovery.core.join_token import JoinToken
 from discovery.errors import InvalidInput, RegistryError
 from discovery.system import user_files
@@ -83,6 +84,12 @@ def _name(text: str) -> str:
     return text.strip().lower().removesuffix(".")
 
 
+def _locality(text: str) -> str:
+    if not is_locality(locality := text.strip().lower()):
+        raise ValueError(LOCALITY_RULE)
+    return locality
+
+
 def _directory(text: str) -> Path:
     if not text.strip() or not text.isprintable():
         raise ValueError("must be a path without control characters")
@@ -104,6 +111,7 @@ def _host_options(command: options.Callback) -> options.Callback:
             "--dns-name", "dns_names", type=name, multiple=True, metavar="NAME",
             help="Host name to add to a node's certificate (repeatable)",
         ),
+        click.option("--locality", type=Parsed(_locality), metavar="REGION/ZONE", help="Region and zone of this host"),
         click.option("--http-port", type=port, metavar="PORT", help="Port of the API  [default: 8500]"),
         click.option("--dns-port", type=port, metavar="PORT", help="Port for DNS  [default: 8600]"),
         click.option("--raft-port", type=port, metavar="PORT", help="Port for Raft on a node  [default: 8300]"),

@@ -28,6 +28,7 @@ class Host:
     dns_port: int
     raft_port: int
     dns_names: tuple[str, ...] = ()
+    locality: str = ""
 
     @property
     def raft(self) -> str:
@@ -79,6 +80,7 @@ def for_node(host: Host, cluster: Cluster, layout: Layout) -> str:
     if host.dns_names:
         http["hosts"] = list(host.dns_names)
     sections: dict[str, Mapping[str, Value]] = {
+        "agent": _agent(host, fixed_address=False),
         "peers": {**peers, host.id: host.raft} if peers else {},
         "raft": {"listen": host.raft},
         "tls": {**certificate, "ca": str(layout.ca), **renewal},
@@ -93,11 +95,16 @@ def for_edge(host: Host, cluster: Cluster, layout: Layout, fixed_address: bool) 
     follow = [member.http for member in cluster.members if member.http]
     sections: dict[str, Mapping[str, Value]] = {
         "edge": {"follow": follow, "token_file": str(layout.edge_token)},
-        "agent": {"address": host.address} if fixed_address else {},
+        "agent": _agent(host, fixed_address),
         "http": {"listen": _listen(host, host.http_port, is_edge=True)},
         "dns": {"listen": _listen(host, host.dns_port, is_edge=True)},
     }
     return _document(host, cluster, layout, sections)
+
+
+def _agent(host: Host, fixed_address: bool) -> dict[str, Value]:
+    values = {"address": host.address if fixed_address else "", "locality": host.locality}
+    return {key: value for key, value in values.items() if value}
 
 
 def _listen(host: Host, port: int, is_edge: bool) -> list[str]:

@@ -55,6 +55,7 @@ class Options:
     zone: str | None = None
     datacenter: str | None = None
     cert_lifetime_s: float | None = None
+    locality: str | None = None
 
 
 def init(options: Options, progress: Progress) -> LocalDaemon:
@@ -133,7 +134,7 @@ def _choose_host(options: Options, address: str | None) -> Host:
     if address is None:
         raise SetupError("cannot choose an address, because this host has no default route", "pass --address")
     ports = (options.http_port or 8500, options.dns_port or 8600, options.raft_port or 8300)
-    return Host(id, address, *ports, options.dns_names)
+    return Host(id, address, *ports, options.dns_names, options.locality or "")
 
 
 def _check_host(options: Options, host: Host, is_edge: bool) -> None:
@@ -210,6 +211,7 @@ def _comparisons(options: Options, config: Config) -> list[tuple[str, object, ob
         ("--data-dir", options.data_dir, Path(config.data_dir)),
         ("--id", options.id, config.id),
         ("--address", options.address, config.agent.address if config.edge.follow else address),
+        ("--locality", options.locality, config.agent.locality),
         ("--http-port", options.http_port, inputs.host_port(config.http.listen[0])[1]),
         ("--dns-port", options.dns_port, inputs.host_port(config.dns.listen[0])[1]),
         ("--raft-port", options.raft_port, raft_port),

@@ -10,6 +10,8 @@
     discovery.ttl=10s                lease TTL: seconds, 10s, 1m30s  [the service's or registry's default]
     discovery.hostname=web-0         the instance's DNS label under the service name
     discovery.weight=10  discovery.priority=0  discovery.dns_ttl=5
+    discovery.locality=eu-west/a     REGION or REGION/ZONE  [that of the container's host]
+    discovery.host=h4                the agent on the container's host  [the agent that takes the registration]
     discovery.tags=v2,canary
     discovery.meta.version=2.1
     discovery.network=front          the network whose addresses are registered
@@ -62,6 +64,7 @@ class ServiceSpec:
         network: the name of the network whose addresses are registered, or ``None``.
         addresses: explicit addresses that replace the detected ones.
         address_mode: ``host``, ``published``, or ``None`` for the container's own addresses.
+        host, locality: where the container runs, or ``None`` to inherit it.
         require_healthy: whether the instance is ready only while the health check passes.
     """
 
@@ -80,6 +83,8 @@ class ServiceSpec:
     addresses: tuple[str, ...] = ()
     address_mode: str | None = None
     require_healthy: bool = True
+    host: str | None = None
+    locality: str | None = None
 
     def body(self, addresses: tuple[str, ...] = ()) -> dict[str, Any]:
         """Return the body of the registration request. ``addresses`` is used if the labels specify none."""
@@ -91,7 +96,7 @@ class ServiceSpec:
         body |= {"tags": list(self.tags)} if self.tags else {}
         body |= {"meta": dict(self.meta)} if self.meta else {}
         body |= {} if self.ttl_ms is None else {"ttl": self.ttl_ms / 1000}
-        names = ("hostname", "weight", "priority", "dns_ttl")
+        names = ("hostname", "weight", "priority", "dns_ttl", "host", "locality")
         return body | {name: getattr(self, name) for name in names if getattr(self, name) is not None}
 
     def instance(self, id: str, addresses: tuple[str, ...]) -> Instance:
@@ -108,6 +113,8 @@ class ServiceSpec:
             dns_ttl=self.dns_ttl,
             tags=self.tags,
             meta=self.meta,
+            host=self.host or "",
+            locality=self.locality or "",
         )
 
 
@@ -151,6 +158,11 @@ def _addresses(text: str) -> tuple[str, ...]:
     return addresses
 
 
+def _optional_name(text: str) -> str | None:
+    """Treat an empty value as absent, because that is what an unset variable in a Compose file gives."""
+    return text.lower() or None
+
+
 def _health(text: str) -> bool:
     return inputs.choice(text, ("require", "ignore")) == "require"
 
@@ -164,6 +176,8 @@ _PARSERS: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {  # label suf
     "weight": ("weight", inputs.integer),
     "priority": ("priority", inputs.integer),
     "dns_ttl": ("dns_ttl", inputs.whole_seconds),
+    "host": ("host", _optional_name),
+    "locality": ("locality", _optional_name),
     "tags": ("tags", _list),
     "network": ("network", str),
     "address": ("addresses", _addresses),

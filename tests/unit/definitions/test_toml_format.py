@@ -93,3 +93,10 @@ def test_error_names_the_file_and_the_line_and_defines_nothing(tmp_path, old, ne
 )
 def test_field_errors_of_consul_files_name_the_line(tmp_path, name, text):
     assert load(tmp_path, text, name).errors[0].startswith(f"{tmp_path}/{name}: line 4: service 'web': unknown field")
+
+
+def test_locality_becomes_that_of_consul(tmp_path):
+    [web] = load(tmp_path, '[[services]]\nname = "web"\nlocality = "EU/a"').definitions
+    assert web.body["locality"] == {"region": "eu", "zone": "a"}
+    [error] = load(tmp_path, '[[services]]\nname = "web"\nlocality = "eu/a/1"').errors
+    assert '"locality" must be REGION or REGION/ZONE' in str(error)

@@ -137,3 +137,10 @@ def test_arbitrary_labels_yield_errors_or_a_valid_instance(labels: dict[str, str
         assert validation.instance(spec.instance("c0ffee", ("10.0.0.7",))) == []
         assert all(ip_address(address) for address in spec.body(("10.0.0.7",))["addresses"])
         assert all(isinstance(port, Port) for port in spec.ports)
+
+
+def test_host_and_locality_are_sent_only_if_set() -> None:
+    spec = parse_service(WEB | {"discovery.locality": "EU/a", "discovery.host": ""})
+    assert spec is not None
+    assert spec.body(("10.0.0.7",)) == {"addresses": ["10.0.0.7"], "ports": [], "locality": "eu/a"}
+    assert label_errors(locality="eu/a/1", host="a b").keys() == {"discovery.locality", "discovery.host"}
