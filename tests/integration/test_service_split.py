@@ -1,0 +1,97 @@
+"""Selection policies from the command line to DNS, HTTP and the Python client, on a real node and edge."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from discovery.cli.root import group
+from discovery.client import Client, Selection
+from harness.cluster.edges import running_edge
+from harness.cluster.nodes import Node, eventually, running_cluster
+
+SAMPLES = 5_000
+TOLERANCE = 0.03  # seven standard deviations
+VERSIONS = {"10.0.1.1": "v1", "10.0.1.2": "v1", "10.0.2.1": "v2", "10.0.2.2": "v2", "10.0.2.3": "v2"}
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    with running_cluster(tmp_path_factory.mktemp("node"), 1, options=["--locality", "eu/a"]) as cluster:
+        yield cluster.leader()
+
+
+def cli(node: Node, line: str, code: int = 0) -> Result:
+    result = CliRunner().invoke(group, ["--server", node.url, "service", *line.split()], catch_exceptions=False)
+    assert result.exit_code == code, result.output
+    return result
+
+
+def ids(selection: Selection) -> list[str]:
+    return [instance.id for group in selection.groups for instance in group.instances]
+
+
+def test_first_record_and_pick_follow_the_split(node: Node) -> None:
+    for address, version in VERSIONS.items():
+        node.register("web", address, address, tags=[version], ttl=None)
+    with Client(node.url) as client, client.watch("web") as cache:
+        result = cli(node, "split web v1=90 v2=10")
+        assert result.stdout.split("\n")[1:] == ["v1   90%    2      90%", "v2   10%    3      10%", ""]
+        assert not result.stderr
+        eventually(lambda: len(cache.select().groups) == 2)
+        assert client.select("web") == cache.select()
+        for sample in (lambda: node.query("web.default").answers[0], lambda: cache.pick().address):
+            versions = Counter(VERSIONS[sample()] for _ in range(SAMPLES))
+            assert versions["v2"] / SAMPLES == pytest.approx(0.1, abs=TOLERANCE)
+
+        cli(node, "split web v1=100 v2=0")
+        assert {VERSIONS[client.pick("web").address] for _ in range(50)} == {"v1"}
+        assert {VERSIONS[address] for address in node.query("web.default").answers} == {"v1"}
+        assert "split default/web v1=100 v2=0" in cli(node, "split web --clear").stderr
+        assert set(node.query("web.default").answers) == set(VERSIONS)
+        eventually(lambda: ids(cache.select()) == list(VERSIONS))
+
+
+def test_policy_settings_are_set_kept_and_unset(node: Node) -> None:
+    cli(node, "split db --clear", code=1)
+    cli(node, "show db", code=1)
+    cli(
+        node,
+        "set db --prefer host --prefer Zone,region --prefer-min 2 --use-priority --use-weight --alias db.cluster.local",
+    )
+    assert json.loads(cli(node, "split db a=b=99.5% c=0.5 --json").stdout)["split"] == {"a=b": 99.5, "c": 0.5}
+    shown = dict(line.split(None, 1) for line in cli(node, "set db --no-use-weight").stdout.splitlines())
+    names = ("prefer", "prefer_min", "use_priority", "use_weight", "split", "aliases")
+    assert [shown[name] for name in names] == [
+        "host,zone,region",
+        "2",
+        "true",
+        "false",
+        "a=b=99.5 c=0.5",
+        "db.cluster.local",
+    ]
+    view = json.loads(cli(node, "set db --unset prefer --unset use-priority --unset split --unset alias --json").stdout)
+    assert [view[name] for name in names] == [[], 1, False, False, {}, []]
+
+
+def test_edge_selects_at_its_own_position_and_cache_fails_over(node: Node, tmp_path: Path) -> None:
+    with Client(node.url) as registrar, running_edge(tmp_path, [node.url], options=["--locality", "eu/b"]) as edge:
+        registrar.register("near", id="a", address="10.0.0.1", locality="eu/a", ttl=600)
+        registrar.register_many(
+            [{"service": "near", "id": "b", "address": "10.0.0.2", "host": "h2", "locality": "eu/b"}], ttl=600
+        )
+        cli(node, "set near --prefer zone")
+        with Client([edge.url, node.url]) as client, client.watch("near") as cache:
+            eventually(lambda: cache.select().steps)
+            assert (cache.pick().host, cache.pick().locality, client.pick("near").id) == ("h2", "eu/b", "b")
+            body = edge.request("GET", "namespaces/default/services/near/selection").json()
+            assert body["position"] == {"host": "e1", "locality": "eu/b"}
+            assert [instance["id"] for instance in body["groups"][0]["instances"]] == ["b"]
+            edge.close()
+            eventually(lambda: ids(cache.select()) == ["a"])
+            assert cache.select().host == node.id
