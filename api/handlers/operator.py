@@ -156,11 +156,15 @@ def _client(call: Call) -> str:
 def _resource_of(call: Call, name: str) -> AccessTarget:
     """Return the service or namespace that the client must be allowed to read to resolve ``name``.
 
-    A name outside ``svc.ZONE``, or one with escapes, could reveal any service, so it requires access to everything.
+    An alias requires access to its service. Any other name outside ``svc.ZONE``, or one with escapes, could reveal any
+    service, so it requires access to everything.
     """
     text, suffix = codec.ascii_lower(name).removesuffix("."), f".svc.{call.app.zone.lower()}"
-    if not text.endswith(suffix) or "\\" in text or not text.isascii():
+    if "\\" in text or not text.isascii():
         return EVERYTHING
+    if not text.endswith(suffix):
+        owner = call.app.resolver.service_of_alias(text)
+        return EVERYTHING if owner is None else AccessTarget(*owner)
     *_, service, namespace = ["", *text.removesuffix(suffix).split(".")]
     return AccessTarget(namespace, None if service.startswith("_") else service or None)
 

@@ -52,7 +52,7 @@ def domain(text: str, origin: str | None) -> str:
         origin: completes ``@`` and a name without a final dot. If it is ``None``, those are errors.
     """
     if not text.isascii():
-        raise InvalidRecord(f"the name {quoted(text)} is not ASCII; write it in its xn-- form")
+        raise InvalidRecord(f"the name {quoted(text)} is not ASCII; replace any special spaces, or use its xn-- form")
     if text == ".":
         return ""
     if text.endswith("."):

@@ -112,6 +112,8 @@ class _Table:
                 elif (record.owner, record.data) != (soa.owner, soa.data):  # the output of an AXFR repeats it
                     raise InvalidFile(file.path, "a second SOA record; put each zone in its own file", record.line)
             records.append(record)
+        if not records:
+            self.warnings.append(f"{file.path} has no records")
         return records
 
     def _add_zone(self, path: str, soa: Record) -> None:

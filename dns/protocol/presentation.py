@@ -7,6 +7,7 @@ dnslib decodes it, and also formats every type for which its text is the text th
 
 from __future__ import annotations
 
+import base64
 import ipaddress
 from collections.abc import Callable
 from typing import Any, Final
@@ -18,6 +19,7 @@ from discovery.dns.protocol import codes
 _FORMATTED_BY_DNSLIB: Final = {
     codes.A: dnslib.A,
     codes.CNAME: dnslib.CNAME,
+    codes.TYPES["MX"]: dnslib.MX,
     codes.NS: dnslib.NS,
     codes.PTR: dnslib.PTR,
     codes.SOA: dnslib.SOA,
@@ -40,7 +42,17 @@ def _character_strings(data: bytes) -> list[str]:
 
 def _quoted_strings(data: bytes) -> str:
     """Format TXT or HINFO so that a zone file parser reads the same bytes. dnslib lacks HINFO and escapes in octal."""
-    return " ".join('"' + "".join(map(_escape, item)) + '"' for item in _character_strings(data))
+    return " ".join(map(_quoted, _parse(dnslib.TXT, data).data))
+
+
+def _quoted(data: bytes) -> str:
+    return '"' + "".join(map(_escape, data.decode("utf-8", "surrogateescape"))) + '"'
+
+
+def _authorization(data: bytes) -> str:
+    """Format CAA (RFC 8659 section 4.1.1). dnslib does not escape the value."""
+    tag_end = 2 + data[1]
+    return f"{data[0]} {data[2:tag_end].decode()} {_quoted(data[tag_end:])}"
 
 
 def _escape(char: str) -> str:
@@ -58,8 +70,13 @@ def _service_binding(data: bytes) -> str:
 
 
 def _param(key: int, value: bytes) -> str:
-    param_name, formatter = _PARAMS.get(key, (f"key{key}", bytes.hex))
-    return f"{param_name}={formatter(value)}"
+    param_name, formatter = _PARAMS.get(key, (f"key{key}", _quoted))
+    return f"{param_name}={formatter(value)}" if value else param_name
+
+
+def _keys(value: bytes) -> str:
+    keys = [int.from_bytes(value[offset : offset + 2]) for offset in range(0, len(value), 2)]
+    return ",".join(_PARAMS[key][0] if key in _PARAMS else f"key{key}" for key in keys)
 
 
 def _hints(value: bytes, size: int) -> str:
@@ -67,9 +84,12 @@ def _hints(value: bytes, size: int) -> str:
 
 
 _PARAMS: Final[dict[int, tuple[str, Callable[[bytes], str]]]] = {
+    0: ("mandatory", _keys),
     1: ("alpn", lambda value: ",".join(_character_strings(value))),
+    2: ("no-default-alpn", _quoted),
     3: ("port", lambda value: str(int.from_bytes(value, "big"))),
     4: ("ipv4hint", lambda value: _hints(value, 4)),
+    5: ("ech", lambda value: base64.b64encode(value).decode()),
     6: ("ipv6hint", lambda value: _hints(value, 16)),
 }
 
@@ -77,6 +97,7 @@ _FORMATTERS: Final[dict[int, Callable[[bytes], str]]] = {
     codes.AAAA: _address,
     codes.TXT: _quoted_strings,
     codes.HINFO: _quoted_strings,
+    codes.TYPES["CAA"]: _authorization,
     codes.SVCB: _service_binding,
     codes.HTTPS: _service_binding,
 }

@@ -412,6 +412,14 @@ async def test_resolve_needs_read_permission_on_the_name(closed: Any, monkeypatc
     assert (await resolve(f"web.a.{svc}", web), await resolve(f"web.a.{svc}", bearer(OPERATOR))) == (403, 200)
 
 
+async def test_resolve_authorizes_an_alias_as_its_service(closed: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    web = bearer(await create_token(closed, "web", "read:a/web"))
+    owners = {"www.corp.internal": ("a", "web"), "db.corp.internal": ("a", "db")}
+    monkeypatch.setattr(closed.server.app.resolver, "service_of_alias", owners.get)
+    for name, status in (("WWW.corp.internal.", 200), ("db.corp.internal", 403), ("static.corp.internal", 403)):
+        assert (await closed.request("GET", f"/api/v1/resolve?name={name}", headers=web)).status == status, name
+
+
 async def test_key_permission_cannot_lock_with_another_clients_session(closed: Any) -> None:
     operator, narrow = bearer(OPERATOR), bearer(await create_token(closed, "narrow", "register:key:consul/kv/mine/*"))
     session = (await closed.request("PUT", "/v1/session/create", {"TTL": "30s"}, operator)).json["ID"]

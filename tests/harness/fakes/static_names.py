@@ -1,0 +1,26 @@
+"""Static DNS records for tests, loaded from text as the supervisor loads them from files."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+from discovery.config import static_names
+from discovery.config.schema import Config, Dns
+from discovery.core import static_records
+from discovery.core.static_records import StaticRecords
+
+
+def load_static(
+    *zone_files: str, hosts: str = "", extra: Sequence[str] = (), forward: Sequence[str] = ()
+) -> StaticRecords:
+    """Return the records of some zone files and a hosts file. Raises InvalidFile."""
+    with tempfile.TemporaryDirectory() as folder:
+        paths = [str(Path(folder, f"file{number}")) for number in range(len(zone_files) + 1)]
+        for path, text in zip(paths, (hosts, *zone_files), strict=True):
+            Path(path).write_text(text)
+        dns = Dns(
+            extra_zones=tuple(extra), forward=tuple(forward), hosts_files=(paths[0],), zone_files=tuple(paths[1:])
+        )
+        return static_records.decode(static_names.load(Config(dns=dns)).snapshot)

@@ -1,0 +1,271 @@
+"""Hosts files, zone files and extra zones: what they mean, and the error for each mistake."""
+
+from __future__ import annotations
+
+import os
+import random
+from pathlib import Path
+from typing import Any
+
+import dns.rdata
+import dns.rdataclass
+import dns.zone
+import pytest
+
+from discovery import limits
+from discovery.config import loader, static_names
+from discovery.core import static_records
+from discovery.core.static_records import StaticRecords
+from discovery.dns.protocol import presentation
+from discovery.errors import ConfigError
+from discovery.system.user_files import InvalidFile
+from harness.fakes.static_names import load_static
+
+HEAD = "$ORIGIN corp.example.\n@ 60 IN SOA ns admin 1 2 3 4 5\n"
+ZONE_FILE = r"""
+; Forms that BIND, NSD and exports of DNS providers use
+$ORIGIN Corp.Example.
+$ttl 1h30m
+@	IN	SOA	ns1 john\.doe.corp.example.(2024010101; serial
+		1d 2H   ; refresh, retry
+
+		4w 300)
+	NS	ns1
+	IN 2h MX 10 mail
+	7200 in mx 20 @
+	CAA	0 issue "ca.example; account=\"7\""
+ns1	a	10.0.0.53
+ns1	AAAA	2001:DB8::0:53
+mapped	AAAA	::ffff:10.0.0.1
+www	300	CNAME	@
+1	A	10.0.0.1
+in	A	10.0.0.2
+a	A	10.0.0.3
+a	A	10.0.0.3
+txt	TXT	"v=spf1 ; not a comment" "(" unquoted "" "\"\\\065\255" "Zürich"
+	TXT	( "one"
+	"two" )
+_ldap._tcp	SRV	0 5 389 ns1
+_none._tcp	SRV	0 0 0 .
+*.apps	A	10.0.1.1
+web	HTTPS	1 ns1 port=8443 alpn="h2,h3" ipv6hint=2001:db8::1 ipv4hint=10.0.0.1,10.0.0.2 ech=AAT/AAAA
+_dns	SVCB	1 . mandatory=port,alpn alpn=dot no-default-alpn port=853 key65000="a b"
+sip	NAPTR	100 10 "u" "E2U+sip" "!^.*$!sip:\\1@example!" .
+ssh	SSHFP	4 2 ( 0123456789abcdef0123456789abcdef
+		0123456789ABCDEF0123456789abcdef )
+_443._tcp	TLSA	3 1 1 0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
+old	HINFO	"PDP 11" UNIX
+private	TYPE65280	\# 3 ab cdef
+$ORIGIN lab
+printer	A	10.0.2.1
+@	TYPE1	10.0.2.2"""
+
+
+def rows(static: StaticRecords) -> set[tuple[str, int, int, bytes]]:
+    return {
+        (owner, rtype, records.ttl, data[2:])
+        for owner, sets in static.names.items()
+        for rtype, records in sets.items()
+        for data in records.data
+    }
+
+
+def shown(static: StaticRecords) -> list[str]:
+    return sorted(
+        f"{owner} {presentation.rtype(rtype)} {presentation.rdata(rtype, data)}"
+        for owner, rtype, _, data in rows(static)
+    )
+
+
+@pytest.mark.parametrize("text", [ZONE_FILE, "\ufeff" + ZONE_FILE.replace("\n", " \r\n")], ids=["plain", "windows"])
+def test_zone_file_means_the_same_as_in_dnspython(text: str) -> None:
+    plain = ZONE_FILE.replace("$ORIGIN lab", "$ORIGIN lab.corp.example.").replace("Corp.Example", "corp.example")
+    expected = {
+        (owner.to_text(omit_final_dot=True), int(data.rdtype), ttl, data.to_wire())
+        for owner, ttl, data in dns.zone.from_text(plain, "corp.example.", relativize=False).iterate_rdatas()
+    }
+    assert len(expected) == 26
+    assert rows(load_static(text)) == expected
+
+
+def test_presentation_of_static_records_parses_to_the_same_bytes() -> None:
+    for _, rtype, _, data in rows(load_static(ZONE_FILE.replace("john\\.doe", "admin"))):
+        assert dns.rdata.from_text(dns.rdataclass.IN, rtype, presentation.rdata(rtype, data)).to_wire() == data
+
+
+def test_ttl_without_directive_is_the_previous_one_or_the_default() -> None:
+    static = load_static("$ORIGIN cluster.local.\na A 10.0.0.1\nb 60 A 10.0.0.2\nc A 10.0.0.3\nc 30 A 10.0.0.4\n")
+    assert {owner[0]: ttl for owner, _, ttl, _ in rows(static)} == {"a": 5, "b": 60, "c": 30}
+
+
+def test_output_of_a_transfer_loads_with_its_repeated_soa() -> None:
+    soa = "corp.example. 60 IN SOA ns.corp.example. admin.corp.example. 1 2 3 4 5\n"
+    assert load_static(f"; <<>> DiG\n{soa}a.corp.example. 60 IN A 10.0.0.1\n{soa}").zones == ("corp.example",)
+
+
+@pytest.mark.parametrize(
+    ("entry", "message"),
+    [
+        ("a A 10.0.0", "needs an IPv4 address"),
+        ("a A 10.0.0.256", "needs an IPv4 address"),
+        ("a AAAA 10.0.0.1", "needs an IPv6 address"),
+        ("a A 10.0.0.1 10.0.0.2", "unexpected '10.0.0.2' after the A record"),
+        ("a A 10.0.0.1 # web", "a comment starts with ;"),
+        ("# web", "starts with ;"),
+        ("a MX mail", "invalid preference 'mail'"),
+        ("a SRV 0 0 65536 b", "invalid port '65536'"),
+        ("a SRV 0 0 80", "lacks its target"),
+        ("a IN", "has no type"),
+        ("a 10.0.0.1", "invalid time"),
+        ("a ADDRESS 10.0.0.1", "unknown type 'ADDRESS'"),
+        ("a CH TXT x", "class IN"),
+        ("a 2147483648 A 10.0.0.1", "invalid time"),
+        ('a TXT "open', "quote is not closed"),
+        ("a TXT ( x\nb A 10.0.0.1", "never closed"),
+        ("a TXT x )", "unexpected )"),
+        ("a TXT \\25x", "three decimal digits"),
+        (f"a TXT {'x' * 256}", "split it"),
+        ("a TXT " + f"{'x' * 255} " * 65, "the limit is 16384"),
+        ("a HTTPS 1 . port=70000", "invalid parameter"),
+        ("a HTTPS 1 . port=1 port=2", "same parameter twice"),
+        ("a HTTPS 1 . ipv4hint=10.0.0", "invalid parameter"),
+        ("a LOC 52 N 4 E 0m", "generic form, TYPE29"),
+        ("a A \\# 1 00", "usual form"),
+        ("a TYPE65280 \\# 2 00", "its length says 2"),
+        ("a DNAME b", "not supported"),
+        ("a..b A 10.0.0.1", "invalid name"),
+        ("a\x1b[2J A 10.0.0.1", "invalid name 'a\\x1b[2J'"),
+        ("zürich A 10.0.0.1", "xn--"),
+        ("$INCLUDE other", "--dns-zone-file"),
+        ("$GENERATE 1-9 a$ A 10.0.0.$", "write the records out"),
+        ("$TTL", "exactly one value"),
+        ("sub NS ns.other.", "--dns-forward sub.corp.example=ADDRESS"),
+        ("a.other. A 10.0.0.1", "outside the zone corp.example"),
+        ("@ CNAME b", "both a CNAME and another record"),
+        ("@ SOA ns admin 2 2 3 4 5", "second SOA"),
+        ("a.ad A 10.0.0.1", "which this server forwards"),
+    ],
+)
+def test_zone_file_error_names_the_line_and_the_remedy(entry: str, message: str) -> None:
+    with pytest.raises(InvalidFile) as caught:
+        load_static(f"{HEAD}{entry}\n", forward=["ad.corp.example=127.0.0.1:1"])
+    assert caught.value.line == 3
+    assert message in caught.value.rule
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("a A 10.0.0.1", "ZONE=FILE"),
+        (" A 10.0.0.1", "has no name"),
+        ("a.other. A 10.0.0.1", "--dns-extra-zone"),
+        ("web.default.svc.cluster.local. A 10.0.0.1", "svc.cluster.local"),
+        ("*.cluster.local. A 10.0.0.1", "search list"),
+        ("cluster.local. TXT x", "apex of the main zone"),
+        ("web.service.consul. A 10.0.0.1", "Consul zone"),
+        ("cluster.local. SOA a. b. 1 2 3 4 5", "main zone"),
+        (". SOA a. b. 1 2 3 4 5", "root"),
+        ("1.0.0.10.in-addr.arpa. CNAME a.", "only PTR and TXT"),
+    ],
+)
+def test_zone_file_cannot_have_names_that_are_not_free(text: str, message: str) -> None:
+    with pytest.raises(InvalidFile, match=":1: ") as caught:
+        load_static(text)
+    assert message in caught.value.rule
+
+
+def test_files_must_not_contradict_each_other() -> None:
+    with pytest.raises(InvalidFile, match=r"file2:2: .*file1 also has an SOA"):
+        load_static(HEAD, HEAD)
+    with pytest.raises(InvalidFile, match=r"file0:1: a\.corp\.example cannot have both"):
+        load_static(f"{HEAD}a CNAME b", hosts="10.0.0.1 a.corp.example")
+    assert "a.corp.example" in load_static("a.corp.example. A 10.0.0.1", HEAD).names, "the order does not matter"
+
+
+def test_damaged_zone_file_is_loaded_or_rejected_with_a_line() -> None:
+    rng, rejected = random.Random(1), 0
+    lines = [line for line in ZONE_FILE.split("\n")[7:] if line]
+    for _ in range(400):
+        line = list(rng.choice(lines))
+        for _ in range(rng.randint(1, 2)):
+            line[rng.randrange(len(line))] = rng.choice(
+                ['"', "\\", " ", "", "=", ",", ".", "é", "9" * 30, "x" * 300, "-"]
+            )
+        try:
+            shown(load_static(f"{HEAD}{''.join(line)}"))
+        except InvalidFile as error:
+            rejected += 1
+            assert error.line == 3  # noqa: PT017
+    assert 100 < rejected < 400
+
+
+def test_hosts_file_gives_addresses_and_one_ptr_per_address(tmp_path: Path) -> None:
+    file = tmp_path / "hosts"
+    file.write_bytes(
+        b"# caf\xe9\n10.0.0.5\tNAS.lan. nas # storage\n\n10.0.0.5 backup\n0.0.0.0 ads.example\n10.0.0.6 *.apps.cluster.local\n"
+        b"fe80::1%lo0 localhost\n10.1.2.3 web-0.web.default.svc.cluster.local web-0\n10.0.0.7 *.example\n"
+    )
+    loaded = static_names.load(loader.load(None, {}, {"dns_hosts_file": str(file)}))
+    assert shown(static_records.decode(loaded.snapshot)) == [
+        "*.apps.cluster.local A 10.0.0.6",
+        "3.2.1.10.in-addr.arpa PTR web-0.",
+        "5.0.0.10.in-addr.arpa PTR nas.lan.",
+        "ads.example A 0.0.0.0",
+        "backup A 10.0.0.5",
+        "nas A 10.0.0.5",
+        "nas.lan A 10.0.0.5",
+        "web-0 A 10.1.2.3",
+    ]
+    assert [warning.split(": ")[0] for warning in loaded.warnings] == [f"{file}:{line}" for line in (7, 8, 9)]
+
+
+@pytest.mark.parametrize("line", ["nas 10.0.0.5", "10.0.0.5", "10.0.0.5 a,b", "10.0.0.5 10.0.0.6 a", "10.0.0.5 @"])
+def test_malformed_hosts_line_is_an_error(line: str) -> None:
+    with pytest.raises(InvalidFile, match="file0:2: "):
+        load_static(hosts=f"127.0.0.1 localhost\n{line}\n")
+
+
+def test_number_of_records_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "DNS_STATIC_RECORDS_MAX", 3)
+    with pytest.raises(InvalidFile, match="file0:2: all files together may have 3 records"):
+        load_static(hosts="10.0.0.1 a\n10.0.0.2 b\n")
+
+
+def error_for(**flags: Any) -> str:
+    with pytest.raises(ConfigError) as caught:
+        loader.load(None, {}, flags)
+    return caught.value.detail
+
+
+def test_configuration_reports_every_invalid_file(tmp_path: Path) -> None:
+    zone, pipe = tmp_path / "db.corp", tmp_path / "pipe"
+    zone.write_text("@ SOA ns admin 1 2 3 4 5\nwww A 10.0.0\n")
+    os.mkfifo(pipe)
+    flags = {"dns_zone_file": f"corp.example={zone}", "dns_hosts_file": [str(pipe), str(tmp_path / "missing")]}
+    detail = "\n".join(error.detail for error in loader.load_with_errors(None, {}, flags)[1].errors)
+    for part in (str(zone), "(line 2)", "needs an IPv4 address", "must be a regular file", "cannot be read"):
+        assert part in detail
+
+
+@pytest.mark.parametrize(
+    ("zone", "message"),
+    [
+        ("cluster.local", "main zone"),
+        ("apps.cluster.local", "main zone"),
+        ("dc2.consul", "Consul zone"),
+        ("10.in-addr.arpa", "--dns-reverse-zones"),
+        ("Forwarded.Example.", "--dns-forward"),
+        ("*.example", "DNS labels"),
+    ],
+)
+def test_extra_zone_must_not_overlap(zone: str, message: str) -> None:
+    assert message in error_for(dns_extra_zone=zone, dns_forward="forwarded.example=127.0.0.1:1")
+
+
+def test_extra_zone_may_contain_other_zones() -> None:
+    flags = {
+        "dns_extra_zone": ["Example.", "a.example"],
+        "zone": "k8s.example",
+        "dns_forward": "ad.example=127.0.0.1:1",
+    }
+    assert loader.load(None, {}, flags).dns.extra_zones == ("example", "a.example")
