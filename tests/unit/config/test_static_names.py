@@ -202,7 +202,8 @@ def test_damaged_zone_file_is_loaded_or_rejected_with_a_line() -> None:
 def test_hosts_file_gives_addresses_and_one_ptr_per_address(tmp_path: Path) -> None:
     file = tmp_path / "hosts"
     file.write_bytes(
-        b"# caf\xe9\n10.0.0.5\tNAS.lan. nas # storage\n\n10.0.0.5 backup\n0.0.0.0 ads.example\n10.0.0.6 *.apps.cluster.local\n"
+        b"# caf\xe9\n10.0.0.5\tNAS.lan. nas # storage\n\n10.0.0.5 backup\n0.0.0.0 ads.example\n"
+        b"10.0.0.6 *.apps.cluster.local\n"
         b"fe80::1%lo0 localhost\n10.1.2.3 web-0.web.default.svc.cluster.local web-0\n10.0.0.7 *.example\n"
     )
     loaded = static_names.load(loader.load(None, {}, {"dns_hosts_file": str(file)}))

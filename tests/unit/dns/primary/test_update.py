@@ -16,7 +16,7 @@ from discovery.core import consul_names
 from discovery.dns.primary import records, update
 from discovery.dns.protocol import codes
 from discovery.dns.zone.settings import Settings
-from discovery.model import Check, Checks, Instance, InstanceRecord, Port, Service
+from discovery.model import Check, Checks, Instance, InstanceRecord, Policy, Port, Service
 from harness.fakes.dns_case import Registry, instance
 
 ORIGIN = records.transfer_origin("cluster.local", Settings())
@@ -108,6 +108,24 @@ def test_address_prerequisite_does_not_depend_on_instance_with_host_name() -> No
     request.add(HOST, 60, "A", "10.0.0.7")
     parsed = update.read(request.to_wire(), ORIGIN.labels)
     assert update.dependencies(parsed, ORIGIN, registry) == (("default", "db", "b"),)
+
+
+def test_update_cannot_change_or_depend_on_an_alias() -> None:
+    existing = (instance("web", "web-1", "10.0.0.1"), Service("default", "web", aliases=("*.shop.cluster.local",)))
+    change, conditional = message(), message()
+    change.add("a.shop", 5, "A", "10.0.0.7")
+    conditional.present("a.shop")
+    conditional.add(HOST, 5, "A", "10.0.0.7")
+    assert (rejection(change, *existing), rejection(conditional, *existing)) == (codes.REFUSED, codes.REFUSED)
+
+
+def test_prerequisite_sees_the_instances_that_a_policy_leaves_out() -> None:
+    request = message()
+    request.present(WEB, "A", "10.0.0.1", "10.0.0.2")
+    request.add(HOST, 5, "A", "10.0.0.7")
+    instances = (instance("web", "a", "10.0.0.1"), instance("web", "b", "10.0.0.2", priority=1))
+    settings = Service("default", "web", policy=Policy(use_priority=True))
+    assert planned_instance(request, settings, *instances).addresses == ("10.0.0.7",)
 
 
 def test_replace_is_one_command() -> None:
