@@ -12,7 +12,6 @@ docs/internals/benchmarks.md describes the method.
 from __future__ import annotations
 
 import json
-import socket
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -21,13 +20,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 import uvloop
-from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
-from h2.connection import H2Connection
-from h2.events import DataReceived
-from h2.settings import SettingCodes
 
-from discovery.api.xds.messages import ENDPOINTS
-from discovery.api.xds.server import AGGREGATED
 from harness.bench.dns_load import on_cpu_s
 from harness.bench.http_clients import Connection
 from harness.bench.http_clusters import Request
@@ -36,11 +29,11 @@ from harness.bench.release import previous_release
 from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, progress, publishing
 from harness.cluster.nodes import HOST, Node, free_port
+from harness.cluster.xds_client import EndpointStream
 
 INSTANCES = 10_000
 CHANGES = 15
 RESOURCE = "web.default"
-WINDOW_BYTES = 256 * 2**20  # Envoy's default
 COST_MAX = 0.1
 PREVIOUS = "release 0.1.0"
 TABLE = f"CPU time of one change in a service of {INSTANCES:,} instances"
@@ -58,44 +51,6 @@ def registration(number: int, host: int, with_locality: bool) -> Request:
     body = {"address": address(host), "ports": {"http": 8080}, "ttl": None, "tags": ["v2" if number % 5 else "v1"]}
     locality = {"locality": ("eu/a", "eu/b", "us/a")[number % 3]} if with_locality else {}
     return Request("PUT", f"{SERVICE}/instances/i{number}", json.dumps(body | locality).encode())
-
-
-class GrpcClient:
-    """An aggregated stream that acknowledges each response, as Envoy does."""
-
-    def __init__(self, server: Server) -> None:
-        self._sock = socket.create_connection((HOST, server.xds_port), 60)
-        self._sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._http = H2Connection()
-        self._http.initiate_connection()
-        self._http.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES})
-        self._http.increment_flow_control_window(WINDOW_BYTES)
-        headers = {":method": "POST", ":path": AGGREGATED, ":scheme": "http", ":authority": "discovery"}
-        self._http.send_headers(1, [*headers.items(), ("content-type", "application/grpc"), ("te", "trailers")])
-        self._request("", "")
-
-    def _request(self, version: str, nonce: str) -> None:
-        data = DiscoveryRequest(
-            version_info=version, resource_names=[RESOURCE], type_url=ENDPOINTS, response_nonce=nonce
-        ).SerializeToString()
-        self._http.send_data(1, b"\0" + len(data).to_bytes(4) + data)
-        self._sock.sendall(self._http.data_to_send())
-
-    def receive(self) -> bytes:
-        """Return the next response."""
-        data = bytearray()
-        while len(data) < 5 + int.from_bytes(data[1:5]):
-            received = self._sock.recv(2**20)
-            if not received:
-                raise ConnectionError("the node closed the xDS connection")
-            data += b"".join(item.data for item in self._http.receive_data(received) if isinstance(item, DataReceived))
-            self._sock.sendall(self._http.data_to_send())
-        response = DiscoveryResponse.FromString(bytes(data[5:]))
-        self._request(response.version_info, response.nonce)
-        return bytes(response.resources[0].value)
-
-    def close(self) -> None:
-        self._sock.close()
 
 
 class RestClient:
@@ -141,7 +96,7 @@ class Server:
         for client in clients:
             client.close()
 
-    def change_ms(self, writer: Connection, client: GrpcClient | RestClient, turn: int) -> float:
+    def change_ms(self, writer: Connection, client: EndpointStream | RestClient, turn: int) -> float:
         """Add an instance or, on odd turns, move one. Return the CPU time until the client has the new address."""
         host, pids = next(self._hosts), [self.node.node_process()]
         before = on_cpu_s(pids)
@@ -153,8 +108,8 @@ class Server:
         return 1000 * used_s
 
 
-ROWS: dict[str, tuple[str, Callable[[Server], GrpcClient | RestClient]]] = {
-    "grpc": ("xDS over gRPC", GrpcClient),
+ROWS: dict[str, tuple[str, Callable[[Server], EndpointStream | RestClient]]] = {
+    "grpc": ("xDS over gRPC", lambda server: EndpointStream(server.xds_port, RESOURCE)),
     "rest": ("xDS over REST", RestClient),
 }
 

@@ -33,16 +33,19 @@ def address(endpoint: Any) -> str:
     return str(endpoint.endpoint.address.socket_address.address)
 
 
-def envoy_shares(assignment: Any) -> list[Shares]:
-    """Return the traffic at each priority that has healthy endpoints. Envoy applies the weights of the endpoints."""
+def envoy_shares(assignment: Any, has_policy: bool = True) -> list[Shares]:
+    """Return the traffic at each priority that has healthy endpoints. Envoy applies the weights of the endpoints.
+
+    Under a policy, only the last priority may have unhealthy endpoints, because they move traffic to the next one.
+    """
     levels = []
     for groups in _priorities(assignment):
         endpoints = [endpoint for group in groups for endpoint in group.lb_endpoints]
         assert not any(group.HasField("load_balancing_weight") for group in groups)
         healthy = [endpoint for endpoint in endpoints if endpoint.health_status == HEALTHY]
-        assert len(healthy) in (0, len(endpoints)), "an unhealthy endpoint would move traffic to the next priority"
+        assert len(healthy) in (0, len(endpoints)) or not has_policy
         levels.append(_normalize([(address(item), item.load_balancing_weight.value) for item in healthy]))
-    assert all(levels[:-1]), "only the last priority may be without traffic"
+    assert all(levels[:-1]) or not has_policy
     return list(filter(None, levels))
 
 
