@@ -40,7 +40,7 @@ EMPTY_TYPES: Final = (
 TOKEN_KEY: Final = "discovery.token"  # noqa: S105
 """The key in a client's node metadata for its token. gRPC's xDS client cannot send an Authorization header."""
 ROUTES_KEY: Final = "discovery.routes"
-"""The key in a client's node metadata that requests the additional clusters that the generated routes need."""
+"""The key in a client's node metadata that adapts its clusters to the generated routes."""
 
 _LENGTH_DELIMITED: Final = 2  # the wire type
 _HEADERS_CACHED: Final = 1_024

@@ -18,7 +18,7 @@ from discovery.api.handlers.envoy_endpoints import ResourceName
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
 from discovery.api.xds import messages
-from discovery.api.xds.clusters import encode_cluster
+from discovery.api.xds.clusters import ClusterOptions, encode_cluster
 from discovery.api.xds.host_names import Service
 from discovery.api.xds.messages import EncodedResource
 from discovery.api.xds.route_cache import RouteCache, all_services, has_cluster
@@ -67,17 +67,17 @@ class Resource:
 
 
 class ClusterSet:
-    """One cluster per service, shared by the clients that fetch endpoints from the same source.
+    """One cluster per service, shared by the clients with the same options.
 
     Attributes:
         version: the XOR of all digests, which is the same on every node.
         complete: whether every service has been added.
     """
 
-    __slots__ = ("_grpc_parts", "_source", "complete", "parts", "subscribers", "version")
+    __slots__ = ("_grpc_parts", "_options", "complete", "parts", "subscribers", "version")
 
-    def __init__(self, source: str) -> None:
-        self._source: Final = source
+    def __init__(self, options: ClusterOptions) -> None:
+        self._options: Final = options
         self.parts: Final[dict[Service, EncodedResource]] = {}
         self._grpc_parts: Final[dict[Service, EncodedResource]] = {}
         self.version = 0
@@ -89,7 +89,7 @@ class ClusterSet:
         if present == (service in self.parts):
             return False
         if present:
-            encoded = self.parts[service] = encode_cluster(f"{service[1]}.{service[0]}", self._source)
+            encoded = self.parts[service] = encode_cluster(f"{service[1]}.{service[0]}", self._options)
         else:
             encoded = self.parts.pop(service)
             self._grpc_parts.pop(service, None)
@@ -98,7 +98,7 @@ class ClusterSet:
 
     def grpc_cluster(self, service: Service) -> EncodedResource:
         """Return the cluster that the gRPC route of a service names."""
-        encoded = self._grpc_parts.get(service) or encode_cluster(grpc_cluster_name(service), self._source, http2=True)
+        encoded = self._grpc_parts.get(service) or encode_cluster(grpc_cluster_name(service), self._options, http2=True)
         if service in self.parts:
             self._grpc_parts[service] = encoded
         return encoded
@@ -127,7 +127,7 @@ class ResourceCache:
         self.zone: Final = zone
         self._resources: Final[dict[str, Resource]] = {}
         self._by_service: Final[dict[Service, dict[Resource, None]]] = {}
-        self._clusters: Final[dict[str, ClusterSet]] = {}
+        self._clusters: Final[dict[ClusterOptions, ClusterSet]] = {}
         self._routes: RouteCache | None = None
         self._route_subscribers: Final[dict[Subscriber, None]] = {}
         self._filling_routes: Final = asyncio.Lock()
@@ -185,30 +185,27 @@ class ResourceCache:
         if not self._by_service[service]:
             del self._by_service[service]
 
-    def subscribe_clusters(self, source: str, subscriber: Subscriber) -> ClusterSet:
+    def subscribe_clusters(self, options: ClusterOptions, subscriber: Subscriber) -> ClusterSet:
         """Subscribe to the clusters of all services.
-
-        Args:
-            source: the name of the cluster through which Envoy reaches this node; empty for an aggregated stream.
 
         Raises:
             Overloaded: if too many different sources are in use.
         """
-        if source not in self._clusters and len(self._clusters) >= limits.XDS_SOURCES_MAX:
+        if len({options.source, *(other.source for other in self._clusters)}) > limits.XDS_SOURCES_MAX:
             raise Overloaded(
                 f"Envoy clients already reach this node through {limits.XDS_SOURCES_MAX} differently named clusters, "
                 "which is the limit: reuse one of those names in your Envoy configuration"
             )
-        clusters = self._clusters.setdefault(source, ClusterSet(source))
+        clusters = self._clusters.setdefault(options, ClusterSet(options))
         clusters.subscribers[subscriber] = None
         return clusters
 
-    def unsubscribe_clusters(self, source: str, subscriber: Subscriber) -> None:
+    def unsubscribe_clusters(self, options: ClusterOptions, subscriber: Subscriber) -> None:
         """Unsubscribe from the clusters, and drop the set if it has no subscribers left."""
-        clusters = self._clusters[source]
+        clusters = self._clusters[options]
         del clusters.subscribers[subscriber]
         if not clusters.subscribers:
-            del self._clusters[source]
+            del self._clusters[options]
 
     def subscribe_routes(self, subscriber: Subscriber) -> None:
         """Subscribe to the routes of all services."""

@@ -32,7 +32,8 @@ _GRPC_PORT_NAME: Final = "grpc"
 # retried: on other instances, and after three attempts on those that the policy would fall back to.
 _RETRY_POLICY: Final = RetryPolicy(
     retry_on="connect-failure,refused-stream,reset-before-request",
-    num_retries={"value": 5},
+    num_retries={"value": 10},
+    retry_back_off={"base_interval": {"nanos": 2_000_000}, "max_interval": {"nanos": 20_000_000}},
     host_selection_retry_max_attempts=5,
     retry_host_predicate=[{"name": "previous_hosts", "typed_config": pack(PreviousHostsPredicate())}],
     retry_priority={"name": "previous_priorities", "typed_config": pack(PreviousPrioritiesConfig(update_frequency=3))},

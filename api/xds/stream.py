@@ -15,6 +15,7 @@ from discovery import limits
 from discovery.api.auth import bearer_token
 from discovery.api.schema.codec import excerpt
 from discovery.api.xds import messages
+from discovery.api.xds.clusters import ClusterOptions
 from discovery.api.xds.grpc import Code, GrpcError
 from discovery.api.xds.messages import CLUSTER, EMPTY_TYPES, ENDPOINTS, LISTENER, ROUTES, Malformed, Request
 from discovery.api.xds.route_subscriptions import ListenerSubscription, RouteSubscription
@@ -173,7 +174,9 @@ class Stream:
         if type_url == ENDPOINTS:
             subscription = EndpointSubscription(cache, self, self._access)
         elif type_url == CLUSTER:
-            subscription = ClusterSubscription(cache, self, self._access, self._source, self._uses_routes)
+            subscription = ClusterSubscription(
+                cache, self, self._access, ClusterOptions(self._source, self._uses_routes)
+            )
         elif type_url == LISTENER:
             subscription = ListenerSubscription(cache, self, self._access)
         elif type_url == ROUTES:

@@ -20,7 +20,7 @@ from discovery import limits
 from discovery.api.handlers.envoy_endpoints import ResourceName
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema.codec import excerpt
-from discovery.api.xds.clusters import encode_cluster
+from discovery.api.xds.clusters import ClusterOptions, encode_cluster
 from discovery.api.xds.host_names import Service
 from discovery.api.xds.messages import EncodedResource
 from discovery.api.xds.resource_cache import Resource, ResourceCache
@@ -277,20 +277,17 @@ class FullStateSubscription(ABC):
 class ClusterSubscription(FullStateSubscription):
     """A subscription to the clusters (CDS) of all or some services that the client may read.
 
-    Args:
-        source: the name of the cluster through which Envoy reaches this node; empty for an aggregated stream.
-        uses_routes: whether a wildcard includes the clusters of the gRPC routes.
+    For a client that uses the generated routes, a wildcard includes the clusters of the gRPC routes.
     """
 
-    def __init__(self, cache: ResourceCache, stream: Waker, access: Access, source: str, uses_routes: bool) -> None:
+    def __init__(self, cache: ResourceCache, stream: Waker, access: Access, options: ClusterOptions) -> None:
         super().__init__(cache, stream, access)
-        self._source: Final = source
-        self._uses_routes: Final = uses_routes
-        self._all: Final = cache.subscribe_clusters(source, self)
+        self._options: Final = options
+        self._all: Final = cache.subscribe_clusters(options, self)
         self._named: dict[str, ResourceName] = {}
         self._wildcard = False
         self._follows_catalog = False
-        if uses_routes:
+        if options.uses_routes:
             cache.subscribe_routes(self)
 
     async def _subscribe(self, names: tuple[str, ...]) -> None:
@@ -316,7 +313,7 @@ class ClusterSubscription(FullStateSubscription):
         if not self._wildcard:
             return await self._named_clusters()
         update = await self._all_clusters()
-        if not self._uses_routes:
+        if not self._options.uses_routes:
             return update
         services = in_slices(list((await self._cache.routes()).grpc_services))
         more = combine([self._all.grpc_cluster(service) async for service in services if self._may_read(service)])
@@ -334,12 +331,12 @@ class ClusterSubscription(FullStateSubscription):
         async for name, query in in_slices(list(self._named.items())):
             service = (query.namespace, query.service)
             if (query.proxyless or service in self._all.parts) and self._may_read(service):
-                clusters.append(encode_cluster(name, self._source))
+                clusters.append(encode_cluster(name, self._options))
         return combine(clusters)
 
     def close(self) -> None:
         """Unsubscribe from everything."""
-        self._cache.unsubscribe_clusters(self._source, self)
+        self._cache.unsubscribe_clusters(self._options, self)
         self._cache.unsubscribe_routes(self)
         self._cache.subscription_count -= len(self._named)
         self._named = {}

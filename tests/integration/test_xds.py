@@ -216,16 +216,19 @@ def test_changing_a_split_fails_no_request(mesh: Mesh) -> None:
 
 
 def test_dead_canary_fails_no_request_while_still_registered(mesh: Mesh) -> None:
-    canaries = ("v2-x", "v2-y", "v2-z")
+    canaries = [f"v2-{number}" for number in range(8)]
     process = mesh.start_backends(*canaries)
     mesh.write("PUT", "canary", {"split": {"v1": 50, "v2": 50}})
-    for backend in ("v1-a", *canaries):
+    for backend in ("v1-a", "v3-a", *canaries):
         mesh.register("canary", backend)
     mesh.expect("canary.default", "v1-a", *canaries)
     process.kill()  # between requests: one that the canary is processing cannot be saved
     process.wait()
     for description, client in mesh.clients.items():
-        assert client("canary.default", 300) == {"v1-a": 300}, description
+        assert client("canary.default", 40) == {"v1-a": 40}, description
+        with ThreadPoolExecutor(16) as pool:
+            outcomes = sum(pool.map(client, ["canary.default"] * 16, [10] * 16), Counter())
+        assert outcomes == {"v1-a": 160}, f"{description}, with concurrent requests"
 
 
 def test_clients_use_their_zone_and_fail_over(mesh: Mesh) -> None:
