@@ -27,7 +27,7 @@ _GENERIC_TYPE: Final = re.compile(r"TYPE([0-9]{1,5})")
 _NUMBERS: Final[dict[str, int]] = {**dnslib.QTYPE.reverse, "SVCB": 64, "HTTPS": 65}
 # DNAME and the DNSSEC types change how a server must answer. OPT and 128 to 255 are not zone data (RFC 6895).
 _REFUSED_TYPES: Final = frozenset({0, 39, 41, 43, 46, 47, 48, 50, 51, *range(128, 256)})
-_HINT_TYPES: Final = {"ipv4hint": ipaddress.IPv4Address, "ipv6hint": ipaddress.IPv6Address}
+_HINT_TYPES: Final[dict[str, Any]] = {"ipv4hint": ipaddress.IPv4Address, "ipv6hint": ipaddress.IPv6Address}
 
 
 class InvalidRecord(ValueError):
