@@ -9,7 +9,7 @@ the plans. The next query then costs time in proportion to the number of cells, 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import lru_cache, partial
 from itertools import chain
 from operator import attrgetter
@@ -42,6 +42,8 @@ _MEMBER_BYTES: Final = 90  # an instance or a record in a cell
 _GROUP_BYTES: Final = 1_800
 _PART_BYTES: Final = 500
 _SLOT_BYTES: Final = 16  # an item in the merged lists of a group
+_INSTANCES_PER_STEP: Final = 64
+_ADDRESSES: Final = attrgetter("addresses")
 _RECORD_SIZES: Final = {codes.A: 2 + 4, codes.AAAA: 2 + 16}
 
 
@@ -89,7 +91,8 @@ class _CellKeys(dict[PublishedInstance, _CellKey]):
     def __init__(self, policy: Policy | None, position: Position) -> None:
         self.policy, self.position = policy, position
 
-    def __missing__(self, instance: PublishedInstance) -> _CellKey:
+    def compute(self, instance: PublishedInstance) -> _CellKey:
+        """Compute, store and return the key of an instance's cell."""
         spec, policy, addresses = instance.spec, self.policy, instance.addresses
         v4 = list(map(len, addresses)).count(_RECORD_SIZES[codes.A])
         key = self[instance] = _cell_key(
@@ -103,6 +106,8 @@ class _CellKeys(dict[PublishedInstance, _CellKey]):
         )
         return key
 
+    __missing__ = compute
+
 
 def _records(rtype: int, instance: PublishedInstance) -> Sequence[bytes]:
     """Return an instance's A or AAAA records, or its host name for CNAME."""
@@ -112,13 +117,17 @@ def _records(rtype: int, instance: PublishedInstance) -> Sequence[bytes]:
 
 
 class _Cell:
-    """Interchangeable instances, and their records of the types that were queried."""
+    """Interchangeable instances, and their A, AAAA or CNAME records by type."""
 
     __slots__ = ("instances", "records")
 
-    def __init__(self, instances: Iterable[PublishedInstance]) -> None:
+    def __init__(self, key: _CellKey, instances: Sequence[PublishedInstance]) -> None:
         self.instances = RoundRobin.counting(instances)
         self.records: dict[int, RoundRobin[bytes]] = {}
+        has_one_family = bool(key.v4) != bool(key.v6)
+        for rtype in filter(key.records, (*_RECORD_SIZES, codes.CNAME)):
+            records_of = _ADDRESSES if has_one_family else partial(_records, rtype)  # the first is faster
+            self.records[rtype] = RoundRobin.counting(chain.from_iterable(map(records_of, instances)))
 
     def add(self, instance: PublishedInstance) -> None:
         """Add an instance."""
@@ -133,14 +142,6 @@ class _Cell:
         for rtype, records in self.records.items():
             for data in _records(rtype, instance):
                 records.remove(data, None)
-
-    def of_type(self, rtype: int, key: _CellKey) -> RoundRobin[bytes]:
-        """Return the records of a type that the instances have."""
-        if rtype not in self.records:
-            has_one_family = rtype != codes.CNAME and not (key.v4 and key.v6)
-            records_of = attrgetter("addresses") if has_one_family else partial(_records, rtype)  # the first is faster
-            self.records[rtype] = RoundRobin.counting(chain.from_iterable(map(records_of, self.instances)))
-        return self.records[rtype]
 
 
 class _Context(msgspec.Struct):
@@ -169,7 +170,7 @@ class Pool:
         for instance, key in zip(instances, map(context.keys.__getitem__, instances), strict=True):
             members[key].append(instance)
         self._context = context
-        self._cells = {key: _Cell(alike) for key, alike in members.items()}
+        self._cells = {key: _Cell(key, alike) for key, alike in members.items()}
         self._plans: dict[tuple[int, Ports], Plan[Any] | None] = {}
         self._selected: _Selected | None = None  # regardless of ports
         self._ports: frozenset[tuple[bytes, bytes]] | None = None
@@ -187,7 +188,7 @@ class Pool:
     def add(self, instance: PublishedInstance, key: _CellKey) -> None:
         """Add an instance."""
         if key not in self._cells:
-            self._cells[key] = _Cell(())
+            self._cells[key] = _Cell(key, ())
             self._charge(_cell_bytes(key))
         self._cells[key].add(instance)
         self._charge(_member_bytes(key))
@@ -280,7 +281,7 @@ class Pool:
 
     def _part(self, key: _CellKey, rtype: int) -> Part[bytes]:
         cell = self._cells[key]
-        return Part(key.priority, key.weight, cell.instances.elements, cell.of_type(rtype, key), key.records(rtype))
+        return Part(key.priority, key.weight, cell.instances.elements, cell.records[rtype], key.records(rtype))
 
     def _instance_plan(self, ports: Ports) -> Plan[PublishedInstance] | None:
         selected = self._select(ports)
@@ -365,6 +366,21 @@ class Selector:
         self._tagged[readings] = pool
         return pool or None
 
+    def classify(self) -> Iterator[None]:
+        """Find the cell of each instance in short steps, which is most of the work of building a pool.
+
+        The caller may stop at any step. The instances must not change in between.
+        """
+        keys = self._context.keys
+        for number, instance in enumerate(self._instances, 1):
+            keys.compute(instance)
+            if number % _INSTANCES_PER_STEP == 0:
+                yield
+
+    def has_cells_for(self, policy: Policy | None) -> bool:
+        """Return whether a policy has the same cells as the current one, such as a split with other shares."""
+        return _cell_rules(policy) == _cell_rules(self._context.keys.policy)
+
     def has_name_below(self, tags: Labels) -> bool:
         """Return whether more labels in front of ``tags`` can complete a tag that contains dots (RFC 8020)."""
         return any(not rest or self.pool(rest) is not None for rest in self._tags().after_partial_tag(tags))
@@ -406,13 +422,9 @@ class Selector:
             pool.remove(instance, self._context.keys[instance])
         self._context.keys.pop(instance, None)
 
-    def set_policy(self, policy: Policy | None) -> bool:
-        """Switch to a policy that has the same cells, such as a split with other shares. Return whether it has."""
-        keys = self._context.keys
-        if _cell_rules(policy) != _cell_rules(keys.policy):
-            return False
-        keys.policy = policy
+    def set_policy(self, policy: Policy | None) -> None:
+        """Switch to a policy for which :meth:`has_cells_for` holds."""
+        self._context.keys.policy = policy
         for pool in (self._untagged, *self._tagged.values()):
             if pool is not None:
                 pool.drop_plans()
-        return True

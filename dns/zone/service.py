@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from itertools import count
+from itertools import count, takewhile
 from sys import intern
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
@@ -36,7 +36,7 @@ from discovery.dns.zone.instance_index import ByPort, InstanceIndex
 from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.dns.zone.selector import Selector
 from discovery.dns.zone.tag_index import TagIndex
-from discovery.model import Instance, Port, Service, host_name, is_host_name
+from discovery.model import Instance, Policy, Port, Service, host_name, is_host_name
 
 if TYPE_CHECKING:
     from discovery.dns.zone.catalog import Origin
@@ -164,16 +164,47 @@ class ServiceView:
         """Return the index for tag queries and the selection policy. It is built on first use."""
         index = self._index or self._build_index()
         if index.selector is None:
-            self._turns = self._turns or count(next(origin.turns))
-            index.selector = Selector(
-                index.published.values(),
-                self.settings.policy if self.settings is not None else None,
-                origin.position,
-                origin.settings.max_answers,
-                self._turns,
-                self._charge if self._unpublished is None else _ignore,
-            )
+            index.selector = self._new_selector(origin, self.settings.policy if self.settings is not None else None)
         return index.selector
+
+    def _new_selector(self, origin: Origin, policy: Policy | None) -> Selector:
+        self._turns = self._turns or count(next(origin.turns))
+        charge = self._charge if self._unpublished is None else _ignore
+        instances = self.published.values()
+        return Selector(instances, policy, origin.position, origin.settings.max_answers, self._turns, charge)
+
+    def keep_selected(self, origin: Origin) -> None:
+        """Build the pool of a resident service that has a policy, so that it grows with the service."""
+        for view in (self, *self.network_views.values()):
+            if view._unpublished is not None:
+                view.selector(origin).pool(())
+
+    def prepare_policy(self, origin: Origin, policy: Policy, has_time: Callable[[], bool]) -> Iterator[None]:
+        """Classify the instances of a resident service for a new policy, in short steps while there is time.
+
+        The service must not change in between. Call :meth:`configure` directly after the last step.
+        """
+        prepared = []
+        for view in (self, *self.network_views.values()):
+            index = view._index if view._unpublished is not None else None
+            if index is not None and (index.selector is None or not index.selector.has_cells_for(policy)):
+                selector = view._new_selector(origin, policy)
+                yield from takewhile(lambda _: has_time(), selector.classify())
+                prepared.append((index, selector))
+        for index, selector in prepared:
+            index.selector = selector
+
+    def _set_policy(self, policy: Policy | None) -> None:
+        """Pass a policy to the selector, or drop the selector if its cells no longer apply."""
+        index = self._index
+        if index is None or index.selector is None:
+            return
+        if index.selector.has_cells_for(policy):
+            index.selector.set_policy(policy)
+        elif self._unpublished is None:
+            self.drop_indexes()
+        else:
+            index.selector = None
 
     def types(self) -> frozenset[ServiceType]:
         """Return the DNS-SD service types: the named ports of the instances, or of a virtual service itself."""
@@ -307,11 +338,7 @@ class ServiceView:
         if self.on_change is not None:
             self.on_change(self, None)
         previous, self.settings = self.settings, settings
-        selector = self._index.selector if self._index is not None else None
-        if self._index and selector and not selector.set_policy(settings.policy if settings is not None else None):
-            self._index.selector = None
-            if self._unpublished is None:
-                self.drop_indexes()
+        self._set_policy(settings.policy if settings is not None else None)
         self.virtual = NO_ADDRESSES
         if settings is not None and settings.type == "virtual":
             self.virtual = Addresses()
