@@ -140,6 +140,7 @@ class ResponseCache:
         self._incomplete: dict[bytes, list[bytes]] = {}  # entries that still lack rotations
         self._index: dict[_Group, dict[bytes, _Indexed]] = {}  # the oldest group first
         self._labels: dict[bytes, set[bytes]] = {}  # by service: the host labels that have a group
+        self._seen: set[bytes] = set()  # see admit
         self._bytes_max = bytes_max
         self._on_change = self._invalidate  # one bound method for all views
 
@@ -235,10 +236,19 @@ class ResponseCache:
         self.ready.pop(key, None)
         self._incomplete.pop(key, None)
 
-    def make_room(self, view: ServiceView, entries_max: int) -> None:
-        """Remove the entries of a service if it has ``entries_max``, so that a wildcard cannot displace all others."""
+    def admit(self, key: bytes, view: ServiceView, entries_max: int) -> bool:
+        """Return whether to store the response for an alias or static name. A wildcard has any number of those.
+
+        Only a query that was seen recently is stored. If its service has ``entries_max`` entries, they are removed.
+        """
+        if key not in self._seen:
+            if len(self._seen) >= entries_max:
+                self._seen.clear()
+            self._seen.add(key)
+            return False
         if len(self._index.get(view.wire, ())) >= entries_max:
             self._remove_from(view.wire, None)
+        return True
 
     def _invalidate(self, view: ServiceView, changed: frozenset[Dependency] | None) -> None:
         """Remove the entries that depend on the ``changed`` parts of a view, or on any part if that is ``None``."""

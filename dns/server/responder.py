@@ -412,8 +412,8 @@ class Responder:
         key, view = self._key_prefix + body, response.view
         if view is None or response.rcode != codes.NOERROR or key in self._cache.ready:
             return
-        if response.is_free_name:
-            self._cache.make_room(view, limits.DNS_FREE_NAME_RESPONSES_MAX)
+        if response.is_free_name and not self._cache.admit(key, view, limits.DNS_FREE_NAME_RESPONSES_MAX):
+            return
         dependency = TAGGED if TAG_LABEL in query.labels else ENTIRE_SERVICE
         if response.answer and (planned := response.answer[0].planned) is not None:
             bytes_max = self._bytes_max(query) - cookie_reserve(planned.plan, opt)
