@@ -42,6 +42,8 @@ TOKEN_KEY: Final = "discovery.token"  # noqa: S105
 ROUTES_KEY: Final = "discovery.routes"
 """The key in a client's node metadata that adapts its clusters to the generated routes."""
 
+NAMES_MAX: Final = 2 * limits.ENVOY_RESOURCES_MAX  # per request; a service with a gRPC route has two clusters
+
 _LENGTH_DELIMITED: Final = 2  # the wire type
 _HEADERS_CACHED: Final = 1_024
 
@@ -174,8 +176,8 @@ def decode_request(data: bytes) -> Request:
         request = DiscoveryRequest.FromString(data)
     except (DecodeError, UnicodeDecodeError) as error:
         raise Malformed(str(error)) from None
-    if len(request.resource_names) > limits.ENVOY_RESOURCES_MAX:
-        raise Malformed(f"resource_names has more than {limits.ENVOY_RESOURCES_MAX} items")
+    if len(request.resource_names) > NAMES_MAX:
+        raise Malformed(f"resource_names has more than {NAMES_MAX} items")
     metadata = request.node.metadata.fields
     return Request(
         version=request.version_info,

@@ -171,15 +171,15 @@ def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mesh]:
             assert "internal error" not in agent.log()
 
 
-def test_split_is_within_three_points(mesh: Mesh) -> None:
+@pytest.mark.parametrize("agent", ["node", pytest.param("edge", marks=pytest.mark.long)])
+def test_split_is_within_three_points(mesh: Mesh, agent: str) -> None:
     """The canary has more instances than the stable version, and one of them is not ready."""
     mesh.write("PUT", "split", {"split": {"v1": 90, "v2": 10}})
-    for backend in BACKENDS:
+    for backend in ("v1-a", "v2-a", "v2-b", "v2-c", "v3-a"):
         mesh.register("split", backend, status="not_ready" if backend == "v2-c" else "ready")
-    mesh.write("DELETE", "split/instances/v1-b")
     mesh.expect("split.default", "v1-a", "v2-a", "v2-b")
-    for description, client in mesh.clients.items():
-        outcomes = client("split.default", REQUESTS)
+    for description in (f"Envoy on the {agent}", f"gRPC on the {agent}"):
+        outcomes = mesh.clients[description]("split.default", REQUESTS)
         print(f"{description}: v1 {percent(outcomes, 'v1'):.2f}%, v2 {percent(outcomes, 'v2'):.2f}% of {REQUESTS}")
         assert set(outcomes) == {"v1-a", "v2-a", "v2-b"}
         assert abs(percent(outcomes, "v1") - 90) <= 3

@@ -12,17 +12,18 @@ from pathlib import Path
 import pytest
 
 PACKAGE = Path(__file__).parents[3] / "discovery"
-AT_START_UP = {"discovery.api.xds"}  # imported by the Node constructor
+AT_START_UP = {"discovery.api.xds.server", "discovery.edge.xds"}  # imported by the constructors
 
 
 @pytest.mark.parametrize("name", ["node", "edge", "supervisor", "config", "security", "system", "client"])
 def test_no_function_imports_a_discovery_module(name: str) -> None:
     late_imports = {
-        node.module if isinstance(node, ast.ImportFrom) else node.names[0].name
+        f"{node.module}.{alias.name}" if isinstance(node, ast.ImportFrom) else alias.name
         for path in (PACKAGE / name).glob("*.py")
         for function in ast.walk(ast.parse(path.read_text()))
         if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef)
         for node in ast.walk(function)
         if isinstance(node, ast.Import | ast.ImportFrom)
+        for alias in node.names
     }
     assert {module for module in late_imports if module.startswith("discovery")} <= AT_START_UP

@@ -11,7 +11,6 @@ from google.protobuf.json_format import ParseDict
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from discovery import limits
 from discovery.api.xds import grpc, messages
 from discovery.api.xds.grpc import GrpcError
 from discovery.api.xds.messages import ENDPOINTS, Malformed
@@ -81,10 +80,10 @@ def test_nack_has_error_message() -> None:
 
 def test_resource_names_are_limited() -> None:
     name = DiscoveryRequest(resource_names=["a.b"]).SerializeToString()
-    assert len(messages.decode_request(name * limits.ENVOY_RESOURCES_MAX).names) == limits.ENVOY_RESOURCES_MAX
+    assert len(messages.decode_request(name * messages.NAMES_MAX).names) == messages.NAMES_MAX
     for excess in (1, 1_000):
         with pytest.raises(Malformed, match="more than"):
-            messages.decode_request(name * (limits.ENVOY_RESOURCES_MAX + excess))
+            messages.decode_request(name * (messages.NAMES_MAX + excess))
 
 
 @given(st.binary(max_size=200))
