@@ -24,10 +24,12 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import READ, WRITE, Loop
 from discovery.dns.zone.catalog import Origin, Zone
 from discovery.feed import frames
+from discovery.model import Service
 
 log: Final = logging.getLogger(__name__)
 
 SLICE_S: Final = 0.001
+PREPARE_S_MAX: Final = limits.VISIBLE_TIMEOUT_S / 2  # the node replaces a worker that is later than that timeout
 RECONNECT_S: Final = 0.05
 _READ_BYTES: Final = 64 * 1024  # from 128 KiB on, malloc would map and unmap memory for every frame
 _BACKLOG_FRAMES: Final = 64  # the socket is not read while this many frames are queued
@@ -339,6 +341,8 @@ class FeedClient:
             raise frames.FeedError("received Changes before the full sync was complete")
         if frame.revision > self.revision:
             for number, change in enumerate(frame.changes, 1):
+                if isinstance(change, frames.PutService):
+                    yield from self._prepare_service(zone, change.record.spec)
                 origin = zone.origin
                 _apply_change(zone, change)
                 if zone.origin is not origin:  # the Consul zone was switched on or off
@@ -350,6 +354,10 @@ class FeedClient:
         if self._has_leader:
             self._leader_seen_at = self._clock()
         self._ack_due = True
+
+    def _prepare_service(self, zone: Zone, spec: Service) -> Iterator[None]:
+        end = self._clock() + PREPARE_S_MAX
+        return zone.prepare_service(spec, lambda: self._clock() < end)
 
     def _on_state(self, frame: frames.State) -> None:
         self._has_leader = frame.leader

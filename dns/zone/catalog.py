@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 import weakref
 import zlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import chain, count, filterfalse, groupby
 from operator import attrgetter
@@ -315,6 +315,8 @@ class Zone:
         if spec.networks:
             view.add_network_views(spec, self.origin.settings.networks)
         old = view.put(spec)
+        if view.settings is not None and view.settings.policy is not None:
+            view.keep_selected(self.origin)
         self._ptr_index.replace_instance(old, spec if is_published(spec, view.settings) else None)
         self._reindex(view, types)
         return old
@@ -330,6 +332,11 @@ class Zone:
         self._ptr_index.replace_instance(old, None)
         self._reindex(view, types)
         return old
+
+    def prepare_service(self, spec: Service, has_time: Callable[[], bool]) -> Iterator[None]:
+        """Prepare a new policy in short steps while there is time. Call :meth:`put_service` directly after the last."""
+        if spec.policy is not None:
+            yield from self._view(spec.namespace, spec.name).prepare_policy(self.origin, spec.policy, has_time)
 
     def put_service(self, spec: Service) -> None:
         """Set a service's settings."""
