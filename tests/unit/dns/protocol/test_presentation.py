@@ -30,7 +30,7 @@ TWO_ZERO_RUNS = ip_address("fd00:0:0:1::1").packed
         (codes.SOA, b"\1a\0\1b\0" + b"\xff" * 4 + b"\0\0\0\2" * 4, "a. b. 4294967295 2 2 2 2"),
         (codes.TXT, b"\3a=b\0", '"a=b" ""'),
         (codes.HINFO, b"\7RFC8482\0", '"RFC8482" ""'),
-        (codes.SVCB, b"\0\1\0\0\3\0\2\0\x35\0\x63\0\1\xab", "1 . port=53 key99=ab"),
+        (codes.SVCB, b"\0\1\0\0\3\0\2\0\x35\0\x63\0\1\xab", r'1 . port=53 key99="\171"'),
         (65280, b"\xab\xcd", "\\# 2 abcd"),
         (65280, b"", "\\# 0"),
     ],
