@@ -189,6 +189,19 @@ def test_envoy_weights_dual_stack_instance_like_any_other(host: Container, envoy
     assert 9 <= responders.count("127.0.1.2") <= 11
 
 
+def test_envoy_follows_split_in_its_own_cluster(host: Container, envoys: Envoys) -> None:
+    host.register("web", "a", addresses=["127.0.1.1", "fd00::7"], ports=PORTS, tags=["blue"])
+    host.register("web", "b", address="127.0.1.2", ports=PORTS, tags=["green"], weight=100)
+    host.register("web", "c", address="127.0.1.3", ports=PORTS, tags=["blue"], status="draining")
+    for blue, responder in ((100, "127.0.1.1"), (0, "127.0.1.2")):
+        host.configure_service("default", "web", split={"blue": blue, "green": 100 - blue})
+        envoys.expect(responder)
+    host.configure_service("default", "web", split={"blue": 75, "green": 25})
+    envoys.expect("127.0.1.1", "127.0.1.2")
+    responders = [request("http://127.0.0.1:8005", "GET", "/").json()["who"] for _ in range(40)]
+    assert 9 <= responders.count("127.0.1.2") <= 11
+
+
 def test_envoy_with_listener_subscription_keeps_its_stream(host: Container, envoys: Envoys) -> None:
     def stats() -> dict[str, int]:
         return {item["name"]: item["value"] for item in envoys.admin("/stats?format=json")["stats"] if "name" in item}
