@@ -245,9 +245,9 @@ class Edge:
 
     def _xds_server(self) -> XdsServer:
         # imported at start-up, and only if xDS is enabled
-        from discovery.edge.xds import create
+        from discovery.edge import xds
 
-        return create(self._replica, self._settings.config, self._frontend)
+        return xds.create(self._replica, self._settings.config, self._frontend)
 
     def _describe(self) -> AgentInfo | None:
         return self._frontend.agent if self._has_address else None
