@@ -39,7 +39,9 @@ ROTATIONS_MAX: Final = SMALL_SET_MAX
 # not stay on the same 8 instances.
 LARGE_SET_USES: Final = 64
 SAMPLE_USES: Final = 10  # a plan with a large group expires after this many hits per stored response
-EAGER_RECORDS_MAX: Final = 256  # a plan whose responses have more records is stored only once it has been used
+# A draw visits a dozen objects, which are rarely in the CPU's cache. An entry therefore draws this many at once.
+DRAWN_AHEAD: Final = 64
+EAGER_COST_MAX: Final = 256  # a plan whose responses cost more to encode is stored only once it has been used
 TAGGED: Final[Dependency] = TAG_LABEL  # tag queries depend on the entire service, but are bounded separately
 TAGGED_ENTRIES_MAX: Final = 1024  # per service, because clients can combine and repeat its tags without limit
 SERIAL_FROM_END: Final = 20  # an SOA ends with serial, refresh, retry, expire and minimum (RFC 1035 section 3.3.13)
@@ -52,7 +54,9 @@ _HOST_BYTES: Final = 200  # the name of a host's group, and its slot in the labe
 _LABELS_BYTES: Final = 280  # the set of those labels
 _NEGATIVE_BYTES: Final = 240  # the supplier of a negative response, its slot in ``ready`` and its index entry
 _POSITIVE_BYTES: Final = 370  # the same for a positive response
-_SEQUENCE_BYTES: Final = 700  # the iterators that serve a group of a plan, or that choose among its groups
+_SEQUENCE_BYTES: Final = 650  # the iterators of one sequence of a plan
+_CYCLE_BYTES: Final = 100
+_POINTER_BYTES: Final = 8
 
 NextReply = Callable[[], bytes]
 # The index groups the entries by service (its wire name). Those that depend on a host label have a group per label, so
@@ -201,11 +205,11 @@ class ResponseCache:
             group.size if group.is_small else max(1, round(ROTATIONS_MAX * share / total))
             for group, share in zip(groups, plan.shares, strict=True)
         ]
-        records = sum([group.size * count for group, count in zip(groups, counts, strict=True)])
-        if records > EAGER_RECORDS_MAX and plan.uses < sum(counts):
+        cost = sum([group.cost * count for group, count in zip(groups, counts, strict=True)])
+        if cost > EAGER_COST_MAX and plan.uses < sum(counts):
             return None
         sources: list[Iterator[bytes]] = []
-        size = _POSITIVE_BYTES + _SEQUENCE_BYTES * (len(groups) > 1)
+        size = _POSITIVE_BYTES
         for group, count in zip(groups, counts, strict=True):
             replies = []
             for items in group.rotations() if group.is_small else group.sample(count, plan.batches):
@@ -213,11 +217,15 @@ class ResponseCache:
                     return None
                 replies.append(reply)
             sources.append(cycle(replies) if group.firsts is None else map(replies.__getitem__, group.firsts))
-            size += _memory(replies) + _SEQUENCE_BYTES * (len(groups) > 1 or group.firsts is not None)
+            size += _memory(replies) + (_CYCLE_BYTES if group.firsts is None else _SEQUENCE_BYTES)
         source = sources[0] if len(sources) == 1 else map(next, map(sources.__getitem__, plan.picks))
         if not all(group.is_small for group in groups):
-            source = islice(source, SAMPLE_USES * sum(counts))
+            source = iter(tuple(islice(source, SAMPLE_USES * sum(counts))))
+            size += SAMPLE_USES * sum(counts) * _POINTER_BYTES
             plan.batches += 1
+        elif len(groups) > 1 or groups[0].firsts is not None:
+            source = chain.from_iterable(map(tuple, map(islice, repeat(source), repeat(DRAWN_AHEAD))))
+            size += _SEQUENCE_BYTES * min(len(groups), 2) + DRAWN_AHEAD * _POINTER_BYTES
         self._incomplete.pop(key, None)
         entry = self.ready[key] = source.__next__
         self._add_to_index(key, view, dependency, size)

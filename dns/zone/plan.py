@@ -28,6 +28,8 @@ _MEMBER_STEP: Final = round((2**0.5 - 1) * _RANGE) | 1
 _GROUP_START_STEP: Final = round((3**0.5 - 1) * _RANGE) | 1
 _MEMBER_START_STEP: Final = round((7**0.5 - 2) * _RANGE) | 1
 MERGED_MAX: Final = 256  # up to this many items, a group copies its parts into one list
+SMALL_ADDRESSES_MAX: Final = 32  # rotations of addresses are cheap to encode, so more are cached than those of SRV
+_ADDRESS_ANSWER_COST: Final = 2
 _PRIORITY: Final = attrgetter("priority")
 
 
@@ -96,23 +98,24 @@ class Group(Generic[T]):
         count_max: the maximum number of items in an answer.
         turn: see the module's description.
         items_of: returns the items of an instance. If it is given, the first item follows the weights.
-        is_ranked: whether answers are in priority order even if all items fit.
+        has_instances: whether the items are instances. Those are in priority order even if all fit.
 
     Attributes:
         size: the number of items in an answer. It can be fewer if large parts have items in common.
         parts, items: the number of its parts and of their items.
         is_small: whether each answer has all items, and the response cache can hold every rotation.
+        cost: the time to encode an answer, in units of one SRV record.
         firsts: for a small group with weights, the sequence of indexes into :meth:`rotations`.
     """
 
     __slots__ = (
         "_bounds", "_is_ranked", "_items_of", "_parts", "_points", "_ranked_turn", "_ring", "_sample_turn", "_tiers",
-        "_turn", "firsts", "is_small", "items", "parts", "size",
+        "_turn", "cost", "firsts", "is_small", "items", "parts", "size",
     )  # fmt: skip
 
     def __init__(
         self, parts: Sequence[Part[T]], count_max: int, turn: int,
-        items_of: Callable[[PublishedInstance], Sequence[T]] | None = None, *, is_ranked: bool = False,
+        items_of: Callable[[PublishedInstance], Sequence[T]] | None = None, *, has_instances: bool = False,
     ) -> None:  # fmt: skip
         self._parts = parts = sorted(parts, key=attrgetter("priority", "weight"))
         self._ring = ring = _Ring(parts)
@@ -121,8 +124,9 @@ class Group(Generic[T]):
             self._tiers = [_Ring(list(tier)) for _, tier in groupby(parts, _PRIORITY)]
         self.size = min(ring.size, count_max)
         self.parts, self.items = len(parts), ring.size
-        self.is_small = ring.size <= min(SMALL_SET_MAX, count_max)
-        self._is_ranked = is_ranked or ring.size > count_max
+        self.is_small = ring.size <= min(SMALL_SET_MAX if has_instances else SMALL_ADDRESSES_MAX, count_max)
+        self.cost = self.size if has_instances else _ADDRESS_ANSWER_COST
+        self._is_ranked = has_instances or ring.size > count_max
         start = turn * _MEMBER_START_STEP % _RANGE
         self._turn = self._sample_turn = self._ranked_turn = start * ring.size // _RANGE
         self._items_of = items_of
@@ -138,12 +142,13 @@ class Group(Generic[T]):
                 self._bounds = [0, *_bounds(totals)]
 
     def _item_weights(self, weights: Sequence[int]) -> list[float]:
-        """Return the weight of each item. The items of an instance share its weight."""
-        by_item = dict.fromkeys(self._ring.take(0, self.size), 0.0)
+        """Return the weight of the first item of each rotation. The items of an instance share its weight."""
+        items = self._ring.take(0, self.size)
+        by_item = dict.fromkeys(items, 0.0)
         for weight, part in zip(weights, self._parts, strict=True):
             for item in part.items:
                 by_item[item] += weight * part.items.occurrences(item) / part.items_per_instance
-        return list(by_item.values())
+        return [by_item[items[turn * stride(self.size) % len(items)]] for turn in range(self.size)]
 
     @property
     def can_rank(self) -> bool:

@@ -291,7 +291,7 @@ class Pool:
         for _, keys in selected:
             members = [(key, self._cells[key].instances) for key in keys]
             parts = [Part(key.priority, key.weight, alike.elements, alike, 1) for key, alike in members]
-            groups.append(Group(parts, self._context.count_max, turn, is_ranked=True))
+            groups.append(Group(parts, self._context.count_max, turn, has_instances=True))
         return _plan(groups, selected, turn)
 
 

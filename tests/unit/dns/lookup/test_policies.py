@@ -337,14 +337,14 @@ def test_split_is_accurate_in_every_short_run(kind: str, sizes: tuple[int, int])
 
 
 @pytest.mark.parametrize("kind", CLIENTS)
-@pytest.mark.parametrize("copies", [1, 20])
+@pytest.mark.parametrize("copies", [1, 3, 20])
 def test_first_record_follows_the_weights_of_instances(kind: str, copies: int) -> None:
     specs = [
         instance("web", f"w{weight}-{n}", *[f"10.{weight}.{n}.{a}" for a in range(addresses)], weight=weight)
         for weight, addresses in ((0, 1), (1, 3), (3, 1), (6, 2))
         for n in range(copies)
     ]
-    server = responder(web(Policy(use_weight=True), *specs), Settings(max_answers=12))
+    server = responder(web(Policy(use_weight=True), *specs), Settings(max_answers=24))
     queries = 3000 if kind in ("udp", "variants", "A and AAAA") else 400
     replies = list(itertools.islice(client(server, kind), queries))
     shares = Counter(first_address(reply)[1] for reply in replies)
@@ -352,7 +352,7 @@ def test_first_record_follows_the_weights_of_instances(kind: str, copies: int) -
         {1: 10, 3: 30, 6: 60}, abs=2
     )
     assert len({first_address(reply)[1::2] for reply in replies}) == 6  # each address of an instance comes first
-    assert len({str(record.rdata) for record in dnslib.DNSRecord.parse(replies[0]).rr}) == min(12, 7 * copies)
+    assert len({str(record.rdata) for record in dnslib.DNSRecord.parse(replies[0]).rr}) == min(24, 7 * copies)
 
 
 def test_small_shares_and_weights_are_served() -> None:
@@ -376,9 +376,9 @@ def test_instances_that_all_have_weight_zero_share_evenly() -> None:
 
 
 @pytest.mark.parametrize("owner", [WEB, "web.service.consul"])
-@pytest.mark.parametrize("size", [4, 9, 14])
+@pytest.mark.parametrize("size", [4, 9, 14, 15])
 def test_every_instance_of_every_group_comes_first_equally_often(owner: str, size: int) -> None:
-    server = responder(web(Policy(split=(("v1", 5000), ("v2", 5000))), *versions(size, size)), HERE)
+    server = responder(web(Policy(split=(("v1", 5000), ("v2", 5000))), *versions(size, size)), replace(HERE, max_answers=max(4, size - size % 2)))
     packet = query_packet(owner)
     firsts = Counter(first_address(server.handle_datagram(packet)) for _ in range(400 * size))
     assert list(firsts.values()) == pytest.approx([200] * 2 * size, rel=0.15)
@@ -435,6 +435,23 @@ def test_change_in_a_large_service_visits_only_that_instance(monkeypatch: pytest
     zone_of(server).put_service(Service("default", "web", policy=policy))
     assert first_address(server.handle_datagram(packets[0]))[1] == 2
     assert visited == [specs[0].id] * 2
+
+
+@pytest.mark.parametrize("steps", [0, 2, 100])
+def test_large_service_is_classified_outside_queries(steps: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    specs = [replace(spec, priority=int(spec.tags == ("v1",))) for spec in versions(255, 1)]
+    server = responder(web(Policy(use_priority=True), *specs), Settings(max_answers=1))
+    visited, profile = [], selection.profile
+    monkeypatch.setattr(selection, "profile", lambda spec, *rest: visited.append(spec.id) or profile(spec, *rest))
+    assert first_address(server.handle_message(query_packet(WEB)))[1] == 2
+    assert not visited
+    settings, time_left = Service("default", "web", policy=Policy(split=(("v1", 10_000),))), iter([True] * steps)
+    for _ in zone_of(server).prepare_service(settings, lambda: next(time_left, False)):
+        assert first_address(server.handle_message(query_packet(WEB)))[1] == 2
+    assert len(visited) == min(256, 64 * (steps + 1))
+    zone_of(server).put_service(settings)
+    assert first_address(server.handle_message(query_packet(WEB)))[1] == 1
+    assert len(visited) == 256
 
 
 @pytest.mark.parametrize("policy", [Policy(use_priority=True), CANARY, replace(CANARY, use_weight=True)])
