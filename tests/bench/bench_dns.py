@@ -4,7 +4,7 @@ The main figure is the server's CPU time per response, which unlike the rate har
 docs/internals/benchmarks.md describes the method. Needs the Debian packages nsd, knot, bind9, unbound and dnsmasq-base;
 a server that is not installed is skipped. Forwarded queries go to a loopback server in this process.
 
-    bench_dns.py                              run everything (four to five minutes) and print the tables
+    bench_dns.py                              run everything (about six minutes) and print the tables
     bench_dns.py A changes                    run only the rows with these prefixes
     bench_dns.py --page docs/performance.md   also update the tables in that page
 """
@@ -28,7 +28,7 @@ from typing import NamedTuple
 
 from discovery.dns.protocol.cookies import FULL_BYTES
 from discovery.feed import frames
-from harness.bench import dns_containers, http_load
+from harness.bench import dns_containers, dns_policies, http_load, release
 from harness.bench.cpu import pss_mib
 from harness.bench.dns_containers import Exchange, check_responses, with_cookies
 from harness.bench.dns_discovery import MINIMAL, ChangeGenerator, all_features, check_zone, forwarding, running_workers
@@ -57,6 +57,7 @@ QUERIES = "CPU time per response"
 EFFECTS = "Effect of other activity"
 LATENCY = "Latency"
 RESOLVING = "CPU time per response, as the resolver of containers"
+POLICIES = "CPU time per response under a selection policy"
 MEMORY = "Memory (PSS)"
 NONE = "\u2013"
 PARTS = "CPU time in the worker's own code, excluding the kernel"
@@ -73,6 +74,9 @@ HEADLINES = {"A": "DNS: A, 5 records", "NXDOMAIN flood": "DNS: NXDOMAIN flood"} 
 WORKERS_MAX, CHANGES_MAX, HTTP_MAX, TCP_MAX = 1.1, 1.3, 2.0, 3.0
 MEMORY_MAX_MIB, WARM_MEMORY_MAX_MIB = 60, 110
 PLAIN_HIT_MAX = 2.0  # the cost of a forwarded name or a cookie, relative to a plain cache hit
+POLICY_MAX = 1.3  # the cost of an answer under a policy, relative to a plain answer with as many records
+BEFORE_POLICIES = "15611fb3"  # 0.5.0
+PLAIN_MAX = 1.05  # the cost of a plain answer relative to that version; the margin is the noise between rounds
 NEW_COOKIES = 20  # per name; in total more than a worker remembers
 PLAIN, FORWARDED = "cached A", "cached forwarded A"
 CLIENT_COOKIE, SERVER_COOKIE = "A with a client cookie", "A with a valid server cookie"
@@ -198,6 +202,7 @@ class Bench:
         report.table(QUERIES, "queries", "discovery", *columns)
         resolvers = [f"relative to {peer.name}" for peer in RESOLVERS]
         report.table(RESOLVING, "queries", "discovery", "relative to a plain hit", *resolvers)
+        report.table(POLICIES, "queries", "discovery", "relative to a plain answer (range)")
         report.table(EFFECTS, "comparison", "ratio (range)")
         report.table(LATENCY, "case", "p50", "p99", "p99.9", "lost")
         report.table(MEMORY, "100,000 instances", "MiB")
@@ -317,6 +322,38 @@ class Bench:
     def _effect(self, label: str, ratio: Range, goal: float, invalid: str = "") -> None:
         self.report.row(EFFECTS, label, f"invalid: {invalid}" if invalid else str(ratio))
         self.report.check_goal(label, ratio, goal, invalid=invalid)
+
+    def policies(self, title: str) -> None:
+        """Compare each kind of policy, and tag queries, with plain answers that have as many records."""
+        settings = self.settings | dns_policies.POSITION
+        for plain, *others in dns_policies.COMPARISONS:
+            with ExitStack() as stack:
+                contenders = []
+                for case in (plain, *others):
+                    server, _ = stack.enter_context(running_workers(self.folder, settings, contents=case.contents()))
+                    pin(server.pids, SERVER_CPU)
+                    case.check(server)
+                    contenders.append(Contender(case.label, server, packets=case.packets()))
+                results = compare(title, (), contenders)
+            for case in others:
+                result, ratio = results[case.label], results[case.label].relative_to(results[plain.label])
+                self.report.row(POLICIES, case.label, f"{result.median_us:.2f} us", str(ratio))
+                self.report.check_goal(f"CPU time relative to a plain answer: {case.label}", ratio, POLICY_MAX)
+
+    def before_policies(self, title: str) -> None:
+        """Compare plain answers with those of the last version that had no selection policies."""
+        site = self.folder / "site"
+        release.install(release.check_out(BEFORE_POLICIES, self.folder / "release"), site)
+        with (
+            running_workers(self.folder, self.settings) as (new, _),
+            running_workers(self.folder, self.settings, site=site) as (old, _),
+        ):
+            pin((*new.pids, *old.pids), SERVER_CPU)
+            for load in ("A", "mixed"):
+                contenders = [Contender("now", new), Contender("0.5.0", old)]
+                results = compare(f"{title}: {load}", self.loads[load], contenders, rounds=CLOSE_ROUNDS)
+                ratio = results["now"].relative_to(results["0.5.0"])
+                self._effect(f"CPU per response without a policy vs. version 0.5.0, {load} queries", ratio, PLAIN_MAX)
 
     def changes(self, title: str) -> None:
         """Compare the worker with and without a stream of changes. The other servers' zones are static."""
@@ -472,6 +509,8 @@ ROWS: dict[str, Callable[[Bench, str], None]] = {
     "NXDOMAIN flood": Bench.queries,
     "forwarded and cookies": Bench.forwarded_and_cookies,
     "containers": Bench.containers,
+    "policies": Bench.policies,
+    "before policies": Bench.before_policies,
     "changes": Bench.changes,
     "workers": Bench.two_workers,
     "half load": Bench.latency,

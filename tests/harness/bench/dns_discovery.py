@@ -6,12 +6,13 @@ import itertools
 import random
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
 from discovery.feed import frames
+from discovery.model import InstanceRecord, ServiceRecord
 from harness.bench.dns_peers import Server
 from harness.bench.dns_sample import INSTANCES, SERVICES, SUFFIX, record, records
 from harness.fakes.dns_case import query_packet
@@ -92,9 +93,15 @@ def check_zone(server: Server) -> None:
 
 @contextmanager
 def running_workers(
-    folder: Path, settings: dict[str, object], services: int = SERVICES, workers: int = 1
-) -> Iterator[tuple[Server, FeedNode]]:
-    """Run DNS workers that share one port and are fed by this process. Yield the server and the first worker's feed."""
+    folder: Path, settings: dict[str, object], services: int = SERVICES, workers: int = 1,
+    contents: tuple[Sequence[InstanceRecord], Sequence[ServiceRecord]] | None = None, site: Path | None = None,
+) -> Iterator[tuple[Server, FeedNode]]:  # fmt: skip
+    """Run DNS workers that share one port and are fed by this process. Yield the server and the first worker's feed.
+
+    Args:
+        contents: the instances and service settings to serve instead of the benchmark zone.
+        site: a directory with another version of the package to run.
+    """
     with ExitStack() as stack:
         started: list[DnsWorker] = []
         feeds: list[FeedNode] = []
@@ -102,10 +109,10 @@ def running_workers(
             node = FeedNode(folder / f"feed{next(_feed_numbers)}")
             stack.callback(node.close)
             shared = started[0].listener.dup() if index else None
-            worker = DnsWorker(node.path, settings=settings, index=index, listener=shared)
+            worker = DnsWorker(node.path, settings=settings, index=index, listener=shared, site=site)
             stack.enter_context(worker)
             node.accept()
-            node.sync(records(services))
+            node.sync(*contents or (records(services), ()))
             started.append(worker)
             feeds.append(node)
         pids = tuple(worker.process.pid for worker in started)
