@@ -9,7 +9,7 @@ import { count, element, many, printable, setText, span } from "./text.js";
 
 const LAG_REVISIONS_MAX = 100; // a smaller lag is normal under load
 const INSTANCES_MAX = 100;
-const COLUMNS = { name: "Host", role: "Role", address: "Address", state: "State", version: "Version", meta: "Metadata" };
+const COLUMNS = { name: "Host", role: "Role", address: "Address", locality: "Locality", state: "State", version: "Version", meta: "Metadata" };
 
 /** Return an agent's state (good, late or bad) and its label. */
 function stateOf({ status, lag_revisions: lag, last_contact_ms: contactMs }) {
@@ -19,11 +19,12 @@ function stateOf({ status, lag_revisions: lag, last_contact_ms: contactMs }) {
 }
 
 const metaOf = (agent) => Object.entries(agent.meta).map(([name, value]) => `${name}=${value}`).join(" · ");
-const cellsOf = (agent) => [agent.name, agent.role, agent.address, stateOf(agent)[1], agent.version, metaOf(agent)];
+const cellsOf = (agent) => [agent.name, agent.role, agent.address, agent.locality ?? "", stateOf(agent)[1], agent.version, metaOf(agent)];
 
 function factsOf(agent) {
   return [
     ["Address", [agent.address]],
+    ["Locality", agent.locality ? [agent.locality] : []],
     ["URL", agent.url ? [agent.url] : []],
     ["Version", agent.version ? [agent.version] : []],
     ["Lag", [agent.lag_revisions === null ? "unknown" : many(agent.lag_revisions, "change")]],
@@ -32,10 +33,10 @@ function factsOf(agent) {
   ];
 }
 
-/** An instance without a Consul node is on the host that has its address. Several nodes may share one address. */
+/** An instance that names no host is on the host that has its address. Several nodes may share one address. */
 function isOnHost(instance, agent) {
   if (instance.namespace === "system" && instance.service === "discovery") return instance.id === agent.name;
-  return instance.node ? instance.node === agent.name : instance.addresses.includes(agent.address);
+  return instance.host ? instance.host === agent.name : instance.addresses.includes(agent.address);
 }
 
 export class Hosts {

@@ -5,6 +5,7 @@ import { drawChecks } from "./checks.js";
 import { $, button, confirmAction, drawFacts, redraw, showToast } from "./controls.js";
 import { labelOf, reasonOf } from "./events.js";
 import { nameOf, remaining } from "./list.js";
+import { outcomeOf } from "./selection.js";
 import { clock, element, setText, printable, span } from "./text.js";
 
 const EVENTS = 8;
@@ -53,12 +54,17 @@ export class InstanceDialog {
   #dialog = $("instance-dialog");
   #item = null;
   #events;
-  #find;
+  #serviceOf;
 
-  /** `find(item)` returns the current version of an instance, if it is registered. */
-  constructor(events, find) {
+  /** `serviceOf(item)` returns the service of an instance, if it exists. */
+  constructor(events, serviceOf) {
     this.#events = events;
-    this.#find = find;
+    this.#serviceOf = serviceOf;
+  }
+
+  /** Return the current version of an instance, if it is registered. */
+  #find(item) {
+    return this.#serviceOf(item)?.live.get(item.id);
   }
 
   /** The displayed instance, if the dialog is open and the instance is registered. */
@@ -89,7 +95,7 @@ export class InstanceDialog {
     $("instance-results").hidden = !checks.length && !error;
     drawChecks($("instance-checks"), checks);
     setText($("instance-checks-note"), error && `Cannot read the check results: ${printable(error, 600)}`);
-    drawFacts($("instance-facts"), factsOf(item));
+    drawFacts($("instance-facts"), factsOf(item, gone ? "" : outcomeOf(this.#serviceOf(item), item).text));
     const events = this.#events.of(item.namespace, item.service, item.id, EVENTS)
       .map((event) => [clock(Date.parse(event.time), now()), [labelOf(event), printable(reasonOf(event))].filter(Boolean).join(": ")]);
     redraw($("instance-events"), events, () => events.map(([time, text]) => element("li", element("time", time), ` ${text}`)));
@@ -124,7 +130,7 @@ function checkOf({ type, address, port, path, service, instance, interval }) {
   return `${type} ${address.includes(":") ? `[${address}]` : address}:${port}${path ?? ""}${service ? ` ${service}` : ""} every ${span(interval)}`;
 }
 
-function factsOf(item) {
+function factsOf(item, outcome) {
   if (!item.addresses) return [];
   const port = (each) => `${each.port}/${each.protocol}${each.name ? ` ${each.name}` : ""}`;
   const network = (place) => (item.networks?.[place] ? ` on ${item.networks[place]}` : "");
@@ -134,7 +140,10 @@ function factsOf(item) {
     ["Consul ID", consul ? [consul.id] : []],
     ["DNS", item.dns],
     ["Address", item.addresses.map((address, place) => address + network(place))],
-    ["Host", item.node ? [item.node] : []],
+    ["Host", item.host ? [item.host] : []],
+    ["Consul node", item.node && item.node !== item.host ? [item.node] : []],
+    ["Locality", item.locality ? [item.locality] : []],
+    ["Selection", outcome ? [outcome] : []],
     ["Ports", item.ports.map(port)],
     ["Checks", (item.checks ?? []).map(checkOf)],
     ["Weight", item.weight === 1 && item.priority === 0 ? [] : [`${item.weight}, priority ${item.priority}`]],

@@ -3,6 +3,7 @@
 import { now } from "./api.js";
 import { problemOf } from "./checks.js";
 import { labelOf, reasonOf } from "./events.js";
+import { outcomeOf } from "./selection.js";
 import { count, element, setText, printable, span } from "./text.js";
 
 const LATE_FRACTION = 0.5; // of the TTL remains; a healthy client has sent two heartbeats by then
@@ -23,14 +24,14 @@ const rowOf = (kind, ...cells) => {
 export function make(row) {
   if (row.instance) {
     const lease = cell("lease", element("span.bar", element("span")), element("span.left"));
-    return rowOf("instance", cell("name"), cell("address"), cell("status"), lease, cell("about"));
+    return rowOf("instance", cell("name"), cell("address"), cell("status"), lease, cell("share"), cell("location"), cell("about"));
   }
-  if (row.event) return rowOf("dead", cell("name"), cell("address"), cell("status"), cell("lease"), cell("about"));
+  if (row.event) return rowOf("dead", cell("name"), cell("address"), cell("status"), cell("lease"), cell("share"), cell("location"), cell("about"));
   return rowOf("service", cell("name", element("b"), element("span")), cell("address"), cell("status"));
 }
 
 export function fill(target, row) {
-  if (row.instance) fillInstance(target, row.instance);
+  if (row.instance) fillInstance(target, row.instance, row.service);
   else if (row.event) fillDead(target, row.event);
   else fillService(target, row.service);
 }
@@ -52,8 +53,8 @@ export function remaining(instance) {
   return Math.max(0, instance.left.seconds - (performance.now() - instance.left.at) / 1000);
 }
 
-function fillInstance(target, instance) {
-  const [name, address, status, lease, about] = target.children;
+function fillInstance(target, instance, service) {
+  const [name, address, status, lease, share, location, about] = target.children;
   setText(name, printable(instance.id));
   setText(address, formatEndpoint(instance));
   const state = instance.warning && instance.status === "ready" ? "warning" : instance.status;
@@ -64,6 +65,11 @@ function fillInstance(target, instance) {
   target.classList.toggle("explained", Boolean(problem));
   target.dataset.status = state;
   fillLease(lease, instance);
+  const outcome = outcomeOf(service, instance);
+  setText(share, outcome.label);
+  [share.title, share.dataset.state] = [outcome.text, outcome.state];
+  setText(location, printable([instance.host, instance.locality].filter(Boolean).join(" · ")));
+  location.title = location.textContent;
 }
 
 /** Animate the bar over one second to the value that the lease will have then. */
@@ -79,7 +85,7 @@ function fillLease(target, instance) {
 }
 
 function fillDead(target, event) {
-  const [name, , status, , about] = target.children;
+  const [name, , status, , , , about] = target.children;
   setText(name, printable(event.id));
   setText(status, event.kind === "check_failed" ? "failed" : labelOf(event));
   const age = `${span((now() - Date.parse(event.time)) / 1000)} ago`;

@@ -12,6 +12,7 @@ import { Keys } from "./keys.js";
 import * as list from "./list.js";
 import { Registry, rowsOf } from "./registry.js";
 import { Rows } from "./rows.js";
+import { drawPolicy, loadSelection } from "./selection.js";
 import * as services from "./services.js";
 import * as status from "./status.js";
 import { element } from "./text.js";
@@ -23,6 +24,8 @@ const PAGES = new Map([["#/hosts", "hosts"], ["#/keys", "keys"], ["#/tokens", "t
 const PLACEHOLDERS = { services: "Search by name, address, tag …", hosts: "Search hosts …", keys: "Key prefix …", tokens: "Search tokens …" };
 const DIALOG_RESULTS_MS = 1500; // how long check results are reused
 const ROW_RESULTS_MS = 5000;
+const SELECTION_PAUSE_MS = 200;
+const SELECTION_PAUSE_FACTOR = 4; // times the duration of the request, to limit the load from a large service
 const LEASES_MAX = 30; // per request, because the names go in the URL
 
 const view = { selected: "", find: "", show: "all" };
@@ -36,7 +39,8 @@ let drawing = false;
 
 const cluster = new Cluster($("cluster"));
 const events = new Events($("events").querySelector("ol"));
-const dialog = new InstanceDialog(events, (item) => registry.services.get(`${item.namespace}/${item.service}`)?.live.get(item.id));
+const serviceOf = (item) => registry.services.get(`${item.namespace}/${item.service}`);
+const dialog = new InstanceDialog(events, serviceOf);
 const pages = { hosts: new Hosts(() => registry.sorted, openInstance), keys: new Keys(), tokens: new Tokens() };
 
 const table = new Rows($("table").querySelector(".scroll"), $("table").querySelector(".space"), {
@@ -163,6 +167,25 @@ const loadChecks = serialized(async () => {
   table.refresh();
 });
 
+/** Refresh the result of the policy for the selected service's visible instances, and for the instance in the dialog. */
+const loadSelections = serialized(async () => {
+  if (!link.live) return;
+  const selected = atServices() && registry.services.get(view.selected);
+  const wanted = new Map(selected ? [[selected, []]] : []);
+  for (const instance of new Set([dialog.instance, ...(selected ? table.seen.map((row) => row.instance) : [])])) {
+    const service = instance && serviceOf(instance);
+    if (service) wanted.set(service, [...(wanted.get(service) ?? []), instance.id]);
+  }
+  const start = performance.now();
+  const loaded = await Promise.all([...wanted].map(([service, ids]) => loadSelection(service, ids)));
+  if (!loaded.includes(true)) return;
+  drawPolicy(registry.services.get(view.selected));
+  table.refresh();
+  dialog.update();
+  const pauseMs = Math.max(SELECTION_PAUSE_MS, SELECTION_PAUSE_FACTOR * (performance.now() - start));
+  await new Promise((resolve) => setTimeout(resolve, pauseMs));
+});
+
 const loadNames = serialized(async () => {
   while (await loadConsulNames(registry.sorted)) draw();
 });
@@ -188,6 +211,7 @@ const loadLeases = serialized(async () => {
 
 function openInstance(item) {
   dialog.open(item);
+  loadSelections();
   loadChecks();
 }
 
@@ -232,6 +256,7 @@ function draw() {
 
 function drawNow() {
   const rows = rowsOf(registry, view);
+  drawPolicy(registry.services.get(view.selected));
   table.set(rows);
   index.set(services.rowsOf(registry, view, rows));
   $("table").ariaRowCount = String(rows.length + 1);
@@ -241,6 +266,7 @@ function drawNow() {
   status.drawEmpty(rows.length, registry, view);
   events.draw(view.selected, now(), registry.services);
   dialog.update();
+  loadSelections();
 }
 
 // Timers and event listeners
@@ -257,6 +283,7 @@ function tick() {
   if (!atServices() && !link.unreachable && !pages[currentPage()].table.denied) readPage();
   if (!link.live) return;
   loadChecks();
+  loadSelections();
   loadNames();
   if (!atServices()) return;
   table.refresh();
@@ -281,6 +308,7 @@ function listen() {
     table.toTop();
     draw();
   });
+  $("table").querySelector(".scroll").addEventListener("scrollend", loadSelections);
   $("views").addEventListener("click", ({ target }) => target.dataset.view && showView(target.dataset.view));
   $("scope").addEventListener("change", () => restart(scopeOf($("scope").value)));
   $("token").addEventListener("click", () => askForToken());

@@ -13,6 +13,8 @@ class Service {
   dead = new Map();
   settings = null;
   ready = 0;
+  changes = 0; // counts the lines of the watch
+  selection = null; // the last result of its policy
   consulName; // the original name if it differs from the label, or ""; undefined until it is loaded
   #order = null;
 
@@ -93,6 +95,7 @@ export class Registry {
     if (!line.service) return;
     const service = this.service(line.namespace, line.service);
     const [size, ready] = [service.live.size, service.ready];
+    service.changes += 1;
     if (line.resource === "service") service.settings = line.settings ?? null;
     else if (line.kind === "put") service.put(line.instance);
     else service.remove(line.id);
@@ -151,6 +154,7 @@ export class Registry {
 export function words(item) {
   return (item.words ??= [
     item.namespace, item.service, item.id, item.status ?? "", item.hostname ?? "", item.detail ?? "", item.node ?? "",
+    item.host ?? "", item.locality ?? "",
     ...(item.addresses ?? []), ...(item.ports ?? []).map((port) => `${port.name ?? ""}:${port.port}`), ...(item.tags ?? []),
     ...Object.entries(item.meta ?? {}).map(([name, value]) => `${name}=${value.slice(0, VALUE_CHARS)}`),
   ].join(" ").toLowerCase());
@@ -171,11 +175,11 @@ export function rowsOf(registry, { selected, find, show }) {
   const terms = find.split(/\s+/).filter(Boolean);
   const rows = [];
   for (const service of selected ? [registry.services.get(selected)].filter(Boolean) : registry.urgent) {
-    const consulName = service.consulName?.toLowerCase() ?? "";
-    const fits = (item) => terms.every((word) => consulName.includes(word) || words(item).includes(word));
+    const names = terms.length ? [service.consulName?.toLowerCase(), ...(service.settings?.aliases ?? [])].join(" ") : "";
+    const fits = (item) => terms.every((word) => names.includes(word) || words(item).includes(word));
     const live = service.sorted.filter((item) => FILTERS[show].live(item) && fits(item));
     const dead = FILTERS[show].dead && service.dead.size ? service.missed.filter(fits) : [];
-    const bare = !service.live.size && !service.dead.size && show === "all" && terms.every((word) => service.key.includes(word));
+    const bare = !service.live.size && !service.dead.size && show === "all" && terms.every((word) => `${service.key} ${names}`.includes(word));
     if (!live.length && !dead.length && !bare) continue;
     rows.push({ key: service.key, service });
     for (const event of dead) rows.push({ key: `${service.key}/${event.id} ${event.revision}`, service, event });

@@ -1,0 +1,95 @@
+// The selection policy of a service. The server applies the rules; this module only loads and displays the result.
+
+import { ApiError, fetchJson, servicePathOf } from "./api.js";
+import { $, drawFacts } from "./controls.js";
+import { count, printable, setText } from "./text.js";
+
+const REUSE_MS = 15_000; // an agent may restart with another locality, which the watch does not report
+const RETRY_MS = 3000;
+const IDS_MAX = 100; // per request
+const IDS_CHARS_MAX = 6000; // the IDs go in the URL
+const EXCLUSIONS = { split: "no share", priority: "standby", locality: "farther" };
+
+const percent = (value) => (value > 0 && value < 0.01 ? "<0.01%" : `${Number(value.toFixed(2))}%`);
+
+/** Describe each rule in the settings of a service. The list is empty if it has no policy. */
+export function rulesOf(service) {
+  const { prefer = [], prefer_min: minimum = 1, use_priority: byPriority, use_weight: byWeight, split = {} } = service?.settings ?? {};
+  const shares = Object.entries(split).map(([tag, share]) => `${printable(tag)} ${percent(share)}`);
+  return [
+    shares.length && `split ${shares.join(", ")}`,
+    byPriority && "use priority",
+    prefer.length && `prefer ${prefer.join(", ")}${minimum > 1 ? ` (at least ${count(minimum)} ready)` : ""}`,
+    byWeight && "use weight",
+  ].filter(Boolean);
+}
+
+function* batchesOf(ids) {
+  let [batch, chars] = [[], 0];
+  for (const id of ids.map(encodeURIComponent)) {
+    if (batch.length === IDS_MAX || chars + id.length > IDS_CHARS_MAX) {
+      yield batch;
+      [batch, chars] = [[], 0];
+    }
+    batch.push(id);
+    chars += id.length + 1;
+  }
+  yield batch;
+}
+
+function isCurrent({ selection, changes }, ids) {
+  if (!selection) return false;
+  const ageMs = performance.now() - selection.at;
+  if (selection.error) return ageMs < RETRY_MS;
+  return ageMs < REUSE_MS && selection.changes === changes && ids.every((id) => selection.outcomes.has(id));
+}
+
+/** Load `service.selection` with the outcomes of these instances, unless it is current. Return whether it was loaded. */
+export async function loadSelection(service, ids) {
+  if (!rulesOf(service).length || isCurrent(service, ids)) return false;
+  const selection = { changes: service.changes, outcomes: new Map(ids.map((id) => [id, null])), steps: [] };
+  try {
+    for (const batch of batchesOf(ids)) {
+      const { position, steps, outcomes } = await fetchJson(`${servicePathOf(service.namespace, service.name)}/selection?id=${batch.join()}`);
+      Object.assign(selection, { position, steps });
+      for (const outcome of outcomes) selection.outcomes.set(outcome.id, outcome);
+    }
+  } catch (error) {
+    if (!(error instanceof ApiError)) throw error;
+    Object.assign(selection, { error: error.message, outcomes: new Map() });
+  }
+  service.selection = { ...selection, at: performance.now() };
+  return true;
+}
+
+/** Return the `state` of an instance under the policy (selected, excluded or ""), a short `label` and a full `text`. */
+export function outcomeOf(service, instance) {
+  const outcome = rulesOf(service).length ? service.selection?.outcomes.get(instance.id) : undefined;
+  if (outcome === undefined) return { state: "", label: service?.selection?.error ? "unknown" : "…", text: "" };
+  if (outcome === null) return { state: "", label: "none", text: "Not selected: it is not ready." };
+  if (outcome.rule) return { state: "excluded", label: EXCLUSIONS[outcome.rule] ?? outcome.rule, text: `Not selected: it ${printable(outcome.detail)}.` };
+  const [share, tags] = [percent(outcome.percent), printable(outcome.tags.join(", "))];
+  return { state: "selected", label: tags ? `${share} · ${tags}` : share, text: `Selected${tags && ` for ${tags}`}, with ${share} of the traffic.` };
+}
+
+/** Display the policy and aliases of the selected service, if it has any, and the columns that go with a policy. */
+export function drawPolicy(service) {
+  const [rules, aliases] = [rulesOf(service), service?.settings?.aliases ?? []];
+  $("table").classList.toggle("policy", rules.length > 0);
+  $("policy").hidden = !rules.length && !aliases.length;
+  if ($("policy").hidden) return;
+  const { position, steps = [], error } = (rules.length && service.selection) || {};
+  setText($("policy-title"), !rules.length ? "Aliases" : aliases.length ? "Selection policy and aliases" : "Selection policy");
+  drawFacts($("policy-facts"), [
+    ["Rules", rules.length ? [rules.join(" · ")] : []],
+    ["Clients of", position ? [`${position.host || "this agent"}${position.locality ? ` in ${position.locality}` : ", which has no locality"}`] : []],
+    ["Result", error ? [`Cannot read the selection: ${printable(error, 600)}`] : resultOf(service, position, steps)],
+    ["Aliases", aliases.length ? [aliases.join(", ")] : []],
+  ]);
+}
+
+function resultOf(service, position, steps) {
+  if (!position) return [];
+  const note = service.settings.type === "virtual" ? ["The policy applies to the instances, not to the virtual IPs."] : [];
+  return [...(steps.length ? steps.map((step) => printable(step.detail, 4000)) : ["No instance is ready."]), ...note];
+}
