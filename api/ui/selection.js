@@ -50,7 +50,8 @@ export async function loadSelection(service, ids) {
   const selection = { changes: service.changes, outcomes: new Map(ids.map((id) => [id, null])), steps: [] };
   try {
     for (const batch of batchesOf(ids)) {
-      const { position, steps, outcomes } = await fetchJson(`${servicePathOf(service.namespace, service.name)}/selection?id=${batch.join()}`);
+      const query = batch.length ? `limit=1&id=${batch.join()}` : "limit=1";
+      const { position, steps, outcomes = [] } = await fetchJson(`${servicePathOf(service.namespace, service.name)}/selection?${query}`);
       Object.assign(selection, { position, steps });
       for (const outcome of outcomes) selection.outcomes.set(outcome.id, outcome);
     }
