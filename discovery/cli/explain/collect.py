@@ -9,11 +9,12 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from discovery import limits
-from discovery.cli.explain import instances, target
+from discovery.cli.explain import instances, policy, target
 from discovery.cli.explain.facts import Facts, Gap, Json
 from discovery.cli.explain.target import Target
 from discovery.client import http
 from discovery.core import consul_names, inputs
+from discovery.core.selection import Position
 from discovery.model import OWN_SERVICE, STATUSES, is_instance_id, is_name
 
 INSTANCES_MAX: Final = 1_000
@@ -33,12 +34,15 @@ class Collector:
     Args:
         get: sends a GET request.
         client_ip: the address to resolve for, or ``None`` for that of this host.
+        position: the position to select for, or ``None`` for that of the server.
     """
 
-    def __init__(self, get: Callable[[str], http.Response], client_ip: str | None = None) -> None:
+    def __init__(
+        self, get: Callable[[str], http.Response], client_ip: str | None = None, position: Position | None = None
+    ) -> None:
         self._send = get
         self._client_ip = client_ip
-        self._facts = Facts(Target("other", ""), target.DEFAULT_ZONE)
+        self._facts = Facts(Target("other", ""), target.DEFAULT_ZONE, position=position)
         self._status = 0
 
     def collect(self, text: str, namespace: str) -> Facts:
@@ -53,8 +57,10 @@ class Collector:
         facts.target = target.parse(
             text, namespace=namespace, zone=facts.zone, namespaces=namespaces, consul_zone=self._consul_zone(text)
         )
+        if target.may_be_free_form(text, facts.target, facts.zone):
+            self._source(text)
         if facts.target.kind != "outside":
-            facts.gaps.clear()  # the namespaces matter only for telling a short name from an outside one
+            facts.gaps.clear()  # the requests so far matter only for telling our names from outside ones
         if facts.target.kind == "query":
             self._query()
         elif facts.target.kind == "node":
@@ -105,6 +111,14 @@ class Collector:
         response = self._get(http.path("resolve"), name=name, type="SOA")
         return None if response is None else any(record["type"] == "SOA" for record in response["answers"])
 
+    def _source(self, text: str) -> None:
+        """Find out whether the name as typed is an alias, has static records or is in an extra zone."""
+        facts = self._facts
+        name = facts.target.name if facts.target.types == ("PTR",) else inputs.name(text)
+        if response := self._get(http.path("resolve"), name=name, type="A", client=self._client_ip):
+            facts.source = response.get("source")
+            facts.target = target.free_form(text, facts.target, response, facts.zone)
+
     def _resolve(self) -> None:
         facts = self._facts
         if facts.target.kind == "outside":
@@ -149,6 +163,8 @@ class Collector:
         found = facts.target
         if facts.service is not None:
             self._instances()
+            if facts.policy_applies:
+                self._selection()
             self._results([instance["id"] for instance in instances.listed(facts)])
         if is_name(found.namespace) and is_name(found.service):
             query = {"namespace": found.namespace, "service": found.service, "limit": EVENTS_MAX}
@@ -197,6 +213,29 @@ class Collector:
             if is_instance_id(id) and (instance := self._get(f"{path}/{id}")):
                 sample.append(instance)
         facts.instances = list({instance["id"]: instance for instance in sample}.values())
+
+    def _selection(self) -> None:
+        """Read the instances that the policy selects, and then its effect on those that are listed."""
+        facts, query = self._facts, policy.filters(self._facts)
+        if query is None:
+            return
+        if facts.position is not None:
+            query |= {"host": facts.position.agent, "locality": self._locality(facts.position)}
+        path = _service_path(facts.target.namespace, facts.target.service, "selection")
+        facts.selection = self._get(path, "the selection", limit=INSTANCES_MAX, **query)
+        facts.instances = list({instance["id"]: instance for instance in facts.instances + facts.selected}.values())
+        ids = ",".join(instance["id"] for instance in instances.listed(facts))
+        if facts.selection is not None and ids:
+            body = self._get(path, "the selection", limit=1, id=ids, **query) or {}
+            facts.outcomes = {outcome["id"]: outcome for outcome in body.get("outcomes", ())}
+
+    def _locality(self, position: Position) -> str:
+        """Return the locality of a position, which defaults to that of its agent."""
+        if position.locality or (body := self._get(http.path("agents"), "the agents")) is None:
+            return position.locality
+        localities = {agent["name"]: agent.get("locality") or "" for agent in body["agents"]}
+        self._facts.unknown_host = "" if position.agent in localities else position.agent
+        return localities.get(position.agent, "")
 
     def _results(self, ids: list[str]) -> None:
         facts, found = self._facts, self._facts.target

@@ -15,7 +15,8 @@ from discovery.cli.common.command import Command
 from discovery.cli.explain import diagnosis, host, target, text
 from discovery.cli.explain.collect import Collector
 from discovery.client.http import Client
-from discovery.core import inputs
+from discovery.core import inputs, validation
+from discovery.core.selection import Position
 
 NAME_CHARS_MAX: Final = 300  # a DNS name has 253, but NAMESPACE/SERVICE/ID can be longer
 
@@ -35,12 +36,22 @@ def _parse_ip(ctx: click.Context, param: click.Parameter, value: str | None) -> 
         raise click.BadParameter(f"{value!r} is not an IP address") from None
 
 
+def _parse_place(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
+    if value is None:
+        return ""
+    validate = validation.host if param.name == "from_host" else validation.locality
+    if errors := validate(place := value.strip().lower()):
+        raise click.BadParameter(f"{value[:NAME_CHARS_MAX]!r} {errors[0].rule}")
+    return place
+
+
 @click.command(
     cls=Command,
     epilog="""\b
 Examples:
   discovery explain web
   discovery explain _http._tcp.web.default.svc.cluster.local
+  discovery explain v2._tag.web --from-locality eu/b
   discovery explain v1.web.service.consul --json""",
 )
 @click.argument("name", callback=_parse_name)
@@ -49,20 +60,39 @@ Examples:
     "--from", "client_ip", metavar="IP", callback=_parse_ip,
     help="Resolve as if the query came from this address; implies --skip-resolver  [default: your address]",
 )  # fmt: skip
+@click.option(
+    "--from-host", metavar="AGENT", callback=_parse_place,
+    help="Apply the policy for a client of this agent; implies --skip-resolver  [default: the server]",
+)  # fmt: skip
+@click.option(
+    "--from-locality", metavar="REGION/ZONE", callback=_parse_place,
+    help="Apply the policy for a client in this locality; implies --skip-resolver  [default: that of the agent]",
+)  # fmt: skip
 @click.option("--skip-resolver", is_flag=True, help="Do not examine or query this host's resolver")
 @options.client
 def explain(
-    name: str, namespace: str, client_ip: str | None, skip_resolver: bool, as_json: bool, **connection: Any
+    name: str,
+    namespace: str,
+    client_ip: str | None,
+    from_host: str,
+    from_locality: str,
+    skip_resolver: bool,
+    as_json: bool,
+    **connection: Any,
 ) -> None:
     """Explain why a name does or does not resolve.
 
-    NAME is a short name (web, web.default, default/web), a full name, a Consul name or any other DNS name. The result
-    lists the instances with their checks, recent removals and similar names, and tells whether this host's resolver
-    reaches the cluster. Exits with 0 if the name resolves, and otherwise with 1.
+    NAME is a short name (web, web.default, default/web), a full name, an alias, a Consul name or any other DNS name.
+    The result lists the instances with their checks, the rules that chose among them, recent removals and similar
+    names, and tells whether this host's resolver reaches the cluster. Exits with 0 if the name resolves, and otherwise
+    with 1.
     """
+    position = Position(from_host, from_locality) if from_host or from_locality else None
     with Client(connection["servers"], connection["token"], connection["timeout_s"]) as client:
-        facts = Collector(partial(options.send, client, "GET"), client_ip).collect(name, inputs.name(namespace))
-    if not skip_resolver and client_ip is None:
+        facts = Collector(partial(options.send, client, "GET"), client_ip, position).collect(
+            name, inputs.name(namespace)
+        )
+    if not skip_resolver and client_ip is None and position is None:
         facts.host = host.inspect(facts, host.system_resolver)
     explanation = diagnosis.diagnose(facts)
     if as_json:

@@ -9,10 +9,11 @@ from http import HTTPStatus
 from typing import Final
 
 from discovery import limits
-from discovery.cli.explain import host_diagnosis, instances
+from discovery.cli.explain import host_diagnosis, instances, policy
 from discovery.cli.explain.facts import Facts, Finding, Host, Json
 from discovery.cli.explain.host_diagnosis import brief
 from discovery.cli.explain.instances import InstanceReport
+from discovery.cli.explain.policy import SelectionReport
 from discovery.cli.explain.target import SIMILAR_MAX, similar
 from discovery.core import consul_names
 
@@ -45,6 +46,8 @@ class Explanation:
         resolves: ``None`` if the answer could not be read.
         instances: at most :data:`instances.LISTED_MAX` of them. ``service`` has the total.
         removals: the events of recently removed instances, newest first.
+        source: the alias or static record that answers for the name.
+        selection: the result of the service's policy, if one applies to the name.
     """
 
     name: str
@@ -60,6 +63,8 @@ class Explanation:
     similar: list[str]
     findings: list[Finding]
     resolver: Host | None
+    source: Json | None
+    selection: SelectionReport | None
 
 
 def diagnose(facts: Facts) -> Explanation:
@@ -67,8 +72,9 @@ def diagnose(facts: Facts) -> Explanation:
     target = facts.target
     reports = [instances.report(facts, instance) for instance in instances.listed(facts)]
     resolves, names = _resolves(facts), _similar(facts)
-    findings = [*_about_server(facts), *_about_name(facts, resolves, names), *_about_settings(facts)]
-    findings += [*_about_instances(facts, reports, resolves), *host_diagnosis.diagnose(facts)]
+    findings = [*_about_server(facts), *_about_name(facts, resolves, names), *_about_source(facts)]
+    findings += [*_about_settings(facts), *_about_instances(facts, reports, resolves)]
+    findings += [*policy.diagnose(facts), *host_diagnosis.diagnose(facts)]
     if resolves is False and not any(finding.severity == "error" for finding in findings):
         findings.append(_no_record(facts))
     findings.sort(key=lambda finding: _SEVERITIES.index(finding.severity))
@@ -86,6 +92,8 @@ def diagnose(facts: Facts) -> Explanation:
         similar=names,
         findings=findings,
         resolver=facts.host,
+        source=facts.source,
+        selection=policy.report(facts),
     )
 
 
@@ -104,8 +112,13 @@ def _verdict(facts: Facts, resolves: bool | None, findings: list[Finding]) -> st
         return " ".join([outcome, *(finding.message for finding in findings[:1])])
     if facts.target.kind == "outside" and facts.host and facts.host.name:
         return f"{name} resolves to {brief(facts.host.name.addresses)}, outside the cluster's zones."
+    if facts.position is not None and facts.selection is not None:
+        ids = brief(dict.fromkeys(instance["id"] for instance in facts.selected))
+        return f"{name} resolves. The policy selects {ids} for {policy.describe_position(facts.selection['position'])}."
     codes = {finding.code for finding in findings if finding.severity == "warning"}
     verdict = f"{name} resolves to {brief(record['data'] for record in facts.answers)}"
+    if len((facts.selection or {}).get("groups", ())) > 1:
+        verdict += " (each answer has one group of the split)"
     if any(code.startswith("resolver_") for code in codes):
         return f"{verdict} in the cluster, but not with this host's resolver."
     return verdict if verdict.endswith(".") else f"{verdict}."
@@ -232,10 +245,33 @@ def _no_match(facts: Facts) -> Iterator[Finding]:
         ports = sorted({f"_{p['name']}._{p['protocol']}" for item in named for p in item["ports"] if p["name"]})
         remedy = f"The named ports are {brief(ports)}." if ports else f"Register with --port {target.port}=NUMBER."
         yield Finding("error", "no_port", f"No instance has a {target.protocol} port named {target.port}.", remedy)
-    elif causes == {"no_tag"}:
-        tags = sorted({tag for instance in named for tag in instance["tags"]})
-        remedy = f"The tags in use are {brief(tags)}." if tags else "No instance has any tag. Leave the tag out."
-        yield Finding("error", "no_tag", f"No instance matches the tag {brief(target.tags)}.", remedy)
+    elif causes in ({"no_tag"}, {"no_tag", "no_port"}):
+        yield _no_tag(facts, named)
+
+
+def _no_tag(facts: Facts, named: list[Json]) -> Finding:
+    """Return a finding that names the tags that no instance has, or else their combination."""
+    target = facts.target
+    tags = sorted({tag for instance in named for tag in instance["tags"]})
+    remedy = f"The tags in use are {brief(tags)}." if tags else "No instance has any tag. Leave the tag out."
+    unused = [tag for tag in target.tags if tag.lower() not in map(str.lower, tags)]
+    if target.consul_zone or unused:
+        message = f"No instance matches the tag {brief(target.tags if target.consul_zone else unused)}."
+    else:
+        port = f" and a {target.protocol} port named {target.port}" if target.port else ""
+        message = f"No instance has {'all of the tags' if target.tags[1:] else 'the tag'} {brief(target.tags)}{port}."
+    return Finding("error", "no_tag", message, remedy)
+
+
+def _about_source(facts: Facts) -> Iterator[Finding]:
+    if (source := facts.source) is None:
+        return
+    name = source["name"].removesuffix(".")
+    if source["kind"] == "alias":
+        kind = "wildcard alias" if name.startswith("*.") else "alias"
+        yield Finding("note", "alias", f"The name matches the {kind} {name} of the service {facts.target.path}.")
+    else:
+        yield Finding("note", "static", f"The answer comes from the static records of {name} on {facts.server}.")
 
 
 def _about_settings(facts: Facts) -> Iterator[Finding]:
@@ -288,7 +324,17 @@ def _no_record(facts: Facts) -> Finding:
     message = f"The server answers {facts.rcode} and has no {' or '.join(target.types)} record for it."
     if target.types == ("PTR",):
         return Finding("error", "no_record", message, "Only instances that are in DNS have PTR records.")
-    if facts.service is not None and not target.consul_zone and not target.name.endswith(facts.service["dns"][0]):
+    if target.kind == "static":
+        remedy = f"It may have records of another type. Run: discovery resolve {target.name} TYPE"
+    elif target.kind == "other" and target.zone:
+        remedy = f"Names in {target.zone} are aliases or static records. Add it to the aliases of a service."
+    elif facts.service is not None and target.tags and not target.consul_zone and "split" not in facts.service:
+        remedy = "Upgrade the server. Tag names need version 0.6."
+    elif (
+        facts.service is not None
+        and not (target.consul_zone or facts.source)
+        and not target.name.endswith(facts.service["dns"][0])
+    ):
         remedy = f"Use {facts.service['dns'][0]}. Servers before version 0.4 know the service only by that name."
     elif facts.service is not None:
         remedy = f"Compare the name with: discovery instances {target.service} -n {target.namespace}"

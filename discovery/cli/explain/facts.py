@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from discovery.cli.explain.target import Target
+from discovery.core.selection import Position
 
 Json = dict[str, Any]
 """An object as the HTTP API returns it."""
+_RULES: Final = ("split", "use_priority", "prefer", "use_weight")
 
 
 @dataclass(frozen=True)
@@ -75,6 +77,9 @@ class Facts:
         results: the check results by instance ID.
         subject: the Consul node or prepared query. ``subject_missing`` confirms that it does not exist.
         known_names: the services (``NAMESPACE/SERVICE``), nodes or queries among which to look for similar names.
+        source: the alias or static record that answers for the name.
+        position: the position that the user gave. ``unknown_host`` is its host if no such agent exists.
+        selection: the result of the service's policy. ``outcomes`` has its effect on the listed instances, by ID.
     """
 
     target: Target
@@ -97,6 +102,29 @@ class Facts:
     known_names: list[str] = field(default_factory=list)
     gaps: list[Gap] = field(default_factory=list)
     host: Host | None = None
+    source: Json | None = None
+    position: Position | None = None
+    unknown_host: str = ""
+    selection: Json | None = None
+    outcomes: dict[str, Json] = field(default_factory=dict)
+
+    @property
+    def policy(self) -> Json:
+        """The policy settings of the service. They are empty if it has no rule, as on a server before version 0.6."""
+        service = self.service or {}
+        return {key: service[key] for key in (*_RULES, "prefer_min")} if any(map(service.get, _RULES)) else {}
+
+    @property
+    def policy_applies(self) -> bool:
+        """Whether a policy chooses the answer. It does not for the name of one instance, or for virtual IPs."""
+        target = self.target
+        is_virtual = (self.service or {}).get("type") == "virtual" and not (target.tags or target.consul_zone)
+        return bool(self.policy) and not (target.host or target.instance or is_virtual)
+
+    @property
+    def selected(self) -> list[Json]:
+        """The instances of all groups of the selection; only the first ones of a huge group."""
+        return [instance for group in (self.selection or {}).get("groups", ()) for instance in group["instances"]]
 
     @property
     def answers(self) -> list[Json]:

@@ -6,7 +6,8 @@ import ipaddress
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from discovery.cli.explain.facts import Facts, Finding, Host, Lookup
+from discovery.cli.explain import instances
+from discovery.cli.explain.facts import Facts, Finding, Host, Json, Lookup
 from discovery.core import inputs
 
 DNS_PORT: Final = 53
@@ -31,7 +32,8 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
     ours, theirs = _our_addresses(facts), _canonical(host.name.addresses if host.name else ())
     nodes = _canonical(address for node in facts.nodes for address in node["addresses"])
     control = _canonical(host.control.addresses)
-    if not (ours & theirs) and not (control & nodes if nodes else control):
+    is_ours = ours & theirs or (facts.policy_applies and theirs and _belong_to(theirs, _candidates(facts)))
+    if not is_ours and not (control & nodes if nodes else control):
         yield _not_connected(facts, host, host.control, zone)
         if not theirs:
             yield from _short_name(facts, host, is_connected=False)
@@ -61,6 +63,8 @@ def _agree(facts: Facts, ours: set[str], theirs: set[str]) -> bool:
     """Return whether the answers match. Two answers for a huge service can be different parts of it."""
     if not ours:
         return bool(facts.answers) == bool(theirs)  # a CNAME that leaves our zones can have any address
+    if facts.policy_applies:
+        return bool(theirs) and _can_be_selected(facts, theirs - ours)
     registered = _canonical(
         address for instance in facts.instances if instance["status"] == "ready" for address in instance["addresses"]
     )
@@ -68,14 +72,55 @@ def _agree(facts: Facts, ours: set[str], theirs: set[str]) -> bool:
     return bool(theirs) and (theirs <= ours or (is_partial and (theirs <= registered or not facts.instances_complete)))
 
 
+def _can_be_selected(facts: Facts, addresses: set[str]) -> bool:
+    """Return whether another answer under the policy can have these addresses, for example from another group."""
+    groups = (facts.selection or {}).get("groups")
+    if groups is None:
+        return not facts.instances_complete or _belong_to(addresses, _candidates(facts))
+    return any("next" in group for group in groups) or _belong_to(addresses, facts.selected)
+
+
+def _candidates(facts: Facts) -> list[Json]:
+    published = (instance for instance in facts.instances if instances.is_published(facts, instance))
+    return [instance for instance in published if instances.mismatch(facts, instance) is None]
+
+
+def _belong_to(addresses: set[str], members: list[Json]) -> bool:
+    """Return whether the instances have all these addresses. One with a host name can have any address."""
+    known = _canonical(address for instance in members for address in instance["addresses"])
+    return addresses <= known or not all(map(_is_ip, known))
+
+
+def _is_ip(address: str) -> bool:
+    return ":" in address or address.replace(".", "").isdecimal()
+
+
+def _is_from_elsewhere(facts: Facts, addresses: set[str]) -> bool:
+    """Return whether an agent at another position can give these addresses."""
+    if not (addresses and facts.selection and facts.policy["prefer"]):
+        return False
+    others = {id for id, outcome in facts.outcomes.items() if outcome["rule"] not in (None, "locality")}
+    members = [instance for instance in _candidates(facts) if instance["id"] not in others]
+    return not facts.instances_complete or _belong_to(addresses, members)
+
+
 def _differs(facts: Facts, lookup: Lookup, ours: set[str]) -> Finding:
     result = f"returns {brief(lookup.addresses)}" if lookup.addresses else f"fails ({lookup.error})"
+    if _is_from_elsewhere(facts, _canonical(lookup.addresses)):
+        message = (
+            f"This host's resolver {result}. It probably queries an agent at another position than {facts.server}."
+        )
+        return Finding("note", "resolver_position", message, "Pass that agent as --server or --from-host.")
     if facts.answers and not ours:
         message = f"For {lookup.name}, this host's resolver {result}: the answer is a CNAME without an address."
         return Finding(
             "warning", "resolver_cname", message, "Check its target, and start the nodes with --dns-forward."
         )
     expected = f"answers {brief(sorted(ours))}" if ours else "has no address for it"
+    if ours and not lookup.addresses and not lookup.name.endswith((f".{facts.zone}", f".{facts.target.consul_zone}")):
+        message = f"For {lookup.name}, this host's resolver {result}, but the cluster {expected}."
+        remedy = f"Forward {facts.target.zone or lookup.name} to the cluster too, in the same way as {facts.zone}."
+        return Finding("warning", "resolver_zone", message, remedy)
     return Finding(
         "warning",
         "resolver_differs",
@@ -136,11 +181,10 @@ def _short_name(facts: Facts, host: Host, *, is_connected: bool) -> Iterator[Fin
         return
     domain = target.name.removeprefix(f"{target.typed}.")
     full = set(host.name.addresses if host.name else ())
-    if (
-        is_connected
-        and full
-        and (full.intersection(short.addresses) or (not facts.instances_complete and short.addresses))
-    ):
+    is_same_service = not facts.instances_complete or (
+        facts.policy_applies and _belong_to(_canonical(short.addresses), _candidates(facts))
+    )
+    if is_connected and full and (full.intersection(short.addresses) or (is_same_service and short.addresses)):
         return
     if domain not in host.search:
         yield Finding(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from dataclasses import dataclass
 from typing import Final
 
@@ -11,6 +12,7 @@ from discovery.cli.explain.facts import Facts, Json
 LISTED_MAX: Final = 20
 REMOVALS: Final = frozenset({"expired", "revoked", "container_died", "check_failed", "drained", "deregistered"})
 _PRIORITY: Final = {"not_ready": 0, "maintenance": 1, "draining": 2, "ready": 3}
+_EXCLUSIONS: Final = {"split": "no_share", "priority": "standby", "locality": "farther_tier"}
 
 
 @dataclass(frozen=True)
@@ -87,7 +89,22 @@ def listed(facts: Facts) -> list[Json]:
         is_sound = not (instance.get("warning") or is_braked)
         return mismatch(facts, instance) is not None, _PRIORITY.get(instance["status"], 0), is_sound, instance["id"]
 
-    return sorted(named, key=rank)[:LISTED_MAX]
+    if facts.selection is None:
+        return sorted(named, key=rank)[:LISTED_MAX]
+    return _mixed(sorted(named, key=rank), facts.selection["groups"])
+
+
+def _mixed(ranked: list[Json], groups: list[Json]) -> list[Json]:
+    """Return instances of each group and unselected ones in turn, so that none of these fills the list alone."""
+    group_of = {instance["id"]: index for index, group in enumerate(groups) for instance in group["instances"]}
+    counts: Counter[int] = Counter()
+    turns = {}
+    for instance in ranked:
+        index = group_of.get(instance["id"], len(groups))
+        turns[instance["id"]] = counts[index], index
+        counts[index] += 1
+    chosen = sorted(ranked, key=lambda instance: turns[instance["id"]])[:LISTED_MAX]
+    return sorted(chosen, key=lambda instance: turns[instance["id"]][::-1])
 
 
 def report(facts: Facts, instance: Json) -> InstanceReport:
@@ -96,6 +113,10 @@ def report(facts: Facts, instance: Json) -> InstanceReport:
     ttl_s, remaining_s = lease.get("ttl"), lease.get("remaining")
     excluded = mismatch(facts, instance)
     cause, reason = excluded or _health(facts, instance, result)
+    outcome = facts.outcomes.get(instance["id"], {})
+    if rule := outcome.get("rule"):
+        cause = cause or _EXCLUSIONS.get(rule, rule)
+        reason = "; ".join(filter(None, (reason, outcome["detail"])))
     return InstanceReport(
         id=instance["id"],
         name=instance["dns"][1],
@@ -103,7 +124,7 @@ def report(facts: Facts, instance: Json) -> InstanceReport:
         networks=instance.get("networks") or [],
         ports=instance["ports"],
         status=instance["status"],
-        in_dns=excluded is None and is_published(facts, instance),
+        in_dns=excluded is None and not rule and is_published(facts, instance),
         cause=cause,
         reason=reason,
         ttl_s=ttl_s,

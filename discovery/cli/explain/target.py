@@ -6,15 +6,15 @@ import contextlib
 import difflib
 import ipaddress
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from discovery.core import consul_names, inputs
 from discovery.model import OWN_SERVICE
 
-Kind = Literal["service", "node", "query", "other", "outside"]
-"""``other`` is any further name in our zones, such as a reverse name or the apex."""
+Kind = Literal["service", "node", "query", "static", "other", "outside"]
+"""``static`` has static records. ``other`` is any further name in our zones, such as a reverse name or the apex."""
 
 DEFAULT_ZONE: Final = "cluster.local"
 SIMILARITY_MIN: Final = 0.65
@@ -22,6 +22,8 @@ SIMILAR_MAX: Final = 5
 _HOST: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://(?:[^/@]*@)?([^/:?#]+).*|([^/:]+):[0-9]+")
 _CONSUL_KINDS: Final = ("service", "node", "query", "addr")
 _PROTOCOLS: Final = ("_tcp", "_udp", "_sctp")
+_TAG: Final = "_tag"
+_STATIC_TYPES: Final = ("A", "AAAA", "SRV", "TXT", "MX")
 
 
 @dataclass(frozen=True)
@@ -35,6 +37,7 @@ class Target:
         host: the DNS label of one instance.
         instance: the ID of one instance.
         consul_zone, datacenter: the zone of a Consul name, and the datacenter that it names, if any.
+        zone: the extra zone that contains the name, if any.
     """
 
     kind: Kind
@@ -51,6 +54,7 @@ class Target:
     tags: tuple[str, ...] = ()
     consul_zone: str = ""
     datacenter: str = ""
+    zone: str = ""
 
     @property
     def path(self) -> str:
@@ -105,7 +109,7 @@ def _complete(labels: list[str], namespace: str, namespaces: Collection[str]) ->
     """Return the labels of a short name up to its namespace, or ``None`` if it is not a short name."""
     if len(labels) > 2 and labels[-1] == "svc":
         return labels[:-1]
-    if len(labels) == 1 or labels[-2] in _PROTOCOLS:
+    if len(labels) == 1 or labels[-2] in (*_PROTOCOLS, _TAG):
         return [*labels, namespace]
     known = {*namespaces, namespace}
     is_typo = len(labels[-1]) > len("com") and similar(labels[-1], known)  # short top-level domains resemble anything
@@ -113,16 +117,46 @@ def _complete(labels: list[str], namespace: str, namespaces: Collection[str]) ->
 
 
 def _in_main_zone(labels: list[str], zone: str) -> Target:
-    """Interpret ``[HOST.][_PORT._PROTOCOL.]SERVICE.NAMESPACE``."""
+    """Interpret ``[HOST.][_PORT._PROTOCOL.]SERVICE.NAMESPACE`` or ``[_PORT._PROTOCOL.]TAG[.TAG]._tag.SERVICE.NAMESPACE``."""
     name = ".".join([*labels, "svc", zone])
     if len(labels) < 2 or labels[-2] in _PROTOCOLS:
         return Target("other", name, ("PTR",) if len(labels) > 1 else ("A", "AAAA"))
     *prefix, service, namespace = labels
     target = Target("service", name, namespace=namespace, service=service)
-    if len(prefix) >= 2 and prefix[-1].startswith("_") and prefix[-2].startswith("_"):
-        target = replace(target, types=("SRV",), port=prefix[-2][1:], protocol=prefix[-1][1:])
-        prefix = prefix[:-2]
-    return replace(target, host=".".join(prefix))
+    if len(prefix) >= 2 and prefix[-1] == _TAG:
+        target = _with_port(target, prefix[:-1][:2])
+        return replace(target, tags=tuple(prefix[2 if target.port else 0 : -1]))
+    target = _with_port(target, prefix[-2:])
+    return replace(target, host=".".join(prefix[:-2] if target.port else prefix))
+
+
+def _with_port(target: Target, labels: list[str]) -> Target:
+    """Return the target for the SRV records of a port if the labels are ``_PORT._PROTOCOL``."""
+    if len(labels) != 2 or not all(label.startswith("_") for label in labels):
+        return target
+    return replace(target, types=("SRV",), port=labels[0][1:], protocol=labels[1][1:])
+
+
+def may_be_free_form(text: str, parsed: Target, zone: str) -> bool:
+    """Return whether the name as typed could be an alias, have static records or be in an extra zone."""
+    name = inputs.name(text)
+    is_reserved = name.endswith(f".svc.{zone}") or (parsed.consul_zone and not parsed.typed)
+    return not ("/" in text or is_reserved)
+
+
+def free_form(text: str, parsed: Target, response: Mapping[str, Any], main_zone: str) -> Target:
+    """Interpret a name by the ``source`` and ``zone`` in the response to ``GET /resolve``."""
+    source, zone = response.get("source") or {}, response.get("zone", "").removesuffix(".")
+    name = parsed.name if parsed.types == ("PTR",) else inputs.name(text)
+    extra_zone = "" if zone == main_zone else zone
+    if source.get("kind") == "alias":
+        alias = Target("service", name, namespace=source["namespace"], service=source["service"], zone=extra_zone)
+        return _with_port(alias, name.split(".")[:2])
+    if source:
+        return Target("static", name, ("PTR",) if parsed.types == ("PTR",) else _STATIC_TYPES, zone=extra_zone)
+    if extra_zone and (parsed.kind == "outside" or parsed.typed):
+        return Target("other", name, ("A", "AAAA", "SOA"), zone=extra_zone)
+    return parsed
 
 
 def _in_consul_zone(name: str, zone: str) -> Target:

@@ -6,20 +6,23 @@ from collections.abc import Iterator
 from typing import Final
 
 from discovery.cli.common import output
+from discovery.cli.explain import policy
 from discovery.cli.explain.diagnosis import Explanation
-from discovery.cli.explain.facts import Host
+from discovery.cli.explain.facts import Host, Json
 from discovery.cli.explain.host_diagnosis import brief
 from discovery.cli.explain.instances import InstanceReport
 from discovery.client.problem import printable
 
 RECORDS_MAX: Final = 10
 LINE_CHARS_MAX: Final = 600
+_EXCLUSIONS: Final = {"split": "no share", "priority": "standby", "locality": "farther tier"}
 
 
 def render(explanation: Explanation) -> str:
     """Return the verdict, followed by each section that has content."""
     sections = {
         f"DNS answer of {explanation.server}": _answers(explanation),
+        _selection_heading(explanation): _selection(explanation),
         _instances_heading(explanation): _instances(explanation),
         "Recently removed": _removals(explanation),
         "Similar names": iter(explanation.similar),
@@ -47,6 +50,25 @@ def _answers(explanation: Explanation) -> Iterator[str]:
         yield explanation.rcode + ("" if answers else ", no records")
 
 
+def _selection_heading(explanation: Explanation) -> str:
+    selection = explanation.selection
+    return f"Selection for {policy.describe_position(selection.position)}" if selection else "Selection"
+
+
+def _selection(explanation: Explanation) -> Iterator[str]:
+    for step in explanation.selection.steps if explanation.selection else ():
+        yield f"{step['rule']}: {step['detail']}"
+
+
+def _placement_cells(placement: Json) -> tuple[str, ...]:
+    if placement["selected"]:
+        tags = f" as {', '.join(placement['tags'])}" if placement["tags"] else ""
+        result = f"yes, {placement['percent']:g}%{tags}"
+    else:
+        result = f"no, {_EXCLUSIONS.get(placement['rule'], placement['rule'])}" if placement["rule"] else "no"
+    return placement["host"] or "-", placement["locality"] or "-", result
+
+
 def _instances_heading(explanation: Explanation) -> str:
     if (service := explanation.service) is None:
         return "Instances"
@@ -59,18 +81,22 @@ def _instances(explanation: Explanation) -> Iterator[str]:
     reports = explanation.instances
     if not reports:
         return
+    headings: tuple[str, ...] = ("IN DNS",)
+    cells: list[tuple[str, ...]] = [("yes" if report.in_dns else "no",) for report in reports]
+    if explanation.selection is not None:
+        headings, cells = ("HOST", "LOCALITY", "SELECTED"), list(map(_placement_cells, explanation.selection.instances))
     rows = [
         (
             report.id,
             output.addresses({"addresses": report.addresses, "networks": report.networks}),
             output.ports(report.ports),
             report.status,
-            "yes" if report.in_dns else "no",
+            *result,
             _lease(report),
         )
-        for report in reports
+        for report, result in zip(reports, cells, strict=True)
     ]
-    heading, *lines = output.table(("ID", "ADDRESSES", "PORTS", "STATUS", "IN DNS", "LEASE"), rows).split("\n")
+    heading, *lines = output.table(("ID", "ADDRESSES", "PORTS", "STATUS", *headings, "LEASE"), rows).split("\n")
     yield heading
     for report, line in zip(reports, lines, strict=True):
         yield line
