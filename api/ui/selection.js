@@ -8,7 +8,7 @@ const REUSE_MS = 15_000; // an agent may restart with another locality, which th
 const RETRY_MS = 3000;
 const IDS_MAX = 100; // per request
 const IDS_CHARS_MAX = 6000; // the IDs go in the URL
-const EXCLUSIONS = { split: "no share", priority: "standby", locality: "farther" };
+const EXCLUSIONS = { split: "no share", priority: "standby", locality: "farther tier" };
 
 const percent = (value) => (value > 0 && value < 0.01 ? "<0.01%" : `${Number(value.toFixed(2))}%`);
 
@@ -83,7 +83,7 @@ export function drawPolicy(service) {
   setText($("policy-title"), !rules.length ? "Aliases" : aliases.length ? "Selection policy and aliases" : "Selection policy");
   drawFacts($("policy-facts"), [
     ["Rules", rules.length ? [rules.join(" · ")] : []],
-    ["Clients of", position ? [`${position.host || "this agent"}${position.locality ? ` in ${position.locality}` : ", which has no locality"}`] : []],
+    ["Position", position ? [`${position.host || "this agent"}${position.locality ? ` in ${position.locality}` : ", which has no locality"}`] : []],
     ["Result", error ? [`Cannot read the selection: ${printable(error, 600)}`] : resultOf(service, position, steps)],
     ["Aliases", aliases.length ? [aliases.join(", ")] : []],
   ]);

@@ -302,6 +302,22 @@ def test_search_among_10000_instances_renders_few_rows(large_page: Any) -> None:
     large_page.keyboard.press("Tab")
 
 
+def test_selection_is_requested_only_for_the_visible_rows(large_page: Any, large_node: Node) -> None:
+    page, path, urls = large_page, "namespaces/many/services/s07", []
+    page.on("request", lambda request: urls.append(request.url))
+    large_node.request("PUT", path, {"use_weight": True})
+    try:
+        page.goto(f"{large_node.url}/ui#many/s07")
+        row(page, "i0").locator(".share", has_text="1%").wait_for()
+        row(page, "i0").press("End")
+        row(page, "i99").locator(".share", has_text="1%").wait_for()
+    finally:
+        large_node.request("DELETE", path)
+    requests = [url for url in urls if "/selection" in url]
+    assert requests
+    assert all("limit=1&" in url and url.count(",") < EACH / 2 for url in requests)
+
+
 def test_keyboard_navigation(large_page: Any) -> None:
     large_page.evaluate("location.hash = '%'")  # a truncated link
     large_page.locator("#empty", has_text="Nothing to show").wait_for()

@@ -25,7 +25,7 @@ BOM = b"\xef\xbb\xbf"
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     """A node with an agent that never renews its lease, and so fails while the first tests run."""
-    node = Node("n1", tmp_path_factory.mktemp("pages"))
+    node = Node("n1", tmp_path_factory.mktemp("pages"), options=("--locality", "eu/a"))
     try:
         node.start().wait_ready(60)
         agent = {"name": "web-7", "address": "127.0.0.7", "role": "edge", "meta": {"rack": MARKUP}}
@@ -78,6 +78,45 @@ def value(node: Node, key: str) -> bytes:
     response = node.request("GET", f"kv/{key}")
     assert response.status == 200, response.body
     return response.body
+
+
+# Selection policies
+
+
+def shares(page: Any, *expected: str) -> None:
+    cells = page.locator("#table .instance .share")
+    eventually(lambda: cells.all_inner_texts() == list(expected), 30, f"the shares {expected}")
+
+
+def test_selection_is_displayed_and_follows_changes(page: Any, node: Node, audit: Audit) -> None:
+    path = "namespaces/default/services/shop"
+    members = [("eu/a", "v1", 0), ("eu/b", "v1", 0), ("us/a", HOSTILE, 0), ("eu/a", "v1", 1), ("eu/a", "v0", 0)]
+    for number, (locality, tag, priority) in enumerate(members):
+        fields = {"host": f"h{number}", "locality": locality, "tags": [tag], "priority": priority, "ttl": 600}
+        assert (
+            node.register("shop", f"shop-{number}", f"10.0.4.{number + 1}", ports={"http": 80}, **fields).status == 201
+        )
+    page.goto(f"{node.url}/ui#default/shop")
+    page.locator("#table .instance").first.wait_for()
+    assert page.locator("#policy").is_hidden()
+    assert "Share" not in page.locator("#table").get_by_role("columnheader").all_inner_texts()
+    policy = {"prefer": ["zone"], "use_priority": True, "split": {"v1": 90, HOSTILE: 10}}
+    node.request("PUT", path, policy | {"aliases": ["*.store.cluster.local"]})
+    shares(page, "90% · v1", "farther tier", f"10% · {ESCAPED}", "standby", "no share")
+    text = page.locator("#policy").inner_text()
+    assert all(part in text for part in ("n1 in eu/a", "*.store.cluster.local", f"10% to {ESCAPED}", "prefer zone"))
+    assert page.locator("#table .instance .location").nth(1).inner_text() == "h1 · eu/b"
+    audit("policy")
+    node.request("PUT", f"{path}/instances/shop-0/status", {"status": "draining"})
+    shares(page, "none", "90% · v1", f"10% · {ESCAPED}", "standby", "no share")
+    page.goto(f"{node.url}/ui#")
+    page.reload()
+    page.locator("#find").fill("store.cluster eu/a")
+    page.locator("#table .instance", has_text="shop-3").press("Enter")
+    page.locator("#instance-facts", has_text="Not selected: it is a standby").wait_for()
+    node.request("PUT", path, {})
+    page.locator("#instance-facts dt", has_text="Selection").wait_for(state="detached")
+    assert "eu/a" in page.locator("#instance-facts").inner_text()
 
 
 # Keys
@@ -383,7 +422,8 @@ def test_failed_host_is_removed_through_an_edge(page: Any, node: Node, edge: Edg
     page.goto(f"{edge.url}/ui#/hosts")
     page.locator("#hosts .host[data-state=bad]", has_text="web-7").wait_for()
     headings = page.locator("#hosts").get_by_role("columnheader").all_inner_texts()
-    assert headings == ["Host", "Role", "Address", "State", "Version", "Metadata"]
+    assert headings == ["Host", "Role", "Address", "Locality", "State", "Version", "Metadata"]
+    assert page.locator("#hosts .host[data-key=n1] .locality").inner_text() == "eu/a"
     audit("hosts")
     page.locator("#hosts .host[data-key=e1]").click()
     page.locator("#host-checks [data-status=passing]", has_text="Agent alive").wait_for()

@@ -112,12 +112,17 @@ class Collector:
         return None if response is None else any(record["type"] == "SOA" for record in response["answers"])
 
     def _source(self, text: str) -> None:
-        """Find out whether the name as typed is an alias, has static records or is in an extra zone."""
-        facts = self._facts
-        name = facts.target.name if facts.target.types == ("PTR",) else inputs.name(text)
-        if response := self._get(http.path("resolve"), name=name, type="A", client=self._client_ip):
-            facts.source = response.get("source")
-            facts.target = target.free_form(text, facts.target, response, facts.zone)
+        """Find out whether the name as typed is an alias, has static records or is in an extra zone.
+
+        The short name of an existing service takes precedence.
+        """
+        facts, parsed = self._facts, self._facts.target
+        name = parsed.name if parsed.types == ("PTR",) else inputs.name(text)
+        response = self._get(http.path("resolve"), name=name, type="A", client=self._client_ip) or {}
+        found = target.free_form(text, parsed, response, facts.zone)
+        is_short = parsed.typed and is_name(parsed.namespace) and is_name(parsed.service)
+        if found != parsed and not (is_short and self._get(_service_path(parsed.namespace, parsed.service))):
+            facts.target, facts.source = found, response.get("source")
 
     def _resolve(self) -> None:
         facts = self._facts

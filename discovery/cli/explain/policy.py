@@ -155,10 +155,11 @@ def _about_split(facts: Facts, groups: list[Json]) -> Iterator[Finding]:
         if groups and is_known and share and tag not in served | tags:
             others = sorted(tags - set(split))
             guesses = [other for other in others if other.lower() == tag.lower()] or similar(tag, others)
+            command = f"discovery service split {facts.target.path} TAG=PERCENT"
             guess = f"Did you mean {guesses[0]}? Tags must match exactly. " if guesses else ""
             yield Finding(
                 "warning",
                 "split_tag",
                 f"The split gives {share:g}% to the tag {tag}, but no ready instance has it.",
-                f"{guess}Start an instance with that tag, or run: discovery service split {facts.target.path} TAG=PERCENT",
+                f"{guess}Start an instance with that tag, or run: {command}",
             )

@@ -117,7 +117,7 @@ def _complete(labels: list[str], namespace: str, namespaces: Collection[str]) ->
 
 
 def _in_main_zone(labels: list[str], zone: str) -> Target:
-    """Interpret ``[HOST.][_PORT._PROTOCOL.]SERVICE.NAMESPACE`` or ``[_PORT._PROTOCOL.]TAG[.TAG]._tag.SERVICE.NAMESPACE``."""
+    """Interpret ``SERVICE.NAMESPACE`` after ``[HOST.][_PORT._PROTOCOL.]`` or ``[_PORT._PROTOCOL.]TAGS._tag.``."""
     name = ".".join([*labels, "svc", zone])
     if len(labels) < 2 or labels[-2] in _PROTOCOLS:
         return Target("other", name, ("PTR",) if len(labels) > 1 else ("A", "AAAA"))

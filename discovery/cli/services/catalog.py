@@ -104,6 +104,7 @@ def _row(instance: Mapping[str, Any]) -> tuple[object, ...]:
     epilog="""\b
 Examples:
   discovery resolve web
+  discovery resolve v2._tag.web
   discovery resolve _http._tcp.web.default.svc.cluster.local SRV
   discovery resolve web.default.svc.cluster.local --from 10.1.0.20""",
 )
@@ -120,8 +121,8 @@ Examples:
 def resolve(name: str, type: str, namespace: str, client_ip: str | None, as_json: bool, **connection: Any) -> None:
     """Show a node's DNS answer for a name.
 
-    NAME is a full DNS name, or a short one such as web, web.default, default/web or default/web/web-0. TYPE is a record
-    type (default: A). Exits with 1 if the answer is empty.
+    NAME is a full DNS name, an alias, or a short name such as web, web.default, v2._tag.web, default/web or
+    default/web/web-0. TYPE is a record type (default: A). Exits with 1 if the answer is empty.
     """
 
     def query(name: str) -> http.Response:
