@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 import sys
 from collections.abc import Iterator
@@ -14,6 +15,7 @@ from click.testing import CliRunner
 
 from discovery.cli.explain import collect, host
 from discovery.cli.explain.command import explain as command
+from discovery.cli.services import catalog
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Node, eventually, free_port, running_cluster
 from harness.containers.netns import SEARCH, container
@@ -23,7 +25,10 @@ ZONE = "svc.cluster.local"
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    with running_cluster(tmp_path_factory.mktemp("cluster"), 1) as cluster:
+    hosts = tmp_path_factory.mktemp("static") / "hosts"
+    hosts.write_text("10.9.0.1 printer.corp.internal\n10.9.0.2 nas.example web\n")
+    options = ("--locality", "eu/a", "--dns-extra-zone", "corp.internal", "--dns-hosts-file", str(hosts))
+    with running_cluster(tmp_path_factory.mktemp("cluster"), 1, options=options) as cluster:
         node = cluster.nodes[0]
         eventually(lambda: node.request("GET", "agents").json()["agents"], what="the node's agent")
         node.register("web", "web-0", "10.0.0.7", ports={"http": 80}, tags=["v1"], ttl=600)
@@ -36,7 +41,26 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         node.request("PUT", "/v1/agent/service/register", service)
         node.request("PUT", "/v1/agent/check/update/service:s", {"Status": "critical", "Output": "disk\x1b[0m full"})
         node.request("POST", "/v1/query", {"Name": "canary", "Service": {"Service": "web", "Tags": ["v2"]}})
+        register_store(node)
         yield node
+
+
+def register_store(node: Node) -> None:
+    """Register a service in which each rule leaves out one instance, and a service with only an alias."""
+    members = {
+        "near": ("eu/a", ["v1", "EU"], 0),
+        "far": ("eu/b", ["v1", "EU"], 0),
+        "canary": ("us/a", ["v2", "1.2"], 0),
+        "spare": ("eu/a", ["v1"], 1),
+        "old": ("eu/a", ["v0"], 0),
+    }
+    for number, (id, (locality, tags, priority)) in enumerate(members.items(), 1):
+        fields = {"host": f"h{number}", "locality": locality, "tags": tags, "priority": priority, "ttl": None}
+        assert node.register("store", id, f"10.0.5.{number}", ports={"http": 80}, **fields).status == 201
+    policy = {"prefer": ["zone"], "use_priority": True, "split": {"v1": 90, "v2": 10}}
+    aliases = ["store.corp.internal", "*.store.cluster.local"]
+    assert node.request("PUT", "namespaces/default/services/store", policy | {"aliases": aliases}).status == 201
+    assert node.request("PUT", "namespaces/prod/services/idle", {"aliases": ["idle.corp.internal"]}).status == 201
 
 
 @pytest.fixture(autouse=True)
@@ -74,6 +98,8 @@ def errors(document: Any) -> list[str]:
         "v1.web.service.consul",
         "_web._tcp.service.dc1.consul",
         "n1.node.consul",
+        "v1._tag.web",
+        f"_http._tcp.v1._tag.web.default.{ZONE}",
     ],
 )
 def test_name_resolves(node: Node, name: str) -> None:
@@ -102,6 +128,12 @@ def test_name_resolves(node: Node, name: str) -> None:
         ("canry.query.consul", "no_query", "canary.query.consul"),
         ("web.consul", "no_record", "SERVICE.service"),
         ("web.default.svc.cluster.test", "outside", f"web.default.{ZONE}"),
+        ("v1.v9._tag.store", "no_tag", "matches the tag v9."),
+        ("v2.eu._tag.store", "no_tag", "all of the tags v2, eu."),
+        ("_dns._udp.v1._tag.store", "no_port", "_http._tcp"),
+        ("_dns._udp.store.corp.internal", "no_port", "_http._tcp"),
+        ("idle.corp.internal", "no_service", "prod/idle has settings, but no instances"),
+        ("nothing.corp.internal", "no_record", "Names in corp.internal are aliases or static records"),
         ("x" * 70, "invalid_name", "63"),
     ],
 )
@@ -116,6 +148,99 @@ def test_name_does_not_resolve(node: Node, name: str, code: str, phrase: str) ->
 def test_text_that_is_no_name_is_a_usage_error(node: Node, name: str) -> None:
     result = CliRunner().invoke(command, [name, "--server", node.url])
     assert (result.exit_code, "is not a name" in result.stderr) == (2, True)
+
+
+def selected(document: Any) -> dict[str, float]:
+    return {each["id"]: each["percent"] for each in document["selection"]["instances"] if each["selected"]}
+
+
+def test_policy_names_the_rule_for_each_instance(node: Node) -> None:
+    document = explain(node, "store", "--skip-resolver")
+    assert (document["resolves"], document["findings"]) == (True, [])
+    assert document["selection"]["position"] == {"host": "n1", "locality": "eu/a"}
+    assert {each["id"]: (each["in_dns"], each["cause"]) for each in document["instances"]} == {
+        "near": (True, ""),
+        "canary": (True, ""),
+        "far": (False, "farther_tier"),
+        "spare": (False, "standby"),
+        "old": (False, "no_share"),
+    }
+    text = CliRunner().invoke(command, ["store", "--server", node.url]).stdout
+    assert "Selection for a client on n1 in eu/a:\n  priority: " in text
+    assert re.search(r"near .* h1 +eu/a +yes, 90% as v1 ", text)
+    assert re.search(r"far .* h2 +eu/b +no, farther tier .*\n +is outside the client's zone eu/a", text)
+
+
+@pytest.mark.parametrize(
+    ("name", "expected", "notes"),
+    [
+        ("store", {"near": 90, "canary": 10}, []),
+        ("eu._tag.store", {"near": 100}, []),
+        ("1.2._tag.store", {"canary": 100}, []),
+        ("v0._tag.store", {"old": 100}, []),
+        ("_http._tcp.v2._tag.store", {"canary": 100}, []),
+        ("store.service.consul", {"near": 90, "canary": 10}, []),
+        ("v1.store.service.consul", {"near": 100}, []),
+        ("store.corp.internal", {"near": 90, "canary": 10}, ["alias"]),
+        ("a.b.store.cluster.local", {"near": 90, "canary": 10}, ["alias"]),
+        ("_http._tcp.store.corp.internal", {"near": 90, "canary": 10}, ["alias"]),
+    ],
+)
+def test_selection_contains_the_dns_answer(node: Node, name: str, expected: dict[str, int], notes: list[str]) -> None:
+    document = explain(node, name, "--skip-resolver")
+    assert (selected(document), [finding["code"] for finding in document["findings"]]) == (expected, notes)
+    chosen = [each for each in document["instances"] if each["id"] in expected]
+    data = {text for each in chosen for text in (each["addresses"][0], f"{each['name']}.")}
+    assert document["answers"]
+    assert {record["data"].split()[-1] for record in document["answers"]} <= data
+
+
+def test_policy_does_not_apply_to_the_name_of_an_instance(node: Node) -> None:
+    document = explain(node, "spare.store.default", "--skip-resolver")
+    assert (document["resolves"], document["selection"], document["instances"][0]["in_dns"]) == (True, None, True)
+
+
+def test_policy_is_explained_for_another_position(node: Node) -> None:
+    document = explain(node, "store", "--from-locality", "EU/b")
+    assert (selected(document), document["resolver"]) == ({"far": 90, "canary": 10}, None)
+    assert "selects far, canary for a client in eu/b" in document["verdict"]
+    assert explain(node, "store", "--from-host", "n1")["selection"]["position"] == {"host": "n1", "locality": "eu/a"}
+    assert explain(node, "store", "--from-host", "n9")["findings"][0]["code"] == "no_agent"
+    result = CliRunner().invoke(command, ["store", "--from-locality", "eu/a/1", "--server", node.url])
+    assert (result.exit_code, "REGION" in result.stderr) == (2, True)
+
+
+@pytest.mark.parametrize("name", ["printer.corp.internal", "nas.example", "10.9.0.1"])
+def test_static_record_is_explained(node: Node, name: str) -> None:
+    document = explain(node, name, "--skip-resolver")
+    assert (document["resolves"], document["kind"], document["findings"][0]["code"]) == (True, "static", "static")
+
+
+def test_service_takes_precedence_over_a_static_record_of_its_short_name(node: Node) -> None:
+    document = explain(node, "web")
+    assert (document["name"], document["source"], document["selection"]) == (f"web.default.{ZONE}", None, None)
+
+
+@pytest.mark.parametrize(
+    "name", ["v2._tag.store", "v2._tag.store.default", "store.corp.internal", "a.store.cluster.local"]
+)
+def test_resolve_accepts_tag_names_and_aliases(node: Node, name: str) -> None:
+    result = CliRunner().invoke(catalog.resolve, [name, "--server", node.url])
+    assert (result.exit_code, result.stdout.split()[-1] in ("10.0.5.1", "10.0.5.3")) == (0, True)
+
+
+def test_instance_list_has_hosts_and_localities(node: Node) -> None:
+    lines = CliRunner().invoke(catalog.instances, ["store", "--server", node.url]).stdout.splitlines()
+    assert [line.split()[-2:] for line in lines[:2]] == [["HOST", "LOCALITY"], ["h3", "us/a"]]
+
+
+def test_selected_instance_beyond_the_first_page_is_listed(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(collect, "INSTANCES_MAX", 5)
+    for number in range(30):
+        node.register("wide", f"i{number:02}", f"10.0.6.{number + 1}", ttl=None, priority=int(number < 29))
+    node.request("PUT", "namespaces/default/services/wide", {"use_priority": True})
+    document = explain(node, "wide")
+    assert (selected(document), len(document["instances"])) == ({"i29": 100}, 20)
 
 
 def test_eviction_is_explained(node: Node) -> None:

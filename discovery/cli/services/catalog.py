@@ -80,9 +80,10 @@ def instances(
     if as_json:
         output.print_json(body)
         return
-    click.echo(
-        output.table(("INSTANCE", "ADDRESSES", "PORTS", "STATUS", "LEASE", "LEFT"), map(_row, body["instances"]))
-    )
+    entries = body["instances"]
+    extra = ("host", "locality") if any(instance.get("locality") for instance in entries) else ()
+    headings = ("INSTANCE", "ADDRESSES", "PORTS", "STATUS", "LEASE", "LEFT", *map(str.upper, extra))
+    click.echo(output.table(headings, [(*_row(instance), *map(instance.get, extra)) for instance in entries]))
     _print_next_page_hint(body)
 
 
