@@ -1,4 +1,4 @@
-"""``discovery explain`` for a service with a selection policy: warnings, and the comparison with the host's resolver."""
+"""``discovery explain`` under a selection policy: warnings, and the comparison with the host's resolver."""
 
 from __future__ import annotations
 
