@@ -254,9 +254,8 @@ def _no_tag(facts: Facts, named: list[Json]) -> Finding:
     target = facts.target
     tags = sorted({tag for instance in named for tag in instance["tags"]})
     remedy = f"The tags in use are {brief(tags)}." if tags else "No instance has any tag. Leave the tag out."
-    unused = [tag for tag in target.tags if tag.lower() not in map(str.lower, tags)]
-    if target.consul_zone or unused:
-        message = f"No instance matches the tag {brief(target.tags if target.consul_zone else unused)}."
+    if unused := target.tags if target.consul_zone else instances.missing_tags(target, tags):
+        message = f"No instance matches the tag {brief(unused)}."
     else:
         port = f" and a {target.protocol} port named {target.port}" if target.port else ""
         message = f"No instance has {'all of the tags' if target.tags[1:] else 'the tag'} {brief(target.tags)}{port}."
@@ -328,6 +327,8 @@ def _no_record(facts: Facts) -> Finding:
         remedy = f"It may have records of another type. Run: discovery resolve {target.name} TYPE"
     elif target.kind == "other" and target.zone:
         remedy = f"Names in {target.zone} are aliases or static records. Add it to the aliases of a service."
+    elif facts.service is not None and "._tag." in f".{target.name}" and not target.tags:
+        remedy = f"Tag names are [_PORT._PROTOCOL.]TAG._tag.{facts.service['dns'][0]}"
     elif facts.service is not None and target.tags and not target.consul_zone and "split" not in facts.service:
         remedy = "Upgrade the server. Tag names need version 0.6."
     elif (

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
 from discovery.cli.explain.facts import Facts, Json
+from discovery.cli.explain.target import Target
+from discovery.dns.protocol import name as dns_name
 
 LISTED_MAX: Final = 20
 REMOVALS: Final = frozenset({"expired", "revoked", "container_died", "check_failed", "drained", "deregistered"})
@@ -60,6 +63,10 @@ def mismatch(facts: Facts, instance: Json) -> tuple[str, str] | None:
     if target.port and (target.port, target.protocol) not in ports:
         return "no_port", f"has no {target.protocol} port named {target.port}"
     tags = {tag.lower() for tag in instance["tags"]}
+    if target.tags and not target.consul_zone:
+        if dns_name.has_tags(tuple(tag.encode() for tag in target.tags), instance["tags"]):
+            return None
+        return "no_tag", f"does not have the tag {', '.join(missing_tags(target, tags) or target.tags)}"
     for tag in target.tags:
         if target.kind == "query" and tag.startswith("!"):
             if tag[1:].lower() in tags:
@@ -72,6 +79,12 @@ def mismatch(facts: Facts, instance: Json) -> tuple[str, str] | None:
     if query.get("OnlyPassing") and instance.get("warning"):
         return "query_filter", "has a warning, and the query has OnlyPassing"
     return None
+
+
+def missing_tags(target: Target, tags: Iterable[str]) -> list[str]:
+    """Return the labels of a tag name that none of these tags accounts for."""
+    labels = {label for tag in tags if target.mentions(tag) for label in tag.lower().split(".")}
+    return [label for label in target.tags if label not in labels]
 
 
 def is_published(facts: Facts, instance: Json) -> bool:

@@ -72,9 +72,9 @@ def filters(facts: Facts) -> Json | None:
     target = facts.target
     published = [instance for instance in facts.instances if instances.is_published(facts, instance)]
     wanted = [instance for instance in published if instances.mismatch(facts, instance) is None]
-    spellings = {tag.lower(): tag for instance in wanted for tag in instance["tags"]}
-    required = [tag for tag in target.tags if not (target.kind == "query" and tag.startswith("!"))]
-    tags = [spellings.get(tag.lower(), tag) for tag in required]
+    tags = list(target.tags)
+    if wanted:
+        tags = sorted(filter(target.mentions, set.intersection(*(set(instance["tags"]) for instance in wanted))))
     meta = next(iter(((facts.subject or {}).get("Service", {}).get("ServiceMeta") or {}).items()), None)
     found = [
         instance

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
 from discovery.core import consul_names, inputs
+from discovery.dns.protocol import name as dns_name
 from discovery.model import OWN_SERVICE
 
 Kind = Literal["service", "node", "query", "static", "other", "outside"]
@@ -22,7 +23,7 @@ SIMILAR_MAX: Final = 5
 _HOST: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://(?:[^/@]*@)?([^/:?#]+).*|([^/:]+):[0-9]+")
 _CONSUL_KINDS: Final = ("service", "node", "query", "addr")
 _PROTOCOLS: Final = ("_tcp", "_udp", "_sctp")
-_TAG: Final = "_tag"
+_TAG: Final = dns_name.TAG_LABEL.decode()
 _STATIC_TYPES: Final = ("A", "AAAA", "SRV", "TXT", "MX")
 
 
@@ -60,6 +61,10 @@ class Target:
     def path(self) -> str:
         """The service as ``NAMESPACE/SERVICE``."""
         return f"{self.namespace}/{self.service}"
+
+    def mentions(self, tag: str) -> bool:
+        """Return whether the name asks for a tag. One with dots takes several labels of a tag name."""
+        return f".{tag.lower()}." in f".{'.'.join(self.tags).lower()}."
 
 
 def host_of(text: str) -> str:
@@ -123,9 +128,12 @@ def _in_main_zone(labels: list[str], zone: str) -> Target:
         return Target("other", name, ("PTR",) if len(labels) > 1 else ("A", "AAAA"))
     *prefix, service, namespace = labels
     target = Target("service", name, namespace=namespace, service=service)
-    if len(prefix) >= 2 and prefix[-1] == _TAG:
-        target = _with_port(target, prefix[:-1][:2])
-        return replace(target, tags=tuple(prefix[2 if target.port else 0 : -1]))
+    parsed = dns_name.parse(tuple(label.encode() for label in (*labels, "svc")))
+    if parsed.kind in (dns_name.Kind.TAGGED_SERVICE, dns_name.Kind.TAGGED_PORT):
+        target = replace(target, tags=tuple(tag.decode() for tag in parsed.tags))
+        return _with_port(target, prefix[:2]) if parsed.port else target
+    if _TAG in prefix:
+        return target  # no name with records
     target = _with_port(target, prefix[-2:])
     return replace(target, host=".".join(prefix[:-2] if target.port else prefix))
 

@@ -130,7 +130,7 @@ def test_list_has_every_group_and_unselected_instances():
 
 
 def test_filter_that_the_route_cannot_express_gives_no_selection():
-    facts = facts_of([instance(1, "eu"), instance(2, "EU")], "eu._tag.web", use_priority=True)
+    facts = facts_of([instance(1, "eu"), instance(2, "EU"), instance(3)], "eu._tag.web", use_priority=True)
     assert policy.filters(facts) is None
     facts.selection, facts.outcomes = None, {}
     assert codes(facts) == ["policy"]
