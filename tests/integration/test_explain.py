@@ -27,7 +27,17 @@ ZONE = "svc.cluster.local"
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     hosts = tmp_path_factory.mktemp("static") / "hosts"
     hosts.write_text("10.9.0.1 printer.corp.internal\n10.9.0.2 nas.example web\n")
-    options = ("--locality", "eu/a", "--dns-extra-zone", "corp.internal", "--dns-hosts-file", str(hosts))
+    zone = hosts.with_name("zone")
+    zone.write_text('$ORIGIN corp.internal.\nnote 60 TXT "hello"\n')
+    options: tuple[str, ...] = (
+        "--locality",
+        "eu/a",
+        "--dns-extra-zone",
+        "corp.internal",
+        "--dns-hosts-file",
+        str(hosts),
+    )
+    options += ("--dns-zone-file", str(zone))
     with running_cluster(tmp_path_factory.mktemp("cluster"), 1, options=options) as cluster:
         node = cluster.nodes[0]
         eventually(lambda: node.request("GET", "agents").json()["agents"], what="the node's agent")
@@ -60,6 +70,7 @@ def register_store(node: Node) -> None:
     policy = {"prefer": ["zone"], "use_priority": True, "split": {"v1": 90, "v2": 10}}
     aliases = ["store.corp.internal", "*.store.cluster.local"]
     assert node.request("PUT", "namespaces/default/services/store", policy | {"aliases": aliases}).status == 201
+    node.request("POST", "/v1/query", {"Name": "stock", "Service": {"Service": "store"}})
     assert node.request("PUT", "namespaces/prod/services/idle", {"aliases": ["idle.corp.internal"]}).status == 201
 
 
@@ -134,6 +145,8 @@ def test_name_resolves(node: Node, name: str) -> None:
         ("_dns._udp.store.corp.internal", "no_port", "_http._tcp"),
         ("idle.corp.internal", "no_service", "prod/idle has settings, but no instances"),
         ("nothing.corp.internal", "no_record", "Names in corp.internal are aliases or static records"),
+        ("a.service.corp.internal", "no_record", "Names in corp.internal"),
+        ("_tag.store", "no_record", "TAG._tag.SERVICE"),
         ("x" * 70, "invalid_name", "63"),
     ],
 )
@@ -195,9 +208,11 @@ def test_selection_contains_the_dns_answer(node: Node, name: str, expected: dict
     assert {record["data"].split()[-1] for record in document["answers"]} <= data
 
 
-def test_policy_does_not_apply_to_the_name_of_an_instance(node: Node) -> None:
-    document = explain(node, "spare.store.default", "--skip-resolver")
-    assert (document["resolves"], document["selection"], document["instances"][0]["in_dns"]) == (True, None, True)
+@pytest.mark.parametrize("name", ["spare.store.default", "stock.query.consul"])
+def test_policy_does_not_apply_to_an_instance_or_a_prepared_query(node: Node, name: str) -> None:
+    document = explain(node, name, "--skip-resolver")
+    assert (document["selection"], document["findings"][0]["code"]) == (None, "policy")
+    assert sum(each["in_dns"] for each in document["instances"]) == len(document["answers"]) > 0
 
 
 def test_policy_is_explained_for_another_position(node: Node) -> None:
@@ -210,7 +225,7 @@ def test_policy_is_explained_for_another_position(node: Node) -> None:
     assert (result.exit_code, "REGION" in result.stderr) == (2, True)
 
 
-@pytest.mark.parametrize("name", ["printer.corp.internal", "nas.example", "10.9.0.1"])
+@pytest.mark.parametrize("name", ["printer.corp.internal", "note.corp.internal", "nas.example", "10.9.0.1"])
 def test_static_record_is_explained(node: Node, name: str) -> None:
     document = explain(node, name, "--skip-resolver")
     assert (document["resolves"], document["kind"], document["findings"][0]["code"]) == (True, "static", "static")

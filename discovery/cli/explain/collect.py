@@ -21,6 +21,7 @@ INSTANCES_MAX: Final = 1_000
 EVENTS_MAX: Final = 200
 NAMESPACES_SEARCHED_MAX: Final = 20
 _DETAIL_CHARS_MAX: Final = 300
+_STATIC_TYPES: Final = ("SRV", "TXT", "MX", "PTR")
 _CONSUL_TYPES: Final = {
     "serfHealth": "agent",
     "_node_maintenance": "maintenance",
@@ -105,7 +106,13 @@ class Collector:
         """Return the zone of a Consul name: the ancestor for which the server has an SOA record."""
         if inputs.name(text).endswith(f".{self._facts.zone}"):
             return consul_names.ZONE
-        return next((zone for zone in target.consul_zone_candidates(text) if self._is_zone(zone)), consul_names.ZONE)
+        zones = (zone for zone in target.consul_zone_candidates(text) if self._is_zone(zone))
+        return next((zone for zone in zones if not self._is_extra_zone(zone)), consul_names.ZONE)
+
+    def _is_extra_zone(self, zone: str) -> bool:
+        """Return whether a zone lacks the name of the Consul servers. Only a server with extra zones reports ``zone``."""
+        response = self._get(http.path("resolve"), name=f"{consul_names.SERVER_SERVICE}.service.{zone}") or {}
+        return "zone" in response and ("source" in response or response["rcode"] != "NOERROR")
 
     def _is_zone(self, name: str) -> bool | None:
         response = self._get(http.path("resolve"), name=name, type="SOA")
@@ -133,10 +140,21 @@ class Collector:
             if (response := self._get(http.path("resolve"), "the DNS answer", **query)) is None:
                 break
             facts.responses[kind] = response
+        if facts.target.kind == "static" and not facts.answers:
+            self._other_static_records()
         if facts.target.consul_zone and not facts.answers:
             facts.consul_zone_served = self._is_zone(facts.target.consul_zone)
             if facts.target.datacenter:
                 facts.datacenter = next(iter(self._get("/v1/catalog/datacenters") or ()), "")
+
+    def _other_static_records(self) -> None:
+        """Look for static records of a name that has no address."""
+        facts = self._facts
+        for kind in _STATIC_TYPES:
+            response = self._get(http.path("resolve"), name=facts.target.name, type=kind)
+            if response and response["answers"]:
+                facts.responses, facts.target = {kind: response}, replace(facts.target, types=(kind,))
+                return
 
     # Consul nodes and prepared queries
 

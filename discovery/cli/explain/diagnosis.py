@@ -327,8 +327,8 @@ def _no_record(facts: Facts) -> Finding:
         remedy = f"It may have records of another type. Run: discovery resolve {target.name} TYPE"
     elif target.kind == "other" and target.zone:
         remedy = f"Names in {target.zone} are aliases or static records. Add it to the aliases of a service."
-    elif facts.service is not None and "._tag." in f".{target.name}" and not target.tags:
-        remedy = f"Tag names are [_PORT._PROTOCOL.]TAG._tag.{facts.service['dns'][0]}"
+    elif target.kind == "other" and "_tag" in target.name.split("."):
+        remedy = f"Tag names are [_PORT._PROTOCOL.]TAG._tag.SERVICE.NAMESPACE.svc.{facts.zone}"
     elif facts.service is not None and target.tags and not target.consul_zone and "split" not in facts.service:
         remedy = "Upgrade the server. Tag names need version 0.6."
     elif (

@@ -116,10 +116,11 @@ class Facts:
 
     @property
     def policy_applies(self) -> bool:
-        """Whether a policy chooses the answer. It does not for the name of one instance, or for virtual IPs."""
+        """Whether a policy chooses the answer. It does not for one instance, a prepared query or virtual IPs."""
         target = self.target
-        is_virtual = (self.service or {}).get("type") == "virtual" and not (target.tags or target.consul_zone)
-        return bool(self.policy) and not (target.host or target.instance or is_virtual)
+        lists_instances = target.tags or (target.consul_zone and target.types == ("SRV",))
+        is_virtual = (self.service or {}).get("type") == "virtual" and not lists_instances
+        return bool(self.policy) and target.kind == "service" and not (target.host or target.instance or is_virtual)
 
     @property
     def selected(self) -> list[Json]:

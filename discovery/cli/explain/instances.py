@@ -66,7 +66,8 @@ def mismatch(facts: Facts, instance: Json) -> tuple[str, str] | None:
     if target.tags and not target.consul_zone:
         if dns_name.has_tags(tuple(tag.encode() for tag in target.tags), instance["tags"]):
             return None
-        return "no_tag", f"does not have the tag {', '.join(missing_tags(target, tags) or target.tags)}"
+        missing = missing_tags(target, tags) or target.tags
+        return "no_tag", f"does not have the {'tags' if missing[1:] else 'tag'} {', '.join(missing)}"
     for tag in target.tags:
         if target.kind == "query" and tag.startswith("!"):
             if tag[1:].lower() in tags:

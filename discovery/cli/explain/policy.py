@@ -67,7 +67,7 @@ def describe_position(position: Json) -> str:
 def filters(facts: Facts) -> Json | None:
     """Return the parameters that give ``GET …/selection`` the candidates of the name, or ``None`` if there are none.
 
-    The route compares tags exactly and lacks most filters of prepared queries, so check it against the instances.
+    DNS ignores the case of a tag and the route does not, so use the spelling that the instances have in common.
     """
     target = facts.target
     published = [instance for instance in facts.instances if instances.is_published(facts, instance)]
@@ -75,15 +75,13 @@ def filters(facts: Facts) -> Json | None:
     tags = list(target.tags)
     if wanted:
         tags = sorted(filter(target.mentions, set.intersection(*(set(instance["tags"]) for instance in wanted))))
-    meta = next(iter(((facts.subject or {}).get("Service", {}).get("ServiceMeta") or {}).items()), None)
     found = [
         instance
         for instance in published
         if set(tags) <= set(instance["tags"])
         and (not target.port or any(port["name"] == target.port for port in instance["ports"]))
-        and (meta is None or meta in instance["meta"].items())
     ]
-    query = {"tag": tuple(tags), "port": target.port or None, "meta": meta and "=".join(meta)}
+    query = {"tag": tuple(tags), "port": target.port or None}
     return query if len(found) == len(wanted) else None
 
 
@@ -149,7 +147,7 @@ def _about_split(facts: Facts, groups: list[Json]) -> Iterator[Finding]:
     """Yield a finding for each tag with a share that no published instance has, whatever the name's filters are."""
     served = {group["tag"] for group in groups}
     tags = {tag for instance in facts.instances if instances.is_published(facts, instance) for tag in instance["tags"]}
-    is_known = facts.instances_complete or not (facts.target.tags or facts.target.port or facts.subject)
+    is_known = facts.instances_complete or not (facts.target.tags or facts.target.port)
     split = facts.policy.get("split", {})
     for tag, share in split.items():
         if groups and is_known and share and tag not in served | tags:

@@ -24,7 +24,6 @@ _HOST: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://(?:[^/@]*@)?([^/:?#]+).*|(
 _CONSUL_KINDS: Final = ("service", "node", "query", "addr")
 _PROTOCOLS: Final = ("_tcp", "_udp", "_sctp")
 _TAG: Final = dns_name.TAG_LABEL.decode()
-_STATIC_TYPES: Final = ("A", "AAAA", "SRV", "TXT", "MX")
 
 
 @dataclass(frozen=True)
@@ -133,7 +132,7 @@ def _in_main_zone(labels: list[str], zone: str) -> Target:
         target = replace(target, tags=tuple(tag.decode() for tag in parsed.tags))
         return _with_port(target, prefix[:2]) if parsed.port else target
     if _TAG in prefix:
-        return target  # no name with records
+        return Target("other", name)
     target = _with_port(target, prefix[-2:])
     return replace(target, host=".".join(prefix[:-2] if target.port else prefix))
 
@@ -159,9 +158,10 @@ def free_form(text: str, parsed: Target, response: Mapping[str, Any], main_zone:
     extra_zone = "" if zone == main_zone else zone
     if source.get("kind") == "alias":
         alias = Target("service", name, namespace=source["namespace"], service=source["service"], zone=extra_zone)
-        return _with_port(alias, name.split(".")[:2])
+        labels = name.split(".")[:2]
+        return _with_port(alias, labels) if labels[-1] in _PROTOCOLS and source["name"] != name else alias
     if source:
-        return Target("static", name, ("PTR",) if parsed.types == ("PTR",) else _STATIC_TYPES, zone=extra_zone)
+        return Target("static", name, ("PTR",) if parsed.types == ("PTR",) else ("A", "AAAA"), zone=extra_zone)
     if extra_zone and (parsed.kind == "outside" or parsed.typed):
         return Target("other", name, ("A", "AAAA", "SOA"), zone=extra_zone)
     return parsed
