@@ -110,7 +110,7 @@ class Collector:
         return next((zone for zone in zones if not self._is_extra_zone(zone)), consul_names.ZONE)
 
     def _is_extra_zone(self, zone: str) -> bool:
-        """Return whether a zone lacks the name of the Consul servers. Only a server with extra zones reports ``zone``."""
+        """Return whether a zone lacks the Consul servers' name. Servers before version 0.6 report no ``zone``."""
         response = self._get(http.path("resolve"), name=f"{consul_names.SERVER_SERVICE}.service.{zone}") or {}
         return "zone" in response and ("source" in response or response["rcode"] != "NOERROR")
 
