@@ -129,7 +129,7 @@ def report(facts: Facts, instance: Json) -> InstanceReport:
     cause, reason = excluded or _health(facts, instance, result)
     outcome = facts.outcomes.get(instance["id"], {})
     if rule := outcome.get("rule"):
-        cause = cause or _EXCLUSIONS.get(rule, rule)
+        cause = cause or _EXCLUSIONS.get(rule, str(rule))
         reason = "; ".join(filter(None, (reason, outcome["detail"])))
     return InstanceReport(
         id=instance["id"],
