@@ -308,6 +308,12 @@ def test_limited_token_gets_the_instances_and_the_missing_rule(tmp_path: Path) -
         assert explain(closed, "web")["resolves"] is None
         assert "permission" in [finding["code"] for finding in explain(closed, "db.prod")["findings"]]
         assert explain(closed, "web", flag)["resolves"] is True
+        for name in ("web", "db"):
+            settings = {"aliases": [f"{name}.shop.cluster.local"], "use_priority": True}
+            closed.request("PUT", f"namespaces/default/services/{name}", settings, headers=operator)
+        assert selected(explain(closed, "web.shop.cluster.local", flag)) == {"a": 100}
+        document = explain(closed, "db.shop.cluster.local", flag, "--skip-resolver")
+        assert (document["source"], document["findings"][0]["code"]) == (None, "permission")
         document = explain(closed, "web.service.consul", flag)
         assert (document["resolves"], len(document["instances"])) == (None, 1)
         assert "the rule read." in document["findings"][0]["remedy"]
