@@ -26,6 +26,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
+from discovery import limits
 from discovery.dns.protocol.cookies import FULL_BYTES
 from discovery.feed import frames
 from harness.bench import dns_containers, dns_policies, http_load, release
@@ -332,8 +333,10 @@ class Bench:
                 for case in (plain, *others):
                     server, _ = stack.enter_context(running_workers(self.folder, settings, contents=case.contents()))
                     pin(server.pids, SERVER_CPU)
-                    case.check(server)
                     contenders.append(Contender(case.label, server, packets=case.packets()))
+                time.sleep(limits.STALE_AFTER_S)  # the fake node is silent, so each worker now clears its cache once
+                for case, contender in zip((plain, *others), contenders, strict=True):
+                    case.check(contender.server)
                 results = compare(title, (), contenders)
             for case in others:
                 result, ratio = results[case.label], results[case.label].relative_to(results[plain.label])

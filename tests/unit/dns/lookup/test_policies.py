@@ -378,7 +378,10 @@ def test_instances_that_all_have_weight_zero_share_evenly() -> None:
 @pytest.mark.parametrize("owner", [WEB, "web.service.consul"])
 @pytest.mark.parametrize("size", [4, 9, 14, 15])
 def test_every_instance_of_every_group_comes_first_equally_often(owner: str, size: int) -> None:
-    server = responder(web(Policy(split=(("v1", 5000), ("v2", 5000))), *versions(size, size)), replace(HERE, max_answers=max(4, size - size % 2)))
+    server = responder(
+        web(Policy(split=(("v1", 5000), ("v2", 5000))), *versions(size, size)),
+        replace(HERE, max_answers=max(4, size - size % 2)),
+    )
     packet = query_packet(owner)
     firsts = Counter(first_address(server.handle_datagram(packet)) for _ in range(400 * size))
     assert list(firsts.values()) == pytest.approx([200] * 2 * size, rel=0.15)
