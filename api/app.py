@@ -22,7 +22,6 @@ from multidict import istr
 from discovery import limits
 from discovery.api import caller as callers
 from discovery.api.auth import Authorizer, audited, make_authorizer
-from discovery.api.caller import CLIENT
 from discovery.api.consul import routes as consul
 from discovery.api.consul.backend.catalog_index import CatalogIndex
 from discovery.api.consul.protocol import paths
@@ -41,7 +40,7 @@ from discovery.api.http.server import Connection, Runner, Server, client_of
 from discovery.api.join.authority import Authority
 from discovery.api.request import blocking
 from discovery.api.request.coalescing import Coalescer
-from discovery.api.request.context import JSON, REVISION, Call, Registry, Resolver
+from discovery.api.request.context import CLIENT, JSON, REVISION, Call, Registry, Resolver
 from discovery.api.request.list_cache import ListCache
 from discovery.api.request.reads import ReadPipeline
 from discovery.api.request.router import Endpoint, Route, Router

@@ -1,7 +1,7 @@
 """Identify the client of a request and the agent that it called, also if an edge forwarded the request.
 
-An edge describes its client in the headers below. A node believes them only if the edge's own token has the
-``register`` permission on ``system/agents``. See ``docs/edge.md``.
+An edge describes its client in ``X-Registry-Client`` and the headers below. A node believes them only if the edge's
+own token has the ``register`` permission on ``system/agents``. See ``docs/edge.md``.
 """
 
 from __future__ import annotations
@@ -17,9 +17,8 @@ from discovery.api.auth import Authorizer
 from discovery.api.consul.protocol import names, records
 from discovery.api.http.problem import BadRequest
 from discovery.api.http.server import Connection
-from discovery.api.request.context import Call
+from discovery.api.request.context import CLIENT, Call
 from discovery.api.request.locality import HostNetworks
-from discovery.api.schema import codec
 from discovery.core.agents import PERMISSION_TARGET, AgentInfo, Caller, Locality
 from discovery.errors import Forbidden, NotApplied, Unauthorized
 from discovery.model import is_label
@@ -27,8 +26,6 @@ from discovery.system import netlink
 
 log: Final = logging.getLogger(__name__)
 
-CLIENT: Final = istr("X-Registry-Client")
-"""``ADDRESS LOCALITY`` of the edge's client. Every forwarded request has it."""
 AGENT: Final = istr("X-Registry-Agent")
 """The name of the edge, if it is an agent."""
 AGENT_TOKEN: Final = istr("X-Registry-Agent-Token")
@@ -37,8 +34,6 @@ ANONYMOUS: Final = istr("X-Registry-Anonymous")
 """The most that the edge permits without a token. It can only lower the client's permissions."""
 HOPS: Final = istr("X-Registry-Hops")
 """A random ID of each edge that the request has passed, separated by commas."""
-LEVEL: Final = istr("X-Registry-Level")
-"""The highest feature level that the client's edge supports. Edges below level 10 do not send it."""
 
 NETWORKS_TTL_S: Final = 1.0
 _LOCALITIES: Final = frozenset(get_args(Locality))
@@ -101,12 +96,6 @@ def described_client(call: Call) -> tuple[str, Locality]:
     if locality not in _LOCALITIES:
         raise BadRequest(f"{CLIENT} must be an IP address followed by host, container or remote")
     return address, cast(Locality, locality)
-
-
-def is_from_older_edge(call: Call, level: int) -> bool:
-    """Return whether an edge forwarded the request that does not support a feature level of 10 or above."""
-    headers = call.request.headers
-    return CLIENT in headers and codec.decimal(str(LEVEL), headers.get(LEVEL, "0")) < level
 
 
 async def is_from_edge(call: Call, authorizer: Authorizer | None) -> bool:

@@ -8,7 +8,6 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.api import caller
 from discovery.api.handlers import aliases, topics
 from discovery.api.request.context import Call
 from discovery.api.request.pagination import filter_names, in_slices, names_after, page_of, take_page
@@ -77,7 +76,7 @@ async def put(call: Call) -> web.StreamResponse:
     namespace, name = _names(call)
     spec = requests.service(namespace, name, call.body)
     if_revision = call.number("if_revision")
-    if caller.is_from_older_edge(call, feature_levels.POLICIES):
+    if (level := call.edge_level) is not None and level < feature_levels.POLICIES:
         spec, if_revision = await _keep_routing(call, spec, if_revision)
     if _target(call.store, spec, spec.external_name, call.app.zone) is not None:
         await call.registry.barrier()

@@ -6,9 +6,8 @@ import time
 from typing import Protocol, cast
 
 from discovery.api.auth import Authorizer, TokenAccess, request_token
-from discovery.api.caller import CLIENT
 from discovery.api.join.authority import OWN_CERTIFICATES, Authority
-from discovery.api.request.context import Call
+from discovery.api.request.context import CLIENT, Call
 from discovery.api.schema import views
 from discovery.core import join_token
 from discovery.core.join_token import Role

@@ -46,6 +46,10 @@ INDEX: Final = istr("X-Registry-Index")
 VISIBLE: Final = istr("X-Registry-Visible")
 MISSING: Final = istr("X-Registry-Missing")
 POSITION: Final = istr("X-Registry-Position")
+CLIENT: Final = istr("X-Registry-Client")
+"""``ADDRESS LOCALITY`` of the edge's client. Every forwarded request has it."""
+LEVEL: Final = istr("X-Registry-Level")
+"""The highest feature level that the client's edge supports. Edges below level 10 do not send it."""
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 _KEY_HEADER: Final = istr(IDEMPOTENCY_KEY)
 
@@ -251,6 +255,12 @@ class Call:
         Raises NotApplied if that edge is not registered.
         """
         return self.app.caller(self)
+
+    @property
+    def edge_level(self) -> int | None:
+        """The feature level of the edge that forwarded the request (0 if it sends none), or ``None`` without one."""
+        headers = self.request.headers
+        return codec.decimal(str(LEVEL), headers.get(LEVEL, "0")) if CLIENT in headers else None
 
     @property
     def agent_scoped(self) -> bool:

@@ -11,10 +11,10 @@ import msgspec
 from aiohttp import hdrs
 
 from discovery import limits
-from discovery.api.caller import AGENT, AGENT_TOKEN, CLIENT, HOPS
+from discovery.api.caller import AGENT, AGENT_TOKEN, HOPS
 from discovery.api.consul.protocol.request import ConsulError
 from discovery.api.edge.upstream import HISTORY, Reply, Request, Upstream
-from discovery.api.request.context import REVISION
+from discovery.api.request.context import CLIENT, REVISION
 from discovery.core.agents import FILE_CLIENT, AgentInfo
 from discovery.definitions.model import Definition, Name
 from discovery.edge.replica import Replica
