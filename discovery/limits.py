@@ -211,6 +211,7 @@ READ_QUEUE_S_MAX: Final = 5.0  # a read that cannot start within this time is re
 READ_BODIES_BYTES_MAX: Final = 128 * 1024 * 1024  # of large responses being sent; equal bodies count once
 READ_STALL_S_MAX: Final = 2.0  # without progress; then a client may be disconnected to free that space
 LISTS_BYTES_MAX: Final = 4 * 1024 * 1024  # cached, encoded service listings
+SELECTIONS_BYTES_MAX: Final = 32 * 1024 * 1024  # cached candidates of large services, for /selection
 CONSUL_LISTS_BYTES_MAX: Final = 32 * 1024 * 1024  # cached, encoded instances of Consul's health and catalog lists
 CONSUL_TAG_LISTS_BYTES_MAX: Final = 16 * 1024 * 1024  # cached names and tags of services, for catalog/services
 CONSUL_REMOVED_NAMES_MAX: Final = 16_384  # removed services and nodes that keep their own X-Consul-Index
