@@ -182,6 +182,7 @@ CONSUL_EVENT_BYTES_MAX: Final = 8 * 1024
 ENVOY_RESOURCES_MAX: Final = 10_000  # services per Envoy request
 ENVOY_ANSWER_BYTES_MAX: Final = 16 * 1024 * 1024  # for several services; a single service may be larger
 ENVOY_CACHE_BYTES_MAX: Final = 64 * 1024 * 1024  # encoded endpoints of large services, for REST and gRPC together
+ENVOY_CACHE_COPIES_MAX: Final = 4  # the cache may exceed that limit, up to this many times its largest entry
 XDS_CONNECTIONS_MAX: Final = 2_048
 XDS_CONNECTIONS_PER_CLIENT_MAX: Final = 128
 XDS_STREAMS_MAX: Final = 8_192
