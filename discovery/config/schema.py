@@ -185,7 +185,7 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("checks.scripts", "boolean", INTEGRATIONS, "",
            "Run the script checks in --services-dir. Scripts that are registered over HTTP never run"),
     Option("xds.listen", "list", INTEGRATIONS, "IP:PORT",
-           "Address of the xDS server, which pushes clusters and endpoints to Envoy", short="xds"),
+           "Address of the xDS server for Envoy and for gRPC clients", short="xds"),
     Option("edge.follow", "list", EDGE, "URL", "API URL of a node to follow. At least one is required", short="follow"),
     Option("edge.token_file", "text", EDGE, "FILE",
            "File with a token that may read everything and, for the edge to be an agent, register system/agents",
