@@ -8,6 +8,7 @@ those that DNS returns for the name. The prefix ``_instances.`` selects the inst
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
@@ -15,6 +16,7 @@ import msgspec
 
 from discovery import model
 from discovery.api.handlers.endpoints import Owners, Rank, dual_stack_groups
+from discovery.api.handlers.envoy_groups import digest
 from discovery.api.schema import codec
 from discovery.model import InstanceRecord, Port, Service, Status
 
@@ -27,6 +29,7 @@ _HEALTH: Final[dict[Status, str]] = {
 }
 _HEALTH_RANKS: Final = {"HEALTHY": 0, "DRAINING": 1, "UNHEALTHY": 2}
 _PREFIXES: Final = ("_instances", "_ipv6", "_proxyless")
+_SPLIT_LABEL: Final = re.compile("_split-[0-9a-f]{16}")
 _PROTOCOL_LABELS: Final = ("_tcp", "_udp", "_sctp")
 _DEFAULT_PORT_NAME: Final = "http"
 _PROXYLESS_PORT_NAME: Final = "grpc"
@@ -47,6 +50,7 @@ class ResourceName(msgspec.Struct, frozen=True):
         instances: whether it selects the instances even of a virtual service.
         ipv6: whether IPv6 comes first. Envoy uses only the first address for health checks and for UDP.
         proxyless: whether the client is gRPC, which accepts only weighted localities.
+        split: the :func:`split_prefix` of the tag whose instances come first, or an empty string.
     """
 
     namespace: str
@@ -56,15 +60,24 @@ class ResourceName(msgspec.Struct, frozen=True):
     instances: bool = False
     ipv6: bool = False
     proxyless: bool = False
+    split: str = ""
+
+
+def split_prefix(tag: str) -> str:
+    """Return the prefix of the resource that gets a tag's share of gRPC calls. The tag itself may not be a label."""
+    return f"_split-{digest(tag.encode()):016x}."
 
 
 def parse(field: str, name: str, zone: str) -> ResourceName:
-    """Parse ``[_proxyless.][_instances.][_ipv6.][_port._proto.]service.namespace[.svc[.zone]]``.
+    """Parse ``[_proxyless.[_split-DIGEST.]][_instances.][_ipv6.][_port._proto.]service.namespace[.svc[.zone]]``.
 
     Raises InvalidInput.
     """
     short = name.lower().removesuffix(".").removesuffix(f".{zone}").removesuffix(".svc")
     labels = short.split(".")
+    split = ""
+    if len(labels) > 3 and labels[0] == "_proxyless" and _SPLIT_LABEL.fullmatch(labels[1]):
+        split = f"{labels.pop(1)}."
     prefixes = set()
     while (
         len(labels) > 2 and labels[0] in _PREFIXES and labels[0] not in prefixes and labels[1] not in _PROTOCOL_LABELS
@@ -76,7 +89,8 @@ def parse(field: str, name: str, zone: str) -> ResourceName:
         labels = labels[2:]
     if len(labels) != 2 or not all(map(model.is_name, labels)) or (port is not None and not model.is_port_label(port)):
         codec.reject(field, f"must be SERVICE.NAMESPACE[.svc.{zone}], optionally prefixed with _PORT._tcp.", name)
-    return ResourceName(labels[1], labels[0], port, protocol, *(prefix in prefixes for prefix in _PREFIXES))
+    instances, ipv6, proxyless = (prefix in prefixes for prefix in _PREFIXES)
+    return ResourceName(labels[1], labels[0], port, protocol, instances, ipv6, proxyless, split)
 
 
 class Selector:
@@ -85,6 +99,7 @@ class Selector:
     Attributes:
         is_virtual: the endpoints are the virtual IPs. As in DNS, they do not depend on the instances.
         is_proxyless: the client is gRPC.
+        split: as in :class:`ResourceName`.
         policy: the selection policy, unless the endpoints are the virtual IPs.
     """
 
@@ -97,6 +112,7 @@ class Selector:
             settings and settings.type == "virtual" and settings.ports and not resource.instances
         )
         self.is_proxyless: Final = resource.proxyless
+        self.split: Final = resource.split
         self.policy: Final = None if settings is None or self.is_virtual else settings.policy
 
     def virtual_endpoints(self) -> Iterator[Endpoint]:

@@ -4,7 +4,8 @@ Envoy gets the plan as endpoint weights, which it applies without any cluster op
 have the last priority, because Envoy moves traffic away from a priority that has unhealthy endpoints.
 
 gRPC ignores endpoint weights and requires weighted localities. It gets one locality per kind, and only endpoints that
-may get traffic.
+may get traffic. It also skips a locality that is still connecting, so each tag of a split has a resource of its own,
+in which its group comes before the others.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.api.handlers import envoy_groups
-from discovery.api.handlers.envoy_endpoints import Endpoint, Selector, socket_key
+from discovery.api.handlers.envoy_endpoints import Endpoint, Selector, socket_key, split_prefix
 from discovery.api.handlers.envoy_groups import Chunks, Encoding, SortedParts, digest
 from discovery.api.handlers.envoy_plan import Kind, Role, plan
 from discovery.api.http import read_budget
@@ -197,7 +198,13 @@ class PolicyLayout:
         sizes = {kind: cell.size for kind, cell in self._cells.items()}
         decision = selection.decide(self._candidates if sizes else {}, self.policy, self._position)
         use_weight = self.policy is not None and self.policy.use_weight
-        levels = plan(sizes, decision, use_weight, envoy_groups.PRIORITIES_MAX - 1)
+        levels_max = envoy_groups.PRIORITIES_MAX - 1
+        levels = plan(sizes, decision, use_weight, levels_max)
+        for group in decision.groups:
+            if self._selector.split == split_prefix(group.tag):
+                own = plan(sizes, decision._replace(groups=(group,)), use_weight, levels_max)[0]
+                others = ({kind: weight for kind, weight in level.items() if kind not in own} for level in levels)
+                levels = [own, *filter(None, others)]
         return levels, dict.fromkeys(sorted(set(sizes).difference(*levels)), 1)
 
     async def _encode_localities(

@@ -3,12 +3,16 @@
 For the target ``xds:///NAME``, gRPC requests the listener ``NAME``. It has one route, to a cluster that is named after
 the service. gRPC waits 15 s before it considers a resource missing, so every name gets a listener, and an unknown
 service gets a cluster without endpoints. Calls then fail at once.
+
+Under a split, the route has one weighted cluster per tag. Within a cluster, gRPC uses only the instances that it is
+already connected to, so the first calls of a channel would ignore the shares.
 """
 
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
 
 from envoy.config.listener.v3.listener_pb2 import Listener
 from envoy.extensions.filters.http.router.v3.router_pb2 import Router
@@ -16,8 +20,10 @@ from envoy.extensions.filters.network.http_connection_manager.v3.http_connection
     HttpConnectionManager,
 )
 
+from discovery.api.handlers.envoy_endpoints import split_prefix
 from discovery.api.xds.host_names import Service, service_of
 from discovery.api.xds.messages import EncodedResource, encode_resource, pack
+from discovery.model import Policy
 
 _DEFAULT_NAMESPACE: Final = "default"
 _TARGET: Final = re.compile(
@@ -41,9 +47,15 @@ class Target(NamedTuple):
     host: str
     service: Service | None
 
-    def cluster(self, service: Service) -> str:
-        """Return the name of the cluster, given the service that the host stands for."""
-        return f"_proxyless.{self.prefixes}{service[1]}.{service[0]}"
+    def cluster(self, service: Service, split: str = "") -> str:
+        """Return the name of a cluster, given the service that the host stands for."""
+        return f"_proxyless.{split}{self.prefixes}{service[1]}.{service[0]}"
+
+    def clusters(self, service: Service, policy: Policy | None) -> dict[str, int]:
+        """Return the clusters that share the calls, with their weights."""
+        split = policy.split if policy else ()
+        clusters = {self.cluster(service, split_prefix(tag)): share for tag, share in split if share}
+        return clusters if len(clusters) > 1 else {self.cluster(service): 1}
 
 
 def parse_target(name: str, zone: str) -> Target | None:
@@ -60,10 +72,14 @@ def parse_target(name: str, zone: str) -> Target | None:
     return Target(prefixes, host, service_of(host, zone) if "." in host else (_DEFAULT_NAMESPACE, host))
 
 
-def encode_listener(name: str, cluster: str) -> EncodedResource:
-    """Encode a listener that sends all calls to a cluster. If that is an empty string, the calls fail."""
-    host = {"name": name, "domains": ["*"], "routes": [{"match": {"prefix": ""}, "route": {"cluster": cluster}}]}
+def encode_listener(name: str, clusters: Mapping[str, int]) -> EncodedResource:
+    """Encode a listener that divides the calls among weighted clusters. If there is none, the calls fail."""
+    weighted = [{"name": cluster, "weight": {"value": weight}} for cluster, weight in clusters.items()]
+    action: dict[str, Any] = {"weighted_clusters": {"clusters": weighted}}
+    if len(weighted) == 1:
+        action = {"cluster": weighted[0]["name"]}
+    host = {"name": name, "domains": ["*"], "routes": [{"match": {"prefix": ""}, "route": action}]}
     manager = HttpConnectionManager(
-        route_config={"name": name, "virtual_hosts": [host] if cluster else []}, http_filters=_FILTERS
+        route_config={"name": name, "virtual_hosts": [host] if clusters else []}, http_filters=_FILTERS
     )
     return encode_resource(Listener(name=name, api_listener={"api_listener": pack(manager)}))

@@ -7,8 +7,13 @@ from typing import Final
 from discovery.api.request.pagination import in_slices
 from discovery.api.xds.host_names import Service
 from discovery.api.xds.routes import Destination, RouteTable, has_grpc_port
-from discovery.model import Group, InstanceRecord
+from discovery.model import OWN_SERVICE, Group, InstanceRecord
 from discovery.store import Store
+
+
+def service_exists(store: Store, service: Service) -> bool:
+    """Return whether the service has settings or instances."""
+    return store.service(*service) is not None or store.counts(*service)[0] > 0
 
 
 def has_cluster(store: Store, service: Service) -> bool:
@@ -61,12 +66,16 @@ class RouteCache:
                 del self._grpc_instances[service]
 
     def update(self, service: Service) -> bool:
-        """Update the virtual host of a service. Return whether that changed the table."""
-        if not has_cluster(self._store, service):
+        """Update the virtual host of a service. Return whether that changed the table.
+
+        The nodes' API gets no route: a node would give the clients of an Envoy on its host a local client's privileges.
+        """
+        if not service_exists(self._store, service):
             return self.table.set(service, None)
         aliases, has_port = tuple[str, ...](), service in self._grpc_instances
         if (record := self._store.service(*service)) is not None:
             aliases = record.spec.aliases
             if record.spec.type == "virtual" and record.spec.ports:
                 has_port = has_grpc_port(record.spec.ports)
-        return self.table.set(service, Destination(aliases, has_port))
+        is_routed = service != OWN_SERVICE and has_cluster(self._store, service)
+        return self.table.set(service, Destination(aliases, has_port and is_routed, is_routed))

@@ -9,7 +9,7 @@ from discovery.api.request.pagination import in_slices
 from discovery.api.xds.host_names import match_alias
 from discovery.api.xds.listeners import Target, encode_listener, parse_target
 from discovery.api.xds.resource_cache import Resource, ResourceCache
-from discovery.api.xds.route_cache import has_cluster
+from discovery.api.xds.route_cache import service_exists
 from discovery.api.xds.routes import ROUTES_NAME, encode_routes
 from discovery.api.xds.subscription import WILDCARD, FullStateSubscription, Update, Waker, check_capacity, combine
 from discovery.core.acl import Access
@@ -72,23 +72,24 @@ class ListenerSubscription(FullStateSubscription):
 
     async def _state(self) -> Update:
         targets = in_slices(self._targets.items())
-        return combine([encode_listener(name, self._cluster(target)) async for name, target in targets])
+        return combine([encode_listener(name, self._clusters(target)) async for name, target in targets])
 
-    def _cluster(self, target: Target) -> str:
-        """Return the cluster of a target, or an empty string if it is invalid or the client may not read it."""
+    def _clusters(self, target: Target) -> dict[str, int]:
+        """Return the weighted clusters of a target, or none if it is invalid or the client may not read it."""
         store, service = self._cache.store, target.service
         if (owner := match_alias(target.host, store.aliases.owner)) is not None:
             if service is not None:
                 self._watch(target.cluster(service))
-            if service is None or not has_cluster(store, service):
+            if service is None or not service_exists(store, service):
                 service = owner
         if service is None or not self._may_read(service):
-            return ""
+            return {}
         try:
             self._cache.parse(target.cluster(service))
         except InvalidInput:
-            return ""
-        return target.cluster(service)
+            return {}
+        settings = store.service(*service)
+        return target.clusters(service, None if settings is None else settings.spec.policy)
 
     def _watch(self, name: str) -> None:
         """Follow a service whose name is also an alias. It takes precedence for as long as it exists."""

@@ -42,10 +42,15 @@ _HEAD: Final = serialize(RouteConfiguration(name=ROUTES_NAME, ignore_port_in_hos
 
 
 class Destination(NamedTuple):
-    """The properties of a service that its virtual host depends on."""
+    """The properties of a service that its virtual host depends on.
+
+    Attributes:
+        is_routed: if false, its names get status 404, and do not fall to the wildcard alias of another service.
+    """
 
     aliases: tuple[str, ...]
     has_grpc_port: bool
+    is_routed: bool = True
 
 
 def has_grpc_port(ports: Sequence[Port]) -> bool:
@@ -116,7 +121,8 @@ class RouteTable:
         if destination.has_grpc_port:
             action = {"cluster": grpc_cluster_name(service), "timeout": {}}
             routes.insert(0, {"match": {"prefix": "/", "grpc": {}}, "route": action})
-        host = VirtualHost(name=domains[0], domains=domains, routes=routes, retry_policy=_RETRY_POLICY)
+        routing = {"routes": routes, "retry_policy": _RETRY_POLICY} if destination.is_routed else {}
+        host = VirtualHost(name=domains[0], domains=domains, **routing)
         data = serialize(RouteConfiguration(virtual_hosts=[host]))
         encoded = self.hosts[service] = EncodedResource(data, digest(data))
         self.version ^= encoded.digest

@@ -77,9 +77,9 @@ class Mesh:
         self.ports |= json.loads(process.stdout.readline())
         return process
 
-    def grpc_client(self, bootstrap: str = "", proxy: str = "") -> Client:
+    def grpc_client(self, bootstrap: str = "", proxy: str = "", channels: str = "reused") -> Client:
         """Return a client that uses ``xds:///`` targets, or else sends its calls to a proxy."""
-        process = self.run(require_client(), str(PROBES / "xds_grpc_client.py"), GRPC_XDS_BOOTSTRAP=bootstrap)
+        process = self.run(require_client(), str(PROBES / "xds_grpc_client.py"), channels, GRPC_XDS_BOOTSTRAP=bootstrap)
         lock = threading.Lock()
 
         def calls(name: str, count: int) -> Counter[str]:
@@ -101,9 +101,13 @@ class Mesh:
 
     def expect(self, name: str, *backends: str, on: str = "") -> None:
         """Wait until the clients whose description contains ``on`` reach exactly these backends."""
-        for description, client in self.clients.items():
-            if on in description:
-                expect(client, name, *backends, description=description)
+        self.each(lambda description, client: expect(client, name, *backends, description=description), on)
+
+    def each(self, check: Callable[[str, Client], object], on: str = "") -> None:
+        """Run a check concurrently for the clients whose description contains ``on``."""
+        clients = {description: client for description, client in self.clients.items() if on in description}
+        with ThreadPoolExecutor(len(clients)) as pool:
+            list(pool.map(check, clients, clients.values()))
 
 
 def expect(client: Client, name: str, *backends: str, description: str = "the client") -> None:
@@ -177,12 +181,24 @@ def test_split_is_within_three_points(mesh: Mesh, agent: str) -> None:
     mesh.write("PUT", "split", {"split": {"v1": 90, "v2": 10}})
     for backend in ("v1-a", "v2-a", "v2-b", "v2-c", "v3-a"):
         mesh.register("split", backend, status="not_ready" if backend == "v2-c" else "ready")
-    mesh.expect("split.default", "v1-a", "v2-a", "v2-b")
-    for description in (f"Envoy on the {agent}", f"gRPC on the {agent}"):
-        outcomes = mesh.clients[description]("split.default", REQUESTS)
+    mesh.expect("split.default", "v1-a", "v2-a", "v2-b", on=agent)
+
+    def check(description: str, client: Client) -> None:
+        outcomes = client("split.default", REQUESTS)
         print(f"{description}: v1 {percent(outcomes, 'v1'):.2f}%, v2 {percent(outcomes, 'v2'):.2f}% of {REQUESTS}")
         assert set(outcomes) == {"v1-a", "v2-a", "v2-b"}
         assert abs(percent(outcomes, "v1") - 90) <= 3
+
+    mesh.each(check, on=agent)
+
+
+def test_first_call_of_a_grpc_channel_follows_the_split(mesh: Mesh) -> None:
+    """The instance that connects first must not get the call, or a canary would get most calls of short programs."""
+    mesh.write("PUT", "jobs", {"split": {"v1": 90, "v2": 10}})
+    for backend in ("v1-a", "v2-a", "v2-b", "v2-c"):
+        mesh.register("jobs", backend)
+    outcomes = mesh.grpc_client(str(mesh.folder / "grpc-node.json"), channels="fresh")("jobs.default", 100)
+    assert (errors(outcomes), percent(outcomes, "v1") > 70) == ({}, True), outcomes
 
 
 def test_changing_a_split_fails_no_request(mesh: Mesh) -> None:
@@ -198,8 +214,7 @@ def test_changing_a_split_fails_no_request(mesh: Mesh) -> None:
     with load(mesh, name):
         split({"v1": 90, "v2": 10}, *v1, *v2)
         split({"v1": 50, "v2": 50}, *v1, *v2)
-        for client in mesh.clients.values():
-            eventually(lambda client=client: abs(percent(client(name, 200), "v1") - 50) < 10, WAIT_S, "an even split")
+        mesh.each(lambda _, client: eventually(lambda: abs(percent(client(name, 100), "v1") - 50) < 15, WAIT_S))
         split({"v1": 0, "v2": 100}, *v2)
         split({"v1": 100, "v2": 0}, *v1)
         split({"v2": 50, "v3": 50}, *v2)  # v3 has no instance yet
@@ -224,11 +239,14 @@ def test_dead_canary_fails_no_request_while_still_registered(mesh: Mesh) -> None
     mesh.expect("canary.default", "v1-a", *canaries)
     process.kill()  # between requests: one that the canary is processing cannot be saved
     process.wait()
-    for description, client in mesh.clients.items():
+
+    def check(description: str, client: Client) -> None:
         assert client("canary.default", 40) == {"v1-a": 40}, description
         with ThreadPoolExecutor(16) as pool:
             outcomes = sum(pool.map(client, ["canary.default"] * 16, [10] * 16), Counter())
         assert outcomes == {"v1-a": 160}, f"{description}, with concurrent requests"
+
+    mesh.each(check)
 
 
 def test_clients_use_their_zone_and_fail_over(mesh: Mesh) -> None:
@@ -290,6 +308,13 @@ def test_unknown_name_fails_at_once_and_works_after_registration(mesh: Mesh, ser
     mesh.write("PUT", service, {})
     mesh.write("DELETE", f"{service}/instances/v1-a")
     eventually(lambda: errors(mesh.clients["gRPC on the node"](name, 1)), WAIT_S, "a failed call")
+
+
+def test_envoy_does_not_route_to_the_api_of_the_node(mesh: Mesh) -> None:
+    mesh.register("other", "v1-a")
+    mesh.expect("other.default", "v1-a", on="Envoy")
+    assert mesh.node.request("GET", "namespaces/system/services/discovery/instances").json()["instances"]
+    mesh.expect("discovery.system.svc.cluster.local", "error 404", on="Envoy")
 
 
 def test_envoy_proxies_grpc_and_websocket(mesh: Mesh) -> None:

@@ -71,6 +71,22 @@ async def test_split_holds_whatever_the_number_health_and_weight_of_the_instance
     assert await web.idle() == {"10.0.0.3": DRAINING, "10.0.0.7": UNHEALTHY}
 
 
+async def test_grpc_cluster_of_a_tag_has_its_group_first_and_then_the_others(web: Web) -> None:
+    async def expect(tag: str, *levels: dict[int, float]) -> None:
+        assignment = await web.assignment(f"_proxyless.{envoy_endpoints.split_prefix(tag)}web.default")
+        expected = [pytest.approx({f"10.0.0.{key}": part for key, part in level.items()}, abs=1e-3) for level in levels]
+        assert assignments.grpc_shares(assignment) == expected
+
+    standby = instance(4, "v2", priority=5)
+    await web.set(CANARY, instance(1, "v1"), instance(2, "v1", "v2"), instance(3, "v2", weight=3), standby)
+    await expect("v1", {1: 0.5, 2: 0.5}, {3: 1}, {4: 1})
+    await expect("v2", {2: 0.25, 3: 0.75}, {1: 1}, {4: 1})
+    await expect("not in the split", {1: 0.45, 2: 0.475, 3: 0.075}, {4: 1})
+    for number in (2, 3, 4):
+        await web.registry.write(Deregister("default", "web", f"i{number}"))
+    await expect("v2", {1: 1})
+
+
 async def test_instances_outside_the_split_drain_until_no_other_is_ready(web: Web) -> None:
     await web.set(Policy(split=(("v1", 0), ("v2", 10_000))), instance(1, "v1"), instance(2, "v2"), instance(3))
     await web.expect({2: 1})

@@ -11,7 +11,9 @@ from envoy.extensions.filters.network.http_connection_manager.v3.http_connection
 )
 
 from discovery import limits
+from discovery.api.handlers.envoy_endpoints import split_prefix
 from discovery.api.xds.messages import CLUSTER, LISTENER
+from discovery.model import Policy
 
 TARGETS = {
     "web.default": "_proxyless.web.default",
@@ -72,6 +74,25 @@ async def test_listener_follows_alias_until_a_service_has_that_name(xds: Any, se
     async with asyncio.timeout(20):
         while xds.server.cache.subscription_count or xds.server.cache.alias_subscribers:
             await asyncio.sleep(0)
+
+
+async def test_listener_has_one_weighted_cluster_per_tag_with_a_share(xds: Any, services: Any) -> None:
+    client = await xds.envoy()
+
+    async def split(*shares: tuple[str, int]) -> dict[str, int]:
+        await services.configure("web", policy=Policy(split=tuple(sorted(shares))))
+        response = await client.receive()
+        client.accept(response, "web:admin")
+        manager = HttpConnectionManager.FromString(response.resources["web:admin"].api_listener.api_listener.value)
+        action = manager.route_config.virtual_hosts[0].routes[0].route
+        return {item.name: item.weight.value for item in action.weighted_clusters.clusters} or {action.cluster: 1}
+
+    client.send(LISTENER, "web:admin")
+    await clusters(client, "web:admin")
+    v1, v2 = (f"_proxyless.{split_prefix(tag)}_admin._tcp.web.default" for tag in ("v1", "V.2"))
+    assert await split(("v1", 9000), ("V.2", 1000), ("v3", 0)) == {v1: 9000, v2: 1000}
+    assert await split(("V.2", 9999), ("v1", 1)) == {v1: 1, v2: 9999}
+    assert await split(("v1", 10_000), ("V.2", 0)) == {"_proxyless._admin._tcp.web.default": 1}
 
 
 async def test_listener_does_not_reveal_an_unreadable_service(xds_for: Any, services: Any) -> None:

@@ -10,7 +10,7 @@ from envoy.config.route.v3.route_pb2 import RouteConfiguration
 
 from discovery.api.xds.messages import CLUSTER, ROUTES
 from discovery.api.xds.routes import Destination, RouteTable
-from discovery.command import StartHistory, encode
+from discovery.command import DeleteService, StartHistory, encode
 from discovery.model import Port
 from discovery.store import Store
 
@@ -44,8 +44,19 @@ async def test_routes_follow_services_and_aliases(xds: Any, services: Any) -> No
     await services.configure("web", aliases=aliases)
     assert await routes.next() == {"web.default": ([*WEB_NAMES, *aliases], ["web.default"])}
     await services.remove("web", "a")
-    await services.configure("web", type="external", external_name="x.example")
+    await services.registry.write(DeleteService("default", "web"))
     assert await routes.next() == {}
+
+
+async def test_names_of_an_external_service_do_not_fall_to_a_wildcard(xds: Any, services: Any) -> None:
+    await services.configure("web", type="external", external_name="x.example", aliases=("www.shop.cluster.local",))
+    assert await Routes(await xds.envoy()).next() == {"web.default": ([*WEB_NAMES, "www.shop.cluster.local"], [])}
+
+
+async def test_api_of_the_nodes_has_no_route(xds: Any, services: Any) -> None:
+    """A node would take the clients of an Envoy on its host for local ones."""
+    await services.put("discovery", "n1", namespace="system")
+    assert (await Routes(await xds.envoy()).next())["discovery.system"][1] == []
 
 
 async def test_instance_change_does_not_encode_or_send_routes(
