@@ -42,7 +42,7 @@ log: Final = logging.getLogger(__name__)
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 HTTP1_RESPONSE: Final = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\n"
-    b"This port serves xDS over gRPC for Envoy. The HTTP API is on a different port.\n"
+    b"This port serves xDS over gRPC. The HTTP API is on a different port.\n"
 )
 CHUNK_BYTES: Final = 16_384  # the frame size that every client must accept (RFC 9113 section 4.2)
 CHUNKS_PER_TURN: Final = 8  # written per event loop iteration
@@ -62,13 +62,14 @@ class GrpcCall:
     Attributes:
         headers: the request headers.
         finished: whether the client has closed its side, or the call has ended.
+        is_authenticated: until then, it may not use the second half of the server's buffer space.
         on_input: called when the client sends data or closes its side.
         task: the task that serves the call. It is canceled when the call ends.
     """
 
     def __init__(self, connection: Connection, id: int, headers: dict[str, str]) -> None:
         self.headers: Final = headers
-        self.finished = False
+        self.finished = self.is_authenticated = False
         self.task: asyncio.Task[None] | None = None
         self.on_input: Callable[[], None] = lambda: None
         self._connection: Final = connection
@@ -88,7 +89,7 @@ class GrpcCall:
         """Buffer received bytes. Raises GrpcError if too much is buffered."""
         self._connection.server.unread_bytes += len(data)
         self._inbox.add(data)
-        if self._connection.server.unread_bytes > limits.XDS_UNREAD_BYTES_MAX:
+        if self._connection.server.unread_bytes > limits.XDS_UNREAD_BYTES_MAX // (1 if self.is_authenticated else 2):
             raise GrpcError(Code.RESOURCE_EXHAUSTED, "too many unprocessed requests")
         self.on_input()
 

@@ -110,6 +110,7 @@ class Stream:
         """Serve until the client closes the stream. Raises GrpcError, Overloaded, Unauthorized or Forbidden."""
         token = bearer_token(self._call.headers.get("authorization", "")) or await self._metadata_token()
         self._access = await self._server.authenticate(token)
+        self._call.is_authenticated = True
         with self._server.watch_token(self._access, self._call):
             await self._serve()
 

@@ -81,7 +81,7 @@ async def test_invalid_request_ends_stream_with_reason(xds: Any, body: bytes, st
 
 
 async def test_buffered_requests_share_one_limit(xds: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "XDS_UNREAD_BYTES_MAX", 1_500)
+    monkeypatch.setattr(limits, "XDS_UNREAD_BYTES_MAX", 3_000)  # half of it before authentication
     first, second = await xds.envoy(), await xds.envoy()
     for envoy in (first, second):
         envoy.raw(b"\0\0\0\xff\xff" + b"x" * 995)

@@ -368,6 +368,38 @@ async def test_token_in_node_metadata_authenticates_stream(xds_for: Any, service
         assert (await client.end())["grpc-status"] == "16"
 
 
+async def test_unauthenticated_streams_leave_buffer_space_for_the_others(
+    xds_for: Any, services: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "XDS_UNREAD_BYTES_MAX", 4_000)
+    text, token = tokens.generate("clients", ("read",))
+    await services.registry.write(PutToken(token))
+    async with xds_for("") as xds:
+        client = await xds.envoy()
+        client.send(ENDPOINTS, "web.default", metadata={"discovery.token": text})
+        response = await client.receive()
+        for _ in range(4):
+            stranger = await xds.envoy()
+            stranger.raw(b"\0" + (5_000).to_bytes(4) + bytes(995))
+            assert await stranger.receives_nothing()
+        client.accept(response, "web.default", "db.default")
+        assert set((await client.receive()).resources) == {"db.default"}
+
+
+async def test_token_in_node_metadata_is_never_logged_or_returned(
+    xds_for: Any, services: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("DEBUG")
+    text, token = tokens.generate("clients", ("read",))
+    await services.registry.write(PutToken(token))
+    async with xds_for("") as xds:
+        for value, status in ((text, "3"), (f"{text}\u00e9\n", "16"), ([text], "16")):
+            client = await xds.envoy()
+            client.send("unknown", metadata={"discovery.token": value})
+            assert (await client.end())["grpc-status"] == status
+            assert text.partition(".")[2] not in f"{client.trailers}{caplog.text}"
+
+
 async def test_silent_stream_without_token_is_rejected(xds_for: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HTTP_HANDSHAKE_S_MAX", 0.01)
     async with xds_for("") as xds:
