@@ -207,7 +207,11 @@ class _Entry:
 
 
 class AssignmentCache:
-    """The most recently used assignments of one store, up to ``limits.ENVOY_CACHE_BYTES_MAX``."""
+    """The most recently used assignments of one store, up to ``limits.ENVOY_CACHE_BYTES_MAX``.
+
+    Clients use one service under several names, so the limit grows to ``limits.ENVOY_CACHE_COPIES_MAX`` times the
+    largest assignment. Otherwise, each change of a very large service would encode all of it again.
+    """
 
     def __init__(self) -> None:
         self._entries: Final[dict[_Key, _Entry]] = {}
@@ -240,10 +244,10 @@ class AssignmentCache:
         entry = self._entries[key]
         self.bytes += size - entry.size
         entry.size = size
-        if size > limits.ENVOY_CACHE_BYTES_MAX:
-            self._drop(key)
-        while self.bytes > limits.ENVOY_CACHE_BYTES_MAX:
-            self._drop(next(iter(self._entries)))
+        if self.bytes > limits.ENVOY_CACHE_BYTES_MAX:
+            largest = max(other.size for other in self._entries.values())
+            while self.bytes > max(limits.ENVOY_CACHE_BYTES_MAX, limits.ENVOY_CACHE_COPIES_MAX * largest):
+                self._drop(next(iter(self._entries)))
 
     def _drop(self, key: _Key) -> None:
         if (entry := self._entries.pop(key, None)) is not None:

@@ -161,10 +161,10 @@ async def test_one_change_encodes_one_endpoint(
 async def test_cache_stays_within_its_bytes(
     registry: Any, monkeypatch: pytest.MonkeyPatch, encoding: Any, dual_stack: bool, policy: Policy | None
 ) -> None:
-    monkeypatch.setattr(limits, "ENVOY_CACHE_BYTES_MAX", 250_000)
-    for service, count in (*((f"s{number}", 60) for number in range(10)), ("large", 500)):
+    monkeypatch.setattr(limits, "ENVOY_CACHE_BYTES_MAX", 500_000)
+    for service in (f"s{number}" for number in range(24)):
         await registry.write(SetService(Service("default", service, policy=policy)))
-        await put(registry, *(instance(number, service, dual_stack) for number in range(count)))
+        await put(registry, *(instance(number, service, dual_stack) for number in range(40)))
     cache = AssignmentCache()
     tracemalloc.start()
     try:
@@ -175,6 +175,26 @@ async def test_cache_stays_within_its_bytes(
     finally:
         tracemalloc.stop()
     assert 50_000 < used <= cache.bytes <= limits.ENVOY_CACHE_BYTES_MAX
+
+
+async def test_service_larger_than_the_cache_stays_in_it_under_a_few_names(
+    registry: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "ENVOY_CACHE_BYTES_MAX", 10_000)
+    await put(registry, *map(instance, range(100)))
+    cache, names = AssignmentCache(), ["web.default", "_http._tcp.web.default", "_proxyless.web.default"]
+    for name in names:
+        await encode(cache, registry.store, name)
+    three_names = cache.bytes
+    encoded_endpoints = Mock(wraps=envoy_endpoints._endpoint)
+    monkeypatch.setattr(envoy_endpoints, "_endpoint", encoded_endpoints)
+    await put(registry, instance(100))
+    for name in names:
+        await encode(cache, registry.store, name)
+    assert encoded_endpoints.call_count == len(names)
+    for number in range(20):
+        await encode(cache, registry.store, f"_proxyless.{envoy_endpoints.split_prefix(str(number))}web.default")
+    assert cache.bytes < limits.ENVOY_CACHE_COPIES_MAX * three_names / 2
 
 
 async def test_cached_service_still_needs_permission(registry: Any, node: Any) -> None:
