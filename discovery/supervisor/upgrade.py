@@ -25,6 +25,7 @@ from typing import Final
 
 import msgspec
 
+from discovery.errors import ConfigError
 from discovery.supervisor.child import Child
 
 logger: Final = logging.getLogger("discovery.supervisor")
@@ -130,6 +131,16 @@ def is_preflight(env: Mapping[str, str] = os.environ) -> bool:
     for module in MODULES:
         importlib.import_module(module)
     return True
+
+
+def check_xds_packages() -> None:
+    """Import the xDS server, which the children load only if it is enabled. Raises ConfigError."""
+    try:
+        importlib.import_module("discovery.api.xds.server")
+    except Exception as error:  # generated code raises its own types for a protobuf version that does not fit
+        raise ConfigError(
+            f"cannot load the xDS server ({error}); install the packages xds-protos and protobuf"
+        ) from error
 
 
 class Preflight(Child):
