@@ -1,11 +1,12 @@
 """Convert the names and record data of zone files to the wire format. No I/O.
 
 dnslib encodes the records. Each field is checked first, because dnslib ignores surplus fields, accepts malformed
-addresses, reads escapes as octal and leaves some relative names incomplete.
+addresses, reads escapes as octal and leaves some relative names incomplete (``docs/decisions/040-zone-files.md``).
 """
 
 from __future__ import annotations
 
+import base64
 import ipaddress
 import re
 import struct
@@ -25,9 +26,12 @@ _UNIT_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
 _DURATION: Final = re.compile(r"[0-9]{1,10}|([0-9]{1,10}[smhdw])+")
 _GENERIC_TYPE: Final = re.compile(r"TYPE([0-9]{1,5})")
 _NUMBERS: Final[dict[str, int]] = {**dnslib.QTYPE.reverse, "SVCB": 64, "HTTPS": 65}
-# DNAME and the DNSSEC types change how a server must answer. OPT and 128 to 255 are not zone data (RFC 6895).
-_REFUSED_TYPES: Final = frozenset({0, 39, 41, 43, 46, 47, 48, 50, 51, *range(128, 256)})
-_HINT_TYPES: Final[dict[str, Any]] = {"ipv4hint": ipaddress.IPv4Address, "ipv6hint": ipaddress.IPv6Address}
+# DNAME and the DNSSEC types change how a server must answer. OPT and 128 to 255 are not zone data (RFC 6895). In the
+# obsolete mail types of RFC 1035, clients would take arbitrary data for compressed names.
+_REFUSED_TYPES: Final = frozenset({0, 3, 4, 7, 8, 9, 14, 39, 41, 43, 46, 47, 48, 50, 51, *range(128, 256)})
+_SERVICE_KEYS: Final = ("mandatory", "alpn", "no-default-alpn", "port", "ipv4hint", "ech", "ipv6hint", "dohpath")
+_MANDATORY, _ALPN, _NO_DEFAULT_ALPN = range(3)
+_GENERIC_KEY: Final = re.compile(r"key([0-9]{1,5})")
 
 
 class InvalidRecord(ValueError):
@@ -192,44 +196,65 @@ def _caa(fields: _Fields) -> Any:
     return dnslib.CAA(flags, tag.decode(), value.decode())
 
 
+def _uri(fields: _Fields) -> Any:
+    numbers = struct.pack("!HH", fields.number("priority"), fields.number("weight"))
+    return dnslib.RD(numbers + fields.string("target", DATA_BYTES_MAX))
+
+
 def _service_binding(fields: _Fields) -> Any:
     priority, target = fields.number("priority"), fields.name()
     params = [_service_param(fields.take("parameter")) for _ in range(len(fields.remaining))]
-    if len(dict(params)) < len(params):
+    values = dict(params)
+    if len(values) < len(params):
         raise InvalidRecord("the record has the same parameter twice; remove one")
+    if any(key == _MANDATORY or key not in values for (key,) in struct.iter_unpack("!H", values.get(_MANDATORY, b""))):
+        raise InvalidRecord("mandatory must list only other parameters that the record has")
+    if _NO_DEFAULT_ALPN in values and _ALPN not in values:
+        raise InvalidRecord("a record with no-default-alpn needs alpn too")
+    if sum(map(len, values.values())) > DATA_BYTES_MAX:
+        raise InvalidRecord(f"the parameters may have at most {DATA_BYTES_MAX} bytes")
     return dnslib.HTTPS(priority, target.label, sorted(params))
 
 
 def _service_param(text: str) -> tuple[int, bytes]:
-    """Parse a parameter of SVCB or HTTPS (RFC 9460 section 7)."""
+    """Parse a parameter of SVCB or HTTPS (RFC 9460 section 7, RFC 9461 section 5)."""
     key, _, value = text.partition("=")
-    value = value.removeprefix('"').removesuffix('"')
     try:
-        if "\\" in value or (not value and key != "no-default-alpn" and not key.startswith("key")):
-            raise ValueError
-        if key in _HINT_TYPES:
-            return dnslib.HTTPS.zf_parse_key(key.encode()), b"".join(
-                _HINT_TYPES[key](item).packed for item in value.split(",")
-            )
-        if key == "mandatory":
-            numbers = sorted({_service_key(item) for item in value.split(",")})
-            return 0, struct.pack(f"!{len(numbers)}H", *numbers)
-        number = _service_key(key)
-        if key.startswith("key"):
-            return number, value.encode("ascii")
-        return number, bytes(dnslib.HTTPS.zf_parse_param(b"key%d" % number, bytearray(value, "ascii"))[1])
-    except (ValueError, struct.error, dnslib.DNSError, dnslib.buffer.BufferError):
+        return _service_key(key), _service_value(key, value.removeprefix('"').removesuffix('"'))
+    except (ValueError, OverflowError):
         raise InvalidRecord(
-            f"invalid parameter {quoted(text)}: use alpn, no-default-alpn, port, ipv4hint, ipv6hint, ech, mandatory or "
-            "keyN, with a value that has no escapes"
+            f"invalid parameter {quoted(text)}: use {', '.join(_SERVICE_KEYS)} or key7 to key65534, with a valid value "
+            "that has no escapes"
         ) from None
 
 
 def _service_key(key: str) -> int:
-    number: int = dnslib.HTTPS.zf_parse_key(b"echconfig" if key == "ech" else key.encode("ascii"))
-    if not 0 <= number < 1 << 16:
-        raise ValueError(key)
-    return number
+    generic = _GENERIC_KEY.fullmatch(key)
+    if generic is not None and 7 <= int(generic[1]) <= 65534:  # the values of the lower keys must be checked
+        return int(generic[1])
+    return _SERVICE_KEYS.index(key)
+
+
+def _service_value(key: str, value: str) -> bytes:
+    if "\\" in value or (key in _SERVICE_KEYS and bool(value) == (key == "no-default-alpn")):
+        raise ValueError(value)
+    items = value.split(",")
+    match key:
+        case "mandatory":
+            return b"".join(number.to_bytes(2) for number in sorted(set(map(_service_key, items))))
+        case "alpn" if all(items):
+            return b"".join(len(item).to_bytes(1) + item.encode("ascii") for item in items)
+        case "port" if value.isascii() and value.isdecimal():
+            return int(value).to_bytes(2)
+        case "alpn" | "port":
+            raise ValueError(value)
+        case "ipv4hint":
+            return b"".join(ipaddress.IPv4Address(item).packed for item in items)
+        case "ipv6hint":
+            return b"".join(ipaddress.IPv6Address(item).packed for item in items)
+        case "ech":
+            return base64.b64decode(value, validate=True)
+    return value.encode("ascii")
 
 
 _PARSERS: Final[dict[str, Callable[[_Fields], Any]]] = {
@@ -244,6 +269,7 @@ _PARSERS: Final[dict[str, Callable[[_Fields], Any]]] = {
     "NS": lambda fields: dnslib.NS(fields.name()),
     "PTR": lambda fields: dnslib.PTR(fields.name()),
     "SOA": _soa,
+    "SPF": lambda fields: dnslib.TXT(fields.strings()),
     "SRV": lambda fields: dnslib.SRV(*map(fields.number, ("priority", "weight", "port")), fields.name()),
     "SSHFP": lambda fields: dnslib.SSHFP(
         fields.number("algorithm", 8), fields.number("fingerprint type", 8), fields.hexadecimal("fingerprint")
@@ -253,6 +279,7 @@ _PARSERS: Final[dict[str, Callable[[_Fields], Any]]] = {
         *[fields.number(what, 8) for what in ("usage", "selector", "matching type")], fields.hexadecimal("data")
     ),
     "TXT": lambda fields: dnslib.TXT(fields.strings()),
+    "URI": _uri,
 }
 _NAMED_TYPES: Final = {_NUMBERS[text]: text for text in _PARSERS}
 

@@ -1,7 +1,7 @@
 """Read the records of a hosts file (hosts(5)) or a zone file (RFC 1035 section 5). No I/O.
 
-This module splits a zone file into fields itself. The lexer of dnslib reports no line numbers, takes a parenthesis
-that touches a field for part of it, and ignores an unclosed one.
+This module splits a zone file into fields itself, because dnslib rejects or misreads common syntax
+(``docs/decisions/040-zone-files.md``).
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from discovery.system.user_files import InvalidFile
 
 _QUOTED: Final = r'"(?:[^"\\]|\\.)*+"'
 _TOKEN: Final = re.compile(rf'[ \t]+|;.*|([()]|{_QUOTED}|(?:[^ \t;()"\\]|\\.)++(?:(?<==){_QUOTED})?)|(.)')
+_IPV4_LIKE: Final = re.compile(r"[0-9]+(\.[0-9]+)+")
 _UNSUPPORTED_DIRECTIVES: Final = {
     "$INCLUDE": "list that file in --dns-zone-file too",
     "$GENERATE": "write the records out, for example with named-compilezone",
@@ -35,7 +36,7 @@ class Record(NamedTuple):
 
 
 class Host(NamedTuple):
-    """One line of a hosts file."""
+    """One line of a hosts file. The names are as written."""
 
     line: int
     address: ipaddress.IPv4Address | ipaddress.IPv6Address
@@ -55,22 +56,20 @@ def parse_hosts(text: str, path: str) -> Iterator[Host]:
     for number, line in enumerate(text.split("\n"), 1):
         if fields := line.partition("#")[0].split():
             try:
-                yield Host(number, *_host(fields))
-            except InvalidRecord as error:
-                raise InvalidFile(path, str(error), number) from None
+                address = ipaddress.ip_address(fields[0])
+            except ValueError:
+                rule = f"invalid address {quoted(fields[0])}: write each line as ADDRESS NAME..."
+                raise InvalidFile(path, rule, number) from None
+            yield Host(number, address, fields[1:])
 
 
-def _host(fields: list[str]) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, list[str]]:
+def host_name(text: str) -> str | None:
+    """Return a name of a hosts file in lower case and without the final dot, or ``None`` if it is not a DNS name."""
     try:
-        address = ipaddress.ip_address(fields[0])
-    except ValueError:
-        raise InvalidRecord(f"invalid address {quoted(fields[0])}: write each line as ADDRESS NAME...") from None
-    names = [record_data.domain(field, "") for field in fields[1:]]
-    if not names or not all(names):
-        raise InvalidRecord(f"the address {quoted(fields[0])} has no name: write each line as ADDRESS NAME...")
-    if any(name.rpartition(".")[2].isdecimal() and "." in name for name in names):
-        raise InvalidRecord("a name looks like an address: write one line for each address")
-    return address, names
+        name = record_data.domain(text, "")
+    except InvalidRecord:
+        return None
+    return name if name and not _IPV4_LIKE.fullmatch(name) else None
 
 
 def _entries(text: str, path: str) -> Iterator[tuple[int, list[str]]]:
@@ -128,12 +127,12 @@ class _ZoneState:
         if self._owner is None:
             raise InvalidRecord("the first record has no name; start it in the first column")
         ttl = None
-        while rest:
-            if rest[0].upper() in ("CH", "HS"):
+        for text in rest[:2]:
+            if text.upper() in ("CH", "HS"):
                 raise InvalidRecord("only records of class IN are supported")
-            if ttl is None and rest[0][0].isdigit():
-                ttl = record_data.duration_s(rest[0])
-            elif rest[0].upper() != "IN":
+            if ttl is None and text[0].isdigit():
+                ttl = record_data.duration_s(text)
+            elif text.upper() != "IN":
                 break
             del rest[0]
         if not rest:

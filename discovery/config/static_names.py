@@ -6,14 +6,16 @@ too, so an entry that only this server cannot use is skipped with a warning.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from discovery import limits
 from discovery.config import record_files
+from discovery.config.record_data import quoted
 from discovery.config.record_files import Host, Record
 from discovery.config.schema import AUTO, Config
 from discovery.core import consul_names, inputs, static_records
@@ -25,13 +27,23 @@ from discovery.system.user_files import InvalidFile
 _WITH_ORIGIN: Final = re.compile(r"([A-Za-z0-9_-][A-Za-z0-9_.-]*) *= *(.+)")
 _REVERSE_TYPES: Final = frozenset({SOA, NS, PTR, TXT})
 _WARNINGS_MAX: Final = 10
+_HOST_NAME_RULE: Final = "must be a DNS name of ASCII letters, digits, hyphens or underscores, and not an address"
+
+
+class FileError(NamedTuple):
+    """The arguments of an :class:`InvalidFile`. The exception itself would keep all parsed records in memory."""
+
+    path: str
+    rule: str
+    line: int | None
 
 
 class Loaded(NamedTuple):
-    """The snapshot of all records (:mod:`discovery.core.static_records`), and a warning for each skipped entry."""
+    """The snapshot of all records (:mod:`discovery.core.static_records`), and the problems with the files."""
 
     snapshot: bytes
     warnings: tuple[str, ...]
+    errors: tuple[FileError, ...]
 
 
 class _File(NamedTuple):
@@ -55,10 +67,33 @@ def split_entry(entry: str) -> tuple[str | None, str]:
 
 
 def load(config: Config) -> Loaded:
-    """Read all files. Raises InvalidFile."""
-    hosts = tuple(_File(path, _read(path)) for path in config.dns.hosts_files)
-    zones = tuple(_File(path, _read(path), origin) for origin, path in map(split_entry, config.dns.zone_files))
-    return _compile(hosts, zones, configured_zones(config), config.dns.ttl)
+    """Read all files. Raises InvalidFile for the first invalid one."""
+    loaded = load_with_errors(config)
+    if loaded.errors:
+        raise InvalidFile(*loaded.errors[0])
+    return loaded
+
+
+def load_with_errors(config: Config) -> Loaded:
+    """Read all files, and collect the first error of each."""
+    errors: list[FileError] = []
+    hosts, zones = [], []
+    for path in config.dns.hosts_files:
+        with _collecting(errors):
+            hosts.append(_File(path, _read(path)))
+    for origin, path in map(split_entry, config.dns.zone_files):
+        with _collecting(errors):
+            zones.append(_File(path, _read(path), origin))
+    loaded = _compile(tuple(hosts), tuple(zones), configured_zones(config), config.dns.ttl)
+    return loaded._replace(errors=(*errors, *loaded.errors))
+
+
+@contextlib.contextmanager
+def _collecting(errors: list[FileError]) -> Iterator[None]:
+    try:
+        yield
+    except InvalidFile as error:
+        errors.append(FileError(error.path, error.rule, error.line))
 
 
 def _read(path: str) -> str:
@@ -70,17 +105,22 @@ def _read(path: str) -> str:
 
 @functools.lru_cache(1)  # the supervisor validates the configuration, and then needs the same result
 def _compile(hosts_files: Sequence[_File], zone_files: Sequence[_File], zones: Zones, ttl: int) -> Loaded:
-    table = _Table(zones)
-    parsed = [(file.path, table.read_zone_file(file, ttl)) for file in zone_files]
+    table, parsed = _Table(zones), []
+    errors: list[FileError] = []
+    for file in zone_files:
+        with _collecting(errors):
+            parsed.append((file.path, table.read_zone_file(file, ttl)))
     for path, records in parsed:
-        table.add_zone_file(path, records)
+        with _collecting(errors):
+            table.add_zone_file(path, records)
     for file in hosts_files:
-        for host in record_files.parse_hosts(file.text, file.path):
-            table.add_host(file.path, host, ttl)
+        with _collecting(errors):
+            for host in record_files.parse_hosts(file.text, file.path):
+                table.add_host(file.path, host, ttl)
     warnings = table.warnings[:_WARNINGS_MAX]
     if len(table.warnings) > _WARNINGS_MAX:
         warnings.append(f"skipping {len(table.warnings) - _WARNINGS_MAX} more entries of the hosts files")
-    return Loaded(static_records.encode(table.names), tuple(warnings))
+    return Loaded(static_records.encode(table.names), tuple(warnings), tuple(errors))
 
 
 class _Table:
@@ -148,11 +188,15 @@ class _Table:
 
     def add_host(self, path: str, host: Host, ttl: int) -> None:
         """Add the records of one line of a hosts file. The first name of an address becomes its PTR record."""
-        for name in host.names:
-            if (rule := self._host_rule(host, name)) is not None:
-                self.warnings.append(f"{path}:{host.line}: skipping {name}: it {rule}")
-                continue
+        if not host.names:
+            self.warnings.append(f"{path}:{host.line}: skipping an address without a name")
+        for text in host.names:
             self._count_record(path, host.line)
+            name = record_files.host_name(text)
+            rule = self._host_rule(host, name) if name else _HOST_NAME_RULE
+            if name is None or rule is not None:
+                self.warnings.append(f"{path}:{host.line}: skipping {quoted(text)}: it {rule}")
+                continue
             self._add(path, host.address_record(name, ttl))
             is_new = PTR not in self.names.get(host.address.reverse_pointer, ())
             if is_new and "*" not in name and not host.address.is_unspecified:

@@ -500,12 +500,13 @@ def _check_static_files(config: Config, raw: RawConfig) -> None:
     if count > limits.DNS_STATIC_FILES_MAX:
         rule = f"must list at most {limits.DNS_STATIC_FILES_MAX} hosts files and zone files together"
         raw.reject("dns.zone_files" if config.dns.zone_files else "dns.hosts_files", rule, count)
-    try:
-        raw.warnings += static_names.load(config).warnings
-    except user_files.InvalidFile as error:
-        entries = {static_names.split_entry(entry)[1]: entry for entry in config.dns.zone_files}
-        key = "dns.zone_files" if error.path in entries else "dns.hosts_files"
-        raw.reject(key, error.reason, entries.get(error.path, error.path))
+    loaded = static_names.load_with_errors(config)
+    raw.warnings += loaded.warnings
+    entries = {static_names.split_entry(entry)[1]: entry for entry in config.dns.zone_files}
+    for error in loaded.errors:
+        with raw.collecting_errors():  # a raised error would rerun this rule, which parses all files again
+            key = "dns.zone_files" if error.path in entries else "dns.hosts_files"
+            raw.reject(key, user_files.InvalidFile(*error).reason, entries.get(error.path, error.path))
 
 
 def _check_tsig_keys(config: Config, raw: RawConfig) -> None:

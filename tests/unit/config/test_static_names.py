@@ -6,6 +6,7 @@ import os
 import random
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import dns.rdata
 import dns.rdataclass
@@ -13,7 +14,7 @@ import dns.zone
 import pytest
 
 from discovery import limits
-from discovery.config import loader, static_names
+from discovery.config import loader, record_files, static_names
 from discovery.core import static_records
 from discovery.core.static_records import StaticRecords
 from discovery.dns.protocol import presentation
@@ -55,6 +56,9 @@ ssh	SSHFP	4 2 ( 0123456789abcdef0123456789abcdef
 		0123456789ABCDEF0123456789abcdef )
 _443._tcp	TLSA	3 1 1 0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef
 old	HINFO	"PDP 11" UNIX
+old	SPF	"v=spf1 -all"
+_kerberos	URI	10 1 "krb5srv:m:tcp:kdc.corp.example."
+_doh	SVCB	1 ns1 alpn=h2 dohpath=/dns-query{?dns}
 private	TYPE65280	\# 3 ab cdef
 $ORIGIN lab
 printer	A	10.0.2.1
@@ -84,7 +88,7 @@ def test_zone_file_means_the_same_as_in_dnspython(text: str) -> None:
         (owner.to_text(omit_final_dot=True), int(data.rdtype), ttl, data.to_wire())
         for owner, ttl, data in dns.zone.from_text(plain, "corp.example.", relativize=False).iterate_rdatas()
     }
-    assert len(expected) == 26
+    assert len(expected) == 29
     assert rows(load_static(text)) == expected
 
 
@@ -129,6 +133,14 @@ def test_output_of_a_transfer_loads_with_its_repeated_soa() -> None:
         ("a HTTPS 1 . port=70000", "invalid parameter"),
         ("a HTTPS 1 . port=1 port=2", "same parameter twice"),
         ("a HTTPS 1 . ipv4hint=10.0.0", "invalid parameter"),
+        ("a HTTPS 1 . key3=abc", "invalid parameter"),
+        ("a HTTPS 1 . alpn=h2,,h3", "invalid parameter"),
+        ("a HTTPS 1 . ech=!!!!", "invalid parameter"),
+        ("a HTTPS 1 . mandatory=port", "mandatory must list only"),
+        ("a HTTPS 1 . mandatory=mandatory", "mandatory must list only"),
+        ("a HTTPS 1 . no-default-alpn", "needs alpn"),
+        ("a IN IN IN A 10.0.0.1", "unknown type 'IN'"),
+        ("a TYPE14 \\# 2 c00c", "not supported"),
         ("a LOC 52 N 4 E 0m", "generic form, TYPE29"),
         ("a A \\# 1 00", "usual form"),
         ("a TYPE65280 \\# 2 00", "its length says 2"),
@@ -220,9 +232,20 @@ def test_hosts_file_gives_addresses_and_one_ptr_per_address(tmp_path: Path) -> N
     assert [warning.split(": ")[0] for warning in loaded.warnings] == [f"{file}:{line}" for line in (7, 8, 9)]
 
 
-@pytest.mark.parametrize("line", ["nas 10.0.0.5", "10.0.0.5", "10.0.0.5 a,b", "10.0.0.5 10.0.0.6 a", "10.0.0.5 @"])
-def test_malformed_hosts_line_is_an_error(line: str) -> None:
-    with pytest.raises(InvalidFile, match="file0:2: "):
+@pytest.mark.parametrize("name", ["0.0.0.0", "fd00::1", "a,b", "a..b", "@", ".", "zürich", "\x1b[2J"])
+def test_hosts_file_name_that_is_not_a_dns_name_is_skipped(name: str, tmp_path: Path) -> None:
+    """The C library accepts such lines, so they must not keep the server from starting."""
+    file = tmp_path / "hosts"
+    file.write_text(f"127.0.1.1\t\n0.0.0.0 {name} a\n")
+    loaded = static_names.load(loader.load(None, {}, {"dns_hosts_file": str(file)}))
+    assert shown(static_records.decode(loaded.snapshot)) == ["a A 0.0.0.0"]
+    assert [warning.split(": ")[0] for warning in loaded.warnings] == [f"{file}:1", f"{file}:2"]
+    assert all(map(str.isprintable, loaded.warnings))
+
+
+@pytest.mark.parametrize("line", ["nas 10.0.0.5", "10.0.0 nas", "nas IN A 10.0.0.5"])
+def test_hosts_line_without_an_address_is_an_error(line: str) -> None:
+    with pytest.raises(InvalidFile, match="file0:2: invalid address"):
         load_static(hosts=f"127.0.0.1 localhost\n{line}\n")
 
 
@@ -246,6 +269,16 @@ def test_configuration_reports_every_invalid_file(tmp_path: Path) -> None:
     detail = "\n".join(error.detail for error in loader.load_with_errors(None, {}, flags)[1].errors)
     for part in (str(zone), "(line 2)", "needs an IPv4 address", "must be a regular file", "cannot be read"):
         assert part in detail
+
+
+def test_each_file_is_parsed_once_however_many_are_invalid(tmp_path: Path) -> None:
+    """The supervisor does nothing else meanwhile, so repeated parsing could outlast the systemd watchdog."""
+    files = [tmp_path / f"db.{number}" for number in range(5)]
+    for file in files:
+        file.write_text("a.other. A 10.0.0.1\n")
+    with mock.patch.object(record_files, "parse_zone", wraps=record_files.parse_zone) as parse:
+        assert "and 4 more" in error_for(dns_zone_file=list(map(str, files)))
+    assert parse.call_count == len(files)
 
 
 @pytest.mark.parametrize(
