@@ -112,7 +112,7 @@ def find(
     """
     found = match(catalog, origin, labels)
     if found is None:
-        return NXDOMAIN, False
+        return LookupResult(exists=False, view=catalog.origin.static_view, is_free_name=True), False
     if found.service is None or rtype in found.static:
         return _static(catalog.origin, found, rtype), bool(found.static)
     parsed = _service_name(found.service, found.port_labels)
@@ -135,12 +135,10 @@ def _service_name(service: ServiceKey, port_labels: Labels) -> ParsedName:
 
 
 def _static(main: Origin, found: Match, rtype: int) -> LookupResult:
-    """Return the static records of a name. The result is cached only if no new alias could change it."""
+    """Return the static records of a name."""
     if (cname := found.static.get(codes.CNAME)) is not None:
         return LookupResult(cname=cname.data[0][2:], cname_ttl=cname.ttl)
-    rrset = static_rrset(main, found.static, rtype)
-    is_final = not found.name.startswith("*") and (rrset is not None or main.static.has_address(found.name))
-    return LookupResult(rrset=rrset, view=main.static_view if is_final else None, is_free_name=True)
+    return LookupResult(rrset=static_rrset(main, found.static, rtype), view=main.static_view, is_free_name=True)
 
 
 def static_rrset(main: Origin, sets: Mapping[int, RecordSet], rtype: int) -> RRSet | None:

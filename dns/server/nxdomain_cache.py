@@ -6,7 +6,8 @@ A sample of the queries that match a pattern also get an entry in the response c
 much. Frequent queries soon have one, while a flood creates few. This module bounds and evicts those entries.
 
 Each hit checks that the service in the name still does not exist, so a change of a service invalidates nothing. A
-name outside ``svc`` is stored only while no alias or static record shares its label below the apex.
+change of an alias clears the cache. A name among aliases and static records has siblings that exist, so it gets only
+an entry, and no pattern.
 """
 
 from __future__ import annotations
@@ -52,7 +53,11 @@ class _Pattern(msgspec.Struct, gc=False):
 
 
 class _Reply(msgspec.Struct):
-    """The response to one query, the serial in it, and the service that must not exist."""
+    """The response to one query, the serial in it, and the service that must not exist.
+
+    Args:
+        serial_at: 0 if the SOA is from a zone file, whose serial never changes.
+    """
 
     cache: NxdomainCache
     catalog: Catalog
@@ -67,7 +72,7 @@ class _Reply(msgspec.Struct):
         if self.namespace is not None and self.catalog.find(self.namespace, self.service) is not None:
             raise StopIteration
         cache = self.cache
-        if self.serial is not cache.serial:
+        if self.serial is not cache.serial and self.serial_at:
             self.serial = cache.serial
             self.reply = self.reply[: self.serial_at] + self.serial + self.reply[self.serial_at + 4 :]
         cache.ready_hits += 1
@@ -75,7 +80,7 @@ class _Reply(msgspec.Struct):
 
 
 class NxdomainCache:
-    """NXDOMAIN responses of the main zone. When the cache is full, it evicts the oldest.
+    """NXDOMAIN responses of the main zone and the extra zones. When the cache is full, it evicts the oldest.
 
     Args:
         responses: its ``ready`` table receives the sampled queries. It must be cleared when the catalog is replaced.
@@ -105,10 +110,10 @@ class NxdomainCache:
         self._sampled.clear()
 
     def watch(self, catalog: Catalog) -> None:
-        """Remove all entries now, and whenever an alias brings a new label below the apex into existence."""
+        """Remove all entries now, and whenever an alias changes."""
         self.clear()
         if isinstance(catalog, Zone):
-            catalog.aliases.on_new_label = self.clear
+            catalog.aliases.on_change = self.clear
 
     def put(self, labels: Sequence[bytes], body: bytes, question_end: int, reply: bytes, opt_bytes: int) -> None:
         """Store an NXDOMAIN response, if it applies to other first labels. The name must not be below a service.
@@ -128,6 +133,17 @@ class NxdomainCache:
         self._patterns[body[:_LABEL_AT] + body[_LABEL_AT + body[_SIZE_AT] :]] = _Pattern(
             namespace, service, reply[:_SIZE_AT], question_end, reply[question_end:serial_at], reply[serial_at + 4 :]
         )
+
+    def put_free_name(self, catalog: Catalog, key: bytes, reply: bytes, opt_bytes: int, has_zone_serial: bool) -> None:
+        """Store the response for one name that no alias or static record matches. ``reply`` is as in :meth:`put`."""
+        serial_at = len(reply) - opt_bytes - SERIAL_FROM_END if has_zone_serial else 0
+        self._add_entry(key, _Reply(self, catalog, None, b"", reply, b"", serial_at))
+
+    def _add_entry(self, key: bytes, entry: _Reply) -> None:
+        for oldest in _make_room(self._sampled):
+            self._ready.pop(oldest, None)
+        self._ready[key] = entry.next_reply
+        self._sampled[key] = None
 
     def get(self, catalog: Catalog | None, body: bytes, tag: bytes) -> bytes | None:
         """Return the response without its ID, or ``None`` if there is no entry or the name may exist.
@@ -154,12 +170,8 @@ class NxdomainCache:
         self.hits += 1
         pattern.hits += 1
         if not (pattern.hits - 1) % _SAMPLE_ONE_IN:  # includes the first, because many patterns have only one name
-            for key in _make_room(self._sampled):
-                self._ready.pop(key, None)
             serial_at = pattern.question_end + len(pattern.soa)
-            key = tag + body
-            self._ready[key] = _Reply(self, catalog, namespace, service, reply, self.serial, serial_at).next_reply
-            self._sampled[key] = None
+            self._add_entry(tag + body, _Reply(self, catalog, namespace, service, reply, self.serial, serial_at))
         return reply
 
 

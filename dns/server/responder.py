@@ -410,7 +410,7 @@ class Responder:
         if response.ede is None:
             self._fast_path.add_template(body, query, opt, self._bytes_max(query))
         key, view = self._key_prefix + body, response.view
-        if view is None or response.rcode != codes.NOERROR or key in self._cache.ready:
+        if view is None or key in self._cache.ready or (response.rcode != codes.NOERROR and not response.is_free_name):
             return
         if response.is_free_name and not self._cache.admit(key, view, limits.DNS_FREE_NAME_RESPONSES_MAX):
             return
@@ -421,14 +421,18 @@ class Responder:
             self._cache.put_plan(key, view, planned.plan, encode, dependency)
             return
         reply = (reply or self.encode_for_cache(query, response))[2:]
-        if not response.negative:
+        has_soa = reply[_NSCOUNT_AT : _NSCOUNT_AT + 2] == b"\0\1"  # unless it did not fit in the response
+        if response.rcode == codes.NXDOMAIN:
+            if has_soa and self.catalog is not None:
+                self._nxdomain_cache.put_free_name(self.catalog, key, reply, len(opt), response.negative)
+        elif not response.negative:
             self._cache.put(
                 key,
                 view,
                 set_size(len(response.answer[0].data) if response.answer else 0, self.settings.max_answers),
                 reply,
             )
-        elif reply[_NSCOUNT_AT : _NSCOUNT_AT + 2] == b"\0\1":  # the SOA fit in the response
+        elif has_soa:
             self._cache.put_negative(key, view, reply, len(opt), dependency)
 
     def resolve_locally(self, query: Query) -> Response:

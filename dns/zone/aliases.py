@@ -36,16 +36,15 @@ class AliasTable(AliasIndex):
         static_labels: the top labels of the static records.
 
     Attributes:
-        on_new_label: called when ``top_labels`` grows, because the names below a label that is not in it are cached
-            as nonexistent.
+        on_change: called after each update, because names that are cached as nonexistent may exist now.
     """
 
-    __slots__ = ("_zones", "on_new_label", "top_labels")
+    __slots__ = ("_zones", "on_change", "top_labels")
 
     def __init__(self, zones: Zones, static_labels: Iterable[bytes]) -> None:
         super().__init__()
         self.top_labels: Final = dict.fromkeys(static_labels, 1)  # how many reasons each has to be listed
-        self.on_new_label: Callable[[], None] | None = None
+        self.on_change: Callable[[], None] | None = None
         self._zones = zones
 
     def update(self, service: ServiceKey, old: Collection[str], new: Collection[str]) -> set[ServiceKey]:
@@ -63,14 +62,13 @@ class AliasTable(AliasIndex):
             self.add(alias, service)
             if previous is None:
                 self._count_label(alias, 1)
+        if self.on_change is not None:
+            self.on_change()
         return {key for key in displaced if key is not None}
 
     def _count_label(self, alias: str, step: int) -> None:
         label = top_label(alias, self._zones.main)
         if label is None:
             return
-        before = self.top_labels.pop(label, 0)
-        if before + step:
-            self.top_labels[label] = before + step
-        if not before and self.on_new_label is not None:
-            self.on_new_label()
+        if count := self.top_labels.pop(label, 0) + step:
+            self.top_labels[label] = count

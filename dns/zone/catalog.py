@@ -72,7 +72,7 @@ class Origin:
         is_extra: whether the zone has only aliases and static records.
         zones: the names of all local zones and forward zones.
         zone_parents: the names above those.
-        static_view: stands in for a service in the cached responses of static records. It never changes.
+        static_view: stands in for a service in the cached responses that depend only on aliases and static records.
         consul: the origin of the Consul zone, if there is one. See :meth:`for_cluster`.
         datacenter: the datacenter's label in the Consul zone.
         forwarded_datacenters: the labels below the automatic Consul zone that have a forward zone. Their names are
@@ -365,10 +365,12 @@ class Zone:
         return removed, added
 
     def _update_aliases(self, view: ServiceView, settings: Service | None) -> None:
-        """Index the new aliases of a service, and invalidate the responses of services that lose names to them."""
+        """Index the new aliases of a service, and invalidate the responses that they may change."""
         old, new = (() if spec is None else spec.aliases for spec in (view.settings, settings))
-        for key in self.aliases.update(view.key, old, new) if old != new else ():
-            displaced = self._view(*key)
+        if old == new:
+            return
+        keys = self.aliases.update(view.key, old, new)
+        for displaced in (self.origin.static_view, *[self._view(*key) for key in keys]):
             for cached in (displaced, *displaced.network_views.values()):
                 if cached.on_change is not None:
                     cached.on_change(cached, None)

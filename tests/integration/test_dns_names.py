@@ -1,4 +1,4 @@
-"""Aliases and static records on a real node, and wildcards compared with NSD."""
+"""Aliases and static records on a real node and edge, and wildcards compared with NSD."""
 
 from __future__ import annotations
 
@@ -11,10 +11,14 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+import dnslib
+
 from harness.bench import dns_peers
 from harness.cluster.dns_query import query_dns
+from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Node, eventually
 from harness.fakes.dns_case import instance, lines
+from harness.fakes.dns_upstream import Upstream, reply_to, upstream
 from harness.fakes.static_names import load_static
 from tests.unit.dns.lookup.test_free_names import Server, aliased
 
@@ -67,6 +71,42 @@ def test_aliases_and_static_records_across_reloads_and_restarts(tmp_path: Path) 
             ["10.0.0.1"],
             ["10.0.0.6"],
         )
+
+
+def test_edge_serves_its_own_zones_and_forwards_the_rest(tmp_path: Path) -> None:
+    forwarded: set[str] = set()
+
+    def answer(server: Upstream, packet: bytes, tcp: bool) -> list[bytes]:
+        name = str(dnslib.DNSRecord.parse(packet).q.qname).lower()
+        forwarded.add(name)
+        return [bytes(reply_to(packet, f"{name} 300 A 192.0.2.1").pack())]
+
+    hosts, zone, config = tmp_path / "hosts", tmp_path / "db.lab", tmp_path / "edge.toml"
+    hosts.write_text("10.0.0.5 nas.example.org\n")
+    zone.write_text(f"{SOA}docs CNAME docs.example.org.\nwiki CNAME www.corp.internal.\n")
+    config.write_text('[dns]\nextra_zones = ["corp.internal"]\n')
+    zones = ["--dns-extra-zone=corp.internal", "--dns-extra-zone=shop.example"]
+    with upstream(answer) as server, closing(Node("n1", tmp_path, options=zones)) as node:
+        node.start().wait_ready().register("web", "web-0", "10.0.0.1", ttl=None)
+        options = [f"--config={config}", f"--dns-hosts-file={hosts}", f"--dns-zone-file=lab.example={zone}"]
+        options += [f"--dns-forward={server.address}", f"--dns-forward=ad.corp.internal={server.address}"]
+        with running_edge(tmp_path, [node.url], options=options) as edge:
+            assert addresses(edge, "www.corp.internal") == []
+            assert put_aliases(edge, "web", "*.corp.internal", "shop.example") in (200, 201)
+            eventually(lambda: edge.query("www.corp.internal.").answers, TIMEOUT_S)
+            assert addresses(edge, "wiki.lab.example") == ["10.0.0.1", "www.corp.internal."]
+            assert (addresses(edge, "nas.example.org"), addresses(edge, "none.lab.example")) == (["10.0.0.5"], [])
+            assert edge.query("nas.example.org.", "AAAA").rcode == "NOERROR"
+            assert edge.query("docs.lab.example.").answers == ("docs.example.org.", "192.0.2.1")
+            outside = {"dc.ad.corp.internal.", "www.nas.example.org.", "shop.example."}
+            assert {edge.query(name).answers for name in [*outside] * 3} == {("192.0.2.1",)}
+            assert forwarded == {*outside, "docs.example.org."}
+
+            config.write_text('[dns]\nextra_zones = ["shop.example"]\n')
+            os.kill(edge.supervisor, signal.SIGHUP)
+            eventually(lambda: "reload complete" in edge.log(), TIMEOUT_S)
+            assert addresses(edge, "shop.example") == ["10.0.0.1"]
+            assert edge.query("www.corp.internal.").answers == ("192.0.2.1",)
 
 
 def summary(message: Any) -> tuple[int, list[str], list[str]]:

@@ -254,6 +254,27 @@ def test_cached_responses_follow_random_changes_of_aliases(zone: str) -> None:
     assert server.responder.cache_hits > 200
 
 
+@pytest.mark.parametrize("soa", ["", "@ SOA ns admin 77 2 3 4 30"], ids=["generated", "zone file"])
+def test_repeated_query_is_cached_until_an_alias_changes(soa: str) -> None:
+    """A resolver with the zone in its search list sends many queries for names that do not exist."""
+    static = load_static(f"$ORIGIN corp.internal.\n{soa}\n*.build A 10.0.0.80", extra=["corp.internal"])
+    server = Server(WEB, aliased("web", "a.eu.corp.internal", "a.shop.cluster.local"), static=static)
+    names = [f"{text}.corp.internal" for text in ("example.org", "b.eu", "eu", "x.build")] + ["b.shop.cluster.local"]
+    assert [server.ask(text) for text in names] == [MISSING, MISSING, EMPTY, ("NOERROR", ["10.0.0.80"]), MISSING]
+    server.change(DB)
+    general, counts = server.responder.general_queries, server.responder.responses_by_rcode()
+    serials = [record.rdata.times[0] for text in names for record in server.message(text).auth]
+    assert serials == [77 if soa else server.zone.serial] * 3 + [server.zone.serial]
+    assert server.responder.general_queries == general
+    assert server.responder.responses_by_rcode() == {0: counts[0] + 2, 3: counts[3] + 3}
+
+    server.change(aliased("web", "*.corp.internal", "a.eu.corp.internal", "x.build.corp.internal", names[-1]))
+    web = ("NOERROR", ["10.0.0.1"])
+    assert [server.ask(text) for text in names] == [web, MISSING, EMPTY, web, web]
+    server.change(aliased("web", "*.corp.internal"))
+    assert [server.ask(text) for text in names] == [web, web, web, ("NOERROR", ["10.0.0.80"]), MISSING]
+
+
 def test_random_names_under_a_wildcard_do_not_displace_other_services(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "DNS_FREE_NAME_RESPONSES_MAX", 20)
     server = Server(WEB, DB, aliased("web", "*.corp.internal"), aliased("db", "db.corp.internal"))
