@@ -124,6 +124,12 @@ class DeleteService(msgspec.Struct, frozen=True, array_like=True, tag="delete_se
 
     namespace: str
     service: str
+    if_revision: int | None = None
+
+    @property
+    def is_conditional(self) -> bool:
+        """Whether ``if_revision`` is set, even to 0. That needs feature level 10."""
+        return self.if_revision is not None
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, tag="grant"):
@@ -381,6 +387,7 @@ SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
         ("instance.has_position", feature_levels.POLICIES),
     ),
     SetService: (("service.has_routing", feature_levels.POLICIES), ("retained", feature_levels.POLICIES)),
+    DeleteService: (("is_conditional", feature_levels.POLICIES),),
     Guarded: (("is_extended", feature_levels.AGENTS), ("has_position", feature_levels.POLICIES)),
     Batch: (("is_extended", feature_levels.AGENTS), ("has_position", feature_levels.POLICIES)),
     ReportChecks: (("is_extended", feature_levels.AGENTS),),

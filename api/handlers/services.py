@@ -113,7 +113,7 @@ async def _keep_routing(call: Call, spec: Service, if_revision: int | None) -> t
 
 async def delete(call: Call) -> web.StreamResponse:
     """Delete the settings of a service. 409 while it has instances."""
-    return await call.write_response(await call.write(DeleteService(*_names(call))), 204)
+    return await call.write_response(await call.write(DeleteService(*_names(call), call.number("if_revision"))), 204)
 
 
 def _check_loop(store: Store, spec: Service, zone: str) -> None:

@@ -25,7 +25,18 @@ from discovery.api.request.list_cache import ListCache
 from discovery.api.schema import codec
 from discovery.api.watch.manager import WatchManager
 from discovery.checks.allowlist import Allowlist
-from discovery.command import Command, Delete, Deregister, Idempotency, Put, Register, SetService, TxnDone, Written
+from discovery.command import (
+    Command,
+    Delete,
+    DeleteService,
+    Deregister,
+    Idempotency,
+    Put,
+    Register,
+    SetService,
+    TxnDone,
+    Written,
+)
 from discovery.core import acl, consul_names, feature_levels
 from discovery.core.acl import Access, AccessTarget, Permission
 from discovery.core.agents import AgentInfo, Caller, read_settings
@@ -444,7 +455,7 @@ def _conditional(command: Command, headers: Mapping[str, str]) -> Command:
     return msgspec.structs.replace(command, if_revision=0)
 
 
-_CONDITIONAL_COMMANDS: Final = (Register, Deregister, SetService, Put, Delete)
+_CONDITIONAL_COMMANDS: Final = (Register, Deregister, SetService, DeleteService, Put, Delete)
 
 
 def permission_error(access: Access, permission: Permission, resource: str) -> RegistryError:

@@ -16,8 +16,8 @@ from typing import Final
 import msgspec
 
 from discovery import errors, model
-from discovery.command import Delete, DeleteService, SetService
-from discovery.core import sync_keys
+from discovery.command import Delete, DeleteService, SetService, Written
+from discovery.core import feature_levels, sync_keys
 from discovery.core.sync_keys import Settings
 from discovery.registry.service import Registry
 from discovery.store import Store
@@ -87,13 +87,16 @@ class SyncReaper:
         """Replace the managed settings and keep the operator's. If only defaults remain, delete the settings."""
         spec = _with_managed(stored.spec, settings)
         try:
-            await self._registry.write(SetService(spec, stored.mod_revision), actor=ACTOR)
+            result = await self._registry.write(SetService(spec, stored.mod_revision), actor=ACTOR)
         except (errors.Conflict, errors.InvalidInput, errors.TooLarge):  # the remaining claims cannot be applied
             spec = _with_managed(stored.spec, Settings())
-            await self._registry.write(SetService(spec, stored.mod_revision), actor=ACTOR)
+            result = await self._registry.write(SetService(spec, stored.mod_revision), actor=ACTOR)
         if spec == model.Service(spec.namespace, spec.name):
-            with contextlib.suppress(errors.Conflict):  # it has instances of other clients
-                await self._registry.write(DeleteService(spec.namespace, spec.name), actor=ACTOR)
+            assert isinstance(result, Written)
+            assert result.service is not None
+            revision = result.service.mod_revision if self._registry.level >= feature_levels.POLICIES else None
+            with contextlib.suppress(errors.Conflict, errors.PreconditionFailed):  # it has instances or new settings
+                await self._registry.write(DeleteService(spec.namespace, spec.name, revision), actor=ACTOR)
 
 
 def _owners(store: Store) -> Iterator[str]:

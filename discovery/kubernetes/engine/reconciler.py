@@ -412,7 +412,7 @@ class Reconciler:
                 elif isinstance(write, SetClaim):
                     claim_revision = self._registry.set_claim(key, write.settings, claim_revision)
                 else:
-                    self._registry.set_settings(key, write.settings, actual.settings)
+                    self._registry.set_settings(key, write.settings, actual.settings, self._level)
                 if isinstance(write, SetClaim | SetSettings):
                     self._after_settings_write(key, actual)
                 self.telemetry.writes.labels(_WRITE_LABELS[type(write)]).inc()

@@ -17,7 +17,7 @@ from discovery.client import bulk
 from discovery.client.errors import UnexpectedResponse
 from discovery.client.protocol import API, Operation, Request, Response, Unreachable
 from discovery.client.runner import Sender, drive
-from discovery.core import sync_keys
+from discovery.core import feature_levels, sync_keys
 from discovery.core.sync_keys import Settings
 from discovery.kubernetes.engine.model import ActualState, Body, Claim, Key, Owner, StoredSettings, registered_body
 
@@ -122,8 +122,7 @@ class Registry:
         if not response.ok:
             return StoredSettings()
         view = response.json()
-        others = {name: view[name] for name in _OPERATOR_SETTINGS if view.get(name) not in (None, _DEFAULTS.get(name))}
-        return StoredSettings(msgspec.convert(view, Settings), others, view["revision"])
+        return StoredSettings(msgspec.convert(view, Settings), _operator_settings(view), view["revision"])
 
     def read_claims(self, key: Key, owners: Iterable[str]) -> dict[str, Claim]:
         """Return the claims that these owners have on a service."""
@@ -172,17 +171,23 @@ class Registry:
             return 0
         return int(self.request("PUT", path, sync_keys.encode_claim(settings)).json()["revision"])
 
-    def set_settings(self, key: Key, settings: Settings, stored: StoredSettings) -> None:
+    def set_settings(self, key: Key, settings: Settings, stored: StoredSettings, level: int) -> None:
         """Replace the managed settings and keep the operator's. If only defaults remain, delete the settings."""
         dropped = _POLICY_FIELDS if settings.type == "external" else ()  # it has no instances to select from
         body = msgspec.to_builtins(settings) | {
             name: value for name, value in stored.others.items() if name not in dropped
         }
-        self.request("PUT", f"{_service_path(key)}?if_revision={stored.revision}", body)
-        if not body:
-            self.request("DELETE", _service_path(key), allow=(409,))  # refused while there are instances
+        view = self.request("PUT", f"{_service_path(key)}?if_revision={stored.revision}", body).json()
+        if not body and not _operator_settings(view):  # an older edge omits some of them from `stored`
+            condition = f"?if_revision={view['revision']}" if level >= feature_levels.POLICIES else ""
+            self.request("DELETE", _service_path(key) + condition, allow=(409, 412))  # it has instances or new settings
         elif settings != Settings() and not self.read_claims(key, [self.owner.name]):
             self.set_claim(key, settings, 0)  # another replica withdrew the claim while this one was paused
+
+
+def _operator_settings(view: Body) -> Body:
+    """Return the settings that only operators set, without those that have their default."""
+    return {name: view[name] for name in _OPERATOR_SETTINGS if view.get(name) not in (None, _DEFAULTS.get(name))}
 
 
 def _item(put: InstancePut) -> bulk.Item:

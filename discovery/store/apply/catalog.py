@@ -368,10 +368,13 @@ def _alias_refusal(ctx: ApplyContext, command: SetService, old: Service | None) 
 
 def delete_service(ctx: ApplyContext, command: DeleteService) -> Result:
     """Remove the settings of a service. Fails while it has instances; a missing service is not an error."""
-    if errors := validation.names(command.namespace, command.service, level=ctx.level):
+    errors = validation.names(command.namespace, command.service, level=ctx.level)
+    if errors := errors + validation.revision(command.if_revision):
         return invalid(errors)
     catalog = ctx.tables.catalog
     state = catalog.find(command.namespace, command.service)
+    if refusal := check_revision(command.if_revision, state.record.mod_revision if state and state.record else 0):
+        return refusal
     if state is None:
         return ctx.written(dns=catalog.index(ctx.tables.log.floor, command.namespace, command.service))
     if state.instances:

@@ -63,6 +63,7 @@ class Registry:
         self.failures: dict[str, int] = {}
         self.deadlines: dict[int, float] = {}
         self.after_write: Callable[[], object] = lambda: None
+        self.after_put_service: Callable[[], object] = lambda: None
         self._numbers = itertools.count(1)
         self.apply(command.StartHistory("h1"))
 
@@ -162,9 +163,12 @@ class Registry:
 
     def put_service(self, name: str, query: Any, body: bytes, headers: Any) -> Any:
         self.apply(command.SetService(requests.service(*name.split("/")[::2], body), _condition(query)))
+        view = self.get_service(name, query, body, headers)
+        self.after_put_service()
+        return view
 
     def delete_service(self, name: str, query: Any, body: Any, headers: Any) -> Any:
-        self.apply(command.DeleteService(*name.split("/")[::2]))
+        self.apply(command.DeleteService(*name.split("/")[::2], _condition(query)))
 
     def get_instances(self, name: str, query: Any, body: Any, headers: Any) -> Any:
         records = self.store.instances(*name.split("/")[::2]).values() if name else self.store.all_instances()
@@ -1136,3 +1140,34 @@ def test_policy_and_aliases_survive_changes_of_the_managed_settings(world: World
         settings = world.registry.settings()
         assert (settings.publish_not_ready, settings.type == "external") == (spec == PUBLISH, expected is None)
         assert (settings.policy, settings.aliases) == (expected, aliases)
+
+
+def test_policy_written_just_before_the_settings_are_deleted_stays(world: World) -> None:
+    theirs = model.Service("default", "web", policy=model.Policy(("zone",)))
+    world.cluster.set("web", "a", **PUBLISH)
+    world.start()
+    world.run(2)
+    world.registry.after_put_service = lambda: world.registry.apply(command.SetService(theirs))
+    world.cluster.delete("web")
+    world.run(2)
+    assert world.registry.settings() == theirs
+
+
+def test_policy_that_an_older_edge_hides_is_not_deleted(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Such an edge omits the policy from reads, and the node keeps it in the writes that the edge forwards."""
+    registry, theirs = world.registry, model.Service("default", "web", policy=model.Policy(("zone",)))
+    get_service = registry.get_service
+
+    def put_service(name: str, query: Any, body: bytes, headers: Any) -> Any:
+        spec = msgspec.structs.replace(requests.service("default", "web", body), policy=theirs.policy)
+        registry.apply(command.SetService(spec))
+        return get_service(name, query, body, headers)
+
+    monkeypatch.setattr(registry, "get_service", lambda *request: {**get_service(*request), "prefer": []})
+    monkeypatch.setattr(registry, "put_service", put_service)
+    world.cluster.set("web", "a", **PUBLISH)
+    world.start()
+    world.run(2)
+    world.cluster.delete("web")
+    world.run(2)
+    assert registry.settings() == theirs

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from discovery import command, errors
-from discovery.core import sync_keys
+from discovery.core import feature_levels, sync_keys
 from discovery.model import Instance, Policy, Service
 from discovery.node import sync_reaper
 from discovery.node.sync_reaper import SyncReaper
@@ -27,6 +27,7 @@ class Leader:
     def __init__(self) -> None:
         self.store, self.lead = Store(), SimpleNamespace(ready=True)
         self.on_barrier = lambda: None
+        self.level = feature_levels.LEVEL
         self._indexes = itertools.count(1)
         self.reaper = SyncReaper(self)
         self.apply(command.StartHistory("h1"))
@@ -34,7 +35,8 @@ class Leader:
         self.apply(command.SetService(VIRTUAL))
 
     def apply(self, change: command.Command) -> Any:
-        result = self.store.apply(command.encode(change), command.Meta(next(self._indexes), 1, 0)).result
+        meta = command.Meta(next(self._indexes), 1, 0, self.level)
+        result = self.store.apply(command.encode(change), meta).result
         if isinstance(result, command.Failure):
             raise errors.from_code(result.code, result.detail, ())
         return result
@@ -147,3 +149,20 @@ def test_nothing_expires_without_a_confirmed_leader(leader: Leader, monkeypatch:
     with pytest.raises(TimeoutError):
         asyncio.run(leader.reaper.run())
     assert (barriers, leader.store.service("shop", "web").spec) == ([True, True], VIRTUAL)
+
+
+def test_policy_written_just_before_the_deletion_stays(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
+    theirs = Service("shop", "web", policy=Policy(("zone",)))
+
+    async def write(change: command.Command, actor: str) -> Any:
+        if isinstance(change, command.DeleteService):
+            leader.apply(command.SetService(theirs))
+        return leader.apply(change)
+
+    monkeypatch.setattr(leader, "write", write)
+    assert leader.sweep() == (theirs, False)
+
+
+def test_settings_are_deleted_below_feature_level_10(leader: Leader) -> None:
+    leader.level = feature_levels.NAMES
+    assert leader.sweep() == (None, False)

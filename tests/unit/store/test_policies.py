@@ -184,3 +184,12 @@ def test_hosts_and_localities_are_shared(log):
         first, second = (record.spec for record in store.all_instances())
         assert first.host is second.host
         assert first.locality is second.locality
+
+
+@pytest.mark.parametrize("revision", [0, 1])
+def test_conditional_deletion_of_settings_needs_the_level(revision):
+    store, command = Store(), c.DeleteService("default", "web", revision)
+    apply_at(store, c.SetService(Service("default", "web")), NAMES)
+    assert (c.level_of(command), apply_at(store, command, NAMES).code) == (POLICIES, "invalid_input")
+    apply_at(store, command, POLICIES)
+    assert (store.service("default", "web") is None) == (revision == 1)
