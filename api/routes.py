@@ -94,7 +94,7 @@ _API_ROUTES: Final = (
                 responses={200: views.ServiceView, 201: views.ServiceView},
                 permission="operate",
             ),
-            "DELETE": Endpoint(services.delete, "write", responses={204: None}, permission="operate"),
+            "DELETE": Endpoint(services.delete, "write", _IF_REVISION, responses={204: None}, permission="operate"),
         },
     ),
     Route(
