@@ -93,6 +93,8 @@ def _run_preflight(config: Config) -> int:
     """
     try:
         check_upgrade_exposure(upgrade.inherited_addresses(), config)
+        if config.xds.listen or upgrade.inherited_addresses().get("xds"):
+            upgrade.check_xds_packages()
         if not config.edge.follow:
             # Imported here, because only the preflight process may import Raft.
             importlib.import_module("discovery.node.main").check_compatibility(config)
