@@ -153,7 +153,7 @@ def _client(call: Call) -> str:
     codec.reject("client", "must be an IPv4 or IPv6 address", text)
 
 
-def _resource_of(call: Call, name: str) -> AccessTarget:
+def _resource_of(call: Call, name: str, kind: str) -> AccessTarget:
     """Return the service or namespace that the client must be allowed to read to resolve ``name``.
 
     An alias requires access to its service. Any other name outside ``svc.ZONE``, or one with escapes, could reveal any
@@ -163,8 +163,9 @@ def _resource_of(call: Call, name: str) -> AccessTarget:
     if "\\" in text or not text.isascii():
         return EVERYTHING
     if not text.endswith(suffix):
-        owner = call.app.resolver.service_of_alias(text)
-        return EVERYTHING if owner is None else AccessTarget(*owner)
+        owner = call.app.resolver.service_of_alias(text, kind)
+        # The error for a service that the client may not read would reveal who owns the alias.
+        return AccessTarget(*owner) if owner is not None and call.can_read(*owner) else EVERYTHING
     *_, service, namespace = ["", *text.removesuffix(suffix).split(".")]
     return AccessTarget(namespace, None if service.startswith("_") else service or None)
 
@@ -178,12 +179,12 @@ async def resolve(call: Call) -> web.StreamResponse:
         codec.reject("name", f"must be at most {_NAME_CHARS_MAX} characters", name)
     if not _TYPE.fullmatch(kind):
         codec.reject("type", "must be a record type such as A or SRV", kind)
-    call.require("read", _resource_of(call, name))
+    call.require("read", _resource_of(call, name, kind))
     store = call.store
     revision, index = store.revision, store.index_of_catalog()
     result = call.app.resolver.query(name, kind.upper(), _client(call))
     for owner in {record["name"] for record in result["answers"]}:  # a CNAME can lead to other services
-        call.require("read", _resource_of(call, owner))
+        call.require("read", _resource_of(call, owner, kind))
     return call.read_response(result, index, revision)
 
 

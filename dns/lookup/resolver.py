@@ -246,14 +246,14 @@ class Resolver:
         """Return whether static A, AAAA or CNAME records would override an alias of this name."""
         return self._origin.static.has_address(name)
 
-    def service_of_alias(self, name: str) -> tuple[str, str] | None:
-        """Return the namespace and name of the service that answers for a name through an alias, or ``None``."""
+    def service_of_alias(self, name: str, type: str = "A") -> tuple[str, str] | None:
+        """Return the namespace and name of the service that answers a query through an alias, or ``None``."""
         source = self._source()
         try:
             found = None if source is None else free_names.locate(StoreCatalog(self._origin, source), from_text(name))
         except BadName:
             return None
-        return None if found is None else found.service
+        return None if found is None or _parse_type(type) in found.static else found.service
 
     def query(self, name: str, type: str, client: str = "") -> dict[str, Any]:
         """Return the response as ``{"rcode", "answers": [{"name", "type", "ttl", "data"}], "stale", "ttl_max"}``.

@@ -206,7 +206,7 @@ class EchoResolver:
     def has_static(self, name: str) -> bool:
         return name in self.static_names
 
-    def service_of_alias(self, name: str) -> tuple[str, str] | None:
+    def service_of_alias(self, name: str, type: str = "A") -> tuple[str, str] | None:
         return None
 
     def query(self, name: str, type: str, client: str = "") -> Mapping[str, Any]:

@@ -17,9 +17,13 @@ from discovery.api.handlers import instances
 from discovery.api.request import pagination
 from discovery.command import DropToken, Put, PutToken
 from discovery.core import acl
+from discovery.dns.lookup.resolver import Resolver
+from discovery.dns.zone.settings import Settings
 from discovery.errors import NotApplied
-from discovery.model import Token
+from discovery.model import Service, Token
 from discovery.security import tokens
+from harness.fakes.dns_case import Registry as DnsRegistry
+from harness.fakes.static_names import load_static
 
 OPERATOR, OWN = tokens.generate("operator@n1", ("operate",))
 
@@ -414,10 +418,14 @@ async def test_resolve_needs_read_permission_on_the_name(closed: Any, monkeypatc
 
 async def test_resolve_authorizes_an_alias_as_its_service(closed: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     web = bearer(await create_token(closed, "web", "read:a/web"))
-    owners = {"www.corp.internal": ("a", "web"), "db.corp.internal": ("a", "db")}
-    monkeypatch.setattr(closed.server.app.resolver, "service_of_alias", owners.get)
-    for name, status in (("WWW.corp.internal.", 200), ("db.corp.internal", 403), ("static.corp.internal", 403)):
-        assert (await closed.request("GET", f"/api/v1/resolve?name={name}", headers=web)).status == status, name
+    specs = [Service("a", "web", aliases=("www.cluster.local",)), Service("a", "hidden", aliases=("db.cluster.local",))]
+    registry, static = DnsRegistry().put(*specs), load_static("$ORIGIN cluster.local.\nwww TXT x\nnas A 10.0.0.5")
+    resolver = Resolver("cluster.local", Settings(), lambda: registry, lambda: False, static)
+    monkeypatch.setattr(closed.server.app.resolver, "query", resolver.query)
+    monkeypatch.setattr(closed.server.app.resolver, "service_of_alias", resolver.service_of_alias)
+    for label, rtype, status in (("WWW", "A", 200), ("www", "txt", 403), ("db", "A", 403), ("nas", "A", 403)):
+        response = await closed.request("GET", f"/api/v1/resolve?name={label}.cluster.local.&type={rtype}", headers=web)
+        assert (response.status, "hidden" in str(response.json)) == (status, False), (label, rtype)
 
 
 async def test_key_permission_cannot_lock_with_another_clients_session(closed: Any) -> None:
