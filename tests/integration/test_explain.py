@@ -220,7 +220,8 @@ def test_policy_is_explained_for_another_position(node: Node) -> None:
     assert (selected(document), document["resolver"]) == ({"far": 90, "canary": 10}, None)
     assert "selects far, canary for a client in eu/b" in document["verdict"]
     assert explain(node, "store", "--from-host", "n1")["selection"]["position"] == {"host": "n1", "locality": "eu/a"}
-    assert explain(node, "store", "--from-host", "n9")["findings"][0]["code"] == "no_agent"
+    codes = [finding["code"] for finding in explain(node, "store", "--from-host", "n9")["findings"]]
+    assert (codes[0], "agent_locality" in codes) == ("no_agent", False)
     result = CliRunner().invoke(command, ["store", "--from-locality", "eu/a/1", "--server", node.url])
     assert (result.exit_code, "REGION" in result.stderr) == (2, True)
 

@@ -89,9 +89,8 @@ def diagnose(facts: Facts) -> Iterator[Finding]:
     """Yield the findings about the policy and the client's position."""
     if facts.unknown_host:
         message = f"There is no agent {facts.unknown_host}, so its locality is unknown."
-        yield Finding(
-            "warning", "no_agent", message, "Run discovery status to list the agents, or pass --from-locality."
-        )
+        remedy = "Run discovery members to list the agents, or pass --from-locality."
+        yield Finding("warning", "no_agent", message, remedy)
     if facts.selection is not None:
         if facts.position is not None:
             message = f"The DNS answer is for the clients of {facts.server}. The selection is for the given position."
@@ -113,7 +112,7 @@ def _about_position(facts: Facts, position: Json) -> Iterator[Finding]:
     lacking = [
         tier for tier in prefer if (tier == "zone" and "/" not in locality) or (tier == "region" and not locality)
     ]
-    if not lacking:
+    if not lacking or facts.unknown_host:
         return
     subject = f"the agent {position['host']}" if position["host"] else "the given position"
     message = f"The service prefers the client's {' and '.join(lacking)}, but {subject} has no {lacking[-1]}."
