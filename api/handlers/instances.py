@@ -90,15 +90,14 @@ async def register_command(
     call: Call, registration: requests.Registration, holder: int, if_revision: int | None
 ) -> Register:
     """Return the command for a registration. The caller has authorized its service and the lease that it joins."""
-    if registration.resubmission is None:
-        instance, shown = _admit_checks(call, registration.instance), None
-    else:
+    is_resubmission = registration.resubmission is not None
+    if is_resubmission:
         registration = await _complete(call, registration)
         instance = registration.instance
-        record = call.store.instance(instance.namespace, instance.service, instance.id)
-        shown = None if record is None else record.spec
+    else:
+        instance = _admit_checks(call, registration.instance)
     return Register(
-        instance=place(call, instance, host_given=registration.host_given, shown=shown),
+        instance=place(call, instance, registration, is_resubmission=is_resubmission),
         status_given=registration.status_given,
         ttl_ms=registration.ttl_ms,
         ttl_given=registration.ttl_given,

@@ -2,31 +2,41 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from discovery.api.request.context import Call
+from discovery.api.schema.requests import Registration
 from discovery.core import feature_levels, placement
 from discovery.model import Instance
 from discovery.registry.agent_directory import AgentDirectory
 
 
-def place(call: Call, spec: Instance, *, host_given: bool, shown: Instance | None) -> Instance:
-    """Return the instance with what it inherits. Below feature level 10 it inherits nothing.
+def place(call: Call, spec: Instance, registration: Registration, *, is_resubmission: bool) -> Instance:
+    """Return the instance of a registration with what it inherits. Below feature level 10 it inherits nothing.
 
     Args:
-        host_given: the registration has the field ``host``.
-        shown: the stored instance, if the registration repeats a response.
+        is_resubmission: the registration repeats a response.
     """
     if call.registry.level < feature_levels.POLICIES:
         return spec
     agents, own = AgentDirectory.of(call.registry), call.app.agent
-    if shown is not None:
-        if completed := placement.resubmit(spec, shown, agents):
+    record = call.store.instance(spec.namespace, spec.service, spec.id)
+    if record is not None and is_resubmission:
+        stored = record.spec
+        if not registration.host_given and (level := call.edge_level) is not None and level < feature_levels.POLICIES:
+            spec = replace(spec, host=stored.host, locality=spec.locality or stored.locality)  # it shows neither
+        if completed := placement.resubmit(spec, stored, agents):
             return completed
-        spec = placement.without_inherited(spec, shown)
+        spec = placement.without_inherited(spec, stored)
     caller = call.forwarded or call.caller  # an edge that is not registered yet can still forward registrations
+    local_agent = caller.agent if caller.is_local else ""
+    is_permanent = registration.ttl_given and registration.ttl_ms is None and not registration.join
+    if record is not None and is_permanent and placement.is_elsewhere(spec, record.spec, agents, local_agent):
+        local_agent = ""
     return placement.inherit(
         spec,
         agents,
-        host_given=host_given,
-        local_agent=caller.agent if caller.is_local else "",
+        host_given=registration.host_given,
+        local_agent=local_agent,
         locality=own.locality if caller.agent == own.name else agents.locality(caller.agent) or "",
     )

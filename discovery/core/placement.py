@@ -23,6 +23,9 @@ class Agents(Protocol):
     def at(self, spec: Instance) -> str:
         """Return the name of the only live agent that has an address of the instance, or an empty string."""
 
+    def is_alive(self, name: str) -> bool:
+        """Return whether an agent is registered and has not failed."""
+
 
 def is_inherited(spec: Instance) -> bool:
     """Return whether the instance has no locality of its own."""
@@ -49,9 +52,19 @@ def inherit(spec: Instance, agents: Agents, *, host_given: bool, local_agent: st
     return replace(spec, host=host, locality=locality, inherits_host=inherits_host, inherits_locality=True)
 
 
+def is_elsewhere(spec: Instance, stored: Instance, agents: Agents, local_agent: str) -> bool:
+    """Return whether a registration without a lease repeats an instance that is on another, live host.
+
+    Its client then counts as remote, because a script can repeat it from any host. Checks move with their client.
+    """
+    if not stored.inherits_host or stored.host == local_agent or spec.addresses != stored.addresses:
+        return False
+    return not (spec.checks and spec.checks.local) and agents.is_alive(stored.host)
+
+
 def by_address(spec: Instance, agents: Agents) -> Instance:
     """Complete an instance that a dynamic update writes. Its sender is often a DHCP server, so only addresses count."""
-    if spec.node or (spec.host and not spec.inherits_host):
+    if spec.node or (spec.has_position and not spec.inherits_host):
         return spec
     return inherit(without_inherited(spec, spec), agents, host_given=False)
 

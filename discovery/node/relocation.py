@@ -27,6 +27,8 @@ ACTOR: Final = "locality"
 INTERVAL_S: Final = 0.25
 SLICE: Final = 250
 """The instances that are examined, and at most moved, before other work gets a turn."""
+BATCH_PAUSE_S: Final = 0.1
+"""The pause after a full batch. An upgrade can move all instances, and slow watchers and edges must keep up."""
 SCAN_SHARE: Final = 0.1
 """The most that repeated scans may take of the leader's time, as during a rolling restart of many agents."""
 
@@ -78,7 +80,9 @@ class Relocator:
                 moves.append(Relocation(spec.namespace, spec.service, spec.id, record.mod_revision, *target))
             if number % SLICE == 0:
                 spent_s += time.monotonic() - started
-                await (self._send(moves) if len(moves) >= SLICE else asyncio.sleep(0))
+                if is_full := len(moves) >= SLICE:
+                    await self._send(moves)
+                await asyncio.sleep(BATCH_PAUSE_S if is_full else 0)
                 started = time.monotonic()
         await self._send(moves)
         return spent_s

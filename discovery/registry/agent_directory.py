@@ -86,8 +86,12 @@ class AgentDirectory:
             address for place, address in enumerate(spec.addresses) if not any(spec.networks[place : place + 1])
         )
         names = {name for address in addresses for name in self._names.get(address, ())}
-        alive = [name for name in names if self._source.store.key(liveness_key(name)) is not None]
+        alive = [name for name in names if self.is_alive(name)]
         return alive[0] if len(alive) == 1 else ""
+
+    def is_alive(self, name: str) -> bool:
+        """Return whether an agent is registered and has not failed."""
+        return self._source.store.key(liveness_key(name)) is not None
 
     # Change notifications
 

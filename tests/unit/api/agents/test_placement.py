@@ -9,10 +9,11 @@ import pytest
 
 from discovery.api.consul.backend import agent_membership
 from discovery.command import Revoke
-from discovery.core import feature_levels
+from discovery.core import feature_levels, placement
 from discovery.core.agents import AgentInfo, liveness_key
 from discovery.node import relocation
 from discovery.node.relocation import Relocator
+from discovery.registry.agent_directory import AgentDirectory
 
 WEB = "/api/v1/namespaces/default/services/web/instances"
 OWN = AgentInfo("n1", "10.0.0.1", locality="eu/a")
@@ -122,6 +123,31 @@ async def test_instance_moves_with_new_address_or_new_local_client(cluster):
     assert position(await cluster.put(cluster.n1.via("h2", "10.8.0.1", "remote"), address="10.9.0.2")) == (None, "eu/b")
 
 
+async def test_instance_without_lease_moves_only_after_its_agent_fails(cluster):
+    before = await cluster.put(cluster.h2, ttl=None)
+    for client in (cluster.n1, cluster.h3, cluster.n1.remote("10.8.0.1"), cluster.h2):
+        assert await cluster.put(client, query=f"?if_revision={before['revision']}", ttl=None) == before
+    await cluster.registry.write(Revoke(cluster.registry.store.key(liveness_key("h2")).lease))
+    assert position(await cluster.put(cluster.n1, ttl=None)) == ("n1", "eu/a")
+    assert position(await cluster.put(cluster.h3, ttl=None, address="10.9.0.2")) == ("h3", None)
+
+
+@pytest.mark.parametrize("body", [{}, {"host": ""}, {"host": "h3", "locality": "us/c"}])
+async def test_response_of_older_edge_is_sent_back_without_loss(cluster, body):
+    view = await cluster.put(cluster.h2, ttl=None, **body)
+    shown = {name: value for name, value in view.items() if name not in ("host", "locality")}
+    response = await cluster.h3.request("PUT", f"{WEB}/a", shown, {"X-Registry-Level": "9"})
+    assert response.json == view
+
+
+@pytest.mark.parametrize(("body", "expected"), [({}, "h2"), ({"host": ""}, ""), ({"host": "h3"}, "h3")])
+async def test_dynamic_update_keeps_a_given_host(cluster, body, expected):
+    await cluster.put(cluster.n1, ttl=None, **body)
+    spec = cluster.registry.store.instance("default", "web", "a").spec
+    updated = msgspec.structs.replace(spec, addresses=("10.0.0.2",))
+    assert placement.by_address(updated, AgentDirectory.of(cluster.registry)).host == expected
+
+
 async def test_omitting_own_host_and_locality_removes_them(cluster):
     remote = cluster.n1.remote("10.8.0.1")
     await cluster.put(remote, host="h2", locality="us/c")
@@ -159,6 +185,22 @@ async def test_instances_follow_their_agent_and_keep_their_state(cluster, monkey
     after = store.instances("default", "web")
     assert [(record.spec, record.lease) for record in after.values()] == [(r.spec, r.lease) for r in before.values()]
     assert (after["a"].spec.status, after["own"], list(store.leases())) == ("draining", before["own"], leases)
+
+
+async def test_leader_pauses_after_each_full_batch(cluster, monkeypatch):
+    for id in "abcde":
+        await cluster.put(cluster.h3, id)
+    await cluster.start_edge("h3", "eu/c")
+    moved = []
+
+    async def sleep(seconds):
+        if seconds:
+            moved.append(list(cluster.positions().values()).count(("h3", "eu/c")))
+
+    monkeypatch.setattr(relocation, "SLICE", 2)
+    monkeypatch.setattr(relocation, "asyncio", SimpleNamespace(sleep=sleep))
+    await cluster.relocator.step()
+    assert moved == [2, 4]
 
 
 async def test_instance_follows_agent_that_registers_later(cluster):
