@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
+from harness.cluster.nodes import HOST, Cluster, Node, eventually, free_port, running_cluster
 
 NAME = "web.default"
 DONE = "upgrade complete"
@@ -105,6 +105,19 @@ def test_broken_version_fails_preflight_and_changes_nothing(tmp_path: Path, monk
         (broken / "uvloop.py").unlink()
         upgrade(node)
         assert node.node_process() != process
+
+
+def test_missing_xds_package_fails_preflight(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (broken := tmp_path / "broken").mkdir()
+    monkeypatch.setenv("PYTHONPATH", str(broken))
+    with running_cluster(tmp_path / "data", size=1, options=["--xds", f"{HOST}:{free_port()}"]) as cluster:
+        node = cluster.nodes[0]
+        process = node.node_process()
+        (broken / "envoy.py").touch()  # hides the package
+        os.kill(node.supervisor, signal.SIGUSR2)
+        eventually(lambda: "failed its preflight check" in node.log(), 30, "the failure")
+        assert "install the packages xds-protos and protobuf" in node.log()
+        assert node.node_process() == process
 
 
 def test_children_die_with_an_upgraded_supervisor(cluster: Cluster) -> None:
