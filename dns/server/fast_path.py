@@ -243,11 +243,16 @@ class FastPath:
         head, template = _QUESTION_POINTER + _TYPE_CLASS_TTL.pack(rtype, codes.IN, ttl), request.template
         bytes_max = template.bytes_max - cookie_reserve(plan, template.opt)
 
+        encoded: dict[Group[PublishedInstance], tuple[dict[PublishedInstance, bytes], bytes, int]] = {}
+
         def encode(group: Group[PublishedInstance], instances: list[PublishedInstance]) -> bytes | None:
-            records = self._srv_records(request, instances)
-            if records is None:
-                return None
-            data, additional, count = records
+            if not group.is_small or group not in encoded:  # the rotations of a small group have the same records
+                records = self._srv_records(request, instances)
+                if records is None:
+                    return None
+                encoded[group] = (dict(zip(instances, records[0], strict=True)), records[1], records[2])
+            by_instance, additional, count = encoded[group]
+            data = [by_instance[instance] for instance in instances]
             reply = b"".join((_start(request, len(data), count), head, head.join(data), additional, template.opt))
             return reply if len(reply) <= bytes_max else None
 
@@ -263,8 +268,11 @@ class FastPath:
         ttl = plan.ttl_below(request.view.ttl_cap(request.settings.ttl))
         head = _QUESTION_POINTER + _TYPE_CLASS_TTL.pack(template.rtype, codes.IN, ttl)
 
+        starts: dict[int, bytes] = {}  # by the number of records
+
         def encode(group: Group[bytes], data: list[bytes]) -> bytes:
-            return b"".join((_start(request, len(data), 0), head, head.join(data), template.opt))
+            start = starts.get(len(data)) or starts.setdefault(len(data), _start(request, len(data), 0))
+            return head.join((start, *data)) + template.opt
 
         entry = self._cache.put_plan(request.key, request.view, plan, encode, dependency)
         if entry is not None:

@@ -37,6 +37,9 @@ class Part(NamedTuple, Generic[T]):
     """The instances of a group that have the same priority and weight, and equally many items.
 
     An *item* is an address record, a host name or an instance, depending on the query type.
+
+    Attributes:
+        scale: how many instances each of ``instances`` stands for, if they are a sample.
     """
 
     priority: int
@@ -44,6 +47,7 @@ class Part(NamedTuple, Generic[T]):
     instances: Sequence[PublishedInstance]
     items: RoundRobin[T]
     items_per_instance: int
+    scale: float = 1.0
 
 
 def _points(start: int, step: int) -> Iterator[int]:
@@ -138,17 +142,19 @@ class Group(Generic[T]):
             if self.is_small:
                 self.firsts = _draws(self._item_weights(weights), self._points)
             else:
-                totals = [weight * len(part.instances) for weight, part in zip(weights, parts, strict=True)]
+                totals = [
+                    weight * len(part.instances) * part.scale for weight, part in zip(weights, parts, strict=True)
+                ]
                 self._bounds = [0, *_bounds(totals)]
 
     def _item_weights(self, weights: Sequence[int]) -> list[float]:
         """Return the weight of the first item of each rotation. The items of an instance share its weight."""
-        items = self._ring.take(0, self.size)
+        items, step = self._ring.take(0, self.size), stride(self.size)
         by_item = dict.fromkeys(items, 0.0)
         for weight, part in zip(weights, self._parts, strict=True):
             for item in part.items:
                 by_item[item] += weight * part.items.occurrences(item) / part.items_per_instance
-        return [by_item[items[turn * stride(self.size) % len(items)]] for turn in range(self.size)]
+        return [by_item[items[turn * step % len(items)]] for turn in range(self.size)]
 
     @property
     def can_rank(self) -> bool:
@@ -176,7 +182,12 @@ class Group(Generic[T]):
         start = 0
         if self.firsts is None:
             start = self._turn = self._turn + 1
-        return [self.rotation(turn) for turn in range(start, start + self.size)]
+        turns = range(start, start + self.size)
+        if self._tiers and self._is_ranked:
+            return [self._ranked(turn, self.size) for turn in turns]
+        items = self._ring.take(0, self.size)
+        size, twice, step = len(items), items * 2, stride(self.size)
+        return [twice[(first := turn * step % size) : first + size] for turn in turns]
 
     def sample(self, answers: int, batch: int) -> list[list[T]]:
         """Return some answers of a large group. Successive values of ``batch`` continue the rotation."""

@@ -6,8 +6,7 @@ selections, so it is deterministic.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from functools import lru_cache
 from math import gcd
 from typing import Final, Generic, TypeVar
@@ -80,19 +79,6 @@ class RoundRobin(Generic[T]):
         self._start = 0
         self.ttls = _NO_TTLS
 
-    @staticmethod
-    def counting(items: Iterable[T]) -> RoundRobin[T]:
-        """Return the set that adding each of ``items`` without a TTL would give, in a fraction of the time."""
-        rotation: RoundRobin[T] = RoundRobin()
-        occurrences = list(items)
-        positions = dict(zip(occurrences, range(len(occurrences)), strict=True))
-        if len(positions) < len(occurrences):
-            rotation._duplicates = {item: count - 1 for item, count in Counter(occurrences).items() if count > 1}
-            positions = dict(zip(positions, range(len(positions)), strict=True))
-        rotation._items = list(positions)
-        rotation._positions = positions if len(positions) > LINEAR_SEARCH_MAX else None
-        return rotation
-
     @property
     def elements(self) -> Sequence[T]:
         """The distinct elements. The sequence is live."""
@@ -104,6 +90,9 @@ class RoundRobin(Generic[T]):
 
     def __len__(self) -> int:
         return len(self._items)
+
+    def __contains__(self, item: T) -> bool:
+        return item in (self._items if self._positions is None else self._positions)
 
     def __iter__(self) -> Iterator[T]:
         return iter(self._items)

@@ -4,14 +4,17 @@ A *pool* holds the instances that match the tags of a query, divided into *cells
 interchangeable for every rule, so :func:`discovery.core.selection.decide` and the answer plan
 (:mod:`discovery.dns.zone.plan`) need only the size of each cell. A change moves one instance between cells and discards
 the plans. The next query then costs time in proportion to the number of cells, not of instances.
+
+Any client can send new combinations of tags, so a pool with many candidates is not built at once. It starts as a sample
+of each cell, and grows by a step with each lookup.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import lru_cache, partial
-from itertools import chain
+from itertools import chain, islice
 from operator import attrgetter
 from typing import Any, Final, Literal
 
@@ -24,12 +27,13 @@ from discovery.dns.protocol.name import Labels, TagReadings
 from discovery.dns.zone.instance import PublishedInstance
 from discovery.dns.zone.plan import MERGED_MAX, Group, Part, Plan
 from discovery.dns.zone.rotation import RoundRobin
-from discovery.dns.zone.tag_index import CRITERIA_MAX, TagSets, lower_tags
+from discovery.dns.zone.tag_index import CRITERIA_MAX, TagFilter, TagSets, lower_tags
 from discovery.model import Policy
 
 Ports = tuple[bytes, bytes] | Literal["any", "named"] | None
 """The ports that a candidate needs: a protocol and port name, any port, any named port, or none."""
 PLANS_MAX: Final = 32  # per pool
+CANDIDATES_PER_LOOKUP: Final = 1024  # a pool with more candidates is built in steps of this size
 # The pools of tag queries may take this much memory together. The least recently used is removed first.
 TAGGED_BYTES_MIN: Final = 256 * 1024
 TAGGED_BYTES_PER_INSTANCE: Final = 1_000
@@ -42,9 +46,11 @@ _MEMBER_BYTES: Final = 90  # an instance or a record in a cell
 _GROUP_BYTES: Final = 1_800
 _PART_BYTES: Final = 500
 _SLOT_BYTES: Final = 16  # an item in the merged lists of a group
-_INSTANCES_PER_STEP: Final = 64
+_INSTANCES_PER_STEP: Final = 256  # of preparing a policy
+_CACHED_PROFILES_MAX: Final = 16
 _ADDRESSES: Final = attrgetter("addresses")
 _RECORD_SIZES: Final = {codes.A: 2 + 4, codes.AAAA: 2 + 16}
+_TYPES: Final = (*_RECORD_SIZES, codes.CNAME)
 
 
 class _CellKey(msgspec.Struct, frozen=True, gc=False, cache_hash=True):
@@ -91,8 +97,7 @@ class _CellKeys(dict[PublishedInstance, _CellKey]):
     def __init__(self, policy: Policy | None, position: Position) -> None:
         self.policy, self.position = policy, position
 
-    def compute(self, instance: PublishedInstance) -> _CellKey:
-        """Compute, store and return the key of an instance's cell."""
+    def __missing__(self, instance: PublishedInstance) -> _CellKey:
         spec, policy, addresses = instance.spec, self.policy, instance.addresses
         v4 = list(map(len, addresses)).count(_RECORD_SIZES[codes.A])
         key = self[instance] = _cell_key(
@@ -105,8 +110,6 @@ class _CellKeys(dict[PublishedInstance, _CellKey]):
             _port_names(instance.ports) if spec.ports else None,
         )
         return key
-
-    __missing__ = compute
 
 
 def _records(rtype: int, instance: PublishedInstance) -> Sequence[bytes]:
@@ -121,20 +124,24 @@ class _Cell:
 
     __slots__ = ("instances", "records")
 
-    def __init__(self, key: _CellKey, instances: Sequence[PublishedInstance]) -> None:
-        self.instances = RoundRobin.counting(instances)
-        self.records: dict[int, RoundRobin[bytes]] = {}
-        has_one_family = bool(key.v4) != bool(key.v6)
-        for rtype in filter(key.records, (*_RECORD_SIZES, codes.CNAME)):
-            records_of = _ADDRESSES if has_one_family else partial(_records, rtype)  # the first is faster
-            self.records[rtype] = RoundRobin.counting(chain.from_iterable(map(records_of, instances)))
+    def __init__(self, key: _CellKey) -> None:
+        self.instances: RoundRobin[PublishedInstance] = RoundRobin()
+        self.records: dict[int, RoundRobin[bytes]] = {rtype: RoundRobin() for rtype in filter(key.records, _TYPES)}
 
-    def add(self, instance: PublishedInstance) -> None:
-        """Add an instance."""
-        self.instances.add(instance, None)
+    def extend(self, instances: Collection[PublishedInstance]) -> None:
+        """Add instances."""
+        for instance in instances:
+            self.instances.add(instance, None)
         for rtype, records in self.records.items():
-            for data in _records(rtype, instance):
+            has_all_addresses = len(self.records) == 1 and rtype != codes.CNAME  # which is faster
+            for data in chain.from_iterable(
+                map(_ADDRESSES if has_all_addresses else partial(_records, rtype), instances)
+            ):
                 records.add(data, None)
+
+    def distinct(self) -> int:
+        """Return the number of its instances or of its distinct records of a type, whichever is lowest."""
+        return min(len(self.instances), *map(len, self.records.values()))
 
     def remove(self, instance: PublishedInstance) -> None:
         """Remove an instance."""
@@ -156,6 +163,13 @@ class _Context(msgspec.Struct):
 _Selected = list[tuple[int, list[_CellKey]]]  # the share and the cells of each group
 
 
+class _Untested(msgspec.Struct):
+    """The candidates for one cell that a growing pool has not tested yet, and how many it had at first."""
+
+    instances: list[PublishedInstance]
+    total: int
+
+
 class Pool:
     """The instances that match the tags of a query, and the plans of their answers.
 
@@ -163,20 +177,18 @@ class Pool:
         bytes: its estimated memory.
     """
 
-    __slots__ = ("_cells", "_context", "_plan_bytes", "_plans", "_ports", "_selected", "bytes")
+    __slots__ = ("_cells", "_context", "_filter", "_plan_bytes", "_plans", "_ports", "_selected", "_untested", "bytes")
 
-    def __init__(self, context: _Context, instances: Collection[PublishedInstance], key_bytes: int = 0) -> None:
-        members: defaultdict[_CellKey, list[PublishedInstance]] = defaultdict(list)
-        for instance, key in zip(instances, map(context.keys.__getitem__, instances), strict=True):
-            members[key].append(instance)
+    def __init__(self, context: _Context, key_bytes: int = 0) -> None:
         self._context = context
-        self._cells = {key: _Cell(key, alike) for key, alike in members.items()}
+        self._cells: dict[_CellKey, _Cell] = {}
+        self._filter: TagFilter | None = None  # only while the pool grows
+        self._untested: dict[_CellKey, _Untested] = {}
         self._plans: dict[tuple[int, Ports], Plan[Any] | None] = {}
         self._selected: _Selected | None = None  # regardless of ports
         self._ports: frozenset[tuple[bytes, bytes]] | None = None
         self.bytes = self._plan_bytes = 0
-        sizes = [_cell_bytes(key) + len(alike) * _member_bytes(key) for key, alike in members.items()]
-        self._charge(_POOL_BYTES + key_bytes + sum(sizes))
+        self._charge(_POOL_BYTES + key_bytes)
 
     def __bool__(self) -> bool:
         return bool(self._cells)
@@ -185,17 +197,65 @@ class Pool:
         self.bytes += size
         self._context.charge(size)
 
-    def add(self, instance: PublishedInstance, key: _CellKey) -> None:
-        """Add an instance."""
+    def extend(self, instances: Iterable[PublishedInstance]) -> None:
+        """Add instances."""
+        members: defaultdict[_CellKey, list[PublishedInstance]] = defaultdict(list)
+        keys = self._context.keys
+        for instance in instances:
+            members[keys[instance]].append(instance)
+        self._charge(sum([self._extend_cell(key, alike) for key, alike in members.items()]))
+        self.drop_plans()
+
+    def _extend_cell(self, key: _CellKey, instances: Collection[PublishedInstance]) -> int:
+        """Add instances to one cell. Return the bytes to charge."""
+        size = len(instances) * _member_bytes(key)
         if key not in self._cells:
-            self._cells[key] = _Cell(key, ())
-            self._charge(_cell_bytes(key))
-        self._cells[key].add(instance)
-        self._charge(_member_bytes(key))
+            self._cells[key] = _Cell(key)
+            size += _cell_bytes(key)
+        self._cells[key].extend(instances)
+        return size
+
+    def grow_from(self, everyone: Pool, tags: TagFilter) -> None:
+        """Make the instances of another pool the candidates for :meth:`grow`."""
+        self._filter = tags
+        for key, cell in everyone._cells.items():
+            self._untested[key] = _Untested(list(cell.instances.elements), len(cell.instances))
+        self._charge(self._untested_count() * _SLOT_BYTES)
+
+    def _untested_count(self) -> int:
+        return sum([len(untested.instances) for untested in self._untested.values()])
+
+    def grow(self) -> None:
+        """Test an evenly spaced sample of the remaining candidates, if there are any, and add those that match.
+
+        A cell is sampled further until it has ``prefer_min`` instances and more records than fit in an answer. The
+        policy therefore decides as for the complete pool, and no answer is short or is cached as if it had all records.
+        """
+        if self._filter is None:
+            return
+        context, before = self._context, self._untested_count()
+        needed = max(context.count_max + 1, (context.keys.policy or Policy()).prefer_min)
+        turn, size = next(context.turns), 0
+        for key, untested in self._untested.items():
+            spacing = -(-before // CANDIDATES_PER_LOOKUP)
+            while untested.instances:
+                sample = slice(turn % spacing, None, spacing)
+                if matches := self._filter.matches(untested.instances[sample]):
+                    size += self._extend_cell(key, matches)
+                del untested.instances[sample]
+                if key in self._cells and self._cells[key].distinct() >= needed:
+                    break
+                spacing = max(1, spacing // 2)
+        self._untested = {key: untested for key, untested in self._untested.items() if untested.instances}
+        if not self._untested:
+            self._filter = None
+        self._charge(size - (before - self._untested_count()) * _SLOT_BYTES)
         self.drop_plans()
 
     def remove(self, instance: PublishedInstance, key: _CellKey) -> None:
-        """Remove an instance."""
+        """Remove an instance, unless the pool has not grown to include it."""
+        if key not in self._cells or instance not in self._cells[key].instances:
+            return
         self._cells[key].remove(instance)
         self._charge(-_member_bytes(key))
         if not self._cells[key].instances:
@@ -243,11 +303,12 @@ class Pool:
         if ports is None and self._selected is not None:
             return self._selected
         candidates = [key for key in self._cells if key.has(ports)]
-        counts: Counter[Profile] = Counter()
+        counts: dict[Profile, int] = {}
         for key in candidates:
-            counts[key.profile] += len(self._cells[key].instances)
+            counts[key.profile] = counts.get(key.profile, 0) + len(self._cells[key].instances)
         keys = self._context.keys
-        groups = selection.decide(counts, keys.policy, keys.position).groups
+        decide = _cached_groups if len(counts) <= _CACHED_PROFILES_MAX else _groups
+        groups = decide(frozenset(counts.items()), keys.policy, keys.position)
         selected = [(group.weight, [key for key in candidates if key.profile in group.profiles]) for group in groups]
         if ports is None:
             self._selected = selected
@@ -280,8 +341,9 @@ class Pool:
         return _plan(groups, selected, turn)
 
     def _part(self, key: _CellKey, rtype: int) -> Part[bytes]:
-        cell = self._cells[key]
-        return Part(key.priority, key.weight, cell.instances.elements, cell.records[rtype], key.records(rtype))
+        cell, untested = self._cells[key], self._untested.get(key)
+        scale = 1.0 if untested is None else untested.total / max(1, untested.total - len(untested.instances))
+        return Part(key.priority, key.weight, cell.instances.elements, cell.records[rtype], key.records(rtype), scale)
 
     def _instance_plan(self, ports: Ports) -> Plan[PublishedInstance] | None:
         selected = self._select(ports)
@@ -293,6 +355,15 @@ class Pool:
             parts = [Part(key.priority, key.weight, alike.elements, alike, 1) for key, alike in members]
             groups.append(Group(parts, self._context.count_max, turn, has_instances=True))
         return _plan(groups, selected, turn)
+
+
+def _groups(
+    counts: frozenset[tuple[Profile, int]], policy: Policy | None, position: Position
+) -> tuple[selection.Group, ...]:
+    return selection.decide(dict(counts), policy, position).groups
+
+
+_cached_groups: Final = lru_cache(256)(_groups)  # most changes leave the counts as they were, or restore earlier ones
 
 
 def _with_records(selected: _Selected, rtype: int) -> _Selected:
@@ -334,9 +405,12 @@ class Selector:
         count_max: the maximum number of records in an answer.
         turns: the service's turns, see :mod:`discovery.dns.zone.plan`.
         charge: receives the estimated size in bytes of each part that is built, and a negative one if it is dropped.
+
+    Attributes:
+        updates: the number of changes that a packed service has applied to it.
     """
 
-    __slots__ = ("_context", "_instances", "_tag_sets", "_tagged", "_untagged")
+    __slots__ = ("_context", "_instances", "_tag_sets", "_tagged", "_unprepared", "_untagged", "updates")
 
     def __init__(
         self, instances: Collection[PublishedInstance], policy: Policy | None, position: Position, count_max: int,
@@ -345,37 +419,57 @@ class Selector:
         self._instances = instances
         self._context = _Context(_CellKeys(policy, position), count_max, turns, charge)
         self._untagged: Pool | None = None
+        self._unprepared: Iterator[PublishedInstance] | None = None  # the instances that it still lacks
         self._tagged: dict[TagReadings, Pool] = {}  # the least recently used first
         self._tag_sets: TagSets | None = None
+        self.updates = 0
         charge(_SELECTOR_BYTES + len(instances) * _MEMBER_BYTES)
 
     def pool(self, tags: Labels) -> Pool | None:
         """Return the instances that have all tags, which must be in lower case, or ``None`` if there are none."""
         if not tags:
-            if self._untagged is None:
-                self._untagged = Pool(self._context, self._instances)
-            return self._untagged or None
+            return self._everyone() or None
         tag_sets = self._tags()
         readings = tag_sets.readings(tags)
         if not readings:
             return None
         pool = self._tagged.pop(readings, None)
+        is_new = pool is None
         if pool is None:
-            pool = Pool(self._context, tag_sets.matching(readings), sum(map(len, readings)) * _TAG_BYTES)
+            pool = Pool(self._context, sum(map(len, readings)) * _TAG_BYTES)
+            tag_filter = tag_sets.of_readings(readings)
+            if tag_filter.candidates() <= CANDIDATES_PER_LOOKUP:
+                pool.extend(tag_filter.all_matches())
+            else:
+                pool.grow_from(self._everyone(), tag_filter)
+        size = pool.bytes
+        pool.grow()
+        if is_new or pool.bytes > size:
             self._make_room(pool.bytes)
         self._tagged[readings] = pool
         return pool or None
 
-    def classify(self) -> Iterator[None]:
-        """Find the cell of each instance in short steps, which is most of the work of building a pool.
+    def _everyone(self) -> Pool:
+        if self._untagged is None:
+            self._untagged = Pool(self._context)
+            self._untagged.extend(self._instances)
+        elif self._unprepared is not None:
+            self._untagged.extend(self._unprepared)
+            self._unprepared = None
+        return self._untagged
 
-        The caller may stop at any step. The instances must not change in between.
+    def prepare(self, previous: Selector | None) -> Iterator[None]:
+        """Build the pool of all instances in short steps, in order to replace ``previous``.
+
+        The caller may stop at any step, and the next lookup or change does the rest. Until then the instances must not
+        change.
         """
-        keys = self._context.keys
-        for number, instance in enumerate(self._instances, 1):
-            keys.compute(instance)
-            if number % _INSTANCES_PER_STEP == 0:
-                yield
+        self._tag_sets = None if previous is None else previous._tag_sets
+        self._untagged, self._unprepared = Pool(self._context), iter(list(self._instances))
+        while step := list(islice(self._unprepared, _INSTANCES_PER_STEP)):
+            self._untagged.extend(step)
+            yield
+        self._unprepared = None
 
     def has_cells_for(self, policy: Policy | None) -> bool:
         """Return whether a policy has the same cells as the current one, such as a split with other shares."""
@@ -391,17 +485,21 @@ class Selector:
             self._context.charge(self._tag_sets.size())
         return self._tag_sets
 
+    def _tagged_excess(self) -> int:
+        """Return by how many bytes the pools of tag queries exceed their limit."""
+        bytes_max = TAGGED_BYTES_MIN + len(self._instances) * TAGGED_BYTES_PER_INSTANCE
+        return sum([pool.bytes for pool in self._tagged.values()]) - bytes_max
+
     def _make_room(self, size: int) -> None:
         """Drop the least recently used pools of tag queries, until a new one of ``size`` bytes fits."""
-        excess = size + sum([pool.bytes for pool in self._tagged.values()])
-        excess -= TAGGED_BYTES_MIN + len(self._instances) * TAGGED_BYTES_PER_INSTANCE
+        excess = size + self._tagged_excess()
         while self._tagged and (excess > 0 or len(self._tagged) >= CRITERIA_MAX):
             oldest = self._tagged.pop(next(iter(self._tagged)))
             self._context.charge(-oldest.bytes)
             excess -= oldest.bytes
 
     def _pools_of(self, instance: PublishedInstance) -> list[Pool]:
-        pools = [] if self._untagged is None else [self._untagged]
+        pools = [] if self._untagged is None else [self._everyone()]
         if self._tagged:
             tags = lower_tags(instance)
             pools += [pool for readings, pool in self._tagged.items() if any(map(tags.issuperset, readings))]
@@ -412,7 +510,9 @@ class Selector:
         if self._tag_sets is not None:
             self._tag_sets.add(instance)
         for pool in self._pools_of(instance):
-            pool.add(instance, self._context.keys[instance])
+            pool.extend((instance,))
+        if self._tagged and self._tagged_excess() > 0:
+            self._make_room(0)
 
     def remove(self, instance: PublishedInstance) -> None:
         """Remove an instance that is no longer published."""

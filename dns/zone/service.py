@@ -52,6 +52,7 @@ VIRTUAL_WEIGHT: Final = 1  # the default weight of an instance
 # A service that exceeds either limit becomes resident. They bound the time that a query spends on indexing.
 PACKED_INSTANCES_MAX: Final = 64
 PACKED_BYTES_MAX: Final = 16 * 1024
+PACKED_UPDATES_MAX: Final = 32  # see ServiceView._update_indexes
 SPARSE_RATIO: Final = 8  # see ServiceView.keep_if_sparse
 # Upper estimates of the memory of indexes, in bytes.
 _ADDRESSES_BYTES: Final = 400
@@ -180,7 +181,7 @@ class ServiceView:
                 view.selector(origin).pool(())
 
     def prepare_policy(self, origin: Origin, policy: Policy, has_time: Callable[[], bool]) -> Iterator[None]:
-        """Classify the instances of a resident service for a new policy, in short steps while there is time.
+        """Index the instances of a resident service for a new policy, in short steps while there is time.
 
         The service must not change in between. Call :meth:`configure` directly after the last step.
         """
@@ -189,7 +190,7 @@ class ServiceView:
             index = view._index if view._unpublished is not None else None
             if index is not None and (index.selector is None or not index.selector.has_cells_for(policy)):
                 selector = view._new_selector(origin, policy)
-                yield from takewhile(lambda _: has_time(), selector.classify())
+                yield from takewhile(lambda _: has_time(), selector.prepare(index.selector))
                 prepared.append((index, selector))
         for index, selector in prepared:
             index.selector = selector
@@ -276,11 +277,39 @@ class ServiceView:
         index, items = InstanceIndex(), 0
         for spec in self._unpack_published():
             index.add(PublishedInstance(spec, None, self._network))
-            has_tiers = spec.priority or spec.dns_ttl is not None
-            items += (len(spec.addresses) + len(spec.ports)) * (3 if has_tiers else 1) + len(spec.tags) + len(spec.meta)
+            items += _items(spec)
         self._index = index
         self._charge(_INDEX_BYTES + self._count * _INSTANCE_BYTES + items * _ITEM_BYTES + len(self._packed))
         return index
+
+    def _update_indexes(self, instance_id: str, spec: Instance | None) -> None:
+        """Drop the indexes after an instance was replaced with ``spec`` or removed, or update them.
+
+        Only indexes with a selector are updated, because it is slow to build. The budget gets nothing back for what an
+        update removes, so they are still dropped after some updates.
+        """
+        index = self._index
+        selector = index.selector if index is not None and index.tags is None else None
+        if index is None or selector is None or selector.updates >= PACKED_UPDATES_MAX or self._packed == packing.EMPTY:
+            self.drop_indexes()
+            return
+        selector.updates += 1
+        if self._addresses is not None:
+            self._addresses = None
+            self._generation += 1
+        old = index.published.get(instance_id)
+        if spec is None or not is_published(spec, self.settings):
+            if old is not None:
+                index.remove(old)
+            return
+        new = PublishedInstance(spec if spec.checks is None else replace(spec, checks=None), old, self._network)
+        if old is not None and new.can_replace(old):
+            index.replace(old, new)
+        else:
+            if old is not None:
+                index.remove(old)
+            index.add(new)
+        self._charge(_INSTANCE_BYTES + (_items(spec) + len(spec.tags)) * _ITEM_BYTES + len(packing.pack((spec,))))
 
     def _unpack_published(self) -> list[Instance]:
         """Return the published instances, shuffled again each time the indexes were dropped.
@@ -403,7 +432,7 @@ class ServiceView:
             if packed == self._packed:
                 return old
             self._packed = packed
-            self.drop_indexes()
+            self._update_indexes(spec.id, spec)
             if len(packed) > PACKED_BYTES_MAX or packing.count(packed) > PACKED_INSTANCES_MAX:
                 self._make_resident()
         self._on_replaced(old, spec if is_published(spec, self.settings) else None)
@@ -421,7 +450,7 @@ class ServiceView:
             self._packed, old = packing.drop(self._packed, instance_id)
             if old is not None and not is_published(old, self.settings):
                 old = None
-            self.drop_indexes()
+            self._update_indexes(instance_id, None)
         self._on_replaced(old, None)
         if self.network_views:
             for view in self.network_views.values():
@@ -527,6 +556,12 @@ class ServiceView:
         self.addresses.remove_instance(instance)
         index.remove(instance)
         return instance.spec
+
+
+def _items(spec: Instance) -> int:
+    """Return the number of ``_ITEM_BYTES`` that an instance needs in an index."""
+    has_tiers = spec.priority or spec.dns_ttl is not None
+    return (len(spec.addresses) + len(spec.ports)) * (3 if has_tiers else 1) + len(spec.tags) + len(spec.meta)
 
 
 def _ignore(size: int) -> None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
+from itertools import chain
 from typing import Final, NamedTuple
 
 from discovery.dns.protocol.name import DOTTED_TAG_LABELS_MAX, NAME_BYTES_MAX, Labels, TagReadings, tag_readings
@@ -158,6 +159,36 @@ class TagIndex:
                 group.remove(instance)
 
 
+class TagFilter(NamedTuple):
+    """The test of a tag query. It stays valid for the instances that existed when it was created.
+
+    Attributes:
+        readings: for each reading of the query, the live sets of the instances with each tag, the rarest first.
+    """
+
+    readings: list[list[dict[PublishedInstance, None]]]
+
+    def candidates(self) -> int:
+        """Return the number of instances that :meth:`all_matches` tests."""
+        return sum([len(sets[0]) for sets in self.readings])
+
+    def all_matches(self) -> Collection[PublishedInstance]:
+        """Return all instances that match. Only those with the rarest tag of a reading are tested."""
+        return dict.fromkeys(chain.from_iterable([_in_all(sets[0], sets[1:]) for sets in self.readings]))
+
+    def matches(self, instances: Collection[PublishedInstance]) -> Collection[PublishedInstance]:
+        """Return those of ``instances`` that match and are still published."""
+        return dict.fromkeys(chain.from_iterable([_in_all(instances, sets) for sets in self.readings]))
+
+
+def _in_all(
+    instances: Iterable[PublishedInstance], sets: Iterable[Collection[PublishedInstance]]
+) -> Iterable[PublishedInstance]:
+    for having in sets:
+        instances = filter(having.__contains__, instances)
+    return instances
+
+
 class TagSets:
     """The instances that have each lower-case tag."""
 
@@ -205,16 +236,11 @@ class TagSets:
         tags = frozenset(labels)
         return frozenset([tags] if self._by_tag.keys() >= tags else ())
 
-    def matching(self, readings: TagReadings) -> Collection[PublishedInstance]:
-        """Return the instances that have all tags of a reading. Only those with its rarest tag are tested."""
-        matches: dict[PublishedInstance, None] = {}
-        for tags in sorted(map(sorted, readings)):
-            rarest, *others = sorted([self._by_tag[tag] for tag in tags], key=len)
-            found: Iterable[PublishedInstance] = rarest
-            for having in others:
-                found = filter(having.__contains__, found)
-            matches.update(dict.fromkeys(found))
-        return matches
+    def of_readings(self, readings: TagReadings) -> TagFilter:
+        """Return the filter for the instances that have all tags of one of the readings."""
+        return TagFilter(
+            [sorted([self._by_tag[tag] for tag in tags], key=len) for tags in sorted(map(sorted, readings))]
+        )
 
     def after_partial_tag(self, labels: Labels) -> Iterator[Labels]:
         """Yield the remaining labels for each run of first labels that is the end of a tag with dots."""

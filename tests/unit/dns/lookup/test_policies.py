@@ -19,7 +19,7 @@ from discovery.core.selection import TIERS, Position, select
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.server.responder import Responder
-from discovery.dns.zone import plan, service
+from discovery.dns.zone import plan, selector, service
 from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance, Policy, Service, host_name
@@ -249,8 +249,11 @@ QUESTIONS = [
 @pytest.mark.parametrize("seed", range(8))
 def test_worker_answers_match_select_under_changes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)
+    monkeypatch.setattr(selector, "_INSTANCES_PER_STEP", 2)
     if seed % 2:
         monkeypatch.setattr(service, "PACKED_INSTANCES_MAX", 0)
+    if seed > 3:
+        monkeypatch.setattr(selector, "CANDIDATES_PER_LOOKUP", 1)
     if seed % 4 > 1:
         monkeypatch.setattr(plan, "MERGED_MAX", 2)
     size = rng.choice([4, 8, 24])
@@ -261,6 +264,8 @@ def test_worker_answers_match_select_under_changes(seed: int, monkeypatch: pytes
         number, action = rng.randrange(size), rng.random()
         if action < 0.25:
             registry.put(settings := random_settings(rng))
+            for _ in zone.prepare_service(settings, lambda: rng.random() < 0.5):
+                pass
             zone.put_service(settings)
         elif action < 0.4:
             registry.specs.pop(("default", "web", f"w{number}"), None)
@@ -440,8 +445,79 @@ def test_change_in_a_large_service_visits_only_that_instance(monkeypatch: pytest
     assert visited == [specs[0].id] * 2
 
 
+def test_change_in_a_small_service_visits_only_that_instance(monkeypatch: pytest.MonkeyPatch) -> None:
+    specs = versions(5, 5)
+    server = responder(web(Policy(split=(("v1", 10_000),)), *specs))
+    zone = zone_of(server)
+    server.handle_datagram(query_packet(WEB))
+    visited, profile = [], selection.profile
+    monkeypatch.setattr(selection, "profile", lambda spec, *rest: visited.append(spec.id) or profile(spec, *rest))
+    sizes = []
+    for number in range(3 * (service.PACKED_UPDATES_MAX + 1)):
+        zone.put_instance(replace(specs[0], addresses=(f"10.9.0.{number}",)))
+        assert bytes((10, 9, 0, number)) in (server.handle_datagram(query_packet(WEB)) or b"")
+        sizes.append(zone.budget.bytes)
+    assert visited.count(specs[1].id) == 3
+    assert max(sizes) < 3 * min(sizes)
+
+
+def test_new_tag_combination_of_a_large_service_is_built_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(selector, "CANDIDATES_PER_LOOKUP", 50)
+    specs = [replace(spec, tags=(*spec.tags, "a", "b")) for spec in versions(1000, 1)]
+    server = responder(web(CANARY, *specs), Settings(max_answers=4))
+    added, extend = [], selector._Cell.extend
+    monkeypatch.setattr(selector._Cell, "extend", lambda cell, alike: added.extend(alike) or extend(cell, alike))
+    packet, served, canaries = query_packet(f"a.b._tag.{WEB}"), set(), 0
+    for number in range(1500):
+        added.clear()
+        reply = server.handle_message(packet) or b""
+        assert len(added) <= 52
+        canaries += first_address(reply)[1] == 2
+        served.update(reply[start : start + 4] for start in range(len(packet) + 12, len(reply), 16))
+        if number == 99:
+            assert canaries == pytest.approx(10, abs=2)
+    assert len(served) == len(specs)
+
+
+def test_weights_hold_while_a_pool_grows(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(selector, "CANDIDATES_PER_LOOKUP", 2)
+    specs = [replace(spec, tags=("a",), weight=100 if "v2" in spec.tags else 1) for spec in versions(2000, 5)]
+    server = responder(web(Policy(use_weight=True), *specs), Settings(max_answers=4))
+    heavy = [first_address(server.handle_message(query_packet(f"a._tag.{WEB}")))[1] == 2 for _ in range(200)]
+    assert sum(heavy) / 2 == pytest.approx(20, abs=3)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_growing_pool_serves_only_selected_instances_under_changes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(selector, "CANDIDATES_PER_LOOKUP", 1)
+    rng, policy = random.Random(seed), Policy(("zone",), 2 + 10 * seed, use_priority=True)
+
+    def random_spec(number: int) -> Instance:
+        return instance(
+            "web", f"w{number}", f"10.0.0.{number % (3 if seed == 3 else 250)}", priority=int(rng.random() < 0.5),
+            tags=tuple(tag for tag in "abc" if rng.random() < 0.8), locality=rng.choice(["eu/a", "eu/b"]),
+        )  # fmt: skip
+
+    specs = {number: random_spec(number) for number in range(200)}
+    server = responder(web(policy, *specs.values()), replace(HERE, max_answers=4))
+    for _ in range(100):
+        number = rng.randrange(200)
+        specs[number] = random_spec(number)
+        zone_of(server).put_instance(specs[number])
+        tags = rng.sample("abc", 2)
+        candidates = [spec for spec in specs.values() if set(tags) <= set(spec.tags)]
+        [members] = select(candidates, policy, Position(HERE.node, HERE.locality)).members
+        expected = {spec.addresses[0] for spec in members}
+        reply = dnslib.DNSRecord.parse(server.handle_datagram(query_packet(".".join([*tags, "_tag", WEB]))))
+        served = {str(record.rdata) for record in reply.rr}
+        assert served <= expected
+        assert len(served) == min(4, len(expected))
+    assert not server.errors
+
+
 @pytest.mark.parametrize("steps", [0, 2, 100])
 def test_large_service_is_classified_outside_queries(steps: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(selector, "_INSTANCES_PER_STEP", 64)
     specs = [replace(spec, priority=int(spec.tags == ("v1",))) for spec in versions(255, 1)]
     server = responder(web(Policy(use_priority=True), *specs), Settings(max_answers=1))
     visited, profile = [], selection.profile
@@ -453,7 +529,10 @@ def test_large_service_is_classified_outside_queries(steps: int, monkeypatch: py
         assert first_address(server.handle_message(query_packet(WEB)))[1] == 2
     assert len(visited) == min(256, 64 * (steps + 1))
     zone_of(server).put_service(settings)
+    added, extend = [], selector._Cell.extend
+    monkeypatch.setattr(selector._Cell, "extend", lambda cell, alike: added.extend(alike) or extend(cell, alike))
     assert first_address(server.handle_message(query_packet(WEB)))[1] == 1
+    assert len(added) == max(0, 256 - 64 * (steps + 1))
     assert len(visited) == 256
 
 

@@ -178,6 +178,21 @@ def test_tag_combinations_use_bounded_memory(monkeypatch: pytest.MonkeyPatch) ->
     assert len(server._cache) == len(server._cache.ready) == 16
 
 
+def test_pools_of_tag_combinations_stay_bounded_while_the_service_grows() -> None:
+    tags = tuple(f"t{number}" for number in range(8))
+    specs = [instance("web", f"w{n}", f"10.0.{n >> 8}.{n & 255}", tags=tags) for n in range(600)]
+    server = responder(Registry().put(*specs[:65]))
+    for some in itertools.combinations(tags, 2):
+        server.handle_message(query_packet(".".join([*some, "_tag", WEB])))
+    assert isinstance(server.catalog, Zone)
+    for spec in specs[65:]:
+        server.catalog.put_instance(spec)
+    view = server.catalog.find(b"default", b"web")
+    assert view is not None
+    size = sum(pool.bytes for pool in view.selector(server.catalog.origin)._tagged.values())
+    assert 0 < size <= selector.TAGGED_BYTES_MIN + len(specs) * selector.TAGGED_BYTES_PER_INSTANCE
+
+
 @pytest.mark.parametrize("size", [2, 12, 60])
 def test_selectors_are_charged_to_the_index_budget(size: int) -> None:
     zone, server = Zone(Origin(ZONE, Settings())), Responder(Settings())
