@@ -23,6 +23,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -59,6 +60,7 @@ EFFECTS = "Effect of other activity"
 LATENCY = "Latency"
 RESOLVING = "CPU time per response, as the resolver of containers"
 POLICIES = "CPU time per response under a selection policy"
+AFTER_CHANGE = ("a change and one query", "relative to a plain service (range)")
 MEMORY = "Memory (PSS)"
 NONE = "\u2013"
 PARTS = "CPU time in the worker's own code, excluding the kernel"
@@ -203,7 +205,7 @@ class Bench:
         report.table(QUERIES, "queries", "discovery", *columns)
         resolvers = [f"relative to {peer.name}" for peer in RESOLVERS]
         report.table(RESOLVING, "queries", "discovery", "relative to a plain hit", *resolvers)
-        report.table(POLICIES, "queries", "discovery", "relative to a plain answer (range)")
+        report.table(POLICIES, "queries", "discovery", "relative to a plain answer (range)", *AFTER_CHANGE)
         report.table(EFFECTS, "comparison", "ratio (range)")
         report.table(LATENCY, "case", "p50", "p99", "p99.9", "lost")
         report.table(MEMORY, "100,000 instances", "MiB")
@@ -325,7 +327,10 @@ class Bench:
         self.report.check_goal(label, ratio, goal, invalid=invalid)
 
     def policies(self, title: str) -> None:
-        """Compare each kind of policy, and tag queries, with plain answers that have as many records."""
+        """Compare each kind of policy, and tag queries, with plain answers that have as many records.
+
+        The goal applies to cached answers. The last two columns show the worst case, a change before every query.
+        """
         settings = self.settings | dns_policies.POSITION
         for plain, *others in dns_policies.COMPARISONS:
             with ExitStack() as stack:
@@ -338,9 +343,12 @@ class Bench:
                 for case, contender in zip((plain, *others), contenders, strict=True):
                     case.check(contender.server)
                 results = compare(title, (), contenders)
-            for case in others:
+            costs = [case.change_costs() for case in (plain, *others)]
+            plain_us, *others_us = zip(*islice(zip(*costs, strict=True), 1, 1 + ROUNDS), strict=True)
+            for case, us in zip(others, others_us, strict=True):
                 result, ratio = results[case.label], results[case.label].relative_to(results[plain.label])
-                self.report.row(POLICIES, case.label, f"{result.median_us:.2f} us", str(ratio))
+                changing = f"{statistics.median(us):.0f} us", str(Range.of_ratios(us, plain_us))
+                self.report.row(POLICIES, case.label, f"{result.median_us:.2f} us", str(ratio), *changing)
                 self.report.check_goal(f"CPU time relative to a plain answer: {case.label}", ratio, POLICY_MAX)
 
     def before_policies(self, title: str) -> None:

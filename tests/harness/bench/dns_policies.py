@@ -4,14 +4,22 @@ from __future__ import annotations
 
 import random
 import socket
+import time
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
+from discovery.dns.zone.catalog import Zone
+from discovery.dns.zone.service import PACKED_UPDATES_MAX
+from discovery.dns.zone.settings import Settings
 from discovery.model import InstanceRecord, Policy, Service, ServiceRecord
 from harness.bench.dns_peers import Server
 from harness.bench.dns_sample import INSTANCES, QUERIES, SERVICES, SUFFIX, address
-from harness.fakes.dns_case import instance, instance_record, query_packet, service_record
+from harness.fakes.dns_case import Registry, instance, instance_record, query_packet, responder, service_record
 
 POSITION: Final[dict[str, object]] = {"locality": "eu/a"}
+_CHANGED_SERVICES: Final = 20
 _SPLIT: Final = (("v1", 9000), ("v2", 1000))
 _EVERY_RULE: Final = Policy(("host", "zone"), 1, use_priority=True, use_weight=True, split=_SPLIT)
 
@@ -54,6 +62,31 @@ class PolicyCase(NamedTuple):
         """Return queries for random services."""
         distinct = [query_packet(f"{self.prefix}svc{n}.{SUFFIX}", self.rtype) for n in range(self._services)]
         return random.Random(1).choices(distinct, k=QUERIES)  # noqa: S311 -- not used for secrets
+
+    def change_costs(self) -> Iterator[float]:
+        """Yield, for each round, the CPU time in microseconds of one change and the query that follows it.
+
+        It is measured in this process, without the kernel. A round includes the periodic rebuild of the indexes.
+        """
+        instances, settings = self.contents()
+        specs = [record.spec for record in (*instances, *settings)]
+        server = responder(Registry().put(*specs), Settings(locality=str(POSITION["locality"])))
+        zone = server.catalog
+        assert isinstance(zone, Zone)
+        changed = [record.spec for record in instances if record.spec.id == "i0"][:_CHANGED_SERVICES]
+        packets = [query_packet(f"{self.prefix}{spec.service}.{SUFFIX}", self.rtype) for spec in changed]
+        steps = [
+            (replace(spec, addresses=(f"172.16.{number}.{turn}",)), packet)
+            for turn in range(PACKED_UPDATES_MAX + 1)
+            for number, (spec, packet) in enumerate(zip(changed, packets, strict=True))
+        ]
+        while not server.errors:
+            start = time.process_time()
+            for spec, packet in steps:
+                zone.put_instance(spec)
+                server.handle_datagram(packet)
+            yield 1e6 * (time.process_time() - start) / len(steps)
+        raise RuntimeError(f"internal error in the case {self.label}")
 
     def check(self, server: Server) -> None:
         """Query each service, and raise ``RuntimeError`` unless its answer has the expected number of records."""
