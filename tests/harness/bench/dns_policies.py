@@ -69,8 +69,8 @@ class PolicyCase(NamedTuple):
         It is measured in this process, without the kernel. A round includes the periodic rebuild of the indexes.
         """
         instances, settings = self.contents()
-        specs = [record.spec for record in (*instances, *settings)]
-        server = responder(Registry().put(*specs), Settings(locality=str(POSITION["locality"])))
+        registry = Registry().put(*[record.spec for record in instances], *[record.spec for record in settings])
+        server = responder(registry, Settings(locality=str(POSITION["locality"])))
         zone = server.catalog
         assert isinstance(zone, Zone)
         changed = [record.spec for record in instances if record.spec.id == "i0"][:_CHANGED_SERVICES]
