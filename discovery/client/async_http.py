@@ -163,6 +163,8 @@ class AsyncClient:
         """
         if isinstance(request, Stream) and request.next_server:
             self._demote(self._servers[0])
+        if request.start_at:
+            self._prefer(request.start_at)
         reasons = []
         for url in tuple(self._servers):
             try:

@@ -235,7 +235,8 @@ class BaseClient:
         self._token_file = settings.token_file
         self._last_server = self.servers[0]
         server_timeout_s = SERVER_TIMEOUT_S if len(self.servers) > 1 else timeout_s
-        self._operations = Operations(clock, timeout_s, server_timeout_s, settings.token_note)
+        home = self.servers[0] if len(self.servers) > 1 else ""
+        self._operations = Operations(clock, timeout_s, server_timeout_s, settings.token_note, home)
         self._closed = False
         self._setup()
 

@@ -1,7 +1,8 @@
 """The logic of a cache that follows one service with a watch. Free of I/O.
 
 A watch does not report that its node has lost the leader, but the headers of a new watch do. The cache therefore
-resumes a quiet watch every few seconds. That also detects a server that hangs.
+resumes a quiet watch every few seconds. That also detects a server that hangs. If the position matters, it also
+resumes a busy watch, so that it can return to the first server.
 """
 
 from __future__ import annotations
@@ -10,16 +11,15 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from discovery.client import errors
+from discovery.client import errors, failback
 from discovery.client.instance import Instance
-from discovery.client.operations import SERVER_TIMEOUT_S, Operations
+from discovery.client.operations import NODE_STALENESS_S_MAX, SERVER_TIMEOUT_S, Operations, node_staleness_s
 from discovery.client.protocol import Operation, Response, Sleep, Stream, Unreachable, retry_delay_s
 from discovery.client.service_state import ServiceState, Settings, parse_position
 from discovery.client.watch_cursor import Group, WatchCursor
 from discovery.core.selection import Position
 
 QUIET_S: Final = 10.0
-NODE_STALENESS_S_MAX: Final = 2.0  # a node without contact to a leader for longer is avoided
 
 
 class CacheState:
@@ -47,6 +47,8 @@ class CacheState:
         self._confirmed_at = -math.inf
         self._node_staleness_s = 0.0
         self._position = Position()  # of the agent that serves the current stream
+        self._failback = failback.Failback(operations.home, operations.clock)
+        self._opened_at = -math.inf
         self._synced = False  # the current stream has caught up
         self._restart()
 
@@ -69,7 +71,10 @@ class CacheState:
         """Follow the service forever."""
         failures = 0
         while True:
-            error = yield from self._watch(next_server=failures > 0)
+            start_at = "" if failures else self._failback.start_at()
+            error = yield from self._watch(failures > 0, start_at)
+            if error is not None and start_at:  # the other servers get their turn before the cache counts as cut off
+                error = yield from self._watch(True, "")
             if error is None:
                 failures = 0
             else:
@@ -79,15 +84,17 @@ class CacheState:
                     self._on_loaded()
             yield Sleep(retry_delay_s(max(failures, 1)))
 
-    def _watch(self, next_server: bool) -> Operation[errors.DiscoveryError | None]:
+    def _watch(self, next_server: bool, start_at: str) -> Operation[errors.DiscoveryError | None]:
         """Read one stream. Return the error if it did not bring the cache up to date."""
         self._synced = False
         try:
             response: Response = yield Stream(
-                self._cursor.path, self._on_headers, self._on_line, SERVER_TIMEOUT_S, QUIET_S, next_server
+                self._cursor.path, self._on_headers, self._on_line, SERVER_TIMEOUT_S, QUIET_S, next_server, start_at
             )
         except Unreachable as error:
             return errors.Unavailable(str(error))
+        is_current = self._synced and self._node_is_current
+        self._failback.record(response.server, is_current=is_current, is_needed=self.current.depends_on_position)
         if response.ok and not self._node_is_current:
             return errors.Unavailable(f"{response.server} has no contact with a leader")
         if response.ok:
@@ -100,19 +107,25 @@ class CacheState:
         return errors.Unavailable(str(rejection))
 
     def _on_headers(self, headers: Mapping[str, str]) -> bool:
-        staleness_ms = headers.get("x-registry-staleness-ms", "0")
-        self._node_staleness_s = int(staleness_ms) / 1000 if staleness_ms.isdecimal() else math.inf
+        self._node_staleness_s = node_staleness_s(headers)
+        self._opened_at = self._operations.clock()
         self._position = parse_position(headers)
         self._cursor.start(headers.get("x-registry-history"))
         return self._node_is_current or not self.loaded  # an old state is better than none
 
     def _on_line(self, line: bytes) -> bool:
         try:
-            return self._cursor.feed(line) and (self._node_is_current or not self._synced)
+            return self._cursor.feed(line) and not (self._synced and self._should_resume())
         except (ValueError, LookupError, TypeError, AttributeError):  # the cursor may have passed a change
             self._synced = False
             self._restart()
             return False
+
+    def _should_resume(self) -> bool:
+        """Return whether to end a stream that has caught up, so that the next one can start at another server."""
+        if self._operations.home and self.current.depends_on_position:
+            return not self._node_is_current or self._operations.clock() - self._opened_at >= failback.INTERVAL_S
+        return not self._node_is_current
 
     def _on_group(self, group: Group) -> None:
         for _, message in group:

@@ -236,7 +236,7 @@ class Client:
                 reasons.append(f"{connection.url}: {connection.https_hint(error) or client_tls.describe_error(error)}")
                 continue
             if response.status not in failover_on:
-                self._prefer(connection)
+                self.prefer(connection.url)
                 return response
             last_error = response
         if last_error is not None:
@@ -268,9 +268,9 @@ class Client:
         for connection in (*self._connections, *self._redirect_targets.values()):
             connection.set_read_timeout(timeout_s)
 
-    def _prefer(self, connection: Connection) -> None:
-        """Rotate the list so that ``connection`` is tried first."""
-        index = self._connections.index(connection)
+    def prefer(self, url: str) -> None:
+        """Rotate the list so that the server with this complete URL is tried first."""
+        index = [connection.url for connection in self._connections].index(url)
         self._connections[:] = self._connections[index:] + self._connections[:index]
 
     def __enter__(self) -> Self:

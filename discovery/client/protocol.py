@@ -48,13 +48,19 @@ class Response:
 
 @dataclass(frozen=True)
 class Request:
-    """A request for the first server that can serve it. ``timeout_s`` applies to each server."""
+    """A request for the first server that can serve it.
+
+    Attributes:
+        timeout_s: applies to each server.
+        start_at: the server to try first, instead of the one that responded last.
+    """
 
     method: str
     path: str
     body: bytes | None = None
     headers: Mapping[str, str] = field(default_factory=dict)
     timeout_s: float | None = None
+    start_at: str = ""
 
 
 @dataclass(frozen=True)
@@ -67,6 +73,7 @@ class Stream:
         timeout_s: the time that each server has to start its response.
         quiet_s: the stream ends after this time without data.
         next_server: start with the server after the one that responded last.
+        start_at: as in :class:`Request`.
     """
 
     path: str
@@ -75,6 +82,7 @@ class Stream:
     timeout_s: float
     quiet_s: float
     next_server: bool = False
+    start_at: str = ""
 
 
 @dataclass(frozen=True)

@@ -103,6 +103,8 @@ class Runner:
 
     def _perform(self, step: Request | Stream | Sleep) -> Response | None:
         self._require_running()
+        if not isinstance(step, Sleep) and step.start_at:
+            self._transport.prefer(step.start_at)
         try:
             response = self._stream(step) if isinstance(step, Stream) else perform(self._transport, self._wakeup, step)
         except Unreachable:

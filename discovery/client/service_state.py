@@ -113,6 +113,11 @@ class ServiceState:
         self._statuses: Final = ("ready", "not_ready") if is_lenient else ("ready",)
         self._results: Final[dict[_Filter, _Result]] = {}
 
+    @property
+    def depends_on_position(self) -> bool:
+        """Whether another agent may select other instances."""
+        return self._policy is not None and bool(self._policy.prefer)
+
     def candidates(self) -> list[Instance]:
         """Return the instances whose status allows them to be picked."""
         return [instance for instance in self.instances if instance.status in self._statuses]

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import discovery.client as library
-from discovery.client import AsyncClient, Client, InvalidArgument, cache_state, operations, profile
+from discovery.client import AsyncClient, Client, InvalidArgument, cache_state, failback, operations, profile
 from harness.cluster.certificates import Authority
 from harness.cluster.nodes import eventually, free_port
 from harness.fakes import http_server
@@ -215,6 +215,54 @@ async def test_cache_takes_the_position_of_the_agent_that_it_follows(
     await asyncio.to_thread(eventually, lambda: selected() == ["b"])
     second_server.respond_with(watch_at("n2 eu/b", {"kind": "delete", "resource": "service"}))
     await asyncio.to_thread(eventually, lambda: selected() == ["a", "b"])
+
+
+@pytest.mark.parametrize("settings", [{"prefer": ["zone"]}, {"use_weight": True}], ids=["prefer", "other"])
+async def test_reads_return_to_the_first_server_only_if_the_position_matters(
+    connect: Any, server: Any, second_server: Any, settings: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def hosts_after(seconds: float) -> set[str]:
+        now[0] += seconds
+        return {(await done(client.select("web"))).host for _ in range(3)}
+
+    now = [0.0]
+    monkeypatch.setattr("discovery.client.base.clock", lambda: now[0])
+    page = {"settings": settings, "instances": []}
+    server.respond_with((503, {}), (503, {}), (200, page, {"X-Registry-Position": "n1"}))
+    second_server.respond_with((200, page, {"X-Registry-Position": "n2"}))
+    client = connect([server.url, second_server.url])
+    assert (await hosts_after(0), len(server.requests)) == ({"n2"}, 1)
+    assert (await hosts_after(failback.INTERVAL_S), len(server.requests)) == ({"n2"}, 1 + ("prefer" in settings))
+    assert await hosts_after(failback.INTERVAL_S) == {"n1" if "prefer" in settings else "n2"}
+
+
+async def test_cache_returns_to_the_first_server_once_that_is_current(
+    connect: Any, server: Any, second_server: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def stays_connected_during_two_attempts() -> bool:
+        assert (cache.connected, cache.select().host) == (True, "n2")
+        return len(server.requests) >= 3
+
+    monkeypatch.setattr(failback, "INTERVAL_S", 0.0)
+    policy = {"kind": "put", "resource": "service", "settings": {"prefer": ["zone"]}}
+    server.respond_with((503, {}), stream(staleness_ms=90_000))
+    second_server.respond_with(watch_at("n2 eu/b", policy))
+    cache = await done(connect([server.url, second_server.url]).watch("web"))
+    await asyncio.to_thread(eventually, stays_connected_during_two_attempts)
+    server.respond_with(watch_at("n1 eu/a"))
+    await asyncio.to_thread(eventually, lambda: cache.select().host == "n1")
+
+
+@pytest.mark.parametrize("prefer", [["zone"], []])
+def test_cache_ends_a_busy_watch_only_if_the_position_matters(prefer: list[str]) -> None:
+    now = [0.0]
+    factory = operations.Operations(lambda: now[0], 10, home="http://n1:8500")
+    watch = next(cache_state.CacheState(factory, "default", "web", lambda: None).follow())
+    policy = {"kind": "put", "resource": "service", "settings": {"prefer": prefer}}
+    change, synced = watch_at("n2", policy)[1].splitlines(keepends=True)
+    assert (watch.on_headers({}), watch.on_line(change), watch.on_line(synced)) == (True, True, True)
+    now[0] += failback.INTERVAL_S
+    assert watch.on_line(change) == (not prefer)
 
 
 def test_lists_are_read_to_their_last_page(server: Any) -> None:
