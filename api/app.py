@@ -39,6 +39,7 @@ from discovery.api.http.request_guard import RateLimiter, RequestGuard, UnknownH
 from discovery.api.http.server import Connection, Runner, Server, client_of
 from discovery.api.join.authority import Authority
 from discovery.api.request import blocking
+from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.context import CLIENT, JSON, REVISION, Call, Registry, Resolver
 from discovery.api.request.list_cache import ListCache
@@ -132,6 +133,7 @@ class App:
         self._head_key: object = None  # the inputs of the cached head prefix, see respond_json
         self._head_prefix = ""
         self.list_cache: Final = ListCache()
+        self.candidate_cache: Final = CandidateCache()
         CatalogIndex.attach(lambda: registry.store, registry.waiting)
         self.coalescer: Final = Coalescer(registry.waiting, lambda: registry.store.revision, now, self._raw)
         self.transfers: Final = Transfers()

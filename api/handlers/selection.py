@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import bisect
-from collections import Counter
-from collections.abc import Iterator, Mapping
+import itertools
+from collections.abc import Iterable, Iterator, Mapping
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -13,28 +14,25 @@ from aiohttp import web
 
 from discovery.api.handlers import instances, topics
 from discovery.api.http import read_budget
+from discovery.api.request import candidate_cache
+from discovery.api.request.candidate_cache import Candidates
 from discovery.api.request.context import Call
-from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, Page, page_of, take_page
+from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, Page, in_slices, page_of, take_page
 from discovery.api.schema import codec, requests
 from discovery.api.schema.responses import Selection, SelectionGroup, SelectionOutcome
 from discovery.core import selection, validation
 from discovery.core.agents import LOCALITY_RULE, is_locality
 from discovery.core.selection import Decision, Group, Position, Profile
 from discovery.core.selection_outcome import outcomes
+from discovery.errors import Compacted
 from discovery.model import InstanceRecord, Policy, Service
 from discovery.registry.topics import Topic
+from discovery.store import Store
 
 QUERY: Final = PAGE_QUERY | {"tag", "meta", "port", "host", "locality", "id"}
 _INLINE_PROFILES_MAX: Final = 500  # a decision among this many takes about a millisecond
-
-
-class _Candidates(msgspec.Struct):
-    """The candidates in the order of their IDs, the profile of each, and their number and total weight per profile."""
-
-    records: list[InstanceRecord] = []
-    profiles: list[Profile] = []
-    counts: Counter[Profile] = msgspec.field(default_factory=Counter)
-    weights: Counter[Profile] = msgspec.field(default_factory=Counter)
+_CHANGES_MAX: Final = 10_000  # of the change log, read without a pause
+_ID: Final = attrgetter("spec.id")
 
 
 def topic(call: Call) -> Topic:
@@ -55,7 +53,7 @@ async def get(call: Call) -> web.StreamResponse:
     index, revision = store.index_of_service(namespace, name), store.revision
     record = store.service(namespace, name)
     service = Service(namespace, name) if record is None else record.spec
-    candidates = await _scan(call, service, position)
+    candidates = await _candidates(call, service, position)
     decision = await _decide(candidates.counts, service.policy, position)
     body: Selection = {
         "position": {"host": position.agent, "locality": position.locality},
@@ -87,24 +85,73 @@ def _ids(call: Call) -> list[str]:
     return [] if text is None else sorted({requests.names(namespace, service, id)[2] for id in text.split(",")})
 
 
-async def _scan(call: Call, service: Service, position: Position) -> _Candidates:
+async def _candidates(call: Call, service: Service, position: Position) -> Candidates:
     """Return the published instances that pass the filters of the request."""
-    names = service.namespace, service.name
-    records = map(call.store.instances(*names).get, call.store.instance_ids(*names))
+    store, cache, names = call.store, call.app.candidate_cache, (service.namespace, service.name)
+    revision, by_id = store.revision, store.instances(*names)
+    if len(by_id) < candidate_cache.INSTANCES_MIN:
+        return await _scan(call, service, position)
+    filters = frozenset(call.query.get("tag") or ()), call.option("meta"), call.option("port")
+    key = store.history, service, position, filters
+    candidates = cache.get(store, key)
+    if candidates is None or (ids := _changed_ids(store, names, candidates.revision)) is None:
+        candidates = await _scan(call, service, position)
+    elif not ids:
+        candidates = msgspec.structs.replace(candidates, revision=revision)
+    else:
+        candidates = candidates.copy(revision)
+        async for id in in_slices(ids):
+            if (place := _place(candidates, id)) is not None:
+                candidates.remove(place)
+        async for record in in_slices(_filter(call, service, map(by_id.get, ids))):
+            place = bisect.bisect_left(candidates.records, record.spec.id, key=_ID)
+            candidates.insert(place, record, selection.profile(record.spec, service.policy, position))
+    cache.put(store, key, candidates)
+    return candidates
+
+
+def _changed_ids(store: Store, names: tuple[str, str], since: int) -> set[str] | None:
+    """Return the IDs of a service's instances that changed after a revision, or ``None`` if it needs a new scan."""
+    if store.index_of_service(*names) <= since:
+        return set()
+    try:
+        groups = store.changes_since(since)
+    except Compacted:
+        return None
+    changes = list(itertools.islice((change for group in groups for change in group.changes), _CHANGES_MAX + 1))
+    if len(changes) > _CHANGES_MAX:
+        return None
+    return {each.name for each in changes if each.resource == "instance" and (each.namespace, each.service) == names}
+
+
+def _place(candidates: Candidates, id: str) -> int | None:
+    """Return the index of the candidate with this ID."""
+    place = bisect.bisect_left(candidates.records, id, key=_ID)
+    return place if place < len(candidates.records) and candidates.records[place].spec.id == id else None
+
+
+async def _scan(call: Call, service: Service, position: Position) -> Candidates:
+    store, names = call.store, (service.namespace, service.name)
+    candidates = Candidates(store.revision)
+    interned: dict[Profile, Profile] = {}  # one object per instance would trigger full garbage collections
+    for record in _filter(call, service, map(store.instances(*names).get, store.instance_ids(*names))):
+        if record is None:
+            await read_budget.checkpoint()
+        else:
+            profile = selection.profile(record.spec, service.policy, position)
+            candidates.insert(len(candidates.records), record, interned.setdefault(profile, profile))
+    return candidates
+
+
+def _filter(call: Call, service: Service, records: Iterable[InstanceRecord | None]) -> Iterator[InstanceRecord | None]:
+    """Yield the records that are candidates, and ``None`` where the caller can pause."""
     statuses = ("ready", "not_ready") if service.publish_not_ready else ("ready",)
     port = call.option("port")
-    candidates = _Candidates()
-    interned: dict[Profile, Profile] = {}  # one object per instance would trigger full garbage collections
     for number, record in enumerate(instances.apply_filters(call, records), 1):
         if record is None or number % SLICE == 0:
-            await read_budget.checkpoint()
+            yield None
         if record is not None and record.spec.status in statuses and (port is None or _has_port(record, port)):
-            profile = selection.profile(record.spec, service.policy, position)
-            candidates.records.append(record)
-            candidates.profiles.append(interned.setdefault(profile, profile))
-            candidates.counts[profile] += 1
-            candidates.weights[profile] += record.spec.weight
-    return candidates
+            yield record
 
 
 def _has_port(record: InstanceRecord, selector: str) -> bool:
@@ -119,13 +166,13 @@ async def _decide(counts: Mapping[Profile, int], policy: Policy | None, position
 
 
 async def _group_view(
-    call: Call, candidates: _Candidates, decision: Decision, group: Group, page: Page
+    call: Call, candidates: Candidates, decision: Decision, group: Group, page: Page
 ) -> SelectionGroup:
     """Return one page of a group. The groups share the byte limit of a page equally."""
     records, next_after = await take_page(
         _members(candidates, group, page.after or ""),
         page.limit,
-        lambda record: record.spec.id,
+        _ID,
         lambda record: instances.json_size(record) * len(decision.groups),
     )
     view: SelectionGroup = {
@@ -141,12 +188,10 @@ async def _group_view(
 
 
 def _outcome_views(
-    ids: list[str], candidates: _Candidates, decision: Decision, policy: Policy | None, position: Position
+    ids: list[str], candidates: Candidates, decision: Decision, policy: Policy | None, position: Position
 ) -> list[SelectionOutcome]:
     """Return the outcome of each candidate that has one of these IDs."""
-    records = candidates.records
-    places = ((id, bisect.bisect_left(records, id, key=lambda record: record.spec.id)) for id in ids)
-    specs = [records[place].spec for id, place in places if place < len(records) and records[place].spec.id == id]
+    specs = [candidates.records[place].spec for id in ids if (place := _place(candidates, id)) is not None]
     return [
         {
             "id": spec.id,
@@ -159,10 +204,10 @@ def _outcome_views(
     ]
 
 
-def _members(candidates: _Candidates, group: Group, after: str) -> Iterator[InstanceRecord | None]:
+def _members(candidates: Candidates, group: Group, after: str) -> Iterator[InstanceRecord | None]:
     """Yield the group's instances whose ID is greater than ``after``, and ``None`` where the caller can pause."""
-    for number, (record, profile) in enumerate(zip(candidates.records, candidates.profiles, strict=True), 1):
-        if number % SCAN_STEP == 0:
-            yield None
-        if profile in group.profiles and record.spec.id > after:
-            yield record
+    records, profiles = candidates.records, candidates.profiles
+    for start in range(bisect.bisect_right(records, after, key=_ID), len(records), SCAN_STEP):
+        part = slice(start, start + SCAN_STEP)
+        yield from itertools.compress(records[part], map(group.profiles.__contains__, profiles[part]))
+        yield None

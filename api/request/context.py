@@ -20,6 +20,7 @@ from multidict import istr
 
 from discovery import limits
 from discovery.api.http.body import Uploads
+from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.list_cache import ListCache
 from discovery.api.schema import codec
@@ -152,6 +153,10 @@ class Application(Protocol):
     @property
     def long_polls(self) -> LongPolls:
         """The counter of blocking queries and watches."""
+
+    @property
+    def candidate_cache(self) -> CandidateCache:
+        """The cached candidates of large services."""
 
     @property
     def list_cache(self) -> ListCache:

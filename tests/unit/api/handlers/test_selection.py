@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from typing import Any
 
 import pytest
@@ -10,7 +11,8 @@ import pytest
 from discovery import limits
 from discovery.api.handlers import selection
 from discovery.api.http import read_budget
-from discovery.command import Register, SetService
+from discovery.api.request import candidate_cache
+from discovery.command import Deregister, Register, SetService
 from discovery.core.agents import AgentInfo
 from discovery.model import Instance, Policy, Port, Service
 
@@ -153,6 +155,34 @@ async def test_large_service_is_scanned_in_slices(client: Any, registry: Any, mo
     assert await groups(client) == [(None, 100, None, ["web-999"])]
     assert sum(counts) == 1_000
     assert max(counts) <= selection.SLICE
+    await register(registry, "web-5", priority=0)
+    assert await groups(client) == await groups(client, "?limit=1") == [(None, 100, None, ["web-5"])]
+    assert sum(counts) == 1_001, "later requests read only the changed instance"
+
+
+@pytest.mark.parametrize("limit", ["", "CHANGE_LOG_CHANGES_MAX"], ids=["logged", "compacted"])
+async def test_cached_candidates_equal_a_new_scan(
+    client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    async def read(query: str, instances_min: int) -> Any:
+        monkeypatch.setattr(candidate_cache, "INSTANCES_MIN", instances_min)
+        return (await client.request("GET", f"{SELECTION}?id=a,b,c,d,e,f&{query}")).json
+
+    monkeypatch.setattr(limits, "SELECTIONS_BYTES_MAX", 200_000)
+    if limit:
+        monkeypatch.setattr(limits, limit, 8)
+    draw = random.Random(1).choice
+    for step in range(200):
+        if step % 50 == 0:
+            await configure(registry, step == 100, prefer=("zone",), use_weight=True, split=CANARY if step else ())
+        fields = {"tags": (draw(["v1", "v2"]),), "locality": draw(["eu/a", "eu/b"]), "weight": draw([0, 1, 5])}
+        fields |= {"ports": (Port("http", draw([80, 81])),), "meta": (("k", draw("12")),)}
+        await register(registry, draw("abcdef"), status=draw(["ready", "ready", "not_ready"]), **fields)
+        if step % 3 == 0:
+            await registry.write(Deregister("default", "web", draw("abcdef"), 0))
+        query = draw(["limit=2", "tag=v1", "locality=eu/a", "port=80", "meta=k=1"])
+        assert await read(query, 0) == await read(query, 100), (step, query)
+        assert 0 < client.server.app.candidate_cache.bytes <= 200_000
 
 
 @pytest.mark.parametrize("query", ["", "?limit=5"], ids=["cached", "paged"])
