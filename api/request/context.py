@@ -81,7 +81,7 @@ class Resolver(Protocol):
     def has_static(self, name: str) -> bool:
         """Return whether this node has a static record with that name."""
 
-    def service_of_alias(self, name: str) -> tuple[str, str] | None:
+    def service_of_alias(self, name: str, type: str = "A") -> tuple[str, str] | None:
         """Return the namespace and name of the service that answers for a name through an alias, or ``None``."""
 
     def query(self, name: str, type: str, client: str = "") -> Mapping[str, Any]:
