@@ -236,3 +236,12 @@ async def test_write_through_an_older_edge_keeps_what_that_edge_does_not_show(cl
     assert (await edge.request("PUT", f"{WEB}?if_revision=1", {})).status == 412
     current = await edge.request("PUT", WEB, {}, {"X-Registry-Level": str(feature_levels.POLICIES)})
     assert (current.json["split"], current.json["prefer"]) == ({}, [])
+
+
+async def test_conditional_deletion_keeps_a_policy_written_since(client: Any) -> None:
+    revision = (await client.request("PUT", WEB, {})).json["revision"]
+    current = (await client.request("PUT", WEB, ROUTING)).json["revision"]
+    assert (await client.request("DELETE", f"{WEB}?if_revision={revision}")).status == 412
+    assert routing(await client.request("GET", WEB)) == ROUTING
+    assert (await client.request("DELETE", f"{WEB}?if_revision={current}")).status == 204
+    assert (await client.request("GET", WEB)).status == 404
