@@ -62,7 +62,8 @@ class Zones(NamedTuple):
             return f"must not be in the Consul zone {self.consul}" if is_within(name, self.consul) else None
         if name == self.main:
             return f"must not be the apex of the main zone; use a name below it, such as www.{self.main}"
-        label = name.removesuffix(f".{self.main}").rpartition(".")[2]
+        relative = name.removesuffix(f".{self.main}")
+        label = relative.rpartition(".")[2]
         if label == "*":
             return (
                 "must not be a wildcard at the apex of the main zone, which would match every name that a search list "
@@ -70,6 +71,9 @@ class Zones(NamedTuple):
             )
         if label in RESERVED_LABELS:
             return f"must not be at or below {label}.{self.main}, where the server generates the names"
+        services = f"svc.{self.main}"
+        if is_within(relative, services) or (relative[:2] == "*." and is_within(services, relative[2:])):
+            return f"must not match the name of a service after a search list has appended {self.main} to it"
         return None
 
     def alias_rule(self, alias: str) -> str | None:
