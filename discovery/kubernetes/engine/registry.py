@@ -179,10 +179,17 @@ class Registry:
         }
         view = self.request("PUT", f"{_service_path(key)}?if_revision={stored.revision}", body).json()
         if not body and not _operator_settings(view):  # an older edge omits some of them from `stored`
-            condition = f"?if_revision={view['revision']}" if level >= feature_levels.POLICIES else ""
-            self.request("DELETE", _service_path(key) + condition, allow=(409, 412))  # it has instances or new settings
+            self._delete_settings(key, view["revision"], level)
         elif settings != Settings() and not self.read_claims(key, [self.owner.name]):
             self.set_claim(key, settings, 0)  # another replica withdrew the claim while this one was paused
+
+    def _delete_settings(self, key: Key, revision: int, level: int) -> None:
+        """Delete settings, unless the service has instances (409) or they have changed (412)."""
+        if level >= feature_levels.POLICIES:
+            response = self.request("DELETE", f"{_service_path(key)}?if_revision={revision}", allow=(400, 409, 412))
+            if response.status != 400:  # an older edge rejects the condition
+                return
+        self.request("DELETE", _service_path(key), allow=(409,))
 
 
 def _operator_settings(view: Body) -> Body:

@@ -1171,3 +1171,20 @@ def test_policy_that_an_older_edge_hides_is_not_deleted(world: World, monkeypatc
     world.cluster.delete("web")
     world.run(2)
     assert registry.settings() == theirs
+
+
+def test_settings_are_deleted_through_an_edge_that_rejects_the_condition(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def delete_service(name: str, query: Any, body: Any, headers: Any) -> None:
+        if query:
+            raise errors.InvalidInput("if_revision is unknown")
+        world.registry.apply(command.DeleteService("default", "web"))
+
+    monkeypatch.setattr(world.registry, "delete_service", delete_service)
+    world.cluster.set("web", "a", **PUBLISH)
+    world.start()
+    world.run(2)
+    world.cluster.delete("web")
+    world.run(2)
+    assert world.registry.store.service("default", "web") is None
