@@ -25,13 +25,27 @@ CLUSTER: Final = "Cluster"
 EDGE: Final = "Edge"
 HTTP: Final = "HTTP API"
 DNS: Final = "DNS"
+NAMES: Final = "DNS extra zones and static records"
 FORWARDING: Final = "DNS forwarding"
 TRANSFERS: Final = "DNS zone transfers and updates"
 BACKUPS: Final = "Backups"
 CONTAINERS: Final = "Containers"
-INTEGRATIONS: Final = "Health checks and Envoy"
+INTEGRATIONS: Final = "Health checks and xDS"
 LOGGING: Final = "Logging"
-GROUPS: Final = (NODE, CLUSTER, EDGE, HTTP, DNS, FORWARDING, TRANSFERS, BACKUPS, CONTAINERS, INTEGRATIONS, LOGGING)
+GROUPS: Final = (
+    NODE,
+    CLUSTER,
+    EDGE,
+    HTTP,
+    DNS,
+    NAMES,
+    FORWARDING,
+    TRANSFERS,
+    BACKUPS,
+    CONTAINERS,
+    INTEGRATIONS,
+    LOGGING,
+)
 """Headings for ``--help`` and the configuration reference, in display order."""
 
 
@@ -156,11 +170,11 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option("dns.notify", "list", TRANSFERS, "ADDRESS", "Secondary server to notify of changes: IP, IP:PORT or KEY=IP"),
     Option("dns.consul_zone", "text", DNS, "ZONE",
            "Zone with Consul-style names: a name, off, or auto to serve consul if the cluster settings enable it"),
-    Option("dns.extra_zones", "list", DNS, "ZONE", "Further zone to serve, for aliases and static records",
+    Option("dns.extra_zones", "list", NAMES, "ZONE", "Further zone to serve, for aliases and static records",
            short="dns.extra_zone"),
-    Option("dns.hosts_files", "list", DNS, "FILE", "File of static addresses, like /etc/hosts. Read again on reload",
+    Option("dns.hosts_files", "list", NAMES, "FILE", "File of static addresses, like /etc/hosts. Read again on reload",
            short="dns.hosts_file"),
-    Option("dns.zone_files", "list", DNS, "[ZONE=]FILE",
+    Option("dns.zone_files", "list", NAMES, "[ZONE=]FILE",
            "Zone file of static records. ZONE is the origin if the file has no $ORIGIN. Read again on reload",
            short="dns.zone_file"),
     Option("containers.engines", "list", CONTAINERS, "URL",

@@ -11,6 +11,7 @@ import re
 from typing import Final
 
 from discovery.command import Failure
+from discovery.core import acl
 from discovery.errors import FieldError, RegistryError, from_code
 
 SNAPSHOT_REMEDY: Final = "use an intact copy from another node or a backup (docs/recovery.md)"
@@ -38,7 +39,7 @@ _REWRITES: Final = tuple(
         (r"at least one check, or not be there", "at least one check, or be omitted"),
         (r"(lower-case labels, at most \d+) long", r"\1 characters long"),
         (r"without #, others as %XX", "without #; percent-encode all others"),
-        (r"alone or with where it holds", "optionally with a scope"),
+        (r"must be read, register or operate, alone or with .* may end in \*", acl.RULE_SYNTAX),
         (r"^the log entry holds no command:", "cannot decode the command:"),
         (r"^(command version \d+) is not known here$", r"\1 is not supported by this node"),
         (r"^(needs feature level \d+), the cluster is at", r"this request \1, but the cluster is at level"),

@@ -11,7 +11,7 @@ from click.shell_completion import CompletionItem
 
 from discovery import limits
 from discovery.cli.common import options, output, targets
-from discovery.cli.common.command import Group
+from discovery.cli.common.command import CONNECTION_SECTION, Group
 from discovery.cli.services import split
 from discovery.client import http
 from discovery.client.instance import Instance
@@ -85,7 +85,14 @@ def show(name: str, namespace: str, strong: bool, as_json: bool, **connection: A
     _print(options.request("GET", path, **connection).json(), as_json)
 
 
-@service.command("set")
+@service.command(
+    "set",
+    option_sections={
+        "Selection policy": ("--prefer", "--prefer-min", "--use-priority", "--use-weight"),
+        "Write options": ("--if-revision", "--visible"),
+        **CONNECTION_SECTION,
+    },
+)
 @click.argument("name", metavar="SERVICE")
 @options.namespace
 @click.option("--type", type=options.Choice(("headless", "virtual", "external")),
@@ -161,7 +168,7 @@ def split_(
     name: str, pairs: tuple[str, ...], namespace: str, clear: bool, strong: bool, if_revision: int | None,
     visible: str, as_json: bool, **connection: Any,
 ) -> None:  # fmt: skip
-    """Show or change how the traffic of a service is divided among the tags of its instances.
+    """Show or change how the traffic of a service is divided among tags.
 
     The shares must add up to 100, and replace the previous ones. An instance gets traffic only if it has a tag with a
     share above 0. The share of a tag without a ready instance goes to the other tags.

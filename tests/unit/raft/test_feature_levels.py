@@ -255,5 +255,5 @@ def test_node_does_not_join_a_cluster_above_its_level(tmp_path):
 
 def test_testing_level_variable_can_only_lower_the_level():
     assert feature_levels.supported({}) == LEVEL
-    levels = [feature_levels.supported({"DISCOVERY_TESTING_LEVEL": text}) for text in ("1", "9", "0", "x")]
+    levels = [feature_levels.supported({"DISCOVERY_TESTING_LEVEL": text}) for text in ("1", str(LEVEL + 1), "0", "x")]
     assert levels == [1, LEVEL, 1, LEVEL]
