@@ -115,6 +115,7 @@ def test_toml_examples_are_valid_configurations(page: Path, tmp_path: Path) -> N
     secret.write_text("0123456789abcdef0123456789abcdef")
     secret.chmod(0o600)
     Authority(tmp_path).files("n1")
+    (tmp_path / "db.lab").write_text("".join(blocks(page, "zone")))
     for number, block in enumerate(blocks(page, "toml")):
         if block.startswith("# drill.toml"):
             assert plan.parse(block).actions("n1")
@@ -128,7 +129,7 @@ def test_toml_examples_are_valid_configurations(page: Path, tmp_path: Path) -> N
             assert profile.read(file).servers
             continue
         text = re.sub(r"/etc/discovery/(secret|cluster-secret|\w+\.key)\b", str(secret), block)
-        file.write_text(re.sub(r"/etc/discovery/(?=[\w-]+\.pem\b)", f"{tmp_path}/", text))
+        file.write_text(re.sub(r"/etc/discovery/(?=[\w-]+\.pem\b|db\.lab\b)", f"{tmp_path}/", text))
         assert load(file, {}, {"id": "n1"}).id == "n1"
 
 
