@@ -43,7 +43,7 @@ class EncodedAssignment(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Member(Protocol):
-    """What a layout needs to remove the endpoints of an instance."""
+    """The data that a layout needs to remove the endpoints of an instance."""
 
     @property
     def sockets(self) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""What zone transfers carry of selection policies and aliases."""
+"""Selection policies and aliases in zone transfers."""
 
 from __future__ import annotations
 
