@@ -41,7 +41,7 @@ export PYTHONSAFEPATH := 1
 # The tests start hundreds of processes. Without cached bytecode, each would take twice as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-system test-long check lint types coverage simulate bench fmt man pictures packages clients programs slow-programs wheels lock clean
+.PHONY: help run test test-system test-long check lint types coverage simulate bench fmt man protos pictures packages clients programs slow-programs wheels lock clean
 
 help:
 	@echo 'make run          Run three nodes and a sample service. Ctrl-C stops them. Data is in .run/.'
@@ -56,6 +56,7 @@ help:
 	@echo 'make bench        Run the benchmarks. BENCHMARKS=dns selects some, PAGE=docs/performance.md publishes them.'
 	@echo 'make fmt          Format the code and sort imports.'
 	@echo 'make man          Regenerate the man page and the configuration reference.'
+	@echo 'make protos       Extract the descriptors of the xDS messages from the package xds-protos.'
 	@echo 'make pictures     Regenerate the screenshots of the web UI.'
 	@echo 'make lock         Update the lock files in requirements/ (needs uv and npm).'
 	@echo 'make clean        Remove all generated files.'
@@ -118,6 +119,9 @@ fmt: $(STAMP)
 man: $(STAMP)
 	$(BIN)/discovery manual >docs/discovery.1
 	$(BIN)/discovery manual --configuration >docs/reference/configuration.md
+
+protos: $(STAMP)
+	$(BIN)/python -m harness.dev.protos api/xds/envoy.binpb
 
 pictures: $(STAMP) clients
 	$(BIN)/python -m harness.dev.screenshots docs/pictures

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-from envoy.config.cluster.v3.cluster_pb2 import Cluster
-from envoy.extensions.upstreams.http.v3.http_protocol_options_pb2 import HttpProtocolOptions
-
 from discovery.api.xds.messages import EncodedResource, encode_resource, pack
+from discovery.api.xds.protos import Cluster, HttpProtocolOptions
 
 _HTTP2: Final = {
     HttpProtocolOptions.DESCRIPTOR.full_name: pack(

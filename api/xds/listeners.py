@@ -14,15 +14,10 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from envoy.config.listener.v3.listener_pb2 import Listener
-from envoy.extensions.filters.http.router.v3.router_pb2 import Router
-from envoy.extensions.filters.network.http_connection_manager.v3.http_connection_manager_pb2 import (
-    HttpConnectionManager,
-)
-
 from discovery.api.handlers.envoy_endpoints import split_prefix
 from discovery.api.xds.host_names import Service, service_of
 from discovery.api.xds.messages import EncodedResource, encode_resource, pack
+from discovery.api.xds.protos import HttpConnectionManager, Listener, Router
 from discovery.model import Policy
 
 _DEFAULT_NAMESPACE: Final = "default"

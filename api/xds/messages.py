@@ -1,4 +1,4 @@
-"""Encode and decode xDS v3 messages with the generated classes of ``xds-protos``. No I/O.
+"""Encode and decode xDS v3 messages with the generated classes of :mod:`.protos`. No I/O.
 
 Serialized messages of one type can be concatenated, which merges their fields. A large message is therefore assembled
 from parts that were serialized once, and is never held as a tree of objects.
@@ -11,18 +11,22 @@ from functools import cache, lru_cache
 from typing import Any, Final
 
 import msgspec
-from envoy.config.endpoint.v3.endpoint_components_pb2 import LbEndpoint, LocalityLbEndpoints
-from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
-from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
-from google.protobuf.any_pb2 import Any as Packed
 from google.protobuf.message import DecodeError
 from google.protobuf.wrappers_pb2 import UInt64Value
 
 from discovery import limits
 from discovery.api.handlers.envoy_groups import Chunks, Encoding, digest
+from discovery.api.xds.protos import (
+    ClusterLoadAssignment,
+    DiscoveryRequest,
+    DiscoveryResponse,
+    LbEndpoint,
+    LocalityLbEndpoints,
+    Packed,
+)
 
 Message = Any
-"""An instance of a generated class. The package has no type annotations."""
+"""An instance of a generated class. Those have no type annotations."""
 
 _TYPE_PREFIX: Final = "type.googleapis.com/"
 CLUSTER: Final = f"{_TYPE_PREFIX}envoy.config.cluster.v3.Cluster"

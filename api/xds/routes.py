@@ -12,16 +12,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from envoy.config.route.v3.route_components_pb2 import RetryPolicy, VirtualHost
-from envoy.config.route.v3.route_pb2 import RouteConfiguration
-from envoy.extensions.retry.host.previous_hosts.v3.previous_hosts_pb2 import PreviousHostsPredicate
-from envoy.extensions.retry.priority.previous_priorities.v3.previous_priorities_config_pb2 import (
-    PreviousPrioritiesConfig,
-)
-
 from discovery.api.handlers.envoy_groups import Chunks, digest
 from discovery.api.xds.host_names import Service, service_names, service_of
 from discovery.api.xds.messages import ROUTES, EncodedResource, assemble_resource, pack, serialize
+from discovery.api.xds.protos import (
+    PreviousHostsPredicate,
+    PreviousPrioritiesConfig,
+    RetryPolicy,
+    RouteConfiguration,
+    VirtualHost,
+)
 from discovery.model import Port
 
 ROUTES_NAME: Final = "discovery"

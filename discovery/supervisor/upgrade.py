@@ -137,10 +137,8 @@ def check_xds_packages() -> None:
     """Import the xDS server, which the children load only if it is enabled. Raises ConfigError."""
     try:
         importlib.import_module("discovery.api.xds.server")
-    except Exception as error:  # generated code raises its own types for a protobuf version that does not fit
-        raise ConfigError(
-            f"cannot load the xDS server ({error}); install the packages xds-protos and protobuf"
-        ) from error
+    except Exception as error:  # a protobuf version that does not fit raises other types than ImportError
+        raise ConfigError(f"cannot load the xDS server ({error}); install the package protobuf") from error
 
 
 class Preflight(Child):

@@ -54,8 +54,9 @@ def test_script_example(node: Node) -> None:
 def test_fastapi_example(node: Node) -> None:
     python = require_client()
     argv = [python, "-B", "-m", "uvicorn", "--app-dir", str(EXAMPLES), "fastapi_app:app"]
-    dependencies = Path(pytest.__file__).parents[1]
-    with registered(node, argv, UVICORN_PORT=str(free_port()), PYTHONPATH=f"{ROOT}:{dependencies}") as (_, url):
+    [applications] = Path(python).parents[1].glob("lib/*/site-packages")  # first: both have a package `opentelemetry`
+    path = f"{ROOT}:{applications}:{Path(pytest.__file__).parents[1]}"
+    with registered(node, argv, UVICORN_PORT=str(free_port()), PYTHONPATH=path) as (_, url):
         assert request(url, "GET", "/").json() == {"db": "10.0.0.7:5432"}
         node.request("DELETE", "namespaces/default/services/db/instances/a")
         eventually(lambda: request(url, "GET", "/").status == 503)

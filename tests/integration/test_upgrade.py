@@ -113,10 +113,10 @@ def test_missing_xds_package_fails_preflight(tmp_path: Path, monkeypatch: pytest
     with running_cluster(tmp_path / "data", size=1, options=["--xds", f"{HOST}:{free_port()}"]) as cluster:
         node = cluster.nodes[0]
         process = node.node_process()
-        (broken / "envoy.py").touch()  # hides the package
+        (broken / "google.py").touch()  # hides the package
         os.kill(node.supervisor, signal.SIGUSR2)
         eventually(lambda: "failed its preflight check" in node.log(), 30, "the failure")
-        assert "install the packages xds-protos and protobuf" in node.log()
+        assert "install the package protobuf" in node.log()
         assert node.node_process() == process
 
 

@@ -1,9 +1,12 @@
-"""Only a process that serves xDS loads the generated messages."""
+"""The generated messages match their source, and only a process that serves xDS loads them."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
+from importlib import resources
+
+from harness.dev import protos
 
 PROGRAM = """
 import sys
@@ -18,4 +21,9 @@ print(loaded())
 
 def test_only_the_xds_server_imports_protobuf() -> None:
     result = subprocess.run([sys.executable, "-c", PROGRAM], check=True, capture_output=True, text=True)
-    assert result.stdout.splitlines() == ["[]", "['envoy', 'google.protobuf']"]
+    assert result.stdout.splitlines() == ["[]", "['google.protobuf']"]
+
+
+def test_descriptors_equal_those_of_the_locked_package() -> None:
+    is_current = (resources.files("discovery.api.xds") / "envoy.binpb").read_bytes() == protos.descriptor_set()
+    assert is_current, "run `make protos`"
