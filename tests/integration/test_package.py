@@ -64,7 +64,7 @@ def run(program: Path, *arguments: str, folder: Path) -> str:
 
 def source_files() -> set[str]:
     places = {"discovery": "discovery", "dns": "discovery/dns", "api": "discovery/api"}
-    suffixes = (".py", ".typed", ".html", ".css", ".js", ".svg", ".service")
+    suffixes = (".py", ".typed", ".html", ".css", ".js", ".svg", ".service", ".binpb")
     files = set()
     for top, package in places.items():
         for parent, folders, names in os.walk(ROOT / top):
