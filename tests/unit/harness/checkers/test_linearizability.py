@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from hypothesis import assume, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.checkers import history
@@ -411,9 +411,8 @@ def test_histories_of_an_atomic_store_are_accepted(script: list[tuple[int, int]]
 def test_checker_agrees_with_brute_force_after_one_response_is_changed(
     script: list[tuple[int, int]], which: int, choice: int
 ) -> None:
-    operations = run_script(script)
+    operations = run_script([*script, *[(0, 1)] * 3])  # three steps of one client always complete an operation
     completed = [operation for operation in operations if operation.output is not None]
-    assume(completed)
     changed = completed[which % len(completed)]
     assert changed.output is not None
     altered = msgspec.structs.replace(changed, output=mutated(changed.output, choice))
