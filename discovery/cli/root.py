@@ -29,10 +29,11 @@ from discovery.cli.admin import (
     xds,
 )
 from discovery.cli.common.command import CONTEXT_SETTINGS, Group
-from discovery.cli.daemon import agent, check_config, edge, health, serve, sync, upgrade
+from discovery.cli.daemon import agent, check_config, edge, health, serve, upgrade
 from discovery.cli.explain import command as explain
 from discovery.cli.services import catalog, drain, instance, kv, run, service, watch
 from discovery.cli.setup import commands as setup
+from discovery.cli.sync import group as sync
 
 EPILOG: Final = """\b
 Quick start (the first two commands keep running, so start each in a separate terminal):

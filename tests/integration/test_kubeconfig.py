@@ -18,9 +18,9 @@ from typing import Any
 import pytest
 import yaml
 
-from discovery.kubernetes import credentials, kubeconfig, reflector
-from discovery.kubernetes.client import ResourceClient
-from discovery.kubernetes.transport import ApiConfig, ApiServerError
+from discovery.sync.kubernetes import credentials, kubeconfig, reflector
+from discovery.sync.kubernetes.client import ResourceClient
+from discovery.sync.kubernetes.transport import ApiConfig, ApiServerError
 from harness.cluster.nodes import HOST, eventually, free_port
 from harness.cluster.requirements import CLIENTS, require, require_client
 from harness.fakes.kubernetes_mirror import WAIT_S, running_mirror
@@ -128,7 +128,7 @@ def test_ca_without_key_identifiers_works_on_newest_python(api: ApiServer, tmp_p
     legacy = {"tls-server-name": LEGACY_SERVER_NAME, "certificate-authority-data": file_data(api.legacy_ca.cert)}
     check(tmp_path, api.kubeconfig(cluster=legacy))
     code = (
-        "import pathlib, sys; from discovery.kubernetes import kubeconfig, reflector; reflector.READ_S_MAX = 60;"
+        "import pathlib, sys; from discovery.sync.kubernetes import kubeconfig, reflector; reflector.READ_S_MAX = 60;"
         "config = kubeconfig.find(None, pathlib.Path(sys.argv[1]), None, None);"
         f"print(reflector.read_service(config, {NAMESPACE!r}, 'web')[0].metadata.name)"
     )

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from discovery import limits
-from discovery.kubernetes import client, reflector, transport
-from discovery.kubernetes.credentials import StoredCredentials
-from discovery.kubernetes.transport import ApiConfig, ApiServerError
+from discovery.sync.kubernetes import client, reflector, transport
+from discovery.sync.kubernetes.credentials import StoredCredentials
+from discovery.sync.kubernetes.transport import ApiConfig, ApiServerError
 from harness.cluster.nodes import Node, eventually
 from harness.fakes.kubernetes import ApiServer, Fault, RequestKind, bookmark, error, event, pod, status
 from harness.fakes.kubernetes_mirror import WAIT_S, Mirror, running_mirror

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from discovery.client.http import Client
-from discovery.kubernetes.engine.model import Coverage, DesiredState, Key, Owner
-from discovery.kubernetes.engine.reconciler import Reconciler
-from discovery.kubernetes.engine.work_queue import WorkQueue
+from discovery.sync.engine.model import Coverage, DesiredState, Key, Owner
+from discovery.sync.engine.reconciler import Reconciler
+from discovery.sync.engine.work_queue import WorkQueue
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Node, eventually, running_cluster
 

@@ -9,11 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 
 from discovery.errors import CorruptData
-from discovery.kubernetes.cache import ObjectCache
-from discovery.kubernetes.credentials import PLUGIN_VERSIONS, ExecPlugin
-from discovery.kubernetes.sync import Cluster
-from discovery.kubernetes.transport import ApiConfig
 from discovery.store.snapshot import backup
+from discovery.sync.kubernetes.cache import ObjectCache
+from discovery.sync.kubernetes.credentials import PLUGIN_VERSIONS, ExecPlugin
+from discovery.sync.kubernetes.source import Cluster
+from discovery.sync.kubernetes.transport import ApiConfig
 from harness.cluster.nodes import eventually
 from harness.fakes.kubernetes import ApiServer, Fault, error, event, pod, status
 

@@ -1,0 +1,1 @@
+"""The `discovery sync` commands, one for each kind of source."""

@@ -1,0 +1,17 @@
+"""``discovery sync``: the group of the sync commands."""
+
+from __future__ import annotations
+
+import click
+
+from discovery.cli.common.command import Group
+from discovery.cli.sync import kubernetes
+
+COMMANDS = (
+    kubernetes.kubernetes,
+)  # fmt: skip
+
+
+@click.group(cls=Group, commands=COMMANDS)
+def sync() -> None:
+    """Mirror services from another cluster or registry."""

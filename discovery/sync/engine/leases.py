@@ -1,0 +1,162 @@
+"""The leases that make an owner's data expire when its last replica dies.
+
+Instances are attached to a few *shared* leases. Their IDs are stored in keys attached to them, and every replica renews
+all that it finds there, so a restarted or second replica continues without a gap. Each replica also has a lease of its
+own, with a key that lists the namespaces that it mirrors. A token need not permit that key: the leader also takes a
+shared lease as a sign of life.
+"""
+
+from __future__ import annotations
+
+import logging
+import zlib
+from collections.abc import Callable
+from http import HTTPStatus
+from typing import Final
+
+import msgspec
+
+from discovery.client.protocol import HEARTBEATS_PER_TTL
+from discovery.core import sync_keys
+from discovery.sync.engine.model import Coverage, Key
+from discovery.sync.engine.observer import Observer
+from discovery.sync.engine.registry import Registry
+
+logger: Final = logging.getLogger(__name__)
+
+SHARDS: Final = 16  # services are sharded over leases, because one holds at most limits.LEASE_ATTACHMENTS_MAX instances
+ANNOUNCE_RETRY_S: Final = 30.0  # time between attempts to store a forbidden replica key
+
+
+class Leases:
+    """The leases that one replica renews.
+
+    Args:
+        on_lost: called after a lease has expired or was revoked, with a test for the services that it held.
+
+    Attributes:
+        renew_at: the time of the next renewal.
+    """
+
+    def __init__(
+        self, registry: Registry, observer: Observer, ttl_s: float, on_lost: Callable[[Callable[[Key], bool]], None],
+        clock: Callable[[], float],
+    ) -> None:  # fmt: skip
+        self.renew_at = clock()
+        self._registry = registry
+        self._observer = observer
+        self._ttl_s = ttl_s
+        self._on_lost = on_lost
+        self._clock = clock
+        self._prefix = f"kv/{sync_keys.prefix(registry.owner.name)}"
+        self._shared: dict[int, str] = {}
+        self._own = ""
+        self._forbidden_at: float | None = None  # when the replica key was last refused
+
+    def adopt(self) -> None:
+        """Take over the shared leases in the observer's copy of the keys, and notice those that have ended."""
+        for shard, lease in list(self._shared.items()):
+            if self._observer.leases.get(shard) != lease and self._renew(lease) is None:
+                self.lost(lease)
+        for shard, lease in self._observer.leases.items():
+            if self._shared.get(shard) != lease:
+                self._shared[shard] = lease
+                self.renew_at = self._clock()
+
+    def announce(self, coverage: Coverage) -> None:
+        """Store this replica's key, unless it is up to date. If the token forbids that, hold a shared lease."""
+        if self._forbidden_within(ANNOUNCE_RETRY_S):
+            self._hold_any()
+            return
+        while not self._own or self._observer.replicas.get(self._own) != coverage:
+            self._own = self._own or self._grant()
+            path = f"{self._prefix}{sync_keys.REPLICA}/{self._own}?lease={self._own}"
+            status = self._registry.request("PUT", path, msgspec.json.encode(coverage), allow=(403, 404)).status
+            if status == HTTPStatus.FORBIDDEN:
+                self._on_forbidden()
+                return
+            if status != HTTPStatus.NOT_FOUND:
+                self._observer.widen()  # a token that may write the key may also read it
+                return
+            self.lost(self._own)
+
+    def _on_forbidden(self) -> None:
+        if self._forbidden_at is None:
+            logger.warning(
+                "the token may not write the replica key, so namespaces that are not mirrored are not removed; "
+                "allow register:key:%s*",
+                sync_keys.prefix(self._registry.owner.name),
+            )
+        self._forbidden_at = self._clock()
+        self._hold_any()
+
+    def _forbidden_within(self, seconds: float) -> bool:
+        return self._forbidden_at is not None and self._clock() - self._forbidden_at < seconds
+
+    def _hold_any(self) -> None:
+        if not self._shared:
+            self._for_shard(0)
+
+    def others_cover(self, namespace: str) -> bool:
+        """Return whether another replica may mirror a namespace."""
+        if self._forbidden_within(2 * ANNOUNCE_RETRY_S):  # replicas with the same token have no key either
+            return True
+        replicas = self._observer.replicas
+        return any(coverage.includes(namespace) for lease, coverage in replicas.items() if lease != self._own)
+
+    def renew_if_due(self) -> None:
+        """Renew all leases if due. A lease keeps the TTL that it was granted with, so the shortest sets the pace."""
+        now = self._clock()
+        if now < self.renew_at:
+            return
+        shortest_s = self._ttl_s
+        for lease in filter(None, [*self._shared.values(), self._own]):
+            if (ttl_s := self._renew(lease)) is None:
+                self.lost(lease)
+            else:
+                shortest_s = min(shortest_s, ttl_s)
+        self.renew_at = now + shortest_s / HEARTBEATS_PER_TTL
+
+    def lost(self, lease: str) -> None:
+        """Forget a lease that has ended."""
+        logger.warning("lease %s has expired; registering again", lease)
+        shards = {shard for shard, other in self._shared.items() if other == lease}
+        self._shared = {shard: other for shard, other in self._shared.items() if other != lease}
+        self._observer.leases = {shard: other for shard, other in self._observer.leases.items() if other != lease}
+        if self._own == lease:
+            self._own = ""
+        self._on_lost(lambda key: _shard(key) in shards)
+
+    def for_service(self, key: Key) -> str:
+        """Return the lease for a service's instances: the one stored for its shard, or else a new one."""
+        return self._for_shard(_shard(key))
+
+    def _for_shard(self, shard: int) -> str:
+        path = f"{self._prefix}{sync_keys.LEASE}/{shard}"
+        while shard not in self._shared:
+            response = self._registry.request("GET", f"{path}?consistency=strong", allow=(404,))
+            lease = response.body.decode("ascii") if response.ok else self._grant()
+            if response.ok or self._store(path, lease):
+                self._shared[shard] = lease
+                self.renew_at = self._clock()
+        return self._shared[shard]
+
+    def _store(self, path: str, lease: str) -> bool:
+        """Store a new shared lease. If another replica was first, revoke it and return false."""
+        query = f"lease={lease}&if_revision=0"
+        if self._registry.request("PUT", f"{path}?{query}", lease.encode(), allow=(404, 412)).ok:
+            return True
+        self._registry.request("DELETE", f"leases/{lease}", allow=(404,))
+        return False
+
+    def _grant(self) -> str:
+        return str(self._registry.request("POST", "leases", {"ttl": self._ttl_s}).json()["id"])
+
+    def _renew(self, lease: str) -> float | None:
+        """Renew a lease and return its TTL, or ``None`` if it has ended."""
+        response = self._registry.request("PUT", f"leases/{lease}", allow=(404,))
+        return float(response.json()["ttl"]) if response.ok else None
+
+
+def _shard(key: Key) -> int:
+    return zlib.crc32("/".join(key).encode()) % SHARDS

@@ -1,0 +1,137 @@
+"""Follow what other processes write to the registry: replicas, other owners, the leader and operators.
+
+It polls the sync keys and the instance events. Unlike a watch, both work with a token that covers only some namespaces.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+from typing import Any
+
+import msgspec
+
+from discovery.client.protocol import Response
+from discovery.core import sync_keys
+from discovery.sync.engine.model import Coverage, Key
+from discovery.sync.engine.registry import Registry
+
+
+class Changes(msgspec.Struct):
+    """The changes since the previous call of :meth:`Observer.take_changes`.
+
+    Args:
+        services: those whose instances or claims were written.
+        resync: any service may be affected, because events were missed or the replicas have changed.
+    """
+
+    services: set[Key] = set()
+    resync: bool = False
+
+
+class Observer:
+    """A copy of the sync keys, and the services that have changed in the registry.
+
+    Attributes:
+        leases: the owner's shared leases, by shard.
+        replicas: the coverage of each of the owner's replicas, by its lease.
+        claimants: the revision of each owner's claim, by service.
+    """
+
+    def __init__(self, registry: Registry) -> None:
+        self.leases: dict[int, str] = {}
+        self.replicas: dict[str, Coverage] = {}
+        self.claimants: dict[Key, dict[str, int]] = {}
+        self._registry = registry
+        self._owner = registry.owner
+        own = sync_keys.prefix(self._owner.name)
+        required = (f"{own}{sync_keys.LEASE}/", f"{own}{sync_keys.CLAIM}/")
+        # The prefixes that a token may cover, widest first. Keys outside them stay unknown.
+        self._scopes = ((sync_keys.ROOT,), (own,), (*required, f"{own}{sync_keys.REPLICA}/"), required)
+        self._scope = 0
+        self._history = ""
+        self._position: tuple[object, ...] = ()
+        self._events_revision: int | None = None
+        self._changes = Changes()
+
+    def take_changes(self) -> Changes:
+        """Poll the registry and return the changes. After an error, the next call returns them."""
+        revision = self.refresh_keys()
+        if self._events_revision is None:
+            self._events_revision, self._changes.resync = revision, True
+        elif revision > self._events_revision:  # a node that is behind would block the request
+            self._read_events()
+        changes, self._changes = self._changes, Changes()
+        return changes
+
+    def refresh_keys(self) -> int:
+        """Read the sync keys again if any has changed. Return the registry's revision."""
+        responses = self._probe()
+        history = responses[0].headers["x-registry-history"]
+        position = (self._scope, *(response.headers["x-registry-index"] for response in responses))
+        if history != self._history:
+            self._events_revision = None
+        if (history, position) != (self._history, self._position):
+            self._read_keys()
+            self._history, self._position = history, position
+        return int(responses[0].json()["revision"])
+
+    def refresh_replicas(self) -> None:
+        """Read only the owner's replica keys again."""
+        self._set_replicas(self._list(f"{sync_keys.prefix(self._owner.name)}{sync_keys.REPLICA}/"))
+
+    def widen(self) -> None:
+        """Try again to read the keys of all owners, since the token may have been replaced."""
+        self._scope = 0
+
+    def _probe(self) -> list[Response]:
+        """Request one key of each prefix in the widest scope that the token may read."""
+        scope = self._scope
+        while True:
+            allow = (403,) if scope + 1 < len(self._scopes) else ()
+            paths = [f"kv/{prefix}?prefix=true&limit=1" for prefix in self._scopes[scope]]
+            responses = [self._registry.request("GET", path, allow=allow) for path in paths]
+            if all(response.ok for response in responses):
+                self._scope = scope
+                return responses
+            scope += 1
+
+    def _list(self, *prefixes: str) -> list[Any]:
+        return [item for prefix in prefixes for item in self._registry.items(f"kv/{prefix}", "items", prefix="true")]
+
+    def _read_keys(self) -> None:
+        items = self._list(*self._scopes[self._scope])
+        leases: dict[int, str] = {}
+        claimants: dict[Key, dict[str, int]] = {}
+        for item in items:
+            owner, kind, name = sync_keys.split(item["key"])
+            if service := sync_keys.claimed_service(item["key"]):
+                claimants.setdefault(service, {})[owner] = item["revision"]
+            elif (owner, kind) == (self._owner.name, sync_keys.LEASE) and item["lease"]:
+                with contextlib.suppress(ValueError):  # not written by a sync
+                    leases[int(name)] = item["lease"]
+        for key in claimants.keys() | self.claimants.keys():
+            if self.claimants.get(key) != claimants.get(key):
+                self._changes.services.add(key)
+        self.leases, self.claimants = leases, claimants
+        self._set_replicas(items)
+
+    def _set_replicas(self, items: list[Any]) -> None:
+        replicas: dict[str, Coverage] = {}
+        for item in items:
+            owner, kind, name = sync_keys.split(item["key"])
+            if (owner, kind) == (self._owner.name, sync_keys.REPLICA) and item["lease"]:
+                with contextlib.suppress(ValueError, msgspec.DecodeError):  # not written by a sync
+                    replicas[name] = msgspec.json.decode(base64.b64decode(item["value_base64"]), type=Coverage)
+        self._changes.resync |= set(replicas.values()) != set(self.replicas.values())
+        self.replicas = replicas
+
+    def _read_events(self) -> None:
+        response = self._registry.request("GET", f"events?since={self._events_revision}", allow=(410,))
+        if not response.ok:
+            self._events_revision = None
+            return
+        self._events_revision = int(response.headers["x-registry-revision"])
+        for event in response.json()["events"]:
+            if self._owner.owns_id(event["id"]):
+                self._changes.services.add((event["namespace"], event["service"]))

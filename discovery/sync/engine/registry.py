@@ -1,0 +1,239 @@
+"""Read and write one owner's services through the registry's HTTP API.
+
+Writes are conditional on the revisions that were read, so a process that was paused cannot overwrite newer data.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Final
+from urllib.parse import quote, urlencode
+
+import msgspec
+
+from discovery import limits
+from discovery.client import bulk
+from discovery.client.errors import UnexpectedResponse
+from discovery.client.protocol import API, Operation, Request, Response, Unreachable
+from discovery.client.runner import Sender, drive
+from discovery.core import feature_levels, sync_keys
+from discovery.core.sync_keys import Settings
+from discovery.sync.engine.model import ActualState, Body, Claim, Key, Owner, StoredSettings, registered_body
+
+REQUEST_S_MAX: Final = 5.0  # timeout per server, after which the next one is tried
+# The request itself is valid, and may succeed with a new token or after a pause.
+_RETRYABLE_STATUSES: Final = frozenset({401, 429})
+_POLICY_FIELDS: Final = ("prefer", "prefer_min", "use_priority", "use_weight", "split")
+_OPERATOR_SETTINGS: Final = ("dns_ttl", "default_ttl", "min_healthy", "brake_timeout", "aliases", *_POLICY_FIELDS)
+_DEFAULTS: Final[Body] = {
+    "aliases": [],
+    "prefer": [],
+    "prefer_min": 1,
+    "use_priority": False,
+    "use_weight": False,
+    "split": {},
+}
+
+
+class TemporaryError(Exception):
+    """The registry is unreachable or cannot handle the request now (5xx, 401 or 429). A retry may succeed."""
+
+
+class PermanentError(Exception):
+    """The registry rejected the request (4xx). An immediate retry would be rejected too."""
+
+
+class ConcurrentWrite(Exception):
+    """Another process changed the data after it was read (412)."""
+
+
+class LeaseExpired(ConcurrentWrite):
+    """The lease of a registration has ended."""
+
+
+class InstancePut(msgspec.Struct, frozen=True):
+    """The registration of an instance under ``lease``, provided that it still has ``revision``."""
+
+    key: Key
+    id: str
+    body: Body
+    lease: str
+    revision: int
+
+
+PutResult = int | TemporaryError | PermanentError | ConcurrentWrite
+"""The new revision of an instance, or why it was not registered."""
+
+
+class Registry:
+    """The requests of one owner. Each may raise TemporaryError, PermanentError or ConcurrentWrite."""
+
+    def __init__(self, client: Sender, owner: Owner) -> None:
+        self._client = client
+        self.owner: Final = owner
+
+    def request(self, method: str, path: str, body: object = None, *, allow: tuple[int, ...] = ()) -> Response:
+        """Send a request, and return the response if it succeeds or its status is in ``allow``."""
+        data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
+        response = self._send(method, API + path, data)
+        if response.ok or response.status in allow:
+            return response
+        raise _error(method, path, response)
+
+    def _send(self, method: str, target: str, body: bytes | None) -> Response:
+        try:
+            return self._client.send(method, target, body, timeout_s=REQUEST_S_MAX)
+        except Unreachable as error:
+            raise TemporaryError(" ".join(str(error).split())) from error
+
+    def items(self, path: str, name: str, **query: str) -> Iterator[Any]:
+        """Yield the items of a paginated, linearizable list from the field ``name`` of each page."""
+        query |= {"consistency": "strong", "limit": str(limits.LIST_LIMIT_MAX)}
+        while True:
+            page = self.request("GET", f"{path}?{urlencode(query)}").json()
+            yield from page[name]
+            if not page.get("next"):
+                return
+            query["after"] = page["next"]
+
+    # Reads
+
+    def level(self) -> int:
+        """Return the cluster's feature level, or 0 if the token may not read it."""
+        response = self.request("GET", "cluster", allow=(403,))
+        return int(response.json().get("level", 0)) if response.ok else 0
+
+    def services(self) -> Iterator[Key]:
+        """Yield the service of each of the owner's instances."""
+        for view in self.items("instances", "instances"):
+            if self.owner.owns(view):
+                yield view["namespace"], view["service"]
+
+    def read_instances(self, key: Key) -> ActualState:
+        """Return a service's instances, without its settings and claims."""
+        views = list(self.items(f"{_service_path(key)}/instances", "instances"))
+        own = {view["id"]: registered_body(view) for view in views if self.owner.owns(view)}
+        return ActualState(own, {view["id"]: view["revision"] for view in views})
+
+    def read_settings(self, key: Key) -> StoredSettings:
+        """Return a service's settings."""
+        response = self.request("GET", _service_path(key), allow=(404,))
+        if not response.ok:
+            return StoredSettings()
+        view = response.json()
+        return StoredSettings(msgspec.convert(view, Settings), _operator_settings(view), view["revision"])
+
+    def read_claims(self, key: Key, owners: Iterable[str]) -> dict[str, Claim]:
+        """Return the claims that these owners have on a service."""
+        claims = {}
+        for owner in owners:
+            response = self.request("GET", _claim_path(owner, key), allow=(404,))
+            if response.ok:
+                revisions = (int(response.headers[name]) for name in ("x-key-create-revision", "x-key-revision"))
+                claims[owner] = Claim(sync_keys.decode_claim(response.body), *revisions)
+        return claims
+
+    # Writes
+
+    def put_instances(self, puts: Sequence[InstancePut], before_request: Callable[[], object]) -> list[PutResult]:
+        """Register instances with few requests, and return the result of each. Raises TemporaryError.
+
+        Args:
+            before_request: called before each request, of which an older node needs one per instance.
+        """
+        items = [_item(put) for put in puts]
+
+        def send(method: str, target: str, body: bytes) -> Operation[Response]:
+            response: Response = yield Request(method, target, body)
+            return response
+
+        def perform(step: object) -> Response:
+            assert isinstance(step, Request)
+            before_request()
+            return self._send(step.method, step.path, step.body)
+
+        try:
+            responses = drive(bulk.register(items, send), perform)
+        except UnexpectedResponse as error:
+            raise TemporaryError(str(error)) from error
+        return [_put_result(put, response) for put, response in zip(puts, responses, strict=True)]
+
+    def delete_instance(self, key: Key, id: str, revision: int) -> None:
+        """Deregister an instance."""
+        self.request("DELETE", f"{_instance_path(key, id)}?if_revision={revision}")
+
+    def set_claim(self, key: Key, settings: Settings | None, revision: int) -> int:
+        """Store or delete the owner's claim, and return its new revision, which is 0 after a deletion."""
+        path = f"{_claim_path(self.owner.name, key)}?if_revision={revision}"
+        if settings is None:
+            self.request("DELETE", path)
+            return 0
+        return int(self.request("PUT", path, sync_keys.encode_claim(settings)).json()["revision"])
+
+    def set_settings(self, key: Key, settings: Settings, stored: StoredSettings, level: int) -> None:
+        """Replace the managed settings and keep the operator's. If only defaults remain, delete the settings."""
+        dropped = _POLICY_FIELDS if settings.type == "external" else ()  # it has no instances to select from
+        body = msgspec.to_builtins(settings) | {
+            name: value for name, value in stored.others.items() if name not in dropped
+        }
+        view = self.request("PUT", f"{_service_path(key)}?if_revision={stored.revision}", body).json()
+        if not body and not _operator_settings(view):  # an older edge omits some of them from `stored`
+            self._delete_settings(key, view["revision"], level)
+        elif settings != Settings() and not self.read_claims(key, [self.owner.name]):
+            self.set_claim(key, settings, 0)  # another replica withdrew the claim while this one was paused
+
+    def _delete_settings(self, key: Key, revision: int, level: int) -> None:
+        """Delete settings, unless the service has instances (409) or they have changed (412)."""
+        if level >= feature_levels.POLICIES:
+            response = self.request("DELETE", f"{_service_path(key)}?if_revision={revision}", allow=(400, 409, 412))
+            if response.status != 400:  # an older edge rejects the condition
+                return
+        self.request("DELETE", _service_path(key), allow=(409,))
+
+
+def _operator_settings(view: Body) -> Body:
+    """Return the settings that only operators set, without those that have their default."""
+    return {name: view[name] for name in _OPERATOR_SETTINGS if view.get(name) not in (None, _DEFAULTS.get(name))}
+
+
+def _item(put: InstancePut) -> bulk.Item:
+    body = {name: value for name, value in put.body.items() if value is not None} | {"lease": put.lease}
+    return bulk.Item((*put.key, put.id), body, put.lease, put.revision)
+
+
+def _put_result(put: InstancePut, response: Response) -> PutResult:
+    if response.ok:
+        return int(response.json()["revision"])
+    if response.status == 404:
+        return LeaseExpired(f"lease {put.lease} has expired")
+    return _error("PUT", _instance_path(put.key, put.id), response)
+
+
+def _error(method: str, path: str, response: Response) -> TemporaryError | PermanentError | ConcurrentWrite:
+    text = f"{method} {path.partition('?')[0]}: {response.status} {_detail(response)}"
+    if response.status >= 500 or response.status in _RETRYABLE_STATUSES:
+        return TemporaryError(text)
+    return ConcurrentWrite(text) if response.status == 412 else PermanentError(text)
+
+
+def _service_path(key: Key) -> str:
+    return f"namespaces/{quote(key[0], safe='')}/services/{quote(key[1], safe='')}"
+
+
+def _instance_path(key: Key, id: str) -> str:
+    return f"{_service_path(key)}/instances/{quote(id, safe='')}"
+
+
+def _claim_path(owner: str, key: Key) -> str:
+    return f"kv/{quote(sync_keys.claim_key(owner, *key))}"
+
+
+def _detail(response: Response) -> str:
+    """Return the detail and the field errors of a problem document (RFC 9457)."""
+    try:
+        problem = response.json()
+        fields = "; ".join(f"{error['field']} {error['rule']}" for error in problem.get("errors", ()))
+        return f"{problem.get('detail', '')} {fields}".strip()
+    except (ValueError, AttributeError, TypeError, KeyError):
+        return response.body[:200].decode(errors="replace")

@@ -1,0 +1,83 @@
+"""The log messages, metrics and health of a reconciler."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from prometheus_client import CollectorRegistry, Counter, Gauge
+
+from discovery.sync.engine.model import Key
+
+logger: Final = logging.getLogger(__name__)
+
+STALL_S_MAX: Final = 120.0  # far longer than one request to every server
+
+
+class Telemetry:
+    """The state that a reconciler reports. Other threads may call :meth:`stalled` and read the attributes.
+
+    Attributes:
+        registry_problem: why the registry cannot be used, or empty.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self.metrics = metrics = CollectorRegistry()
+        self.registry_problem = "no response yet"
+        self._clock = clock
+        self._progress_at = clock()
+        self._problems: dict[Key, Sequence[str]] = {}
+        self._warnings: dict[Key, Sequence[str]] = {}
+        self.writes = Counter("discovery_sync_writes", "Writes to the registry", ["kind"], registry=metrics)
+        self.fetches = Counter(
+            "discovery_sync_confirmations", "Direct reads of the source before a write", ["result"], registry=metrics
+        )
+        self.leases_lost = Counter("discovery_sync_leases_lost", "Leases that ended unexpectedly", registry=metrics)
+        self.queued = Gauge("discovery_sync_queued", "Services waiting to be reconciled", registry=metrics)
+        self.registered = Gauge("discovery_sync_registered", "Instances known to be registered", registry=metrics)
+        self.replicas = Gauge("discovery_sync_replicas", "Replicas whose leases have not expired", registry=metrics)
+        self._failures = Counter("discovery_sync_registry_failures", "Failed registry requests", registry=metrics)
+        up = Gauge("discovery_sync_registry_up", "Whether the registry accepts requests", registry=metrics)
+        up.set_function(lambda: not self.registry_problem)
+        failing = Gauge("discovery_sync_failing_services", "Services that are not fully synced", registry=metrics)
+        failing.set_function(lambda: len(self._problems))
+
+    def progress(self) -> None:
+        """Record that the reconciler is running."""
+        self._progress_at = self._clock()
+
+    def stalled(self) -> bool:
+        """Return whether the reconciler has stopped making progress."""
+        return self._clock() - self._progress_at > STALL_S_MAX
+
+    def registry_succeeded(self) -> None:
+        """Record that the registry is usable."""
+        if self.registry_problem:
+            logger.info("connected to the registry")
+        self.registry_problem = ""
+
+    def registry_failed(self, reason: str) -> None:
+        """Record a failed request. A repeated reason is logged once."""
+        self._failures.inc()
+        if reason != self.registry_problem:
+            logger.warning("registry request failed: %s; retrying", reason)
+        self.registry_problem = reason
+
+    def set_problems(self, key: Key, problems: Sequence[str]) -> None:
+        """Record why a service is not fully synced. Each reason is logged once."""
+        for text in _replace(self._problems, key, problems):
+            logger.warning("service is not fully synced: %s/%s: %s", *key, text)
+
+    def set_warnings(self, key: Key, warnings: Sequence[str]) -> None:
+        """Record which data of a service could not be converted. Each message is logged once."""
+        for text in _replace(self._warnings, key, warnings):
+            logger.warning("skipping unsupported data of %s/%s: %s", *key, text)
+
+
+def _replace(messages: dict[Key, Sequence[str]], key: Key, texts: Sequence[str]) -> list[str]:
+    """Store the messages of a service, and return those that are new."""
+    previous = messages.pop(key, ())
+    if texts:
+        messages[key] = texts
+    return [text for text in texts if text not in previous]

@@ -1,0 +1,137 @@
+"""Decide whether a replica may write from its cache, or must first read the source directly. No I/O.
+
+All replicas write, and none is a leader. A cache can be out of date without knowing it, and the source's versions
+cannot be compared, because they go backward when it is restored. A replica therefore writes from its cache only if
+no other process has written the service since the cache last matched the registry. A single replica rarely reads
+directly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Final
+
+import msgspec
+
+from discovery.core.sync_keys import Settings
+from discovery.sync.engine.model import ActualState, DesiredState, Key, Version
+
+SUSPECT_S: Final = 30.0  # after a sign that the cache lags, every write is confirmed for this long
+REPAIRS_MAX: Final = 3  # identical repairs of one service, after which the other writer is assumed to be persistent
+REPAIR_GAP_S: Final = 5.0  # repairs that are further apart are unrelated
+CONTEST_S: Final = 30.0  # how long the other writer is then left alone
+LATE_WRITE_S: Final = 300.0  # how long the settings write of a paused replica is expected
+_EMPTY: Final = ActualState().version
+
+
+class _Repairs(msgspec.Struct, frozen=True):
+    """Consecutive repairs that restored the same state."""
+
+    desired: DesiredState
+    count: int
+    until: float
+
+
+class Trust:
+    """One replica's record of where its cache matches the registry."""
+
+    def __init__(self) -> None:
+        self._versions: dict[Key, Version] = {}
+        self._stale: set[Key] = set()
+        self._lost: set[Key] = set()
+        self._repairs: dict[Key, _Repairs] = {}
+        self._late_settings: dict[Key, dict[Settings, float]] = {}
+        self._suspect_until = float("-inf")
+
+    def instance_count(self) -> int:
+        """Return the number of instances that were registered when their services were last reconciled."""
+        return sum(len(instances) for instances, _ in list(self._versions.values()))
+
+    def written_by_others(self, key: Key, version: Version) -> bool:
+        """Return whether the service differs from what this replica last saw or wrote."""
+        return self._versions.get(key, _EMPTY) != version
+
+    def is_stale(self, key: Key) -> bool:
+        """Return whether the cache differed from the last direct read of the service, and has not caught up since."""
+        return key in self._stale
+
+    def allows_cache(self, key: Key, version: Version, now: float) -> bool:
+        """Return whether the cache may be written without confirmation."""
+        return now >= self._suspect_until and not self.is_stale(key) and not self.written_by_others(key, version)
+
+    def record(self, key: Key, version: Version, *, stale: bool = False) -> None:
+        """Record the version of a service after reconciling it, and whether the cache differs from it."""
+        self._lost.discard(key)
+        self._versions[key] = version
+        if version == _EMPTY:
+            del self._versions[key]
+        if stale:
+            self._stale.add(key)
+        else:
+            self._stale.discard(key)
+
+    def suspect(self, at: float) -> None:
+        """Record the time of a sign that the whole cache may be out of date."""
+        self._suspect_until = max(self._suspect_until, at + SUSPECT_S)
+
+    def suspect_s(self, now: float) -> float:
+        """Return for how much longer every write must be confirmed."""
+        return max(0.0, self._suspect_until - now)
+
+    def lease_lost(self, held: Callable[[Key], bool]) -> None:
+        """Record that the services for which ``held`` is true have lost their lease."""
+        for key in list(filter(held, self._versions)):
+            del self._versions[key]
+            self._repairs.pop(key, None)
+            self._lost.add(key)
+
+    def begin_restore(self, key: Key, actual: ActualState) -> bool:
+        """Return whether missing data may be added from the cache when the source cannot confirm it.
+
+        That is so if the service has lost its lease, or has none of the owner's instances, unless there is a sign that
+        it was emptied on purpose. This lasts until :meth:`end_restore`, so that an interrupted restore resumes.
+        """
+        if not (actual.instances or self.is_stale(key) or self.written_by_others(key, actual.version)):
+            self._lost.add(key)
+        return key in self._lost
+
+    def end_restore(self, key: Key) -> None:
+        """Record that nothing is missing from a service."""
+        self._lost.discard(key)
+
+    def repaired(self, key: Key, desired: DesiredState, now: float) -> None:
+        """Record that this replica undid another writer's change."""
+        count = self._repair_count(key, desired, now) + 1
+        self._repairs[key] = _Repairs(desired, count, now + (REPAIR_GAP_S if count < REPAIRS_MAX else CONTEST_S))
+
+    def wrote(self, key: Key, desired: DesiredState) -> None:
+        """Record a write of ``desired``, which ends a series of repairs to another state."""
+        if key in self._repairs and self._repairs[key].desired != desired:
+            del self._repairs[key]
+
+    def is_contested(self, key: Key, desired: DesiredState, now: float) -> bool:
+        """Return whether another writer keeps undoing ``desired``, so that repairing it would only cause flapping."""
+        return self._repair_count(key, desired, now) >= REPAIRS_MAX
+
+    def expect_late(self, key: Key, settings: Settings, now: float) -> None:
+        """Record that this replica completes or overrules a claim whose settings another replica may still write.
+
+        A claim and its settings cannot be written atomically, and a change of settings causes no event.
+        """
+        self._late_settings.setdefault(key, {})[settings] = now + LATE_WRITE_S
+
+    def late_settings(self, key: Key) -> Collection[Settings]:
+        """Return the settings that may still appear."""
+        return self._late_settings.get(key, {}).keys()
+
+    def expire(self, now: float) -> None:
+        """Forget old repairs and late settings."""
+        for key, deadlines in list(self._late_settings.items()):
+            self._late_settings[key] = {settings: until for settings, until in deadlines.items() if now < until}
+            if not self._late_settings[key]:
+                del self._late_settings[key]
+        self._repairs = {key: repairs for key, repairs in self._repairs.items() if now < repairs.until}
+
+    def _repair_count(self, key: Key, desired: DesiredState, now: float) -> int:
+        repairs = self._repairs.get(key)
+        return repairs.count if repairs and now < repairs.until and repairs.desired == desired else 0

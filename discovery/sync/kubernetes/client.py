@@ -1,0 +1,105 @@
+"""List and watch one Kubernetes resource with lightkube. Every failure is raised as an ApiServerError."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final
+
+import httpx2
+import lightkube
+from lightkube.config.models import Cluster, User
+from lightkube.generic_resource import create_namespaced_resource
+
+from discovery.client.problem import printable
+from discovery.sync.kubernetes.credentials import CredentialError
+from discovery.sync.kubernetes.objects import Object, Resource
+from discovery.sync.kubernetes.transport import ApiConfig, ApiServerError, InvalidResponse, Transport, WatchEnded
+from discovery.sync.kubernetes.warm_up import warm_up
+
+PAGE_SIZE: Final = 500
+PAGE_S_MAX: Final = 30.0
+MESSAGE_CHARS_MAX: Final = 500
+
+# Generic resources are plain dictionaries. With lightkube's models, one invalid object would fail its whole page.
+_GENERIC_RESOURCES: Final[dict[Resource, Any]] = {
+    "services": create_namespaced_resource("", "v1", "GenericService", "services"),
+    "endpointslices": create_namespaced_resource("discovery.k8s.io", "v1", "GenericEndpointSlice", "endpointslices"),
+}
+warm_up(_GENERIC_RESOURCES.values())
+
+Item = Mapping[str, Any]
+
+
+class ResourceClient:
+    """A client for one resource in one namespace.
+
+    Args:
+        namespace: ``""`` for all.
+        selector: a label selector as in kubectl, or ``""`` for all objects.
+        on_watch: called when the server has accepted a watch.
+    """
+
+    def __init__(
+        self,
+        config: ApiConfig,
+        resource: Resource,
+        namespace: str,
+        selector: str,
+        *,
+        page_s_max: float | None = None,
+        on_watch: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._resource = _GENERIC_RESOURCES[resource]
+        self._namespace = namespace or lightkube.ALL_NS
+        params = {"labelSelector": selector} if selector else {}  # lightkube takes only parsed selectors
+        self._client = lightkube.Client(
+            lightkube.KubeConfig.from_one(cluster=Cluster(server=config.url), user=User()),
+            transport=Transport(config, params, page_s_max or PAGE_S_MAX, on_watch),
+            trust_env=False,
+        )
+
+    def close(self) -> None:
+        """Release the client."""
+        self._client.close()
+
+    def list(self, decode: Callable[[Item], Object | None], name: str = "") -> tuple[list[Object], str]:
+        """Return the decoded objects, or only the one with this name, and the version to watch from."""
+        with _translated_errors():
+            fields: Any = {"metadata.name": name} if name else None
+            items = self._client.list(self._resource, namespace=self._namespace, chunk_size=PAGE_SIZE, fields=fields)
+            return [obj for item in items if (obj := decode(item)) is not None], items.resourceVersion
+
+    def watch(self, version: str, timeout_s: int) -> Iterator[tuple[str, Item]]:
+        """Yield the type and the object of each event after ``version``, until the server ends this one request."""
+        with _translated_errors(), contextlib.suppress(WatchEnded):
+            yield from self._client.watch(
+                self._resource, namespace=self._namespace, resource_version=version, server_timeout=timeout_s
+            )
+
+
+@contextlib.contextmanager
+def _translated_errors() -> Iterator[None]:
+    """Turn any exception into an ApiServerError whose text is one short, printable line."""
+    try:
+        yield
+    except Exception as cause:  # lightkube does not specify what it raises for a malformed response
+        error = _translate(cause)
+        raise type(error)(printable(str(error)[:MESSAGE_CHARS_MAX]), error.status) from cause
+
+
+def _translate(error: Exception) -> ApiServerError:
+    if isinstance(error, ApiServerError):
+        return error
+    if isinstance(error, lightkube.ApiError):  # an ERROR event
+        status = error.status
+        return ApiServerError(
+            f"the watch failed with {status.code}: {status.message or status.reason}", status.code or 0
+        )
+    if isinstance(error, httpx2.TimeoutException):
+        return ApiServerError("timed out waiting for the API server")
+    if isinstance(error, httpx2.TransportError):
+        return ApiServerError(f"connection to the API server failed: {str(error) or type(error).__name__}")
+    if isinstance(error, CredentialError):
+        return ApiServerError(str(error))
+    return InvalidResponse(f"cannot decode the API server's response: {str(error) or type(error).__name__}")

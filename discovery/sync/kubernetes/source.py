@@ -1,0 +1,168 @@
+"""A Kubernetes cluster as the source of the reconciler in :mod:`discovery.sync.engine`."""
+
+from __future__ import annotations
+
+import logging
+import queue
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from http import HTTPStatus
+from typing import Final
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from discovery.core import feature_levels
+from discovery.sync.engine.model import Coverage, DesiredState, Key, SourceUnavailable
+from discovery.sync.kubernetes.cache import RESOURCES, ObjectCache
+from discovery.sync.kubernetes.convert import AnswerMode, desired_state, located
+from discovery.sync.kubernetes.objects import EndpointSlice, ReflectorStatus, Service
+from discovery.sync.kubernetes.reflector import ApiServerError, Reflector, read_service
+from discovery.sync.kubernetes.transport import ApiConfig
+
+logger: Final = logging.getLogger(__name__)
+
+Objects = tuple[Service | None, Sequence[EndpointSlice]]
+
+
+class Cluster:
+    """The connection to an API server, which fills ``cache`` once it is started."""
+
+    def __init__(self, config: ApiConfig, cache: ObjectCache, selector: str) -> None:
+        self._config = config
+        self._selector = selector
+        self._reflectors = [
+            Reflector(
+                config, resource, cache, _report, namespace=scope, selector=selector if resource == "services" else ""
+            )
+            for scope in cache.scopes
+            for resource in RESOURCES
+        ]
+
+    def start(self) -> None:
+        """Start to list and watch."""
+        for reflector in self._reflectors:
+            reflector.start()
+
+    def statuses(self) -> list[ReflectorStatus]:
+        """Return the state of each watch."""
+        return [reflector.status for reflector in self._reflectors]
+
+    def read(self, key: Key) -> Objects:
+        """Read a Service and its slices from the API server. Raises ApiServerError."""
+        return read_service(self._config, *key, self._selector)
+
+
+def _report(text: str) -> None:
+    logger.warning("Kubernetes API server: %s", text)
+
+
+class KubernetesSource(Collector):
+    """The desired state of each Service, and the metrics of the watches.
+
+    Args:
+        name: the name of the Kubernetes cluster, an RFC 1123 label. It is part of every instance ID.
+        grace_s: how long a namespace that was selected by name may be forbidden before it is given up.
+        region: the region of the endpoints' zones; empty if instances inherit their locality from their host.
+    """
+
+    def __init__(
+        self, cluster: Cluster, cache: ObjectCache, name: str, answer_mode: AnswerMode, grace_s: float, *,
+        region: str = "", clock: Callable[[], float] = time.monotonic,
+    ) -> None:  # fmt: skip
+        self._cluster = cluster
+        self._cache = cache
+        self._name = name
+        self._answer_mode: AnswerMode = answer_mode
+        self._grace_s = grace_s
+        self._region = region
+        self._clock = clock
+        self._forbidden_since: dict[str, float] = {}
+        self._given_up: set[str] = set()
+        self._reader: threading.Thread | None = None
+
+    def coverage(self) -> Coverage:
+        """Return the selected namespaces, except those that have been forbidden for longer than the grace period.
+
+        A RoleBinding is deleted with its namespace, so 403 is all that a sync with such a role learns of the deletion.
+        """
+        if "" in self._cache.scopes:
+            return Coverage(None, tuple(sorted(self._cache.excluded)))
+        now, statuses = self._clock(), self._cluster.statuses()
+        forbidden = {status.namespace for status in statuses if status.forbidden}
+        self._forbidden_since = {namespace: self._forbidden_since.get(namespace, now) for namespace in forbidden}
+        self._given_up &= {status.namespace for status in statuses if not status.connected}
+        for namespace, since in self._forbidden_since.items():
+            if now - since >= self._grace_s and namespace not in self._given_up:
+                logger.warning("namespace %s is still forbidden; giving up its services until it is listed", namespace)
+                self._given_up.add(namespace)
+        return Coverage(tuple(sorted(set(self._cache.scopes) - self._given_up)))
+
+    def services(self) -> list[Key]:
+        """Return the cached Services."""
+        return self._cache.services()
+
+    def cached(self, key: Key, level: int) -> DesiredState | None:
+        """Return the desired state according to the cache, or ``None`` until its namespace is listed."""
+        return self._convert(self._cache.get(key), level) if self._cache.is_listed(key[0]) else None
+
+    def fetch(self, key: Key, level: int, timeout_s: float) -> DesiredState:
+        """Return the desired state according to the API server. Raises SourceUnavailable.
+
+        The read runs in a thread, because neither a slow response nor a credential plugin may outlast the timeout.
+        """
+        if self._reader is not None and self._reader.is_alive():
+            raise SourceUnavailable("the API server did not respond in time")
+        results: queue.SimpleQueue[Objects | ApiServerError] = queue.SimpleQueue()
+
+        def read() -> None:
+            try:
+                results.put(self._cluster.read(key))
+            except ApiServerError as error:
+                results.put(error)
+
+        self._reader = threading.Thread(target=read, name="read-service", daemon=True)
+        self._reader.start()
+        self._reader.join(timeout_s)
+        if results.empty():
+            raise SourceUnavailable("the API server did not respond in time")
+        if isinstance(result := results.get(), ApiServerError):
+            is_local = result.status == HTTPStatus.FORBIDDEN and "" not in self._cache.scopes
+            raise SourceUnavailable(str(result), key[0] if is_local else "") from result
+        return self._convert(result, level)
+
+    def _convert(self, objects: Objects, level: int) -> DesiredState:
+        service, slices = objects
+        if service is None:
+            return DesiredState()
+        desired = desired_state(self._name, self._answer_mode, service, slices, level >= feature_levels.NAMES)
+        return located(desired, self._region) if level >= feature_levels.POLICIES else desired
+
+    def problems(self) -> Collection[str]:
+        """Return a line for each watch that is not running."""
+        return [
+            f"{status.resource} in {f'namespace {status.namespace}' if status.namespace else 'all namespaces'}: "
+            f"{status.error or 'not listed yet'}"
+            for status in self._cluster.statuses()
+            if not status.connected
+        ]
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the metrics of the watches."""
+        labels = ("resource", "namespace")
+        up = GaugeMetricFamily("discovery_sync_watch_up", "Whether the resource is listed and watched", labels=labels)
+        last_success = GaugeMetricFamily(
+            "discovery_sync_watch_last_success_timestamp_seconds", "Time of the last list or event", labels=labels
+        )
+        errors = CounterMetricFamily("discovery_sync_watch_errors", "Failed lists and watches", labels=labels)
+        lists = CounterMetricFamily("discovery_sync_lists", "Complete lists", labels=labels)
+        skipped = CounterMetricFamily("discovery_sync_skipped_objects", "Undecodable objects", labels=labels)
+        for status in self._cluster.statuses():
+            values = (status.resource, status.namespace)
+            up.add_metric(values, status.connected)
+            last_success.add_metric(values, status.last_success or 0)
+            errors.add_metric(values, status.errors)
+            lists.add_metric(values, status.lists)
+            skipped.add_metric(values, status.skipped)
+        yield from (up, last_success, errors, lists, skipped)

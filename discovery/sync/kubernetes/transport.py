@@ -1,0 +1,223 @@
+"""The HTTP transport that we give to lightkube. It adds TLS settings, credentials, timeouts and size limits.
+
+By default lightkube waits forever for a watch, reads responses of any size, and silently repeats a watch that has
+ended. Here the end of a watch raises :class:`WatchEnded`, so that the reflector decides whether to list again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import socket
+import ssl
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from typing import Final
+
+import httpx2
+import msgspec
+
+from discovery import __version__, limits
+from discovery.security import pem_files
+from discovery.sync.kubernetes.credentials import Credential, CredentialError, CredentialSource, StoredCredentials
+
+CONNECT_S_MAX: Final = 5.0
+WATCH_GRACE_S: Final = 15.0  # a server that has not ended a watch this long after its timeoutSeconds is hung
+
+# Keep-alive probes reveal within seconds that the server's host is gone or has restarted, although a watch is idle.
+_SOCKET_OPTIONS: Final = [(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)] + [
+    (socket.IPPROTO_TCP, getattr(socket, name), value)
+    for name, value in (("TCP_KEEPIDLE", 3), ("TCP_KEEPINTVL", 3), ("TCP_KEEPCNT", 5))
+    if hasattr(socket, name)
+]
+# JSON allows these characters in strings, but httpx2 takes them for line breaks and would split the event there.
+_LINE_BREAK_ESCAPES: Final = {chr(code).encode(): b"\\u%04x" % code for code in (0x85, 0x2028, 0x2029)}
+
+
+class ApiServerError(Exception):
+    """A request has failed. ``status`` is that of the response, or 0 if it is not known."""
+
+    def __init__(self, message: str, status: int = 0) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+class InvalidResponse(ApiServerError):
+    """A response is malformed, is too large or does not end."""
+
+
+class WatchEnded(Exception):
+    """The API server has ended a watch without an error."""
+
+
+@dataclass(frozen=True)
+class ApiConfig:
+    """The address of an API server and the way to connect to it.
+
+    Attributes:
+        url: an ``http`` or ``https`` URL without a password.
+        ca: the trusted certificates in PEM format, or ``None`` for those of the system.
+        server_name: the name that the server's certificate must have, if not the host of the URL.
+        headers: further request headers, for impersonation.
+    """
+
+    url: str
+    credentials: CredentialSource = field(default_factory=StoredCredentials)
+    ca: str | None = None
+    server_name: str = ""
+    proxy_url: str = field(default="", repr=False)
+    headers: tuple[tuple[str, str], ...] = ()
+
+
+@functools.lru_cache(maxsize=2)
+def tls_context(ca: str | None, certificate: str = "", key: str = "") -> ssl.SSLContext:
+    """Return a context that verifies the server's chain and name, and presents the client certificate, if any.
+
+    Raises:
+        ssl.SSLError: ``ca`` contains no certificate.
+        CredentialError: the client certificate or its key is invalid.
+    """
+    context = ssl.create_default_context(cadata=ca)
+    # Python 3.13 and later set this flag. It rejects the certificates of older clusters, which lack key identifiers.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    if certificate or key:
+        try:
+            with pem_files.in_memory(f"{certificate}\n{key}".encode()) as path:
+                context.load_cert_chain(path, password=b"")  # without a password, OpenSSL would prompt for one
+        except OSError as error:
+            raise CredentialError(
+                f"cannot load the client certificate and key, which must be an unencrypted pair in PEM format: {error}"
+            ) from None
+    return context
+
+
+class Transport(httpx2.BaseTransport):
+    """A transport that uses one connection per request, so that each has the current credentials.
+
+    Args:
+        params: query parameters to add to every request.
+        page_s_max: the timeout for one page of a list.
+        on_watch: called when the server has accepted a watch.
+    """
+
+    def __init__(
+        self,
+        config: ApiConfig,
+        params: Mapping[str, str],
+        page_s_max: float,
+        on_watch: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._config = config
+        self._params = params
+        self._page_s_max = page_s_max
+        self._on_watch = on_watch
+
+    def handle_request(self, request: httpx2.Request) -> httpx2.Response:
+        """Send a request. After 401, repeat it once if there are new credentials.
+
+        Raises:
+            ApiServerError: the status is not 200. Redirects are not followed.
+        """
+        credential = self._config.credentials.get()
+        try:
+            return self._send(request, credential)
+        except ApiServerError as error:
+            if error.status != HTTPStatus.UNAUTHORIZED:
+                raise
+            if (renewed := self._config.credentials.get(rejected=credential)) == credential:
+                raise
+        return self._send(request, renewed)
+
+    def _send(self, request: httpx2.Request, credential: Credential) -> httpx2.Response:
+        is_watch = "watch" in request.url.params
+        timeout_s = float(request.url.params["timeoutSeconds"]) + WATCH_GRACE_S if is_watch else self._page_s_max
+        with contextlib.ExitStack() as cleanup:
+            connection = httpx2.HTTPTransport(
+                verify=tls_context(self._config.ca, credential.certificate, credential.key),
+                proxy=self._config.proxy_url or None,
+                socket_options=_SOCKET_OPTIONS,
+            )
+            cleanup.enter_context(connection)
+            response = connection.handle_request(self._prepare(request, credential, timeout_s, is_watch))
+            cleanup.callback(response.close)
+            chunks = _with_deadline(response.iter_raw(), timeout_s)
+            if response.status_code != HTTPStatus.OK:
+                body = _read_body(chunks, limits.KUBERNETES_LINE_BYTES_MAX, "an error response")
+                message = _error_message(body, credential) or httpx2.codes.get_reason_phrase(response.status_code)
+                raise ApiServerError(f"the API server returned {response.status_code}: {message}", response.status_code)
+            if is_watch:
+                self._on_watch()
+                return httpx2.Response(HTTPStatus.OK, content=_watch_body(chunks, cleanup.pop_all()))
+            page = _read_body(chunks, limits.KUBERNETES_PAGE_BYTES_MAX, "a list page")
+            return httpx2.Response(HTTPStatus.OK, content=page)
+
+    def _prepare(
+        self, request: httpx2.Request, credential: Credential, timeout_s: float, is_watch: bool
+    ) -> httpx2.Request:
+        params = {**self._params, **({"allowWatchBookmarks": "true"} if is_watch else {})}
+        headers = [("Accept", "application/json"), ("User-Agent", f"discovery/{__version__}"), *self._config.headers]
+        if credential.token:
+            headers.append(("Authorization", f"Bearer {credential.token}"))
+        extensions: dict[str, object] = {"timeout": httpx2.Timeout(CONNECT_S_MAX, read=timeout_s).as_dict()}
+        if self._config.server_name:
+            extensions["sni_hostname"] = self._config.server_name
+        return httpx2.Request(
+            request.method,
+            request.url.copy_merge_params(params),
+            headers=[(name.encode(), value.encode()) for name, value in headers],
+            extensions=extensions,
+        )
+
+
+def _with_deadline(chunks: Iterable[bytes], timeout_s: float) -> Iterator[bytes]:
+    """Pass chunks on for a limited time. A read timeout alone would not detect a response that trickles."""
+    deadline = time.monotonic() + timeout_s
+    for chunk in chunks:
+        if time.monotonic() > deadline:
+            raise InvalidResponse(f"timed out: the response did not end within {timeout_s:g} s")
+        yield chunk
+
+
+def _read_body(chunks: Iterable[bytes], max_bytes: int, subject: str) -> bytes:
+    body = bytearray()
+    for chunk in chunks:
+        body += chunk
+        if len(body) > max_bytes:
+            raise InvalidResponse(f"{subject} exceeds {max_bytes} bytes")
+    return bytes(body)
+
+
+class _Status(msgspec.Struct):
+    message: str = ""
+
+
+_status_decoder: Final = msgspec.json.Decoder(_Status)
+
+
+def _error_message(body: bytes, credential: Credential) -> str:
+    """Return the message of a Status object, or else the body. A proxy's error page may quote the token."""
+    text = body.decode(errors="replace")
+    with contextlib.suppress(ValueError, RecursionError):
+        text = _status_decoder.decode(text).message or text
+    return (text.replace(credential.token, "[redacted]") if credential.token else text).strip()
+
+
+def _watch_body(chunks: Iterable[bytes], cleanup: contextlib.ExitStack) -> Iterator[bytes]:
+    with cleanup:
+        yield from split_events(chunks, limits.KUBERNETES_LINE_BYTES_MAX)
+    raise WatchEnded
+
+
+def split_events(chunks: Iterable[bytes], max_bytes: int) -> Iterator[bytes]:
+    """Yield the complete lines of a watch, each with exactly one line break. Raises InvalidResponse."""
+    pending = b""
+    for chunk in chunks:
+        *lines, pending = (pending + chunk).split(b"\n")
+        if any(len(line) > max_bytes for line in (*lines, pending)):
+            raise InvalidResponse(f"a watch event exceeds {max_bytes} bytes")
+        for line in filter(None, map(bytes.strip, lines)):
+            for character, escape in _LINE_BREAK_ESCAPES.items():
+                line = line.replace(character, escape)
+            yield line + b"\n"

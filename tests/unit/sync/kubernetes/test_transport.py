@@ -1,0 +1,36 @@
+"""Splitting a watch into events, and keeping the Kubernetes client out of other commands."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import random
+import subprocess
+import sys
+
+import pytest
+
+from discovery.sync.kubernetes.transport import InvalidResponse, split_events
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_events_are_single_lines_however_the_stream_is_cut(seed: int) -> None:
+    draw = random.Random(seed)
+    texts = ["".join(draw.choices('a\\"\n\r\x0b\x1c\x85\u2028\u2029Å…', k=draw.randrange(20))) for _ in range(20)]
+    lines = [json.dumps(text, ensure_ascii=False) + draw.choice(("\n", "\r\n", "\n\n")) for text in texts]
+    stream = "".join([*lines, '"incomplete']).encode()
+    cuts = [0, *sorted(draw.sample(range(len(stream)), 40)), len(stream)]
+    events = split_events((stream[start:end] for start, end in itertools.pairwise(cuts)), 200)
+    assert [json.loads(line) for line in b"".join(events).decode().splitlines()] == texts
+
+
+@pytest.mark.parametrize("chunks", [[b"1234", b"5"], [b"12345\n"]])
+def test_long_event_is_rejected(chunks: list[bytes]) -> None:
+    assert list(split_events([b"1234\n"], 4)) == [b"1234\n"]
+    with pytest.raises(InvalidResponse, match="exceeds 4 bytes"):
+        list(split_events(chunks, 4))
+
+
+def test_command_line_does_not_load_the_kubernetes_client() -> None:
+    code = "import sys, discovery.cli.root; print(sorted({'lightkube', 'httpx2', 'yaml'} & set(sys.modules)))"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=120) == "[]\n"
