@@ -122,10 +122,39 @@ class Checks(msgspec.Struct, frozen=True, gc=False, array_like=True):
         return self.loopback or self.local or any(check.is_extended for check in self.items)
 
 
+class MirroredCheck(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The last result of a check that runs in the source of a mirrored instance. ``of_node`` marks a node check."""
+
+    id: str
+    name: str
+    status: Literal["passing", "warning", "critical"]
+    of_node: bool = False
+
+
+class Mirror(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The origin of an instance that a sync has copied. The Consul API shows the instance with these fields.
+
+    Args:
+        sync: the sync that owns the instance, as ``KIND/NAME``.
+        node, node_address, node_meta: its Consul node in the source, if it has one.
+        id, name: its Consul service ID, and the service name as spelled there. Empty if they are those of the instance.
+        checks: empty if the source reports only a status.
+    """
+
+    sync: str
+    node: str = ""
+    node_address: str = ""
+    node_meta: tuple[tuple[str, str], ...] = ()
+    id: str = ""
+    name: str = ""
+    checks: tuple[MirroredCheck, ...] = ()
+
+
 class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The specification of one instance of a service, as registered, without lease and revisions.
 
     A host name as the address, and the fields from ``node`` on, need feature level 8. Those from ``host`` on need 10.
+    ``mirror`` and a mirror namespace (:mod:`discovery.core.sites`) need 11.
 
     Args:
         addresses: IPv4 and IPv6 literals in canonical form (:mod:`ipaddress`), in the client's order, or exactly one
@@ -143,6 +172,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
         locality: ``REGION/ZONE``, ``REGION`` or empty.
         inherits_locality: the locality is that of its agent, because the registration gave none.
         inherits_host: the registration named no host, so ``host`` is that of its client, or empty.
+        mirror: its origin, if a sync has copied it from another system.
     """
 
     namespace: str
@@ -167,6 +197,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     locality: str = ""
     inherits_locality: bool = False
     inherits_host: bool = False
+    mirror: Mirror | None = None
 
     @property
     def agent(self) -> str:
@@ -230,6 +261,7 @@ class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True):
         use_priority: select only the instances with the lowest priority value.
         use_weight: the first record of an A or AAAA answer follows the weights.
         split: tags and their shares of the traffic, sorted by tag. The shares add up to ``limits.SPLIT_TOTAL``.
+        failover: the sites to try, in order, if no local instance is ready. ``*`` is any other. It needs level 11.
     """
 
     prefer: tuple[str, ...] = ()
@@ -237,6 +269,7 @@ class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True):
     use_priority: bool = False
     use_weight: bool = False
     split: tuple[tuple[str, int], ...] = ()
+    failover: tuple[str, ...] = ()
 
 
 class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):

@@ -57,7 +57,9 @@ Also: a port name can be any name that fits in a DNS label.
 """
 POLICIES: Final = 10
 """Services can have a selection policy and aliases, and instances have a host and a locality."""
-LEVEL: Final = 10
+SITES: Final = 11
+"""Instances can be mirrored from other sites and registries, and a selection policy can fail over to another site."""
+LEVEL: Final = 11
 """The highest level that this version supports."""
 
 _VARIABLE: Final = "DISCOVERY_TESTING_LEVEL"

@@ -8,6 +8,9 @@ the published instances that have the tags and the port that the client requeste
 3. ``split`` divides them into one *group* per tag. The other groups take over the share of an empty one.
 4. ``prefer`` narrows each group to the nearest tier that has ``prefer_min`` instances.
 
+If the local service has no candidate, ``failover`` names the sites whose mirrored instances take their place
+(:func:`failover_site`). The rules above then apply to the candidates of that one site.
+
 A rule that would leave no instance is skipped, so a policy never makes a name disappear.
 
 The decision depends only on how many candidates there are of each :class:`Profile`. A caller with a large service can
@@ -19,15 +22,16 @@ The client library imports this module, so it uses only the standard library.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeVar
 
 from discovery import limits
+from discovery.core import sites
 
 Tier = Literal["host", "zone", "region"]
 TIERS: Final[tuple[Tier, ...]] = ("host", "zone", "region")
 """The tiers from the nearest to the farthest."""
-RuleName = Literal["split", "priority", "locality", "weight"]
+RuleName = Literal["split", "priority", "locality", "weight", "failover"]
 
 
 class Rules(Protocol):
@@ -168,6 +172,34 @@ def _distance(instance: Candidate, tiers: Sequence[str], position: Position) -> 
 def region(locality: str) -> str:
     """Return the region of a locality."""
     return locality.partition("/")[0]
+
+
+def failover_order(failover: Sequence[str], mirrored: Collection[str], stale: Collection[str]) -> list[str]:
+    """Return the sites to try for a service without local candidates. Stale sites come after all others.
+
+    Args:
+        failover: the list in the policy. ``*`` stands for the sites that it does not name, in alphabetical order.
+        mirrored: the sites that have instances of the service.
+        stale: the sites that their sync cannot reach.
+    """
+    others = sorted(site for site in mirrored if site not in failover)
+    listed = [site for entry in failover for site in (others if entry == sites.ANY else [entry]) if site in mirrored]
+    return sorted(listed, key=lambda site: site in stale)
+
+
+def failover_site(
+    failover: Sequence[str], mirrored: Collection[str], stale: Collection[str], has_candidates: Callable[[str], bool]
+) -> str:
+    """Return the site that replaces a service without local candidates, or an empty string if there is none."""
+    return next(filter(has_candidates, failover_order(failover, mirrored, stale)), "")
+
+
+def failover_step(site: str, *, stale: bool) -> Step:
+    """Describe the result of :func:`failover_site`."""
+    if not site:
+        return Step("failover", "No local instance is ready, and no failover site has a ready instance either.")
+    note = " That site is unreachable, so its instances may be out of date." if stale else ""
+    return Step("failover", f"No local instance is ready, so the client gets those of the site {site}.{note}")
 
 
 def select(candidates: Iterable[C], rules: Rules | None, position: Position) -> Selection[C]:

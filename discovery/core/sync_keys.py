@@ -66,6 +66,16 @@ def _without_addresses(settings: Settings) -> Settings:
     return msgspec.structs.replace(settings, virtual_ips=())
 
 
+def stale_key(sync: str) -> str:
+    """Return the key that exists while no replica of the sync ``KIND/NAME`` can reach its source."""
+    return f"sync/{sync}/stale"
+
+
+def site_sync(site: str) -> str:
+    """Return the name of the sync that mirrors a site."""
+    return f"cluster/{site}"
+
+
 def prefix(owner: str) -> str:
     """Return the prefix of an owner's keys."""
     return f"{ROOT}{owner}/"
