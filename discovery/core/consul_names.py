@@ -36,6 +36,7 @@ SETTINGS: Final = "consul/settings"
 
 _DIGEST_CHARS: Final = 8
 _INVALID_LABEL_CHARS: Final = re.compile(r"[^a-z0-9]+")
+_INVALID_ID_CHARS: Final = re.compile(r"[^A-Za-z0-9._:-]+")
 _PLACEHOLDER: Final = re.compile(r"\$\$\{|\$\{([^}]*)(\}?)")
 _MATCH_CALL: Final = re.compile(r"match\(\s*([0-9]{1,4})\s*\)")
 
@@ -73,6 +74,22 @@ def labels(name: str) -> tuple[str, ...]:
     """
     own, native = label(name), name.lower()
     return (own, native) if own != native and model.is_name(native) else (own,)
+
+
+def qualified_id(node: str, id: str, attempt: int = 0) -> str:
+    """Return an instance ID that differs for each node, service ID and attempt. This is a stored format."""
+    text = id if node == CLUSTER_NODE else f"{node}.{id}"
+    suffix = digest(f"{node}/{id}" + "\0" * attempt)
+    stem = _INVALID_ID_CHARS.sub("-", text)[: limits.INSTANCE_ID_CHARS_MAX - len(suffix) - 1]
+    return f"{stem}-{suffix}"
+
+
+def mirror_id(node: str, id: str) -> str:
+    """Return the instance ID for the copy of a Consul service, given its node and service ID in the source.
+
+    A registration on the agent of that name gets the same instance ID, so the two never exist side by side.
+    """
+    return qualified_id(node, id)
 
 
 def render_template(text: str, *, name: str, prefix: str, groups: Sequence[str]) -> str:

@@ -37,7 +37,6 @@ EVENTS: Final = "consul/event/"
 QUERIES: Final = consul_names.QUERIES
 QUERY_GUARD: Final = "consul/query-count"  # a single key, rewritten with every prepared query to detect conflicts
 
-_INVALID_ID_CHARS: Final = re.compile(r"[^A-Za-z0-9._:-]+")
 _ESCAPE_SEQUENCE: Final = re.compile(r"%(25|2F|00|2E)")
 
 
@@ -52,17 +51,11 @@ def instance_id(node: str, id: str) -> str:
 def qualified_id(node: str, id: str, attempt: int = 0) -> str:
     """Return an instance ID that differs for each node, service ID and attempt."""
     is_short = len(node) + len(id) <= limits.INSTANCE_ID_CHARS_MAX  # bounds the size of the cache
-    return (_recent_qualified_id if is_short else _qualified_id)(node, id, attempt)
+    return (_recent_qualified_id if is_short else consul_names.qualified_id)(node, id, attempt)
 
 
-def _qualified_id(node: str, id: str, attempt: int) -> str:
-    text = id if node == CLUSTER_NODE else f"{node}.{id}"
-    digest = consul_names.digest(f"{node}/{id}" + "\0" * attempt)
-    stem = _INVALID_ID_CHARS.sub("-", text)[: limits.INSTANCE_ID_CHARS_MAX - len(digest) - 1]
-    return f"{stem}-{digest}"
-
-
-_recent_qualified_id: Final = functools.lru_cache(maxsize=16)(_qualified_id)  # one write needs its ID many times
+# One write needs its ID many times.
+_recent_qualified_id: Final = functools.lru_cache(maxsize=16)(consul_names.qualified_id)
 
 
 def service_id_key(node: str, id: str) -> str:
