@@ -302,6 +302,9 @@ RELOCATIONS_PER_COMMAND_MAX: Final = 500  # instances that follow a change of th
 KUBERNETES_PAGE_BYTES_MAX: Final = 64 * 1024 * 1024  # 500 objects, each at most 1.5 MiB (etcd) and usually a few KiB
 KUBERNETES_LINE_BYTES_MAX: Final = 4 * 1024 * 1024
 
+# Consul as the source of a sync
+CONSUL_SOURCE_BYTES_MAX: Final = 512 * 1024 * 1024  # the catalog is one response, with about 1 KiB per instance
+
 # Container agent
 AGENT_EVENTS_MAX: Final = 500
 
