@@ -115,6 +115,8 @@ class Authorizer:
         self._local_token: Final = local_token
         self._wall_clock: Final = wall_clock
         self._access_by_name: Final[dict[str, TokenAccess]] = {}
+        self._indexed_table: object = None
+        self._by_digest: dict[bytes, Token] = {}
         self._streams: Final[dict[object, tuple[Access, Callable[[], object]]]] = {}
         self._recheck_timer: asyncio.TimerHandle | None = None
         self._pending_catch_up: asyncio.Task[bool] | None = None
@@ -156,8 +158,8 @@ class Authorizer:
         """
         if not text:
             return self._anonymous
-        name, _, secret = text.partition(".")
-        token = self._verify(name, secret) or await self._verify_after_catch_up(name, secret)
+        token = self._verify(text) or await self._verify_after_catch_up(text)
+        name = token.name
         if self._is_expired(token):
             raise Unauthorized(f"token {name} has expired; create a new one with `discovery tokens create`")
         access = self._access_by_name.get(name)
@@ -210,11 +212,20 @@ class Authorizer:
         local = self._local_token
         return local if local is not None and name == local.name else self._registry.store.token(name)
 
-    def _verify(self, name: str, secret: str) -> Token | None:
+    def _find_imported(self, secret: str) -> Token | None:
+        table = self._registry.store.token_table
+        if table is not self._indexed_table:  # every change replaces the table
+            self._indexed_table, self._by_digest = table, {table[name].digest: table[name] for name in sorted(table)}
+        return self._by_digest.get(tokens.imported_digest(secret))
+
+    def _verify(self, text: str) -> Token | None:
+        name, dot, secret = text.partition(".")
+        if not dot:
+            return self._find_imported(text)
         token = self._find(name)
         return token if tokens.matches(token or _DUMMY_TOKEN, secret) else None
 
-    async def _verify_after_catch_up(self, name: str, secret: str) -> Token:
+    async def _verify_after_catch_up(self, text: str) -> Token:
         """Verify a token that another node may have just created or replaced.
 
         A wrong secret and a wrong name take the same time, so that timing does not reveal which names exist.
@@ -224,9 +235,9 @@ class Authorizer:
             Unavailable: this node cannot catch up with the leader.
         """
         # a node's local token (NAME@NODE) is never created elsewhere
-        if "@" not in name and not await self._wait_for_catch_up():
+        if "@" not in text.partition(".")[0] and not await self._wait_for_catch_up():
             raise Unavailable("cannot verify the token: this node is not in sync with a leader; try another node")
-        if (token := self._verify(name, secret)) is None:
+        if (token := self._verify(text)) is None:
             raise Unauthorized("invalid token: it is unknown to this node or was revoked")
         return token
 

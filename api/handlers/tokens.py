@@ -6,6 +6,7 @@ import time
 from typing import Final
 
 from aiohttp import web
+from msgspec.structs import replace
 
 from discovery import limits
 from discovery.api.handlers import topics
@@ -17,8 +18,9 @@ from discovery.api.schema.requests import LABEL
 from discovery.api.schema.responses import NewToken, Tokens, TokenView
 from discovery.api.schema.types import DURATION, Body, Field, Kind, described, list_of, nullable
 from discovery.command import DropToken, PutToken
-from discovery.core import acl, validation
-from discovery.errors import NotFound
+from discovery.core import acl, feature_levels, validation
+from discovery.errors import Conflict, NotFound
+from discovery.lease.leadership import require_level
 from discovery.model import Token
 from discovery.security import tokens
 
@@ -28,6 +30,13 @@ def _rule(field: str, value: object) -> str:
     if acl.parse_rule(text) is None:
         codec.reject(field, acl.RULE_SYNTAX, text)
     return text
+
+
+def _secret(field: str, value: object) -> str:
+    if not isinstance(value, str) or not tokens.IMPORTED_SECRET.fullmatch(value):
+        size = f"{limits.TOKEN_SECRET_CHARS_MIN}..{limits.TOKEN_SECRET_CHARS_MAX}"
+        codec.reject(field, f"must be {size} letters, digits or -_~+/=, such as a UUID")  # never echo a secret
+    return value
 
 
 RULE: Final = described(Kind(_rule, {"type": "string"}), "A permission, optionally followed by its scope")
@@ -40,6 +49,10 @@ CREATE: Final = Body(
             required=True,
         ),
         "ttl": Field(nullable(DURATION), "Time until the token expires; null means never"),
+        "secret": Field(
+            Kind(_secret, {"type": "string", "pattern": f"^{tokens.IMPORTED_SECRET.pattern}$"}),
+            "An existing secret to import, such as that of a Consul token. Clients send it unchanged",
+        ),
     }
 )
 
@@ -58,9 +71,22 @@ async def create(call: Call) -> web.StreamResponse:
     expires_ms = 0 if ttl_ms is None else round(time.time() * 1000) + ttl_ms
     text, token = tokens.generate(fields["name"], tuple(fields["allow"]), expires_ms)
     codec.reject_all(codec.field_error(error.field, error.rule, error.value) for error in validation.token(token))
+    if "secret" in fields:
+        text, token = fields["secret"], replace(token, digest=tokens.imported_digest(fields["secret"]))
+        await _check_importable(call, token)
     result = await call.write(PutToken(token))
     body: NewToken = {"token": text, "name": token.name, "allow": list(token.rules), "expires": _expires(token)}
     return await call.write_response(result, 201, body)
+
+
+async def _check_importable(call: Call, token: Token) -> None:
+    """Raise Conflict if a node would not accept the secret, or if revoking this token would leave it valid."""
+    require_level(call.registry.status(), feature_levels.SITES)
+    await call.registry.tokens()
+    now_ms = time.time() * 1000
+    for other in call.store.tokens():
+        if other.digest == token.digest and not 0 < other.expires_ms <= now_ms:
+            raise Conflict(f"this secret is already imported as the token {other.name}; revoke that first")
 
 
 async def revoke(call: Call) -> web.StreamResponse:

@@ -2,6 +2,9 @@
 
 A token is ``NAME.SECRET``, and the secret has 256 random bits. Only its SHA-256 digest is stored; a slow hash would add
 nothing, because the secret cannot be guessed. Tokens are looked up by name, and digests are compared in constant time.
+
+An *imported* token keeps a secret from another system, such as Consul. That has no name and no dot, so it is looked up
+by its digest.
 """
 
 from __future__ import annotations
@@ -9,14 +12,19 @@ from __future__ import annotations
 import hashlib
 import hmac
 import os
+import re
 import secrets
 from pathlib import Path
 from typing import Final
 
+from discovery import limits
 from discovery.model import Token
 
 FILE: Final = "operator-token"
 _SECRET_BYTES: Final = 32
+IMPORTED_SECRET: Final = re.compile(
+    rf"[A-Za-z0-9_~+/=-]{{{limits.TOKEN_SECRET_CHARS_MIN},{limits.TOKEN_SECRET_CHARS_MAX}}}"
+)
 
 
 def generate(name: str, rules: tuple[str, ...], expires_ms: int = 0) -> tuple[str, Token]:
@@ -28,6 +36,11 @@ def generate(name: str, rules: tuple[str, ...], expires_ms: int = 0) -> tuple[st
 def digest(secret: str) -> bytes:
     """Return the stored form of a secret."""
     return hashlib.sha256(secret.encode("utf-8", "surrogateescape")).digest()
+
+
+def imported_digest(secret: str) -> bytes:
+    """Return the stored form of an imported secret. It differs from :func:`digest`, so no other token matches it."""
+    return digest(f"\0{secret}")
 
 
 def matches(token: Token, secret: str) -> bool:

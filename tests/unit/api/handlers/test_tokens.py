@@ -16,7 +16,7 @@ from discovery.api import auth
 from discovery.api.handlers import instances
 from discovery.api.request import pagination
 from discovery.command import DropToken, Put, PutToken
-from discovery.core import acl
+from discovery.core import acl, feature_levels
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.zone.settings import Settings
 from discovery.errors import NotApplied
@@ -492,3 +492,38 @@ async def test_alias_checks_and_comparisons_of_hidden_values_need_permission(clo
     for key, status in (("consul/check/web/a/http", 403), ("consul/kv/a", 200)):
         txn = {"compare": [{"key": key, "target": "value_base64", "op": "<", "value": "eA=="}]}
         assert (await closed.request("POST", "/api/v1/txn", txn, web)).status == status
+
+
+SECRET = "6a1253d2-1785-24fd-91c2-f8e78c745511"
+
+
+async def import_token(client: Any, name: str, secret: object) -> Any:
+    body = {"name": name, "allow": ["read:default"], "secret": secret}
+    return await client.request("POST", "/api/v1/tokens", body, bearer(OPERATOR))
+
+
+async def test_imported_secret_works_unchanged_until_it_is_revoked(closed: Any, registry: Any) -> None:
+    async def status(namespace: str = "default") -> int:
+        return (await closed.request("GET", f"/api/v1/namespaces/{namespace}/services", headers=bearer(SECRET))).status
+
+    assert (await import_token(closed, "web", SECRET)).status == 409  # an older node would reject the secret
+    registry.level = feature_levels.SITES
+    assert await status() == 401
+    assert (await import_token(closed, "web", SECRET)).json["token"] == SECRET
+    assert (await status(), await status("other")) == (200, 403)
+    assert (await closed.request("GET", "/v1/catalog/services", headers={"X-Consul-Token": SECRET})).status == 200
+    again = await import_token(closed, "copy", SECRET)
+    assert (again.status, "already imported as the token web" in again.json["detail"]) == (409, True)
+    await closed.request("DELETE", "/api/v1/tokens/web", headers=bearer(OPERATOR))
+    assert await status() == 401
+
+
+async def test_secret_of_a_generated_token_is_invalid_without_its_name(closed: Any) -> None:
+    secret = (await create_token(closed, "web", "read")).partition(".")[2]
+    assert (await closed.request("GET", "/api/v1/namespaces", headers=bearer(secret))).status == 401
+
+
+@pytest.mark.parametrize("secret", ["hunter2", f"hunter2.{SECRET}", f"hunter2{SECRET}\n", "hunter2" * 40, ["hunter2"]])
+async def test_invalid_secret_is_rejected_without_repeating_it(closed: Any, secret: object) -> None:
+    response = await import_token(closed, "web", secret)
+    assert (response.status, b"hunter2" in response.body) == (400, False)
