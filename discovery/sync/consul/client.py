@@ -1,0 +1,226 @@
+"""A client for the HTTP API of a Consul cluster. Every read is consistent, so a server without a leader fails it."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import queue
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from http import HTTPStatus
+from pathlib import Path
+from typing import Final, NamedTuple, TypeVar
+
+import httpx2
+import msgspec
+
+from discovery import __version__, limits
+from discovery.security import client_tls
+from discovery.sync.engine.model import SourceUnavailable
+from discovery.system import user_files
+
+TOKEN_VARIABLE: Final = "CONSUL_HTTP_TOKEN"  # noqa: S105
+TOKEN_FILE_VARIABLE: Final = "CONSUL_HTTP_TOKEN_FILE"  # noqa: S105
+TIMEOUT_S: Final = 30.0  # enough to encode a large catalog
+WAIT_S: Final = 30  # the duration of a blocking query
+PROBE_INTERVAL_S: Final = 2.0
+PROBE_TIMEOUT_S: Final = 5.0
+QUERY_GAP_S: Final = 0.2  # between two responses to a watch, so that a busy catalog does not overload the servers
+_PROBE_PATH: Final = "/v1/catalog/service/consul"
+_ERROR_CHARS_MAX: Final = 200
+
+_T = TypeVar("_T")
+Params = Mapping[str, str]
+
+
+class ConsulError(SourceUnavailable):
+    """A request has failed. ``status`` is that of the response, or 0 if there was none."""
+
+    def __init__(self, reason: str, status: int = 0) -> None:
+        super().__init__(reason)
+        self.status: Final = status
+
+
+class Response(NamedTuple):
+    """A response of Consul.
+
+    Args:
+        index: its ``X-Consul-Index``, or 0.
+        filtered: ACLs have removed some results. Consul reports this from version 1.11, except to anonymous clients.
+    """
+
+    status: int
+    body: bytes
+    index: int
+    filtered: bool
+
+    def decode(self, decoder: msgspec.json.Decoder[_T]) -> _T:
+        """Decode the body. Raises ConsulError."""
+        try:
+            return decoder.decode(self.body)
+        except (ValueError, RecursionError) as error:
+            raise ConsulError(f"cannot decode the response of Consul: {error}", self.status) from None
+
+
+def token_source(file: Path | str | None) -> Callable[[], str]:
+    """Return a function that returns the current token, from ``file`` or else from Consul's environment variables.
+
+    Raises:
+        user_files.InvalidFile: the file cannot be read now. Later, its previous token applies in that case.
+    """
+    path = file or os.environ.get(TOKEN_FILE_VARIABLE)
+    token = user_files.read_token(path) if path else os.environ.get(TOKEN_VARIABLE, "").strip()
+
+    def current() -> str:
+        nonlocal token
+        if path:
+            token = client_tls.read_token(path, token)
+        return token
+
+    return current
+
+
+class ConsulClient:
+    """A client that uses one address until it fails, and then the next. Thread-safe.
+
+    Args:
+        urls: servers or agents of one datacenter, as ``http://HOST:PORT`` or ``https://HOST:PORT``.
+    """
+
+    def __init__(
+        self, urls: Sequence[str], token: Callable[[], str] = lambda: "", tls: ssl.SSLContext | None = None
+    ) -> None:
+        self._urls = [url.rstrip("/") for url in urls]
+        self._current = 0
+        self._token = token
+        transport = httpx2.HTTPTransport(
+            verify=tls or True, socket_options=[(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)]
+        )
+        headers = {"User-Agent": f"discovery/{__version__}", "Accept-Encoding": "identity"}
+        self._http = httpx2.Client(transport=transport, headers=headers, trust_env=False)
+
+    def close(self) -> None:
+        """Close all connections."""
+        self._http.close()
+
+    def get(
+        self, path: str, params: Params | None = None, *, accept: Collection[int] = (), timeout_s: float = TIMEOUT_S
+    ) -> Response:
+        """Read a percent-encoded ``path``. ``accept`` lists valid statuses other than 200. Raises ConsulError."""
+        return self.request("GET", path, {**(params or {}), "consistent": ""}, accept=accept, timeout_s=timeout_s)
+
+    def request(
+        self, method: str, path: str, params: Params | None = None, body: object = None, *,
+        accept: Collection[int] = (), timeout_s: float = TIMEOUT_S,
+    ) -> Response:  # fmt: skip
+        """Send a request that is safe to repeat, to each address in turn until one responds. Raises ConsulError."""
+        first, errors = self._current, []
+        for offset in range(len(self._urls)):
+            number = (first + offset) % len(self._urls)
+            try:
+                response = self._send(self._urls[number], method, path, params, body, accept, timeout_s)
+            except ConsulError as error:
+                if error.status in (HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.REQUEST_ENTITY_TOO_LARGE):
+                    raise
+                errors.append(error)
+                continue
+            self._current = number
+            return response
+        raise ConsulError("; ".join(map(str, errors)), errors[0].status)
+
+    def watch(
+        self, path: str, stopped: threading.Event, params: Params | None = None, *, accept: Collection[int] = ()
+    ) -> Iterator[Response]:
+        """Yield the result of a read, and again after each change and every :data:`WAIT_S`, until ``stopped`` is set.
+
+        Each result is complete, also when the index has gone backward.
+
+        Raises:
+            ConsulError: no address responds, the cluster has no leader, or it rejects the token.
+        """
+        servers, index = self._probe(), 0
+        while not stopped.is_set():
+            blocking = {"index": str(index), "wait": f"{WAIT_S}s"} if index else {}
+            pending = self._start(path, {**(params or {}), **blocking}, accept)
+            result = None
+            while result is None and not stopped.is_set():
+                with contextlib.suppress(queue.Empty):
+                    result = pending.get(timeout=PROBE_INTERVAL_S)
+                if result is None and (current := self._probe()) != servers:
+                    servers, index = current, 0  # the query may hang, or wait for an index of a previous cluster
+                    break
+            if isinstance(result, Exception):
+                raise result
+            if result is not None:
+                index = max(result.index, 1)
+                resume_at = time.monotonic() + QUERY_GAP_S
+                yield result
+                stopped.wait(max(0.0, resume_at - time.monotonic()))
+
+    def _probe(self) -> tuple[int, bytes]:
+        """Check the leader and the token, which a blocked query does not. Return the address and the servers."""
+        body = self.get(_PROBE_PATH, timeout_s=PROBE_TIMEOUT_S).body
+        return self._current, body
+
+    def _start(self, path: str, params: Params, accept: Collection[int]) -> queue.SimpleQueue[Response | Exception]:
+        """Start a read of the current address, and return the queue that gets its result."""
+        results: queue.SimpleQueue[Response | Exception] = queue.SimpleQueue()
+        number = self._current
+
+        def run() -> None:
+            query = {**params, "consistent": ""}
+            try:
+                results.put(self._send(self._urls[number], "GET", path, query, None, accept, WAIT_S + TIMEOUT_S))
+            except Exception as error:
+                if self._current == number:
+                    self._current = (number + 1) % len(self._urls)
+                results.put(error)
+
+        threading.Thread(target=run, name="consul-query", daemon=True).start()
+        return results
+
+    def _send(
+        self, url: str, method: str, path: str, params: Params | None, body: object, accept: Collection[int],
+        timeout_s: float,
+    ) -> Response:  # fmt: skip
+        token = self._token()
+        headers = {b"X-Consul-Token": token.encode()} if token else {}
+        content = None if body is None else msgspec.json.encode(body)
+        timeout = httpx2.Timeout(timeout_s, connect=min(timeout_s, PROBE_TIMEOUT_S))
+        deadline = time.monotonic() + timeout_s
+        try:
+            with self._http.stream(
+                method, url + path, params=params, content=content, headers=headers, timeout=timeout
+            ) as response:
+                data = _read(response.iter_raw(), deadline)
+        except (httpx2.HTTPError, httpx2.InvalidURL, OSError) as error:
+            raise ConsulError(f"cannot reach Consul at {url}: {_redact(str(error), token) or 'timed out'}") from None
+        status = response.status_code
+        if status != HTTPStatus.OK and status not in accept:
+            text = _redact(data[:4096].decode(errors="replace"), token)
+            raise ConsulError(f"Consul at {url} returned {status} for {path}: {text}", status)
+        if method == "GET" and response.headers.get("X-Consul-KnownLeader") == "false":
+            raise ConsulError(f"Consul at {url} has no leader", HTTPStatus.INTERNAL_SERVER_ERROR)
+        index = response.headers.get("X-Consul-Index", "")
+        filtered = response.headers.get("X-Consul-Results-Filtered-By-ACLs") == "true"
+        return Response(status, data, int(index) if index.isdecimal() else 0, filtered)
+
+
+def _read(chunks: Iterator[bytes], deadline: float) -> bytes:
+    parts, size = [], 0
+    for chunk in chunks:
+        parts.append(chunk)
+        size += len(chunk)
+        if size > limits.CONSUL_SOURCE_BYTES_MAX:
+            raise OSError(f"its response exceeds {limits.CONSUL_SOURCE_BYTES_MAX} bytes")
+        if time.monotonic() > deadline:
+            raise TimeoutError("timed out")
+    return b"".join(parts)
+
+
+def _redact(text: str, token: str) -> str:
+    """Return the start of a message as one line, without the token."""
+    return " ".join((text.replace(token, "[redacted]") if token else text).split())[:_ERROR_CHARS_MAX]
