@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 from urllib.parse import unquote
 
@@ -84,12 +84,38 @@ def qualified_id(node: str, id: str, attempt: int = 0) -> str:
     return f"{stem}-{suffix}"
 
 
+def plain_id(id: str) -> str:
+    """Return the instance ID that the first owner of a service ID gets. A valid ID is unchanged."""
+    return id if model.is_instance_id(id) else qualified_id(CLUSTER_NODE, id)
+
+
 def mirror_id(node: str, id: str) -> str:
     """Return the instance ID for the copy of a Consul service, given its node and service ID in the source.
 
-    A registration on the agent of that name gets the same instance ID, so the two never exist side by side.
+    A registration on the agent of that name replaces the copy and keeps this ID. One that is older than the copy has
+    either this ID or :func:`plain_id`.
     """
     return qualified_id(node, id)
+
+
+def failover_sites(
+    nearest_n: int, datacenters: Iterable[str], sites: Collection[str], stale: Collection[str]
+) -> list[str]:
+    """Return the sites that a prepared query tries, in order, if it finds no local instance. Stale sites come last.
+
+    Args:
+        nearest_n: how many sites to try before ``datacenters``. Distances are unknown, so they are taken by name.
+        datacenters: the result of :func:`failover_names`.
+        sites: the mirrored sites. Other names are skipped.
+    """
+    nearest = sorted(sites, key=lambda site: (site in stale, site))[:nearest_n]
+    listed = dict.fromkeys([*nearest, *(name for name in map(str.lower, datacenters) if name in sites)])
+    return sorted(listed, key=lambda site: site in stale)
+
+
+def failover_names(datacenters: Iterable[str], targets: Iterable[Mapping[str, str]]) -> tuple[str, ...]:
+    """Return the datacenters that the ``Datacenters`` and ``Targets`` of a prepared query name."""
+    return (*datacenters, *(target.get("Datacenter", "") for target in targets if not target.get("Peer")))
 
 
 def render_template(text: str, *, name: str, prefix: str, groups: Sequence[str]) -> str:
