@@ -504,7 +504,8 @@ async def import_token(client: Any, name: str, secret: object) -> Any:
 
 async def test_imported_secret_works_unchanged_until_it_is_revoked(closed: Any, registry: Any) -> None:
     async def status(namespace: str = "default") -> int:
-        return (await closed.request("GET", f"/api/v1/namespaces/{namespace}/services", headers=bearer(SECRET))).status
+        path = f"/api/v1/namespaces/{namespace}/services/web/instances"
+        return (await closed.request("GET", path, headers=bearer(SECRET))).status
 
     assert (await import_token(closed, "web", SECRET)).status == 409  # an older node would reject the secret
     registry.level = feature_levels.SITES
