@@ -20,7 +20,8 @@ import msgspec
 
 from discovery import limits, model
 
-ROOT: Final = "sync/kubernetes/"
+KUBERNETES: Final = "kubernetes"
+ROOT: Final = f"sync/{KUBERNETES}/"
 LEASE: Final = "lease"
 REPLICA: Final = "replica"
 CLAIM: Final = "service"
@@ -76,9 +77,9 @@ def site_sync(site: str) -> str:
     return f"cluster/{site}"
 
 
-def prefix(owner: str) -> str:
+def prefix(owner: str, kind: str = KUBERNETES) -> str:
     """Return the prefix of an owner's keys."""
-    return f"{ROOT}{owner}/"
+    return f"sync/{kind}/{owner}/"
 
 
 def claim_key(owner: str, namespace: str, service: str) -> str:
@@ -87,8 +88,8 @@ def claim_key(owner: str, namespace: str, service: str) -> str:
 
 
 def split(key: str) -> tuple[str, str, str]:
-    """Split a key below :data:`ROOT` into its owner, its kind and the rest. Missing parts are empty."""
-    owner, _, rest = key.removeprefix(ROOT).partition("/")
+    """Split a key of a sync into its owner's name, the kind of the key and the rest. Missing parts are empty."""
+    owner, _, rest = key.removeprefix("sync/").partition("/")[2].partition("/")
     kind, _, name = rest.partition("/")
     return owner, kind, name
 

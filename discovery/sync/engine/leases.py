@@ -48,7 +48,7 @@ class Leases:
         self._ttl_s = ttl_s
         self._on_lost = on_lost
         self._clock = clock
-        self._prefix = f"kv/{sync_keys.prefix(registry.owner.name)}"
+        self._prefix = f"kv/{registry.owner.prefix}"
         self._shared: dict[int, str] = {}
         self._own = ""
         self._forbidden_at: float | None = None  # when the replica key was last refused
@@ -85,7 +85,7 @@ class Leases:
             logger.warning(
                 "the token may not write the replica key, so namespaces that are not mirrored are not removed; "
                 "allow register:key:%s*",
-                sync_keys.prefix(self._registry.owner.name),
+                self._registry.owner.prefix,
             )
         self._forbidden_at = self._clock()
         self._hold_any()

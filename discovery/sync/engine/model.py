@@ -7,6 +7,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
+from discovery.core import sync_keys
 from discovery.core.sync_keys import Settings
 
 Key = tuple[str, str]
@@ -16,6 +17,11 @@ Version = tuple[frozenset[tuple[str, int]], int]
 """The revisions of an owner's instances of one service, and that of its claim."""
 REGION_META_KEY: Final = "kubernetes-region"
 """The ``meta`` key of the instances whose locality the sync has set. All others inherit theirs."""
+MESSAGE_CHARS_MAX: Final = 500
+_DEFAULTS: Final[Body] = {
+    "addresses": [], "networks": [], "ports": [], "hostname": None, "weight": 1, "priority": 0, "dns_ttl": None,
+    "tags": [], "meta": {}, "locality": "", "mirror": None,
+}  # fmt: skip
 
 
 class DesiredState(msgspec.Struct, frozen=True):
@@ -77,22 +83,36 @@ class ActualState(msgspec.Struct, frozen=True):
 
 
 class Owner(msgspec.Struct, frozen=True):
-    """The name under which the replicas of one sync write.
+    """The name under which the replicas of one sync write. It is in the field ``mirror.sync`` of each instance.
 
     Args:
-        name: an RFC 1123 label. Each instance ID starts with it and a colon.
-        meta_key: the ``meta`` key that holds the name in each instance.
+        name: an RFC 1123 label.
+        meta_key: if set, instances have the name in this ``meta`` key instead, and their IDs start with ``NAME:``.
+        kind: the kind of the source.
     """
 
     name: str
-    meta_key: str
+    meta_key: str = ""
+    kind: str = sync_keys.KUBERNETES
+
+    @property
+    def sync(self) -> str:
+        """The name of the sync, as ``KIND/NAME``."""
+        return f"{self.kind}/{self.name}"
+
+    @property
+    def prefix(self) -> str:
+        """The prefix of the owner's keys."""
+        return sync_keys.prefix(self.name, self.kind)
 
     def owns_id(self, id: str) -> bool:
-        """Return whether an instance ID has this owner's prefix."""
-        return id.startswith(f"{self.name}:")
+        """Return whether an instance ID may be this owner's."""
+        return not self.meta_key or id.startswith(f"{self.name}:")
 
     def owns(self, view: Mapping[str, Any]) -> bool:
         """Return whether an instance from the API was registered by this owner."""
+        if not self.meta_key:
+            return bool(view.get("mirror", {}).get("sync") == self.sync)
         return self.owns_id(view["id"]) and view["meta"].get(self.meta_key) == self.name
 
 
@@ -125,6 +145,15 @@ class Source(Protocol):
     def coverage(self) -> Coverage:
         """Return the namespaces that this replica mirrors."""
 
+    def start(self) -> None:
+        """Start to fill the cache."""
+
+    def stop(self) -> None:
+        """Stop filling the cache."""
+
+    def collect(self) -> Iterable[Any]:
+        """Yield the source's own Prometheus metrics."""
+
     def services(self) -> Iterable[Key]:
         """Return the services in the local cache."""
 
@@ -142,8 +171,22 @@ class Source(Protocol):
         """Return the reasons why the cache may be incomplete or out of date."""
 
 
+def printable(text: str) -> str:
+    """Shorten text from a source and escape its control characters, for a log line or a terminal."""
+    short = text if len(text) <= MESSAGE_CHARS_MAX else f"{text[:MESSAGE_CHARS_MAX]}..."
+    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in short)
+
+
+def mirrored_body(view: Mapping[str, Any]) -> Body:
+    """Convert an instance from the API to the shortest body that registers it with its ``mirror``."""
+    body = {name: view[name] for name, default in _DEFAULTS.items() if view.get(name, default) != default}
+    return body | {"status": view["status"], "host": view.get("host", "")}
+
+
 def registered_body(view: Mapping[str, Any]) -> Body:
     """Convert an instance from the API to the form of :attr:`DesiredState.instances`, so that they can be compared."""
+    if "mirror" in view:
+        return mirrored_body(view)
     ports = [{key: value for key, value in port.items() if value is not None} for port in view["ports"]]
     return {
         "addresses": list(view["addresses"]),

@@ -44,10 +44,13 @@ class Observer:
         self.claimants: dict[Key, dict[str, int]] = {}
         self._registry = registry
         self._owner = registry.owner
-        own = sync_keys.prefix(self._owner.name)
+        own = self._owner.prefix
         required = (f"{own}{sync_keys.LEASE}/", f"{own}{sync_keys.CLAIM}/")
         # The prefixes that a token may cover, widest first. Keys outside them stay unknown.
+        self._scopes: tuple[tuple[str, ...], ...]
         self._scopes = ((sync_keys.ROOT,), (own,), (*required, f"{own}{sync_keys.REPLICA}/"), required)
+        if self._owner.kind != sync_keys.KUBERNETES:  # only that kind has claims
+            self._scopes = ((own,),)
         self._scope = 0
         self._history = ""
         self._position: tuple[object, ...] = ()
@@ -78,7 +81,7 @@ class Observer:
 
     def refresh_replicas(self) -> None:
         """Read only the owner's replica keys again."""
-        self._set_replicas(self._list(f"{sync_keys.prefix(self._owner.name)}{sync_keys.REPLICA}/"))
+        self._set_replicas(self._list(f"{self._owner.prefix}{sync_keys.REPLICA}/"))
 
     def widen(self) -> None:
         """Try again to read the keys of all owners, since the token may have been replaced."""

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable, Sequence
 from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge
 
-from discovery.sync.engine.model import Key
+from discovery.sync.engine.model import Key, printable
 
 logger: Final = logging.getLogger(__name__)
 
@@ -42,6 +43,10 @@ class Telemetry:
         up.set_function(lambda: not self.registry_problem)
         failing = Gauge("discovery_sync_failing_services", "Services that are not fully synced", registry=metrics)
         failing.set_function(lambda: len(self._problems))
+
+    def planned(self, action: str, target: str) -> None:
+        """Print a write that ``--dry-run`` does not send."""
+        sys.stdout.write(f"{action} {printable(target)}\n")
 
     def progress(self) -> None:
         """Record that the reconciler is running."""

@@ -82,6 +82,13 @@ class KubernetesSource(Collector):
         self._given_up: set[str] = set()
         self._reader: threading.Thread | None = None
 
+    def start(self) -> None:
+        """Start to list and watch."""
+        self._cluster.start()
+
+    def stop(self) -> None:
+        """Do nothing: the watches end with the process."""
+
     def coverage(self) -> Coverage:
         """Return the selected namespaces, except those that have been forbidden for longer than the grace period.
 

@@ -10,9 +10,9 @@ import pytest
 from click.testing import CliRunner, Result
 
 from discovery.cli.root import group
-from discovery.cli.sync import kubernetes as sync
+from discovery.cli.sync import common
 from discovery.client.http import Client
-from discovery.sync.engine import telemetry
+from discovery.sync.engine import runner, telemetry
 from discovery.sync.engine.model import Coverage
 from discovery.sync.engine.reconciler import Reconciler
 from discovery.sync.kubernetes.source import Cluster
@@ -24,8 +24,8 @@ Invoke = Callable[..., Result]
 @pytest.fixture
 def invoke(monkeypatch: pytest.MonkeyPatch) -> Invoke:
     """Return a function that runs the command without any connection, with ``run`` in place of the main loop."""
-    monkeypatch.setattr(sync.signal, "signal", lambda *_: None)
-    monkeypatch.setattr(sync.log, "setup", lambda *_, process: None)
+    monkeypatch.setattr(runner.signal, "signal", lambda *_: None)
+    monkeypatch.setattr(common.log, "setup", lambda *_, process: None)
     monkeypatch.setattr(Cluster, "start", lambda self: None)
 
     def invoke(*options: str, run: Callable[[Reconciler], object] = lambda reconciler: None) -> Result:

@@ -1,0 +1,245 @@
+"""The options that the sync commands share, and the function that runs a sync.
+
+The engine is imported late, so that other commands start without it.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import math
+import os
+import ssl
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from discovery import model
+from discovery.cli.common import options
+from discovery.cli.common.command import CONNECTION_SECTION, Sections
+from discovery.client.http import Client
+from discovery.core import inputs, validation
+from discovery.sync.engine.model import Owner, Source, SourceUnavailable
+from discovery.sync.engine.settings import Settings
+from discovery.sync.engine.work_queue import WorkQueue
+from discovery.system import log
+
+if TYPE_CHECKING:
+    from discovery.sync.engine.adapter import Adapter
+    from discovery.sync.engine.tasks import Task
+
+Callback = Callable[..., None]
+Decorator = Callable[[Callback], Callback]
+
+TTL_S: Final = 60.0
+SOURCE_SECTION: Final[Sections] = {
+    "Source connection": ("--source", "--source-token-file", "--source-ca", "--source-cert", "--source-key")
+}
+SECTIONS: Final[Sections] = {
+    "Running": ("--once", "--dry-run", "--ttl", "--keep-stale"),
+    "Monitoring": ("--listen", "--log-format", "--log-level"),
+    **CONNECTION_SECTION,
+}
+"""The help headings of :func:`sync_options`."""
+_SECRET_HELP: Final = "File with a token for the source"  # noqa: S105
+_FILE: Final = options.UserPath(exists=True, dir_okay=False, path_type=Path)
+
+
+@dataclass(frozen=True)
+class SyncOptions:
+    """The values of :func:`sync_options`. ``connect`` returns a new client for the registry."""
+
+    settings: Settings
+    listen: str
+    connect: Callable[[], Client]
+
+
+@dataclass(frozen=True)
+class SourceOptions:
+    """The values of :func:`source_options`."""
+
+    urls: tuple[str, ...]
+    token_file: Path | None = None
+    ca: Path | None = None
+    cert: Path | None = None
+    key: Path | None = None
+
+    def token(self, variable: str = "") -> str:
+        """Read the token file, or else the environment variable. Raises SourceUnavailable."""
+        if self.token_file is None:
+            return os.environ.get(variable, "").strip()
+        try:
+            return self.token_file.read_text(encoding="utf-8-sig").strip()
+        except (OSError, UnicodeError) as error:
+            reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8"
+            raise SourceUnavailable(f"cannot read --source-token-file {self.token_file}: {reason}") from None
+
+    def tls_context(self) -> ssl.SSLContext:
+        """Read the certificate files, and return a context that verifies the source. Raises SourceUnavailable."""
+        flag = f"--source-ca {self.ca}"
+        try:
+            context = ssl.create_default_context(cafile=self.ca)
+            if self.cert is not None:
+                flag = f"--source-cert {self.cert} with its key"
+                context.load_cert_chain(self.cert, self.key, password="")  # never prompt
+        except OSError as error:
+            raise SourceUnavailable(f"cannot load {flag}: {error.strerror}; it must be unencrypted PEM") from None
+        return context
+
+
+def validate_label(ctx: click.Context, param: click.Parameter, value: str) -> str:
+    """Check that an option is an RFC 1123 label."""
+    if not model.is_label(value):
+        raise click.BadParameter(f"{value!r} {validation.LABEL_RULE}")
+    return value
+
+
+def split_names(ctx: click.Context, param: click.Parameter, values: Sequence[str]) -> tuple[str, ...]:
+    """Return the distinct names of a repeatable option. Each value may be a comma-separated list."""
+    return tuple(dict.fromkeys(inputs.name(name) for value in values for name in inputs.comma_list(value)))
+
+
+def _parsed_by(parser: Callable[[str], str]) -> Callable[[click.Context, click.Parameter, str], str]:
+    def parse(ctx: click.Context, param: click.Parameter, value: str) -> str:
+        try:
+            return value if value == param.default else parser(value)
+        except ValueError as error:
+            raise click.BadParameter(f"{error} (got {value!r})") from None
+
+    return parse
+
+
+def _validate_ttl(ctx: click.Context, param: click.Parameter, value: float) -> float:
+    if errors := validation.ttl(round(value * 1000)):
+        raise click.BadParameter(validation.summary(errors))
+    return value
+
+
+def _parse_keep_stale(ctx: click.Context, param: click.Parameter, value: str) -> float:
+    if value.strip().lower() == "forever":
+        return math.inf
+    return float(options.Duration().convert(value, param, ctx))
+
+
+def _decorate(command: Callback, decorators: Sequence[Decorator]) -> Callback:
+    for decorator in reversed(decorators):
+        command = decorator(command)
+    return command
+
+
+def name_option(default: str) -> Decorator:
+    """Add ``--name``."""
+    return click.option(
+        "--name", default=default, show_default=True, metavar="NAME",
+        callback=lambda ctx, param, value: validate_label(ctx, param, inputs.name(value)),
+        help="Name of this sync. Its replicas share it; each source needs its own",
+    )  # fmt: skip
+
+
+def source_options(
+    help: str, *, default: Sequence[str] = (), token_help: str = _SECRET_HELP, tls: bool = True
+) -> Decorator:
+    """Add the options of :data:`SOURCE_SECTION`. The command receives them as ``source``, a :class:`SourceOptions`.
+
+    Args:
+        help: the help of ``--source``, whose values the command must validate. They may be empty.
+        token_help: empty for a source without tokens.
+    """
+    files = {"--source-token-file": token_help} if token_help else {}
+    if tls:
+        files["--source-ca"] = "CA certificate file used to verify the source  [default: the system's CAs]"
+        files["--source-cert"] = "Client certificate file for the source"
+        files["--source-key"] = "Private key file of --source-cert  [default: the certificate file]"
+
+    def decorate(command: Callback) -> Callback:
+        @functools.wraps(command)
+        def with_source(source: Sequence[str], **values: Any) -> None:
+            urls = tuple(url for value in source for url in inputs.comma_list(value))
+            paths = [values.pop(f"source_{name}", None) for name in ("token_file", "ca", "cert", "key")]
+            parsed = SourceOptions(urls, *paths)
+            if parsed.key and not parsed.cert:
+                raise click.UsageError("--source-key requires --source-cert")
+            try:
+                parsed.token()
+                if parsed.ca or parsed.cert:
+                    parsed.tls_context()
+            except SourceUnavailable as error:
+                raise click.UsageError(str(error)) from error
+            command(source=parsed, **values)
+
+        url = click.option("--source", multiple=True, default=default, show_default=True, metavar="URL", help=help)
+        flags = [click.option(flag, type=_FILE, metavar="FILE", help=text) for flag, text in files.items()]
+        return _decorate(with_source, [url, *flags])
+
+    return decorate
+
+
+def sync_options(*, keep_stale: str = "1h") -> Decorator:
+    """Add the options of :data:`SECTIONS`, and set up logging. The command receives them as ``common``."""
+
+    def decorate(command: Callback) -> Callback:
+        @functools.wraps(command)
+        def with_options(
+            once: bool, dry_run: bool, ttl_s: float, keep_stale_s: float, listen: str, log_format: str, log_level: str,
+            servers: Sequence[str], token_file: Path | None, **values: Any,
+        ) -> None:  # fmt: skip
+            log.setup(log_format, log_level, process="sync")
+            if log_level != "debug":
+                logging.getLogger("httpx2").setLevel(logging.WARNING)  # it logs every request
+            connect = functools.partial(Client, servers, options.fixed_token(), token_file=token_file)
+            settings = Settings(ttl_s, keep_stale_s, once or dry_run, dry_run)
+            command(common=SyncOptions(settings, listen, connect), **values)
+
+        return _decorate(with_options, _flags(keep_stale))
+
+    return decorate
+
+
+def _flags(keep_stale: str) -> list[Decorator]:
+    return [
+        click.option("--once", is_flag=True, help="Exit when the registry matches the source. Data lasts for --ttl"),
+        click.option("--dry-run", is_flag=True, help="Print the writes that a sync would send now, and exit"),
+        click.option(
+            "--ttl", "ttl_s", type=options.Duration(), default=TTL_S, show_default=True, callback=_validate_ttl,
+            metavar="TIME", help="How long mirrored services outlive the last replica of the sync",
+        ),
+        click.option(
+            "--keep-stale", "keep_stale_s", default=keep_stale, show_default=True, callback=_parse_keep_stale,
+            metavar="TIME", help="How long to keep the last state of an unreachable source, or 'forever'",
+        ),
+        click.option(
+            "--listen", default="", callback=_parsed_by(inputs.listen_address), metavar="HOST:PORT",
+            help="Address for /metrics, /healthz and /readyz",
+        ),
+        click.option(
+            "--log-format", type=options.Choice(["text", "json"]), default="text", show_default=True, help="Log format"
+        ),
+        click.option(
+            "--log-level", default="info", show_default=True, callback=_parsed_by(inputs.log_level), metavar="LEVEL",
+            help="Minimum log level: debug, info, warning or error",
+        ),
+        options.servers_with_token_file,
+    ]  # fmt: skip
+
+
+def run(kind: str, name: str, adapter: Adapter | None, common: SyncOptions, tasks: Sequence[Task] = ()) -> None:
+    """Run the sync ``KIND/NAME``. Without an adapter, only the tasks run."""
+    from discovery.sync.engine.records import AdapterSource
+
+    owner, queue = Owner(name, kind=kind), WorkQueue()
+    run_source(owner, None if adapter is None else AdapterSource(adapter, owner.sync, queue.add), queue, common, tasks)
+
+
+def run_source(
+    owner: Owner, source: Source | None, queue: WorkQueue, common: SyncOptions, tasks: Sequence[Task] = ()
+) -> None:
+    """Run a sync whose source has its own cache, and adds its changes to ``queue``."""
+    from discovery.sync.engine import runner
+
+    try:
+        runner.run(owner, source, queue, tasks, common.settings, connect=common.connect, listen=common.listen)
+    except runner.SyncError as error:
+        raise click.ClickException(str(error)) from error
