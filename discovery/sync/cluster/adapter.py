@@ -1,0 +1,84 @@
+"""The adapter that mirrors namespaces of another site."""
+
+from __future__ import annotations
+
+import functools
+import threading
+from collections.abc import Callable, Sequence
+
+from discovery.core import sites
+from discovery.sync.cluster import convert
+from discovery.sync.cluster.follower import Follower
+from discovery.sync.cluster.remote import Identity, Remote, parsing
+from discovery.sync.engine.adapter import Record, Sink
+from discovery.sync.engine.model import Coverage, Key, SourceUnavailable
+
+
+class ClusterAdapter:
+    """The namespaces of one site. Each is a scope."""
+
+    def __init__(self, remote: Remote, site: str, namespaces: Sequence[str]) -> None:
+        self._remote = remote
+        self._site = site
+        self._convert = functools.partial(convert.entry, site=site)
+        self._followers = {namespace: Follower(remote, namespace, self._convert) for namespace in namespaces}
+
+    def coverage(self) -> Coverage:
+        """Return the mirror namespaces."""
+        return Coverage(tuple(sites.mirror_namespace(namespace, self._site) for namespace in self._followers))
+
+    def scopes(self) -> Sequence[str]:
+        """Return the namespaces of the source."""
+        return tuple(self._followers)
+
+    def follow(self, scope: str, sink: Sink, stopped: threading.Event) -> None:
+        """Follow a namespace until ``stopped`` is set. Raises SourceUnavailable."""
+        self._followers[scope].follow(sink, stopped)
+
+    def read(self, key: Key, timeout_s: float) -> Sequence[Record]:
+        """Return a service's records from a strong read. Raises SourceUnavailable."""
+        views = self._remote.instances(sites.split(key[0])[0], key[1], timeout_s)
+        with parsing(self._site):
+            return [entry for entry in map(self._convert, views) if isinstance(entry, Record)]
+
+
+def conflict(site: str, source: Identity | None, local: Identity | None) -> str:
+    """Return why a source must not be mirrored under the name ``site``, or an empty string. ``None`` is unknown."""
+    if source is not None and local is not None and source.history == local.history:
+        return "cannot mirror a cluster into itself; --source must name another cluster than --server"
+    if local is not None and site == local.site:
+        return (
+            f"cannot mirror a site under the name of the local one, {site}; "
+            "give each cluster its own --datacenter, or name the source with --site"
+        )
+    return ""
+
+
+class SourceCheck:
+    """The check of each source server before it is used. Either cluster may have been down when the sync started.
+
+    Args:
+        read_local: returns the identity of the local cluster, or raises SourceUnavailable.
+    """
+
+    def __init__(self, site: str, read_local: Callable[[], Identity]) -> None:
+        self._site = site
+        self._read_local = read_local
+        self._datacenter = ""
+        self._foreign_history = ""
+
+    def __call__(self, source: Identity) -> None:
+        """Raise SourceUnavailable if the server is of the local cluster, or of another site than the first one."""
+        if source.site and self._datacenter and source.site != self._datacenter:
+            raise SourceUnavailable(
+                f"a source server is in the datacenter {source.site!r} instead of {self._datacenter!r}; "
+                "check --source, or restart the sync if the site was renamed"
+            )
+        if source.history != self._foreign_history:
+            try:
+                local = self._read_local()
+            except SourceUnavailable as error:
+                raise SourceUnavailable(f"cannot compare the source with the local cluster: {error}") from None
+            if reason := conflict(self._site, source, local):
+                raise SourceUnavailable(reason)
+        self._datacenter, self._foreign_history = self._datacenter or source.site, source.history

@@ -1,0 +1,201 @@
+"""Find a server of a discovery cluster whose state is current, and read from it.
+
+A server is *current* if it answers a strong read. That fails on a node that has lost its quorum, and times out on one
+that lags. Reading needs only ``read:NAMESPACE``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import queue
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from discovery.client.http import BodyReader, Client, ContextFactory
+from discovery.client.problem import format_problem, printable
+from discovery.client.protocol import Response, Unreachable, path, with_query
+from discovery.security import client_tls
+from discovery.sync.engine.model import SourceUnavailable
+
+TIMEOUT_S: Final = 2.0  # longer than an election
+PAGE_SIZE: Final = 1000
+HISTORY: Final = "x-registry-history"
+
+T = TypeVar("T")
+View = Mapping[str, Any]
+"""An instance as the API returns it."""
+
+
+class Identity(msgspec.Struct, frozen=True):
+    """What tells one cluster from another.
+
+    Args:
+        site: its datacenter in lower case. It is empty before version 0.7.0.
+        history: the ID of its sequence of revisions. A restore changes it.
+    """
+
+    site: str
+    history: str
+
+
+class Server(msgspec.Struct, frozen=True):
+    """A server that was current when it was selected, and the history that it had then."""
+
+    url: str
+    history: str
+
+
+class Remote:
+    """The servers of one cluster, and the credentials for them. Any thread may call its methods.
+
+    Args:
+        token_file: a file that is read for every request, so that the token can be rotated.
+        verify: raises SourceUnavailable if a server belongs to the wrong cluster.
+        ca_option: the option that error messages recommend for an untrusted certificate, instead of the usual ones.
+    """
+
+    def __init__(
+        self, urls: Sequence[str], token: str = "", token_file: Path | None = None,
+        tls_context: ContextFactory = client_tls.context, verify: Callable[[Identity], object] = lambda _: None,
+        ca_option: str = "",
+    ) -> None:  # fmt: skip
+        self.urls: Final = tuple(urls)
+        self._token, self._token_file = token, token_file
+        self._tls_context = tls_context
+        self._verify = verify
+        self._ca_option = ca_option
+        self._read_lock = threading.Lock()
+        self._reader: tuple[Client, Server] | None = None
+
+    def client(self, url: str, timeout_s: float = TIMEOUT_S) -> Client:
+        """Return a new client of one server."""
+        if self._token_file is not None:
+            self._token = client_tls.read_token(self._token_file, self._token)
+        return Client([url], self._token, timeout_s, self._token_file, self._tls_context)
+
+    def send(self, client: Client, target: str, read_body: BodyReader | None = None) -> Response:
+        """Send a GET request and return the response, whatever its status. Raises SourceUnavailable."""
+        try:
+            return client.get(target) if read_body is None else client.send("GET", target, read_body=read_body)
+        except Unreachable as error:
+            reason = printable(str(error).partition("\n")[2].strip())
+            if self._ca_option:
+                reason = reason.replace(f"--ca-file or {client_tls.CA_VARIABLE}", self._ca_option)
+            raise SourceUnavailable(reason) from None
+
+    def _get(self, client: Client, target: str) -> Response:
+        response = self.send(client, target)
+        if not response.ok:
+            raise rejection(response)
+        return response
+
+    def identity(self) -> Identity:
+        """Return the identity of the cluster, from the first server that responds. Raises SourceUnavailable."""
+        return _first(self.urls, self._identity_at)
+
+    def _identity_at(self, url: str) -> Identity:
+        with self.client(url) as client:
+            return self._identify(client)
+
+    def _identify(self, client: Client) -> Identity:
+        response = self._get(client, path("cluster"))
+        with parsing(response.server):
+            return Identity(response.json().get("datacenter", "").lower(), response.headers[HISTORY])
+
+    def select(self, namespace: str, urls: Sequence[str]) -> Server:
+        """Return the first of ``urls`` to prove that it is current. Raises SourceUnavailable."""
+
+        def check(url: str) -> Server:
+            with self.client(url) as client:
+                identity = self._identify(client)
+                self._verify(identity)
+                server = Server(url, identity.history)
+                self.probe(client, server, namespace)
+                return server
+
+        return _first(urls, check)
+
+    def probe(self, client: Client, server: Server, namespace: str) -> int:
+        """Check that a server is current, and return the revision of the namespace. Raises SourceUnavailable."""
+        response = self._strong_read(client, server, path("namespaces", namespace, "services"), {"limit": 1})
+        with parsing(server.url):
+            return int(response.headers["x-registry-index"])
+
+    def _strong_read(self, client: Client, server: Server, target: str, query: Mapping[str, object]) -> Response:
+        response = self._get(client, with_query(target, {**query, "consistency": "strong"}))
+        require_history(server, response.headers.get(HISTORY))
+        return response
+
+    def instances(self, namespace: str, service: str, timeout_s: float) -> list[View]:
+        """Return the instances of a service as of this call or later. Raises SourceUnavailable."""
+        with self._read_lock:
+            if self._reader is not None:
+                with contextlib.suppress(SourceUnavailable):
+                    return self._list(*self._reader, namespace, service, timeout_s)
+                self._reader[0].close()
+                self._reader = None
+            server = self.select(namespace, self.urls)
+            self._reader = self.client(server.url), server
+            return self._list(*self._reader, namespace, service, timeout_s)
+
+    def _list(self, client: Client, server: Server, namespace: str, service: str, timeout_s: float) -> list[View]:
+        client.timeout_s = timeout_s
+        target = path("namespaces", namespace, "services", service, "instances")
+        views: list[View] = []
+        after = None
+        while True:
+            response = self._strong_read(client, server, target, {"limit": PAGE_SIZE, "after": after})
+            with parsing(server.url):
+                page = response.json()
+                views += page["instances"]
+                if (after := page.get("next")) is None:
+                    return views
+
+
+def rejection(response: Response) -> SourceUnavailable:
+    """Return the exception for an error response."""
+    return SourceUnavailable(" ".join(format_problem(response).split()))
+
+
+def require_history(server: Server, history: str | None) -> None:
+    """Raise SourceUnavailable if a response is not from the cluster that was verified."""
+    if history != server.history:
+        raise SourceUnavailable(f"{server.url}: the cluster was restored or replaced")
+
+
+@contextlib.contextmanager
+def parsing(url: str) -> Iterator[None]:
+    """Turn the errors of parsing a response into SourceUnavailable."""
+    try:
+        yield
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
+        raise SourceUnavailable(
+            f"{url}: cannot parse the response ({type(error).__name__}); is it a discovery server?"
+        ) from None
+
+
+def _first(urls: Sequence[str], attempt: Callable[[str], T]) -> T:
+    """Try all servers at once and return the first result, so that silent servers do not add up their timeouts."""
+    outcomes: queue.SimpleQueue[T | Exception] = queue.SimpleQueue()
+
+    def run(url: str) -> None:
+        try:
+            outcomes.put(attempt(url))
+        except Exception as error:  # noqa: BLE001 -- the caller's thread raises it
+            outcomes.put(error)
+
+    for url in urls:
+        threading.Thread(target=run, args=(url,), name="select-server", daemon=True).start()
+    reasons = set()
+    for _ in urls:
+        outcome = outcomes.get()
+        if not isinstance(outcome, Exception):
+            return outcome
+        if not isinstance(outcome, SourceUnavailable):
+            raise outcome
+        reasons.add(str(outcome))
+    raise SourceUnavailable("; ".join(sorted(reasons)))
