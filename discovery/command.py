@@ -17,7 +17,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from discovery import limits
-from discovery.core import feature_levels, validation
+from discovery.core import feature_levels, sites, validation
 from discovery.model import (
     Instance,
     InstanceRecord,
@@ -312,6 +312,11 @@ class Guarded(msgspec.Struct, frozen=True, array_like=True, tag="guarded"):
         """Whether the instance has a field of feature level 10."""
         return isinstance(self.command, Register) and self.command.instance.has_position
 
+    @property
+    def has_mirror(self) -> bool:
+        """Whether the instance has a field of feature level 11."""
+        return isinstance(self.command, Register) and self.command.instance.mirror is not None
+
 
 class Guards(msgspec.Struct, frozen=True, array_like=True):
     """The reads that a :class:`Batch` depends on. Revision 0 means absent.
@@ -353,6 +358,11 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, tag="batch"):
         """Whether an instance has a field of feature level 10."""
         return any(isinstance(change, Register) and change.instance.has_position for change in self.instances)
 
+    @property
+    def has_mirror(self) -> bool:
+        """Whether an instance has a field of feature level 11."""
+        return any(isinstance(change, Register) and change.instance.mirror is not None for change in self.instances)
+
 
 _InstanceCommand = Register | Deregister | SetStatus | ReportChecks | Relocate
 _CatalogCommand = _InstanceCommand | Guarded | Batch | SetService | DeleteService
@@ -376,6 +386,11 @@ SINCE: Final[dict[type, int]] = {
 }
 """The feature level that each command type requires. Types not listed require the base level."""
 
+_NESTED_INSTANCE_FIELDS: Final = (
+    ("is_extended", feature_levels.AGENTS),
+    ("has_position", feature_levels.POLICIES),
+    ("has_mirror", feature_levels.SITES),
+)
 SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
     Delete: (("limit", feature_levels.BOUNDED),),
     Stage: (("force", feature_levels.RECOVERY),),
@@ -385,11 +400,16 @@ SINCE_FIELD: Final[dict[type, tuple[tuple[str, int], ...]]] = {
         ("instance.checks", feature_levels.CHECKS),
         ("instance.is_extended", feature_levels.AGENTS),
         ("instance.has_position", feature_levels.POLICIES),
+        ("instance.mirror", feature_levels.SITES),
     ),
-    SetService: (("service.has_routing", feature_levels.POLICIES), ("retained", feature_levels.POLICIES)),
+    SetService: (
+        ("service.has_routing", feature_levels.POLICIES),
+        ("retained", feature_levels.POLICIES),
+        ("service.failover", feature_levels.SITES),
+    ),
     DeleteService: (("is_conditional", feature_levels.POLICIES),),
-    Guarded: (("is_extended", feature_levels.AGENTS), ("has_position", feature_levels.POLICIES)),
-    Batch: (("is_extended", feature_levels.AGENTS), ("has_position", feature_levels.POLICIES)),
+    Guarded: _NESTED_INSTANCE_FIELDS,
+    Batch: _NESTED_INSTANCE_FIELDS,
     ReportChecks: (("is_extended", feature_levels.AGENTS),),
 }
 """Fields added to existing command types, and the level required when such a field is not 0 or empty."""
@@ -405,11 +425,30 @@ def level_of(command: Command) -> int:
 
 def _value_level(command: Command) -> int:
     """Return the feature level that allows the values in the command's fields."""
+    if _names_site(command):
+        return feature_levels.SITES
     if isinstance(command, PutToken) and validation.has_alias_rule(command.token):
         return feature_levels.POLICIES
     if _has_relaxed_name(command):
         return feature_levels.NAMES
     return feature_levels.AGENTS if _has_extended_value(command) else feature_levels.BASE
+
+
+def _names_site(command: Command) -> bool:
+    """Return whether a command names a mirror namespace, which is valid only from feature level 11."""
+    match command:
+        case Register():
+            return sites.is_mirror(command.instance.namespace)
+        case Deregister() | SetStatus() | DeleteService():
+            return sites.is_mirror(command.namespace)
+        case PutToken():
+            return validation.has_site_rule(command.token)
+        case Guarded():
+            return _names_site(command.command)
+        case Batch():
+            return any(map(_names_site, command.instances))
+        case _:
+            return False
 
 
 def _has_relaxed_name(command: Command) -> bool:

@@ -20,6 +20,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from discovery import limits
+from discovery.core import sites
 
 Protocol = Literal["tcp", "udp", "sctp"]
 Status = Literal["ready", "not_ready", "draining", "maintenance"]
@@ -216,10 +217,16 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
         """Whether a field of feature level 10 is set."""
         return bool(self.host or self.locality or self.inherits_locality or self.inherits_host)
 
+    @property
+    def is_mirrored(self) -> bool:
+        """Whether it is a copy of an instance in another system: it has ``mirror`` or is in a mirror namespace."""
+        return self.mirror is not None or sites.SEPARATOR in self.namespace
+
 
 _BASIC_CHECK_FIELDS: Final = Check.__struct_fields__.index("method")
 _BASIC_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("node")
 _EXTENDED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("host")
+_POSITIONED_INSTANCE_FIELDS: Final = Instance.__struct_fields__.index("mirror")
 
 
 class Verdict(msgspec.Struct, frozen=True, array_like=True):
@@ -304,8 +311,14 @@ class Service(msgspec.Struct, frozen=True, gc=False, array_like=True):
         """Whether a field of feature level 10 is set."""
         return self.policy is not None or bool(self.aliases)
 
+    @property
+    def failover(self) -> tuple[str, ...]:
+        """The failover sites in its policy. They need feature level 11."""
+        return () if self.policy is None else self.policy.failover
+
 
 _BASIC_SERVICE_FIELDS: Final = Service.__struct_fields__.index("policy")
+_BASIC_POLICY_FIELDS: Final = Policy.__struct_fields__.index("failover")
 
 
 class ServiceRecord(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -444,15 +457,17 @@ def canonical_checks(checks: Checks | None) -> Any:
 
 
 def canonical_record(record: InstanceRecord) -> Any:
-    """Return a value that encodes ``record`` without the fields of feature levels 8 and 10 that it does not need.
+    """Return a value that encodes ``record`` without the fields of feature levels 8 to 11 that it does not need.
 
     Sizes and digests are computed from this form, so they equal those of versions that lack the fields. Everything
     else may encode the record itself, because decoders ignore trailing fields that they do not know.
     """
     spec = record.spec
-    if spec.has_position:
+    if spec.mirror is not None:
         return record
-    if spec.is_extended:
+    if spec.has_position:
+        fields = astuple(spec)[:_POSITIONED_INSTANCE_FIELDS]
+    elif spec.is_extended:
         fields = astuple(spec)[:_EXTENDED_INSTANCE_FIELDS]
     else:
         fields = (*astuple(spec)[: _BASIC_INSTANCE_FIELDS - 1], canonical_checks(spec.checks))
@@ -461,9 +476,13 @@ def canonical_record(record: InstanceRecord) -> Any:
 
 def canonical_settings(record: ServiceRecord) -> Any:
     """Return a value that encodes service settings as :func:`canonical_record` encodes an instance."""
-    if record.spec.has_routing:
+    spec = record.spec
+    if spec.failover:
         return record
-    return astuple(record.spec)[:_BASIC_SERVICE_FIELDS], *astuple(record)[1:]
+    fields = astuple(spec)[:_BASIC_SERVICE_FIELDS]
+    if spec.has_routing:
+        fields += (spec.policy and astuple(spec.policy)[:_BASIC_POLICY_FIELDS], spec.aliases)
+    return fields, *astuple(record)[1:]
 
 
 def lease_text(lease_id: int) -> str:

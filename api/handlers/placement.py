@@ -14,10 +14,12 @@ from discovery.registry.agent_directory import AgentDirectory
 def place(call: Call, spec: Instance, registration: Registration, *, is_resubmission: bool) -> Instance:
     """Return the instance of a registration with what it inherits. Below feature level 10 it inherits nothing.
 
+    Neither does a mirrored instance: its host and locality are those in its source.
+
     Args:
         is_resubmission: the registration repeats a response.
     """
-    if call.registry.level < feature_levels.POLICIES:
+    if call.registry.level < feature_levels.POLICIES or spec.is_mirrored:
         return spec
     agents, own = AgentDirectory.of(call.registry), call.app.agent
     record = call.store.instance(spec.namespace, spec.service, spec.id)

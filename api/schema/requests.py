@@ -41,7 +41,18 @@ from discovery.core import inputs, validation
 from discovery.core.agents import Caller
 from discovery.core.selection import TIERS
 from discovery.errors import FieldError
-from discovery.model import PROTOCOLS, STATUSES, Instance, Policy, Port, Service, ServiceType, Status
+from discovery.model import (
+    PROTOCOLS,
+    STATUSES,
+    Instance,
+    Mirror,
+    MirroredCheck,
+    Policy,
+    Port,
+    Service,
+    ServiceType,
+    Status,
+)
 
 
 def _lower(field: str, value: object) -> str:
@@ -146,6 +157,25 @@ _LEASE_VIEW: Final = Body(
 )
 _IN_PATH: Final = Field(TEXT, "Must be the same as in the path")
 NETWORK_ADDRESS: Final = Body({"address": Field(HOST, required=True), "network": Field(nullable(LABEL))})
+_MIRRORED_CHECK: Final = Body(
+    {
+        "id": Field(TEXT, required=True),
+        "name": Field(TEXT),
+        "status": Field(choice("passing", "warning", "critical"), required=True),
+        "of_node": Field(FLAG, "The check belongs to the node"),
+    }
+)
+_MIRROR: Final = Body(
+    {
+        "sync": Field(Kind(_lower, TEXT.schema), "The sync that owns the instance, as KIND/NAME", required=True),
+        "node": Field(TEXT, "Its Consul node in the source"),
+        "node_address": Field(TEXT),
+        "node_meta": Field(map_of(TEXT, limits.META_PAIRS_MAX)),
+        "id": Field(TEXT, "Its Consul service ID in the source"),
+        "name": Field(TEXT, "The name of its service as the source spells it"),
+        "checks": Field(list_of(_MIRRORED_CHECK.kind, limits.MIRROR_CHECKS_MAX), "The results of the source's checks"),
+    }
+)
 STATUS: Final = choice(*STATUSES)
 INSTANCE: Final = Body(
     {
@@ -174,9 +204,11 @@ INSTANCE: Final = Body(
         ),
         "host": Field(HOST_NAME, "The agent on the instance's host; empty for none (default: that of a local client)"),
         "locality": Field(Kind(_lower, TEXT.schema), "REGION or REGION/ZONE (default: the locality of its agent)"),
+        "mirror": Field(_MIRROR.kind, "The origin of an instance that a sync copies from another system"),
         **dict.fromkeys(("namespace", "service", "id"), _IN_PATH),
         "node": Field(TEXT, "Must be the Consul node that the instance is on"),
-        **_read_only("created_revision", "revision", "dns", "warning", "notes"),
+        **_read_only("created_revision", "revision", "dns", "notes"),
+        "warning": Field(ANYTHING, "With mirror: true if a check warns in the source. Otherwise it is ignored"),
     },
     extra_schema={
         "not": {
@@ -208,6 +240,10 @@ SERVICE: Final = Body(
         "use_weight": Field(FLAG, "The first record of an A or AAAA answer follows the weights"),
         "split": Field(
             map_of(PERCENT, limits.SPLIT_TAGS_MAX), "Percent of the traffic by tag, with at most two decimals; sum 100"
+        ),
+        "failover": Field(
+            list_of(Kind(_lower, TEXT.schema), limits.FAILOVER_SITES_MAX),
+            "The sites to try, in order, if no local instance is ready. * stands for all other sites",
         ),
         "aliases": Field(list_of(ALIAS, limits.ALIASES_PER_SERVICE_MAX), "Further DNS names of the service"),
         **dict.fromkeys(("namespace", "name"), _IN_PATH),
@@ -277,9 +313,9 @@ def label(field: str, raw: str) -> str:
 
 
 def name(field: str, raw: str) -> str:
-    """Validate the name of a namespace or service and return it in lower case."""
+    """Validate a ``namespace``, which may be a mirror namespace, or another name, and return it in lower case."""
     lower = codec.ascii_lower(raw)
-    reject_all(validation.name(lower, field))
+    reject_all(validation.namespace_name(lower) if field == "namespace" else validation.name(lower, field))
     return lower
 
 
@@ -378,10 +414,17 @@ def _parse_strict(
         checks=parse_checks(fields["checks"], addresses, ports, caller().agent) if fields.get("checks") else None,
         host=_host(fields),
         locality=fields.get("locality", ""),
+        warning="mirror" in fields and codec.flag("warning", fields.get("warning") or False),
+        mirror=_mirror(fields["mirror"]) if "mirror" in fields else None,
     )
     reject_all(_rename_address_errors(validation.instance(spec), "address" in fields))
     resubmission = _resubmission(fields, spec, can_complete)
     return Registration(spec, "status" in fields, ttl_ms, ttl_given, join, resubmission, host_given="host" in fields)
+
+
+def _mirror(fields: dict[str, Any]) -> Mirror:
+    checks = tuple([MirroredCheck(**{"name": "", **check}) for check in fields.get("checks", ())])
+    return Mirror(**{**fields, "node_meta": tuple(sorted(fields.get("node_meta", {}).items())), "checks": checks})
 
 
 def _host(fields: dict[str, Any]) -> str:
@@ -527,5 +570,6 @@ def _policy(fields: dict[str, Any]) -> Policy | None:
         use_priority=fields.get("use_priority", False),
         use_weight=fields.get("use_weight", False),
         split=tuple(sorted(fields.get("split", {}).items())),
+        failover=fields.get("failover", ()),
     )
     return None if policy == Policy() else policy

@@ -246,10 +246,11 @@ class Cluster(TypedDict):
     """The cluster as the responding node sees it.
 
     ``history`` identifies the sequence of revisions, ``level`` is the feature level, and ``braked`` counts the expired
-    leases that ``min_healthy`` keeps.
+    leases that ``min_healthy`` keeps. ``datacenter`` is the name by which other sites know this one.
     """
 
     node: str
+    datacenter: str
     leader: str | None
     term: int
     revision: int

@@ -18,6 +18,7 @@ from discovery.api.schema.checks import CheckView, check_views
 from discovery.api.schema.codec import encode_base64, seconds
 from discovery.checks.redaction import public_value
 from discovery.command import OpResult
+from discovery.core import sites
 from discovery.model import (
     Event,
     EventKind,
@@ -25,6 +26,7 @@ from discovery.model import (
     InstanceRecord,
     KeyRecord,
     Lease,
+    Mirror,
     Policy,
     Port,
     Service,
@@ -73,6 +75,38 @@ class LeaseView(msgspec.Struct, gc=False):
     remaining: float | int | None
 
 
+class MirroredCheckView(msgspec.Struct, gc=False, omit_defaults=True, kw_only=True):
+    """The last result of a check that runs in the source. ``of_node`` marks a check of the node."""
+
+    id: str
+    name: str = ""
+    status: str
+    of_node: bool = False
+
+
+class MirrorView(msgspec.Struct, gc=False, omit_defaults=True):
+    """The origin of a mirrored instance. ``sync`` names its owner as KIND/NAME. Empty members are omitted."""
+
+    sync: str
+    node: str = ""
+    node_address: str = ""
+    node_meta: dict[str, str] = {}
+    id: str = ""
+    name: str = ""
+    checks: list[MirroredCheckView] = []
+
+
+def mirror(origin: Mirror) -> MirrorView:
+    """Return the view of an instance's origin."""
+    checks = [
+        MirroredCheckView(id=check.id, name=check.name, status=check.status, of_node=check.of_node)
+        for check in origin.checks
+    ]
+    return MirrorView(
+        origin.sync, origin.node, origin.node_address, dict(origin.node_meta), origin.id, origin.name, checks
+    )
+
+
 # A Struct rather than a TypedDict, because lists of 10,000 are built at once.
 class InstanceView(msgspec.Struct, gc=False):
     """An instance with its lease (null if it has none) and DNS names.
@@ -80,7 +114,8 @@ class InstanceView(msgspec.Struct, gc=False):
     ``addresses`` are IP addresses, or one host name. ``networks`` has the network of each address, and is omitted if no
     address has one. ``checks`` is omitted if there are none. ``warning`` is present if a check warns, and ``node`` if
     the instance is on a Consul node. ``notes`` is in the response to a write that has less effect than it asked for.
-    ``host`` and ``locality`` say where the instance runs, and are omitted if unknown.
+    ``host`` and ``locality`` say where the instance runs, and are omitted if unknown. ``mirror`` is present if a sync
+    has copied the instance. ``dns`` has the names of its service and its own, and is empty in a mirror namespace.
     """
 
     namespace: str
@@ -98,13 +133,14 @@ class InstanceView(msgspec.Struct, gc=False):
     lease: LeaseView | None
     created_revision: int
     revision: int
-    dns: tuple[str, str]
+    dns: tuple[str, ...]
     networks: tuple[str | None, ...] | msgspec.UnsetType = msgspec.UNSET
     checks: tuple[CheckView, ...] | msgspec.UnsetType = msgspec.UNSET
     warning: bool | msgspec.UnsetType = msgspec.UNSET
     node: str | msgspec.UnsetType = msgspec.UNSET
     host: str | msgspec.UnsetType = msgspec.UNSET
     locality: str | msgspec.UnsetType = msgspec.UNSET
+    mirror: MirrorView | msgspec.UnsetType = msgspec.UNSET
     notes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -149,13 +185,14 @@ def instance(record: InstanceRecord, attached_lease: Lease | None, remaining_ms:
         lease_of(attached_lease, remaining_ms),
         record.create_revision,
         record.mod_revision,
-        (name, f"{host_label(spec)}.{name}"),
+        () if sites.SEPARATOR in spec.namespace else (name, f"{host_label(spec)}.{name}"),
         spec.networks or msgspec.UNSET,
         check_views(spec) if spec.checks else msgspec.UNSET,
         spec.warning or msgspec.UNSET,
         spec.node or msgspec.UNSET,
         spec.agent or msgspec.UNSET,
         spec.locality or msgspec.UNSET,
+        mirror(spec.mirror) if spec.mirror else msgspec.UNSET,
     )
 
 
@@ -180,6 +217,7 @@ class SettingsView(TypedDict):
     use_priority: bool
     use_weight: bool
     split: dict[str, float | int]
+    failover: tuple[str, ...]
     aliases: tuple[str, ...]
 
 
@@ -197,7 +235,7 @@ class ServiceView(SettingsView, _Notes):
     braked: int
     created_revision: int
     revision: int
-    dns: tuple[str]
+    dns: tuple[str, ...]
 
 
 def service(
@@ -217,7 +255,7 @@ def service(
         "braked": braked,
         "created_revision": 0 if record is None else record.create_revision,
         "revision": 0 if record is None else record.mod_revision,
-        "dns": (service_name(namespace, name, zone),),
+        "dns": () if sites.is_mirror(namespace) else (service_name(namespace, name, zone),),
     }
 
 
@@ -239,6 +277,7 @@ def settings(spec: Service) -> SettingsView:
         "use_priority": policy.use_priority,
         "use_weight": policy.use_weight,
         "split": {tag: _percent(share) for tag, share in policy.split},
+        "failover": policy.failover,
         "aliases": spec.aliases,
     }
 

@@ -5,12 +5,14 @@ There are three permissions, and each includes the ones before it: ``read``, ``r
 
 - ``read``: everything;
 - ``register:default``, ``register:default/web``, ``register:*/web-*``: services, by namespace and name;
+- ``register:shop@east``, ``register:*@east``, ``read:shop@*/web``: services in mirror namespaces. A rule that names
+  no site lets the client read, but not write, the mirrors of its services at all sites;
 - ``read:key:config/*``: keys;
 - ``operate:alias:db.example``, ``operate:alias:*.example``, ``operate:alias:*``: the aliases that the client may add to
   a service that it operates. Such a rule grants nothing else.
 
-In the names of namespaces, services and keys, ``*`` is allowed only at the end and matches any suffix. In an alias it
-is the first label, and matches one or more labels.
+In the names of namespaces, sites, services and keys, ``*`` is allowed only at the end and matches any suffix. In an
+alias it is the first label, and matches one or more labels.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from discovery.core import sites
 from discovery.model import is_name
 
 Permission = Literal["open", "read", "register", "operate"]
@@ -30,7 +33,8 @@ INHERIT: Final = "inherit"
 """The value of ``http.anonymous`` with which an edge (a read-only replica) requires a token if its cluster does."""
 RULE_SYNTAX: Final = (
     "must be read, register or operate, optionally with a scope: read:NAMESPACE, register:NAMESPACE/SERVICE, "
-    "read:key:KEY; a name may end in *; for aliases, use operate:alias:NAME or operate:alias:*.SUFFIX in lower case"
+    "register:NAMESPACE@SITE, read:key:KEY; a name may end in *; for aliases, use operate:alias:NAME or "
+    "operate:alias:*.SUFFIX in lower case"
 )
 _ALIAS_PREFIX: Final = "alias:"
 _KEY_PREFIX: Final = "key:"
@@ -68,22 +72,30 @@ class Rule(msgspec.Struct, frozen=True, gc=False):
     service: str = "*"
     key: str | None = None
     alias: str | None = None
+    site: str = ""
 
-    def covers(self, target: AccessTarget) -> bool:
-        """Return whether the scope includes all of ``target``."""
+    def covers(self, target: AccessTarget, level: int) -> bool:
+        """Return whether the scope includes all of ``target``, for the permission with this level."""
         if self.namespace is not None:
-            if target.namespace is None or not _matches(self.namespace, target.namespace):
+            if target.namespace is None or not self._covers_namespace(target.namespace, level):
                 return False
             return self.service == "*" if target.service is None else _matches(self.service, target.service)
         if self.key is not None:
             return target.key is not None and _matches(self.key, target.key, target.prefix)
         return self.alias is None
 
-    def covers_any_in(self, namespace: str) -> bool:
+    def covers_any_in(self, namespace: str, level: int) -> bool:
         """Return whether the scope includes at least one service in the namespace."""
         if self.namespace is None:
             return self.key is None and self.alias is None
-        return _matches(self.namespace, namespace)
+        return self._covers_namespace(namespace, level)
+
+    def _covers_namespace(self, namespace: str, level: int) -> bool:
+        assert self.namespace is not None
+        if sites.SEPARATOR not in namespace:
+            return not self.site and _matches(self.namespace, namespace)
+        name, site = sites.split(namespace)
+        return _matches(self.namespace, name) and (_matches(self.site, site) if self.site else level <= LEVEL["read"])
 
 
 def _matches(pattern: str, name: str, prefix: bool = False) -> bool:
@@ -106,9 +118,11 @@ def parse_rule(text: str) -> Rule | None:
         is_valid = alias == "*" or all(map(is_name, alias.removeprefix("*.").split(".")))
         return Rule(level, alias=alias) if is_valid and permission == "operate" else None
     namespace, slash, service = scope.partition("/")
-    if not namespace or (slash and not service) or not all(map(_is_pattern, (namespace, service))):
+    namespace, separator, site = namespace.partition(sites.SEPARATOR)
+    is_complete = namespace and (service or not slash) and (site or not separator)
+    if not is_complete or not all(map(_is_pattern, (namespace, site, service))):
         return None
-    return Rule(level, namespace, service or "*")
+    return Rule(level, namespace, service or "*", site=site)
 
 
 def _is_pattern(text: str) -> bool:
@@ -141,7 +155,7 @@ class Access:
         global_levels = (rule.level for rule in self.rules if rule.namespace is None and rule.key is None)
         self._global_level: Final = max(global_levels, default=0)
         self._max_level: Final = max((rule.level for rule in self.rules), default=0)
-        scopes = sorted({(rule.namespace or "", rule.service, rule.key or "") for rule in self.rules})
+        scopes = sorted({(rule.namespace or "", rule.site, rule.service, rule.key or "") for rule in self.rules})
         self.view: Final = (
             "" if self._global_level else hashlib.blake2b(repr(scopes).encode(), digest_size=8).hexdigest()
         )
@@ -152,7 +166,7 @@ class Access:
         if self._global_level >= level:
             return True
         for rule in self.rules:  # noqa: SIM110 -- hot path: a generator takes twice as long
-            if rule.level >= level and rule.covers(target):
+            if rule.level >= level and rule.covers(target, level):
                 return True
         return False
 
@@ -170,7 +184,7 @@ class Access:
         """Return whether the client has the permission on at least one service in the namespace."""
         level = LEVEL[permission]
         return self._global_level >= level or any(
-            rule.level >= level and rule.covers_any_in(namespace) for rule in self.rules
+            rule.level >= level and rule.covers_any_in(namespace, level) for rule in self.rules
         )
 
 

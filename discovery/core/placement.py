@@ -109,8 +109,11 @@ def keep(spec: Instance, stored: Instance, *, same_client: bool) -> Instance:
 def follow(spec: Instance, agents: Agents) -> tuple[str, str] | None:
     """Return the host and locality that a stored instance should have, or ``None`` if it has them.
 
-    An instance keeps its locality while its agent is not registered, as after a restore.
+    An instance keeps its locality while its agent is not registered, as after a restore. A mirrored instance never
+    moves, because its addresses and its host belong to another system.
     """
+    if spec.is_mirrored:
+        return None
     host = spec.host
     if not (host or spec.node) and (spec.inherits_host or not spec.has_position):
         host = _evident_host(spec) or agents.at(spec)

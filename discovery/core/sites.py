@@ -9,12 +9,15 @@ The client library imports this module, so it uses only the standard library.
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 SEPARATOR: Final = "@"
 ANY: Final = "*"
 """Stands for all other sites in a failover list."""
 CLUSTERSET_ZONE: Final = "clusterset.local"
+NAME: Final = re.compile(r"[a-z0-9_-]{1,63}")
+"""The name of a site: its datacenter in lower case."""
 
 
 def mirror_namespace(namespace: str, site: str) -> str:

@@ -14,14 +14,15 @@ from ipaddress import AddressValueError, IPv6Address
 from typing import Any, Final
 
 from discovery import limits
-from discovery.core import acl, consul_names
-from discovery.core.feature_levels import AGENTS, LEVEL, NAMES, POLICIES
+from discovery.core import acl, consul_names, sites
+from discovery.core.feature_levels import AGENTS, LEVEL, NAMES, POLICIES, SITES
 from discovery.core.selection import TIERS
 from discovery.errors import FieldError
 from discovery.model import (
     Check,
     Checks,
     Instance,
+    Mirror,
     Policy,
     Port,
     Service,
@@ -65,6 +66,11 @@ ALIAS_RULE: Final = (
     f"must be a DNS name of at most {HOST_NAME_CHARS_MAX} characters, with labels of 1..63 letters, digits, hyphens "
     "and underscores that start with a letter or digit"
 )
+SITE_RULE: Final = "must be the name of a site: 1..63 lower-case letters, digits, hyphens and underscores"
+MIRROR_NAMESPACE_RULE: Final = (
+    "must be NAMESPACE or NAMESPACE@SITE, each 1..63 lower-case letters, digits, hyphens and underscores"
+)
+SYNC_RULE: Final = "must be KIND/NAME, each 1..63 lower-case letters, digits, hyphens and underscores"
 _FROZEN_RULE_SYNTAX: Final = (  # the frozen wording of acl.RULE_SYNTAX
     "must be read, register or operate, alone or with where it holds: read:NAMESPACE, register:NAMESPACE/SERVICE, "
     "read:key:KEY; a name may end in *"
@@ -245,8 +251,10 @@ def port_name_rule(text: str, level: int = LEVEL) -> str | None:
     return "must not be a number, which would be read as a port number" if is_number else PORT_LABEL_RULE
 
 
-def _check_srv_names(namespace: str, service: str, ports: tuple[Port, ...]) -> list[FieldError]:
+def _check_srv_names(namespace: str, service: str, ports: tuple[Port, ...], level: int) -> list[FieldError]:
     """Validate that each port's DNS names fit in 255 octets, in every zone that a server can have."""
+    if level >= SITES and sites.SEPARATOR in namespace:  # the site is not part of those names
+        namespace = sites.split(namespace)[0]
     chars_max = limits.SRV_NAMES_CHARS_MAX - len(namespace) - len(service)
     if not 0 < chars_max < limits.PORT_LABEL_CHARS_MAX:
         return []
@@ -412,14 +420,46 @@ def meta(meta: tuple[tuple[str, str], ...]) -> list[FieldError]:
     return errors
 
 
+def mirror(origin: Mirror) -> list[FieldError]:
+    """Validate the origin of a mirrored instance. Apart from ``sync``, it holds any text that the source reported."""
+    kind, _, sync_name = origin.sync.partition("/")
+    is_named = sites.NAME.fullmatch(kind) and sites.NAME.fullmatch(sync_name)
+    errors = [] if is_named else [_error("sync", SYNC_RULE, origin.sync)]
+    errors += node(origin.node)
+    errors += [_error(f"node_{error.field}", error.rule, error.value) for error in meta(origin.node_meta)]
+    errors += _check_count("checks", origin.checks, limits.MIRROR_CHECKS_MAX)
+    texts = {"node_address": origin.node_address, "id": origin.id, "name": origin.name}
+    for position, result in enumerate(origin.checks[: limits.MIRROR_CHECKS_MAX]):
+        texts |= {f"checks[{position}].id": result.id, f"checks[{position}].name": result.name}
+    limit = limits.INSTANCE_NODE_CHARS_MAX
+    errors += [
+        _error(field, f"must be at most {limit} characters", text) for field, text in texts.items() if len(text) > limit
+    ]
+    return [_error(f"mirror.{error.field}", error.rule, error.value) for error in errors]
+
+
 def names(namespace: str, service: str, instance_id: str | None = None, level: int = LEVEL) -> list[FieldError]:
     """Validate a namespace, a service name and optionally an instance ID."""
     if is_label(namespace) and is_label(service) and (instance_id is None or is_instance_id(instance_id)):
         return []
-    errors = name(namespace, "namespace", level) + name(service, "service", level)
+    errors = namespace_name(namespace, level) + name(service, "service", level)
     if instance_id is not None and not is_instance_id(instance_id):
         errors.append(_error("id", INSTANCE_ID_RULE, instance_id))
     return errors
+
+
+def namespace_name(text: str, level: int = LEVEL) -> list[FieldError]:
+    """Validate a namespace. From feature level 11 it can be a mirror namespace."""
+    if level < SITES or not sites.is_mirror(text):
+        return name(text, "namespace", level)
+    local_name, site_name = sites.split(text)
+    is_valid = is_name(local_name) and sites.NAME.fullmatch(site_name)
+    return [] if is_valid else [_error("namespace", MIRROR_NAMESPACE_RULE, text)]
+
+
+def site(text: str, field: str = "site") -> list[FieldError]:
+    """Validate the name of a site."""
+    return [] if sites.NAME.fullmatch(text) else [_error(field, SITE_RULE, text)]
 
 
 def name(text: str, field: str, level: int = LEVEL) -> list[FieldError]:
@@ -438,6 +478,7 @@ def instance(spec: Instance) -> list[FieldError]:
     """Validate a complete instance. Errors use the field names of the API."""
     lists = hosts(spec.addresses) + ports(spec.ports) + tags(spec.tags) + meta(spec.meta) + node(spec.node)
     lists += (host(spec.host) if spec.host else []) + (locality(spec.locality) if spec.locality else [])
+    lists += mirror(spec.mirror) if spec.mirror else []
     return identity(spec) + lists + networks(spec.networks) + (checks(spec.checks) if spec.checks else [])
 
 
@@ -447,7 +488,9 @@ def identity(spec: Instance, level: int = LEVEL) -> list[FieldError]:
     if spec.hostname is not None:
         errors += name(spec.hostname, "hostname", level)
     if spec.ports and level >= NAMES:
-        errors += _check_srv_names(spec.namespace, spec.service, spec.ports)
+        errors += _check_srv_names(spec.namespace, spec.service, spec.ports, level)
+    if level >= SITES and spec.is_mirrored:
+        errors += _check_mirrored(spec)
     if spec.networks and len(spec.networks) != len(spec.addresses):
         errors.append(_error("addresses", f"must be as many as their networks, {len(spec.networks)}"))
     if spec.checks and any(not 0 <= check.place < len(spec.addresses) for check in spec.checks.items):
@@ -460,6 +503,16 @@ def identity(spec: Instance, level: int = LEVEL) -> list[FieldError]:
         errors += _check_range("priority", spec.priority, 0, UINT16_MAX)
     if spec.dns_ttl is not None:
         errors += _check_range("dns_ttl", spec.dns_ttl, 0, limits.DNS_TTL_S_MAX)
+    return errors
+
+
+def _check_mirrored(spec: Instance) -> list[FieldError]:
+    """Validate that nothing in this cluster decides the health of a mirrored instance."""
+    errors = []
+    if spec.checks is not None:
+        errors.append(_error("checks", "are not for a mirrored instance, whose status comes from its source"))
+    if spec.node:
+        errors.append(_error("node", "is not for a mirrored instance; its node in the source is mirror.node"))
     return errors
 
 
@@ -487,6 +540,10 @@ def _check_only_for_type(spec: Service, field: str, kind: str) -> list[FieldErro
 def service(spec: Service, level: int = LEVEL) -> list[FieldError]:
     """Validate service settings. CNAME loops between external names are handled by DNS, not here."""
     errors = names(spec.namespace, spec.name, level=level)
+    if not errors and sites.is_mirror(spec.namespace):
+        local_name = sites.split(spec.namespace)[0]
+        rule = f"must not be a mirror namespace, which holds only instances: change the service in {local_name}"
+        errors.append(_error("namespace", rule, spec.namespace))
     for field, kind in (("virtual_ips", "virtual"), ("ports", "virtual"), ("external_name", "external")):
         errors += _check_only_for_type(spec, field, kind)
     if spec.type == "virtual" and not spec.virtual_ips:
@@ -498,7 +555,7 @@ def service(spec: Service, level: int = LEVEL) -> list[FieldError]:
     errors += _addresses("virtual_ips", spec.virtual_ips, limits.VIRTUAL_IPS_MAX)
     errors += ports(spec.ports, level=level)
     if level >= NAMES:
-        errors += _check_srv_names(spec.namespace, spec.name, spec.ports)
+        errors += _check_srv_names(spec.namespace, spec.name, spec.ports, level)
     errors += _check_range("dns_ttl", spec.dns_ttl, 0, limits.DNS_TTL_S_MAX)
     errors += _check_range("min_healthy", spec.min_healthy_ppm, 0, 1_000_000)
     if spec.brake_timeout_ms is not None:
@@ -522,7 +579,20 @@ def policy(rules: Policy) -> list[FieldError]:
     errors = _check_tiers(rules.prefer) + _check_range("prefer_min", rules.prefer_min, 1, UINT16_MAX)
     if rules.prefer_min > 1 and not rules.prefer:
         errors.append(_error("prefer_min", "has no effect without prefer; set prefer or omit it", rules.prefer_min))
-    return errors + _check_split(rules.split)
+    return errors + _check_split(rules.split) + _check_failover(rules.failover)
+
+
+def _check_failover(failover: tuple[str, ...]) -> list[FieldError]:
+    errors = _check_count("failover", failover, limits.FAILOVER_SITES_MAX)
+    if errors:
+        return errors
+    for position, text in enumerate(failover):
+        field = f"failover[{position}]"
+        if text != sites.ANY and not sites.NAME.fullmatch(text):
+            errors.append(_error(field, f"{SITE_RULE}; or * for all other sites", text))
+        elif text in failover[:position]:
+            errors.append(_error(field, "must not repeat a site", text))
+    return errors
 
 
 def _check_tiers(tiers: tuple[str, ...]) -> list[FieldError]:
@@ -630,6 +700,11 @@ def has_alias_rule(spec: Token) -> bool:
     return any(rule is not None and rule.alias is not None for rule in map(acl.parse_rule, spec.rules))
 
 
+def has_site_rule(spec: Token) -> bool:
+    """Return whether a token has a rule for mirror namespaces, which is valid only from feature level 11."""
+    return any(rule is not None and rule.site for rule in map(acl.parse_rule, spec.rules))
+
+
 def is_extended_key(key: str, value: bytes = b"") -> bool:
     """Return whether a key or its value has a size that is valid only from feature level 8."""
     return key.startswith(consul_names.ALL) and (
@@ -705,7 +780,7 @@ def token(spec: Token, level: int = LEVEL) -> list[FieldError]:
 
 def _is_rule(text: str, level: int) -> bool:
     rule = acl.parse_rule(text) if len(text) <= limits.TOKEN_RULE_CHARS_MAX else None
-    if rule is None or (level < NAMES and _is_relaxed_rule(text)):
+    if rule is None or (level < NAMES and _is_relaxed_rule(text)) or (level < SITES and rule.site):
         return False
     return rule.alias is None or level >= POLICIES
 

@@ -10,8 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Generic, TypeVar
 
+from discovery.core import sites
 from discovery.model import Change
 from discovery.store import Store
+from discovery.store.tables.keyspace import stale_site
 
 Topic = tuple[str, ...]
 """A kind followed by the names that identify the topic."""
@@ -34,6 +36,11 @@ def service(namespace: str, name: str) -> Topic:
     return ("service", namespace, name)
 
 
+def service_sites(namespace: str, name: str) -> Topic:
+    """Return the topic for a service in a local namespace, its mirrors at all sites, and the stale keys of sites."""
+    return ("sites", namespace, name)
+
+
 def instance(namespace: str, service: str, id: str) -> Topic:
     """Return the topic for one instance."""
     return ("instance", namespace, service, id)
@@ -54,6 +61,7 @@ _INDEX: Final[dict[str, Callable[..., int]]] = {
     "catalog": Store.index_of_catalog,
     "namespace": Store.index_of_namespace,
     "service": Store.index_of_service,
+    "sites": Store.index_of_service_sites,
     "instance": Store.index_of_instance,
     "key": Store.index_of_key,
     "prefix": Store.index_of_prefix,
@@ -68,11 +76,12 @@ def index_of(store: Store, topic: Topic) -> int:
 class TopicIndex(Generic[_Member]):
     """Subscribers (``members``) by topic. A topic is removed with its last subscriber."""
 
-    __slots__ = ("_prefix_lengths", "members")
+    __slots__ = ("_prefix_lengths", "_site_topics", "members")
 
     def __init__(self) -> None:
         self.members: dict[Topic, dict[_Member, None]] = {}
         self._prefix_lengths: dict[int, int] = {}
+        self._site_topics: dict[Topic, None] = {}
 
     def __bool__(self) -> bool:
         return bool(self.members)
@@ -87,6 +96,8 @@ class TopicIndex(Generic[_Member]):
         if topic[0] == "prefix":
             length = len(topic[1])
             self._prefix_lengths[length] = self._prefix_lengths.get(length, 0) + 1
+        elif topic[0] == "sites":
+            self._site_topics[topic] = None
 
     def discard(self, topic: Topic, member: _Member) -> None:
         """Unsubscribe ``member`` from ``topic``, if it is subscribed."""
@@ -112,6 +123,8 @@ class TopicIndex(Generic[_Member]):
             self._prefix_lengths[length] -= 1
             if not self._prefix_lengths[length]:
                 del self._prefix_lengths[length]
+        elif topic[0] == "sites":
+            del self._site_topics[topic]
 
     def touched(self, changes: Sequence[Change]) -> dict[Topic, Sequence[Change]]:
         """Return the subscribed topics that one revision's changes affect, each with its changes.
@@ -133,9 +146,13 @@ class TopicIndex(Generic[_Member]):
             for length in self._prefix_lengths:
                 if length <= len(change.name):
                     yield ("prefix", change.name[:length])
+            if self._site_topics and stale_site(change.name):
+                yield from self._site_topics
             return
         yield CATALOG
         yield ("namespace", change.namespace)
         yield ("service", change.namespace, change.service)
+        if self._site_topics:
+            yield ("sites", sites.split(change.namespace)[0], change.service)
         if change.resource == "instance":
             yield ("instance", change.namespace, change.service, change.name)

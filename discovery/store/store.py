@@ -251,6 +251,24 @@ class Store:
         """Return the sorted names of the namespaces that have services."""
         return sorted(self._tables.catalog.namespaces)
 
+    def sites(self, namespace: str) -> list[str]:
+        """Return the sorted sites that have a mirror of a local namespace."""
+        return list(self._tables.catalog.mirrors.get(namespace, ()))
+
+    def service_sites(self, namespace: str, service: str) -> list[str]:
+        """Return the sorted sites that have mirrored instances of a service in a local namespace."""
+        mirrors = self._tables.catalog.mirrors.get(namespace, {})
+        return [site for site, mirror in mirrors.items() if service in mirror.services]
+
+    def all_sites(self) -> list[str]:
+        """Return the sorted sites that have a mirror of any namespace."""
+        return sorted(set().union(*self._tables.catalog.mirrors.values()))
+
+    @property
+    def stale_sites(self) -> frozenset[str]:
+        """The sites that their sync cannot reach."""
+        return self._tables.keys.stale_sites
+
     def counts(self, namespace: str, service: str) -> tuple[int, int]:
         """Return the service's total and ready instance counts."""
         state = self._tables.catalog.find(namespace, service)
@@ -378,6 +396,14 @@ class Store:
     def index_of_namespace(self, namespace: str) -> int:
         """Return the revision of the last change to any service in the namespace, or the floor."""
         return self._index(namespace)
+
+    def index_of_service_sites(self, namespace: str, service: str) -> int:
+        """Return the revision of the last change to a service, to its mirrors or to the set of stale sites.
+
+        It is at least the floor, which covers the mirrors and stale keys whose removal has been compacted.
+        """
+        mirrors = self._tables.catalog.mirrors_index(self.floor, namespace, service)
+        return max(self._index(namespace, service), mirrors, self._tables.keys.stale_changed)
 
     def _index(self, *names: str) -> int:
         return max(self._tables.catalog.index(self.floor, *names), self._tables.base)

@@ -80,7 +80,7 @@ class ValidatingLoader(Loader):
         namespaces = self.tables.catalog.namespaces
         count = len(namespaces) + len(rows)
         for name, _ in rows:
-            _raise_if_invalid(validation.name(name, "namespace", self.level))
+            _raise_if_invalid(validation.namespace_name(name, self.level))
             self._empty[name,] = None
         super()._namespaces(rows)
         _check_unique("namespace", len(namespaces), count)

@@ -31,7 +31,7 @@ from discovery.store.snapshot.writer import (
     SnapshotHeader,
     StagedRow,
 )
-from discovery.store.tables.catalog import NamespaceState, ServiceState, instance_size, settings_size
+from discovery.store.tables.catalog import ServiceState, instance_size, settings_size
 from discovery.store.tables.changelog import ChangeLog
 from discovery.store.tables.drains import Drain
 from discovery.store.tables.interning import LoadInterner
@@ -156,7 +156,7 @@ class Loader:
 
     def _namespaces(self, rows: list[NamespaceRow]) -> None:
         for name, changed in rows:
-            self.tables.catalog.namespaces[name] = NamespaceState(self._interner.name(name), {}, changed)
+            self.tables.catalog.add_namespace(self._interner.name(name), changed)
 
     def _services(self, rows: list[ServiceRow]) -> None:
         catalog = self.tables.catalog

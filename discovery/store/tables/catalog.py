@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
+from discovery.core import sites
 from discovery.core.zones import AliasIndex
 from discovery.model import Change, Instance, InstanceRecord, Service, ServiceRecord, canonical_checks
 
@@ -78,15 +79,17 @@ class Catalog:
     Attributes:
         local: for each agent, the namespace, service and ID of the instances that fail with it.
         aliases: the service of each alias. It is derived from the settings, so snapshots do not contain it.
+        mirrors: for each namespace that is mirrored, its mirror namespaces by site, in sorted order.
     """
 
-    __slots__ = ("aliases", "bytes", "changed", "instances", "local", "namespaces", "services", "tombstones")
+    __slots__ = ("aliases", "bytes", "changed", "instances", "local", "mirrors", "namespaces", "services", "tombstones")
 
     def __init__(self) -> None:
         self.namespaces: dict[str, NamespaceState] = {}
         self.tombstones: dict[tuple[str, ...], int] = {}
         self.local: dict[str, set[tuple[str, str, str]]] = {}
         self.aliases = AliasIndex()
+        self.mirrors: dict[str, dict[str, NamespaceState]] = {}
         self.changed = 0
         self.instances = 0
         self.services = 0
@@ -208,7 +211,7 @@ class Catalog:
         """Return the service's state, creating it if necessary. Set its index and those of its parents."""
         parent = self.namespaces.get(namespace)
         if parent is None:
-            parent = self.namespaces[namespace] = NamespaceState(namespace, {})
+            parent = self.add_namespace(namespace)
         state = parent.services.get(service)
         if state is None:
             state = parent.services[service] = ServiceState(parent.name, service, None, {})
@@ -217,14 +220,32 @@ class Catalog:
         self.changed = parent.changed = state.changed = revision
         return state
 
+    def add_namespace(self, namespace: str, changed: int = 0) -> NamespaceState:
+        """Add a namespace that has no services yet."""
+        state = self.namespaces[namespace] = NamespaceState(namespace, {}, changed)
+        name, site = sites.split(namespace)
+        if site:
+            self.mirrors[name] = dict(sorted({**self.mirrors.get(name, {}), site: state}.items()))
+        return state
+
+    def _remove_namespace(self, namespace: str) -> None:
+        del self.namespaces[namespace]
+        name, site = sites.split(namespace)
+        if site:
+            del self.mirrors[name][site]
+            if not self.mirrors[name]:
+                del self.mirrors[name]
+
     def _remove_empty_service(self, state: ServiceState, revision: int) -> None:
         parent = self.namespaces[state.namespace]
         del parent.services[state.name]
         parent.order = None
         self.services -= 1
         self.tombstones[(state.namespace, state.name)] = revision
+        if sites.is_mirror(state.namespace):
+            self.tombstones[_any_site(state.namespace, state.name)] = revision
         if not parent.services:
-            del self.namespaces[state.namespace]
+            self._remove_namespace(state.namespace)
             self.tombstones[(state.namespace,)] = revision
 
     def service_names(self, namespace: str) -> list[str]:
@@ -249,6 +270,12 @@ class Catalog:
         """Return the index of a namespace, service or instance, identified by one, two or three names."""
         live = self._live_index(*names)
         return self.tombstones.get(names, floor) if live is None else live
+
+    def mirrors_index(self, floor: int, namespace: str, service: str) -> int:
+        """Return the revision of the last change to a service's mirrors at any site, and at least the floor."""
+        states = (parent.services.get(service) for parent in self.mirrors.get(namespace, {}).values())
+        removed = self.tombstones.get(_any_site(namespace, service), floor)
+        return max(floor, removed, *(state.changed for state in states if state is not None))
 
     def _live_index(self, namespace: str, service: str | None = None, instance_id: str | None = None) -> int | None:
         parent = self.namespaces.get(namespace)
@@ -276,7 +303,14 @@ class Catalog:
                     self.tombstones[key] = revision
 
 
+def _any_site(namespace: str, service: str) -> tuple[str, str]:
+    """Return the key of the tombstone that a service's mirrors share. It outlives their namespaces."""
+    return sites.mirror_namespace(sites.split(namespace)[0], sites.ANY), service
+
+
 def _tombstone_keys(change: Change) -> tuple[tuple[Any, ...], ...]:
     service = (change.namespace, change.service)
     instance = (*service, change.name)
+    if sites.is_mirror(change.namespace):
+        return (change.namespace,), service, instance, _any_site(*service)
     return ((change.namespace,), service, instance) if change.resource == "instance" else ((change.namespace,), service)

@@ -15,7 +15,7 @@ import msgspec
 from discovery import limits
 from discovery.core import feature_levels, validation
 from discovery.errors import FieldError
-from discovery.model import Checks, Event, Instance, Port
+from discovery.model import Checks, Event, Instance, Mirror, Port
 
 T = TypeVar("T")
 
@@ -63,8 +63,8 @@ class Interner:
     """The pools for all instance fields and lease TTLs."""
 
     __slots__ = (
-        "addresses", "agents", "checks", "hosts", "legacy_checks", "legacy_ports", "localities", "meta", "networks",
-        "nodes", "ports", "stored_tags", "tags", "ttls",
+        "addresses", "agents", "checks", "hosts", "legacy_checks", "legacy_ports", "localities", "meta", "mirrors",
+        "networks", "nodes", "ports", "stored_tags", "tags", "ttls",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -84,6 +84,9 @@ class Interner:
         self.networks: InternPool[tuple[str | None, ...]] = InternPool(validation.networks, limits.SHARED_VALUES_MAX)
         self.checks: InternPool[Checks] = InternPool(
             validation.checks, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
+        )
+        self.mirrors: InternPool[Mirror] = InternPool(
+            validation.mirror, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
         )
         # A pooled value is not validated again, so the rules below feature level 9 need pools of their own.
         self.legacy_ports: InternPool[tuple[Port, ...]] = InternPool(
@@ -128,6 +131,7 @@ class Interner:
             self.localities.intern(spec.locality, errors) if spec.locality else "",
             spec.inherits_locality,
             spec.inherits_host,
+            spec.mirror and self.mirrors.intern(spec.mirror, errors),
         )
 
 
@@ -173,6 +177,7 @@ class LoadInterner:
             spec.locality and share(spec.locality, spec.locality),
             spec.inherits_locality,
             spec.inherits_host,
+            spec.mirror and share(spec.mirror, spec.mirror),
         )
 
     def event(self, event: Event) -> Event:

@@ -4,11 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from discovery.core import consul_names
+from discovery.core import consul_names, sites, sync_keys
 from discovery.model import Change, KeyRecord
 from discovery.store.tables.agent_records import is_own_key
 from discovery.store.tables.ledger import CONSUL_RECORDS, KEYS, Scope
 from discovery.store.tables.sorted_index import SortedIndex
+
+_STALE_START, _STALE_END = sync_keys.stale_key(sync_keys.site_sync(sites.ANY)).split(sites.ANY)
+
+
+def stale_site(key: str) -> str:
+    """Return the site that a key marks as stale, or an empty string if it is another key."""
+    if not key.startswith(_STALE_START):
+        return ""
+    site, end, rest = key.removeprefix(_STALE_START).partition(_STALE_END)
+    return site if end and not rest and sites.NAME.fullmatch(site) else ""
 
 
 def key_scope(key: str) -> Scope:
@@ -20,9 +30,16 @@ class Keyspace:
     """Keys and their records. ``bytes`` is the total size of keys (in characters) and values.
 
     The sorted index contains each existing key and each key with a tombstone exactly once.
+
+    Attributes:
+        stale_sites: the sites whose stale key exists.
+        stale_changed: the revision of the last change to such a key. It is exact only above the compaction floor.
     """
 
-    __slots__ = ("_sorted", "bytes", "changed", "consul_bytes", "consul_records", "records", "tombstones")
+    __slots__ = (
+        "_sorted", "bytes", "changed", "consul_bytes", "consul_records", "records", "stale_changed", "stale_sites",
+        "tombstones",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.records: dict[str, KeyRecord] = {}
@@ -31,6 +48,8 @@ class Keyspace:
         self.consul_records = 0  # included in the totals
         self.consul_bytes = 0
         self.changed = 0
+        self.stale_sites: frozenset[str] = frozenset()
+        self.stale_changed = 0
         self._sorted = SortedIndex(self._index)
 
     def put(self, key: str, record: KeyRecord) -> None:
@@ -48,6 +67,12 @@ class Keyspace:
         before = self.size(key)
         self._count(key, int(before is None), len(key) + len(record.value) - (before or 0))
         self.records[key] = record
+        self._track_stale(key, record.mod_revision)
+
+    def _track_stale(self, key: str, revision: int) -> None:
+        if site := stale_site(key):
+            self.stale_sites = self.stale_sites | {site} if key in self.records else self.stale_sites - {site}
+            self.stale_changed = max(self.stale_changed, revision)
 
     def _count(self, key: str, count: int, size: int) -> None:
         self.bytes += size
@@ -73,6 +98,7 @@ class Keyspace:
         self._count(key, -1, -len(key) - len(self.records.pop(key).value))
         self.tombstones[key] = revision
         self.changed = revision
+        self._track_stale(key, revision)
         self._sorted.touch(key, revision)
 
     def with_prefix(self, prefix: str, after: str | None = None) -> Iterator[str]:
@@ -110,3 +136,4 @@ class Keyspace:
         for change in changes:
             if change.kind == "delete" and change.resource == "key" and change.name not in self.records:
                 self.tombstones[change.name] = revision
+                self._track_stale(change.name, revision)
