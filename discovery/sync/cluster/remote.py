@@ -54,19 +54,20 @@ class Remote:
 
     Args:
         token_file: a file that is read for every request, so that the token can be rotated.
-        verify: raises SourceUnavailable if a server belongs to the wrong cluster.
         ca_option: the option that error messages recommend for an untrusted certificate, instead of the usual ones.
+
+    Attributes:
+        verify: raises SourceUnavailable if a server belongs to the wrong cluster.
     """
 
     def __init__(
         self, urls: Sequence[str], token: str = "", token_file: Path | None = None,
-        tls_context: ContextFactory = client_tls.context, verify: Callable[[Identity], object] = lambda _: None,
-        ca_option: str = "",
+        tls_context: ContextFactory = client_tls.context, ca_option: str = "",
     ) -> None:  # fmt: skip
         self.urls: Final = tuple(urls)
         self._token, self._token_file = token, token_file
         self._tls_context = tls_context
-        self._verify = verify
+        self.verify: Callable[[Identity], object] = lambda _: None
         self._ca_option = ca_option
         self._read_lock = threading.Lock()
         self._reader: tuple[Client, Server] | None = None
@@ -112,7 +113,7 @@ class Remote:
         def check(url: str) -> Server:
             with self.client(url) as client:
                 identity = self._identify(client)
-                self._verify(identity)
+                self.verify(identity)
                 server = Server(url, identity.history)
                 self.probe(client, server, namespace)
                 return server
@@ -185,7 +186,7 @@ def _first(urls: Sequence[str], attempt: Callable[[str], T]) -> T:
     def run(url: str) -> None:
         try:
             outcomes.put(attempt(url))
-        except Exception as error:  # noqa: BLE001 -- the caller's thread raises it
+        except Exception as error:  # the caller's thread raises it
             outcomes.put(error)
 
     for url in urls:

@@ -1,0 +1,127 @@
+"""``discovery sync cluster``: mirror namespaces of another site."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+from urllib.parse import urlsplit
+
+import click
+
+from discovery.cli.common.command import Command
+from discovery.cli.sync import common as shared
+from discovery.client.servers import InvalidServer, server_url
+from discovery.core import inputs, sites, validation
+from discovery.sync.engine.model import SourceUnavailable
+from discovery.system import user_files
+
+if TYPE_CHECKING:
+    from discovery.sync.cluster.remote import Identity, Remote
+
+logger: Final = logging.getLogger(__name__)
+
+
+def _parse_namespaces(ctx: click.Context, param: click.Parameter, values: Sequence[str]) -> tuple[str, ...]:
+    names = shared.split_names(ctx, param, values)
+    if not names:
+        raise click.BadParameter("name at least one namespace")
+    for name in names:
+        if sites.is_mirror(name):
+            raise click.BadParameter(f"{name!r} is a mirror namespace; mirror it from its own site with another sync")
+        if errors := validation.name(name, "namespace"):
+            raise click.BadParameter(f"{name!r} {errors[0].rule}")
+    return names
+
+
+def _parse_site(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
+    if value is None:
+        return None
+    if errors := validation.site(inputs.name(value)):
+        raise click.BadParameter(f"{value!r} {errors[0].rule}")
+    return inputs.name(value)
+
+
+@click.command(
+    cls=Command,
+    epilog="""\b
+Examples:
+  discovery sync cluster --source http://10.1.0.1:8500 --namespace default
+  discovery sync cluster --site east --namespace shop --namespace default \\
+      --source https://10.1.0.1:8500,https://10.1.0.2:8500,https://10.1.0.3:8500 \\
+      --source-ca east-ca.pem --source-token-file east.token
+
+Runs until it is stopped. It copies the instances of each namespace NS into the local namespace NS@SITE, where services
+with a failover list use them. The source token needs read:NS. The local token and CA are never used for the source.
+For high availability, run two copies with the same options.""",
+    option_sections={"What to mirror": ("--namespace", "--site"), **shared.SOURCE_SECTION, **shared.SECTIONS},
+)
+@click.option(
+    "--namespace", "-n", "namespaces", multiple=True, default=("default",), show_default=True,
+    callback=_parse_namespaces, metavar="NS", help="Namespace to mirror (repeatable)",
+)  # fmt: skip
+@click.option(
+    "--site", callback=_parse_site, metavar="NAME",
+    help="Name of the other site. With it, the sync can start while the source is down  [default: its datacenter]",
+)  # fmt: skip
+@shared.source_options("URL of a node of the other cluster (repeatable; required)")
+@shared.sync_options()
+def cluster(
+    namespaces: Sequence[str], site: str | None, source: shared.SourceOptions, common: shared.SyncOptions
+) -> None:
+    """Mirror namespaces of another discovery cluster."""
+    from discovery.sync.cluster.adapter import ClusterAdapter, SourceCheck, conflict
+    from discovery.sync.cluster.remote import Remote
+
+    remote = Remote(_source_urls(source), "", source.token_file, source.tls_context, ca_option="--source-ca")
+    client = common.connect()
+    local = Remote(client.servers, client.token, client.token_file)
+    identity = _identity(remote) if site else _required_identity(remote)
+    site = site or _site_of(identity)
+    if reason := conflict(site, identity, _identity(local)):
+        raise click.UsageError(reason)
+    remote.verify = SourceCheck(site, local.identity)
+    logger.info("following %s as site %s", ", ".join(remote.urls), site)
+    shared.run("cluster", site, ClusterAdapter(remote, site, namespaces), common)
+
+
+def _source_urls(source: shared.SourceOptions) -> list[str]:
+    """Validate the options of the source, and return its complete URLs."""
+    if not source.urls:
+        raise click.UsageError("--source is required: give the URL of a node of the other cluster")
+    try:
+        urls = list(dict.fromkeys(map(server_url, source.urls)))
+        if source.token_file is not None:
+            user_files.read_token(source.token_file)
+    except InvalidServer as error:
+        raise click.BadParameter(str(error), param_hint="'--source'") from error
+    except user_files.InvalidFile as error:
+        raise click.BadParameter(str(error), param_hint="'--source-token-file'") from error
+    if (source.ca or source.cert) and (plain := [url for url in urls if urlsplit(url).scheme == "http"]):
+        raise click.UsageError(f"--source-ca and --source-cert need HTTPS, but --source is {plain[0]}; use https://")
+    return urls
+
+
+def _identity(remote: Remote) -> Identity | None:
+    """Return the identity of a cluster, or ``None`` if it is down. The sync reports that, and checks it later."""
+    try:
+        return remote.identity()
+    except SourceUnavailable:
+        return None
+
+
+def _required_identity(remote: Remote) -> Identity:
+    try:
+        return remote.identity()
+    except SourceUnavailable as error:
+        raise click.ClickException(
+            f"cannot read the name of the source's site: {error}\nTo start while the source is down, pass --site."
+        ) from error
+
+
+def _site_of(identity: Identity | None) -> str:
+    if identity is None or not identity.site:
+        raise click.UsageError("the source does not report its datacenter; upgrade it, or pass --site")
+    if errors := validation.site(identity.site):
+        raise click.UsageError(f"the source's datacenter {identity.site!r} {errors[0].rule}; pass --site")
+    return identity.site

@@ -1,0 +1,92 @@
+"""The conversion of another site's instances, and the checks of a source."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from discovery.cli.sync.cluster import cluster
+from discovery.core import consul_names
+from discovery.sync.cluster import convert
+from discovery.sync.cluster.adapter import SourceCheck
+from discovery.sync.cluster.remote import Identity, Remote
+from discovery.sync.engine.adapter import Malformed, Record
+from discovery.sync.engine.model import SourceUnavailable
+from harness.fakes.http_server import server as stub_server
+
+VIEW = {
+    "namespace": "shop", "service": "web", "id": "a", "addresses": ["10.0.0.1"], "status": "ready", "weight": 0,
+    "priority": 0, "dns_ttl": 0, "lease": {"id": "1"}, "checks": [{"type": "tcp"}], "revision": 7,
+}  # fmt: skip
+
+
+def body(**fields: Any) -> dict[str, Any]:
+    entry = convert.entry(VIEW | fields, "east")
+    assert isinstance(entry, Record)
+    return entry.body
+
+
+def test_copy_keeps_zero_values_and_has_no_lease_or_checks() -> None:
+    expected = {"addresses": ["10.0.0.1"], "status": "ready", "weight": 0, "priority": 0, "dns_ttl": 0, "host": ""}
+    assert convert.entry(VIEW, "east") == Record("web/a", ("shop@east", "web"), "a", expected)
+
+
+@pytest.mark.parametrize(
+    ("host", "expected"), [("h1", "h1.east"), ("H1", "h1.east"), ("a b", ""), ("a." * 125 + "a", "")]
+)
+def test_host_is_qualified_with_the_site(host: str, expected: str) -> None:
+    assert body(host=host)["host"] == expected
+
+
+def test_consul_id_is_recovered_only_from_a_qualified_id() -> None:
+    assert body(node="h1", id=consul_names.qualified_id("h1", "web-1"))["mirror"] == {"node": "h1", "id": "web-1"}
+    assert body(node="h1", id="h1.web-1-01234567")["mirror"] == {"node": "h1"}
+
+
+def test_origin_of_a_mirrored_instance_is_kept_without_its_sync() -> None:
+    origin = {"node": "h1", "name": "Web", "checks": [{"id": "c", "name": "c", "status": "passing"}]}
+    assert body(mirror={"sync": "consul/old", **origin})["mirror"] == origin
+
+
+def test_incomplete_instance_is_malformed() -> None:
+    assert isinstance(convert.entry({"namespace": "shop", "service": "web", "id": "a"}, "east"), Malformed)
+
+
+def test_source_check_rejects_the_local_cluster_and_a_second_datacenter() -> None:
+    check = SourceCheck("east", lambda: Identity("west", "local"))
+    with pytest.raises(SourceUnavailable, match="into itself"):
+        check(Identity("west", "local"))
+    check(Identity("east", "first"))
+    check(Identity("east", "restored"))
+    with pytest.raises(SourceUnavailable, match="'north' instead of 'east'"):
+        check(Identity("north", "other"))
+    with pytest.raises(SourceUnavailable, match="name of the local one"):
+        SourceCheck("west", lambda: Identity("west", "local"))(Identity("east", "first"))
+
+
+@pytest.mark.parametrize("response", [(200, b"<html>"), (200, []), (200, {"datacenter": 1}), (200, {})])
+def test_another_kind_of_server_is_unavailable(response: tuple[int, object]) -> None:
+    with stub_server() as server:
+        server.respond_with(response)
+        with pytest.raises(SourceUnavailable, match="is it a discovery server"):
+            Remote([server.url]).identity()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ([], "--source is required"),
+        (["--source", "ftp://x"], "is not a server URL"),
+        (["-n", "shop@east"], "is a mirror namespace"),
+        (["-n", "a/b"], "Invalid value for '--namespace'"),
+        (["-n", ","], "at least one namespace"),
+        (["--site", "a@b"], "Invalid value for '--site'"),
+        (["--site", ""], "Invalid value for '--site'"),
+    ],
+)
+def test_invalid_options_are_usage_errors(arguments: list[str], message: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("discovery.system.log.setup", lambda *_, **__: None)
+    result = CliRunner().invoke(cluster, arguments)
+    assert (result.exit_code, message in " ".join(result.output.split())) == (2, True), result.output
