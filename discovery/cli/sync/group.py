@@ -5,9 +5,10 @@ from __future__ import annotations
 import click
 
 from discovery.cli.common.command import Group
-from discovery.cli.sync import kubernetes
+from discovery.cli.sync import cluster, kubernetes
 
 COMMANDS = (
+    cluster.cluster,
     kubernetes.kubernetes,
 )  # fmt: skip
 
