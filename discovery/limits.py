@@ -309,6 +309,10 @@ KUBERNETES_LINE_BYTES_MAX: Final = 4 * 1024 * 1024
 # Consul as the source of a sync
 CONSUL_SOURCE_BYTES_MAX: Final = 512 * 1024 * 1024  # the catalog is one response, with about 1 KiB per instance
 
+# etcd and ZooKeeper as the source of a sync
+SYNC_SOURCE_KEYS_MAX: Final = 2 * INSTANCES_MAX  # keys or znodes, including those that are not instances
+ETCD_RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024  # a page of keys, or one message of a watch
+
 # Container agent
 AGENT_EVENTS_MAX: Final = 500
 
