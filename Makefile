@@ -127,7 +127,7 @@ pictures: $(STAMP) clients
 	$(BIN)/python -m harness.dev.screenshots docs/pictures
 
 lock:
-	uv pip compile $(COMPILE) pyproject.toml -o requirements/run.txt
+	uv pip compile $(COMPILE) --extra zookeeper pyproject.toml -o requirements/run.txt
 	uv pip compile $(COMPILE) --group dev --group build pyproject.toml -o $(LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:clients -o $(CLIENTS_LOCK)
 	uv pip compile $(COMPILE) --group pyproject.toml:image -c $(LOCK) -o $(IMAGE_LOCK)
