@@ -26,6 +26,7 @@ from discovery.errors import FieldError, HolderConflict, NotFound
 from discovery.lease.heartbeats import Beat, Records
 from discovery.model import Instance, InstanceRecord, Lease
 from discovery.store import Store
+from discovery.store.tables.catalog import mirror_size
 
 LIST_QUERY: Final = frozenset({"status", "tag", "meta"})
 REASONS: Final[tuple[DeregisterReason, ...]] = get_args(DeregisterReason)
@@ -332,6 +333,7 @@ def json_size(record: InstanceRecord) -> int:
     """Estimate the size of an instance as JSON, in bytes."""
     spec = record.spec
     lists_size = 40 * (len(spec.addresses) + len(spec.ports)) + sum(map(len, spec.tags)) + len(spec.node)
+    lists_size += 0 if spec.mirror is None else 100 + 60 * len(spec.mirror.checks) + mirror_size(spec.mirror)
     return 500 + lists_size + sum([len(name) + len(value) for name, value in spec.meta])
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from itertools import filterfalse
 from typing import Final, cast
 
 from aiohttp import web
@@ -19,6 +20,7 @@ from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema import codec, requests
 from discovery.api.schema.types import choice
+from discovery.core import sites
 from discovery.errors import Unavailable
 from discovery.model import STATUSES, InstanceRecord, Port
 from discovery.registry.topics import Topic, index_of
@@ -60,12 +62,12 @@ async def targets(call: Call) -> web.StreamResponse:
 
 
 def _records(call: Call, store: Store, namespace: str | None, service: str | None) -> Iterator[InstanceRecord | None]:
-    """Yield the instances of a namespace and service in ID order. ``None`` selects all namespaces or services.
+    """Yield the instances of a namespace and service in ID order. ``None`` selects all services or local namespaces.
 
     The state may change during the scan, as in :func:`.instances.list_all`. Each service and each removed instance
     yields ``None``.
     """
-    for ns in store.namespaces() if namespace is None else [namespace]:
+    for ns in filterfalse(sites.is_mirror, store.namespaces()) if namespace is None else [namespace]:
         for name in store.services(ns) if service is None else [service]:
             yield None
             if call.can_read(ns, name):
@@ -138,6 +140,10 @@ def _labels(record: InstanceRecord, port: Port) -> dict[str, str]:
         ipv4, ipv6 = by_family(spec.addresses)
         if ipv4 and ipv6:
             labels[f"{PREFIX}address_ipv4"], labels[f"{PREFIX}address_ipv6"] = ipv4[0], ipv6[0]
+    if sites.is_mirror(spec.namespace):
+        labels[f"{PREFIX}site"] = sites.split(spec.namespace)[1]
+    if spec.mirror is not None:
+        labels[f"{PREFIX}sync"] = spec.mirror.sync
     if spec.meta:
         labels.update(_meta(spec.meta))
     return labels

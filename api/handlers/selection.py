@@ -7,7 +7,7 @@ import bisect
 import itertools
 from collections.abc import Iterable, Iterator, Mapping
 from operator import attrgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from aiohttp import web
@@ -20,26 +20,40 @@ from discovery.api.request.context import Call
 from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, Page, in_slices, page_of, take_page
 from discovery.api.schema import codec, requests
 from discovery.api.schema.responses import Selection, SelectionGroup, SelectionOutcome
-from discovery.core import selection, validation
+from discovery.core import selection, sites, validation
 from discovery.core.agents import LOCALITY_RULE, is_locality
-from discovery.core.selection import Decision, Group, Position, Profile
+from discovery.core.selection import Decision, Group, Position, Profile, Step
 from discovery.core.selection_outcome import outcomes
 from discovery.errors import Compacted
 from discovery.model import InstanceRecord, Policy, Service
-from discovery.registry.topics import Topic
+from discovery.registry.topics import Topic, index_of, service_sites
 from discovery.store import Store
 
-QUERY: Final = PAGE_QUERY | {"tag", "meta", "port", "host", "locality", "id"}
+QUERY: Final = PAGE_QUERY | {"tag", "meta", "port", "host", "locality", "id", "site"}
 _INLINE_PROFILES_MAX: Final = 500  # a decision among this many takes about a millisecond
 _CHANGES_MAX: Final = 10_000  # of the change log, read without a pause
 _ID: Final = attrgetter("spec.id")
 
 
+class _Source(NamedTuple):
+    """The candidates of one site, which is empty for the local one, and the failover step that led to it, if any."""
+
+    candidates: Candidates
+    site: str = ""
+    is_stale: bool = False
+    steps: tuple[Step, ...] = ()
+
+
 def topic(call: Call) -> Topic:
-    """Return the topic of the service, after rejecting what the handler would reject."""
+    """Return the topic of the service, after rejecting what the handler would reject.
+
+    It includes other sites only if they can affect the response. Setting ``failover`` is a change to the service.
+    """
     _position(call)
     _ids(call)
-    return topics.instances(call)
+    local = topics.instances(call)
+    service = _service(call)
+    return service_sites(service.namespace, service.name) if _site(call, service) or service.failover else local
 
 
 async def get(call: Call) -> web.StreamResponse:
@@ -48,22 +62,67 @@ async def get(call: Call) -> web.StreamResponse:
     Scanning a large service takes many loop iterations. The response has the index and revision from the start of the
     scan, so a client that continues from there misses nothing.
     """
-    namespace, name = requests.names(call.parameters["namespace"], call.parameters["service"])[:2]
-    position, page, store = _position(call), page_of(call), call.store
-    index, revision = store.index_of_service(namespace, name), store.revision
-    record = store.service(namespace, name)
-    service = Service(namespace, name) if record is None else record.spec
-    candidates = await _candidates(call, service, position)
+    service, position, page, store = _service(call), _position(call), page_of(call), call.store
+    index, revision = index_of(store, topic(call)), store.revision
+    source = await _source(call, service, position)
+    candidates = source.candidates
     decision = await _decide(candidates.counts, service.policy, position)
     body: Selection = {
         "position": {"host": position.agent, "locality": position.locality},
+        "site": source.site or None,
+        "stale": source.is_stale,
         "groups": [await _group_view(call, candidates, decision, group, page) for group in decision.groups],
-        "steps": [{"rule": step.rule, "detail": step.detail} for step in decision.steps],
+        "steps": [{"rule": step.rule, "detail": step.detail} for step in (*source.steps, *decision.steps)],
         "revision": revision,
     }
     if ids := _ids(call):
         body["outcomes"] = _outcome_views(ids, candidates, decision, service.policy, position)
     return call.read_response(body, index, revision)
+
+
+def _service(call: Call) -> Service:
+    """Return the settings of the service in the path, or the defaults. Raises InvalidInput."""
+    namespace, name = requests.names(call.parameters["namespace"], call.parameters["service"])[:2]
+    record = call.store.service(namespace, name)
+    return Service(namespace, name) if record is None else record.spec
+
+
+def _site(call: Call, service: Service) -> str | None:
+    """Return the site in ``?site=`` or in the namespace: empty for the local one, ``None`` if there is neither.
+
+    Raises:
+        InvalidInput: the name is invalid, or the request has both.
+    """
+    text, own = call.option("site"), sites.split(service.namespace)[1]
+    if text is None:
+        return own or None
+    if own:
+        codec.reject("site", "cannot be combined with a mirror namespace; use one of them", text)
+    site = codec.ascii_lower(text)
+    codec.reject_all(validation.site(site))
+    return "" if site == call.app.agent.datacenter else site
+
+
+async def _source(call: Call, service: Service, position: Position) -> _Source:
+    """Return the candidates of the requested site. Without one, return the local ones or those that replace them."""
+    stale, requested = call.store.stale_sites, _site(call, service)
+    if requested:
+        return _Source(await _candidates(call, _at_site(service, requested), position), requested, requested in stale)
+    mirrored = call.store.service_sites(service.namespace, service.name) if service.failover else []
+    local = await _candidates(call, service, position)
+    if local.records or requested is not None or not service.failover:
+        return _Source(local)
+    for site in selection.failover_order(service.failover, mirrored, stale):
+        candidates = await _candidates(call, _at_site(service, site), position)
+        if candidates.records:
+            return _Source(candidates, site, site in stale, (selection.failover_step(site, stale=site in stale),))
+    return _Source(local, steps=(selection.failover_step("", stale=False),))
+
+
+def _at_site(service: Service, site: str) -> Service:
+    """Return the settings that apply to a service's mirror: only the local policy."""
+    namespace = sites.mirror_namespace(sites.split(service.namespace)[0], site)
+    return Service(namespace, service.name, policy=service.policy)
 
 
 def _position(call: Call) -> Position:

@@ -38,7 +38,7 @@ from discovery.command import (
     TxnDone,
     Written,
 )
-from discovery.core import acl, consul_names, feature_levels
+from discovery.core import acl, consul_names, feature_levels, sites
 from discovery.core.acl import Access, AccessTarget, Permission
 from discovery.core.agents import AgentInfo, Caller, read_settings
 from discovery.errors import Forbidden, RegistryError, Unauthorized
@@ -58,6 +58,8 @@ INDEX: Final = istr("X-Registry-Index")
 VISIBLE: Final = istr("X-Registry-Visible")
 MISSING: Final = istr("X-Registry-Missing")
 POSITION: Final = istr("X-Registry-Position")
+SITE_STALE: Final = istr("X-Registry-Site-Stale")
+"""Whether the site of the mirror namespace in the path is unreachable."""
 CLIENT: Final = istr("X-Registry-Client")
 """``ADDRESS LOCALITY`` of the edge's client. Every forwarded request has it."""
 LEVEL: Final = istr("X-Registry-Level")
@@ -369,7 +371,14 @@ class Call:
 
     def read_headers(self, index: int) -> dict[str, str]:
         """Return the staleness and index headers of a read. A strong read has a staleness of 0."""
-        return {STALENESS: "0" if self.strong else str(self.registry.staleness_ms()), INDEX: str(index)}
+        headers: dict[str, str] = {
+            STALENESS: "0" if self.strong else str(self.registry.staleness_ms()),
+            INDEX: str(index),
+        }
+        if sites.SEPARATOR in (namespace := self.parameters.get("namespace", "")):
+            site = sites.split(codec.ascii_lower(namespace))[1]
+            headers[SITE_STALE] = "true" if site in self.store.stale_sites else "false"
+        return headers
 
     def position_headers(self) -> dict[str, str]:
         """Return the header with this agent's name and locality, for clients that apply a policy themselves."""

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from discovery import limits
 from discovery.api.schema.codec import DURATION_PATTERN, INTEGER_MAX, LEASE_PATTERN
-from discovery.api.schema.types import LABEL_SCHEMA, NAME_SCHEMA, Schema
+from discovery.api.schema.types import LABEL_SCHEMA, NAME_SCHEMA, NAMESPACE_SCHEMA, SITE_SCHEMA, Schema
 from discovery.model import INSTANCE_ID, STATUSES
 
 _TEXT: Final[Schema] = {"type": "string"}
@@ -50,7 +50,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "locality": (_TEXT, "Select for a client in this REGION or REGION/ZONE, instead of at this agent's position"),
     "meta": (_TEXT, "Only instances whose metadata contains KEY=VALUE"),
     "name": (_TEXT, "The DNS name to resolve"),
-    "namespace": (NAME_SCHEMA, "Only this namespace"),
+    "namespace": (NAMESPACE_SCHEMA, "Only this namespace"),
     "port": (_TEXT, "Only the port with this name or number"),
     "prefix": (_FLAG, "Apply to all keys that start with the given key"),
     "reason": (
@@ -59,6 +59,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     ),
     "service": (NAME_SCHEMA, "Only this service"),
     "since": (_number(0), "Only changes after this revision"),
+    "site": (SITE_SCHEMA, "Select among the instances of this site only, without failover"),
     "status": ({"type": "string", "enum": list(STATUSES)}, "Only instances with this status"),
     "tag": ({"type": "array", "items": {"type": "string"}}, "Only instances with all of these tags"),
     "type": ({"type": "string", "pattern": "^[A-Za-z][A-Za-z0-9]{0,9}$"}, "The DNS record type (default A)"),
@@ -66,7 +67,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "wait": ({"type": "string", "pattern": DURATION_PATTERN}, "How long `index` blocks (default 60s, up to 10m)"),
 }
 PATH: Final[dict[str, tuple[Schema, str]]] = {
-    "namespace": (NAME_SCHEMA, "A DNS label, converted to lower case"),
+    "namespace": (NAMESPACE_SCHEMA, "A DNS label, or LABEL@SITE for the mirror of a site; converted to lower case"),
     "service": (NAME_SCHEMA, "A DNS label, converted to lower case"),
     "file": (_TEXT, "A file of the web UI"),
     "id": ({"type": "string", "pattern": f"^{INSTANCE_ID.pattern}$"}, "The ID of the instance or member"),

@@ -85,9 +85,15 @@ class SelectionOutcome(TypedDict):
 
 
 class Selection(TypedDict):
-    """The result of a service's policy. There are no groups if no published instance passes the filters."""
+    """The result of a service's policy. There are no groups if no published instance passes the filters.
+
+    ``site`` is the site that the instances are mirrored from, or null if they are local. ``stale`` is true while the
+    sync cannot reach that site.
+    """
 
     position: PositionView
+    site: str | None
+    stale: bool
     groups: list[SelectionGroup]
     steps: list[SelectionStep]
     outcomes: NotRequired[list[SelectionOutcome]]

@@ -124,6 +124,11 @@ def _or_null(schema: Schema) -> dict[str, Any]:
 TEXT: Final = Kind(codec.text, {"type": "string"})
 LABEL_SCHEMA: Final[Schema] = {"type": "string", "pattern": "^[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?$"}
 NAME_SCHEMA: Final[Schema] = {"type": "string", "pattern": "^[A-Za-z0-9]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?$"}
+NAMESPACE_SCHEMA: Final[Schema] = {
+    "type": "string",
+    "pattern": NAME_SCHEMA["pattern"].removesuffix("$") + "(@[A-Za-z0-9_-]{1,63})?$",
+}
+SITE_SCHEMA: Final[Schema] = {"type": "string", "pattern": "^[A-Za-z0-9_-]{1,63}$"}
 FLAG: Final = Kind(codec.flag, {"type": "boolean"})
 DURATION_SCHEMA: Final[Schema] = {
     "description": 'Seconds, or a string such as "10s", "1500ms", "1m30s", "30d"',

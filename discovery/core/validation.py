@@ -323,7 +323,7 @@ def _check_options(field: str, check: Check, level: int) -> list[FieldError]:
             errors.append(_error(f"{field}.{name}", rule, text))
     if check.alias is not None:
         namespace, service, instance_id = check.alias
-        alias_errors = names(namespace, service, instance_id or None, level)
+        alias_errors = names(namespace, service, instance_id or None, min(level, POLICIES))  # not a mirror namespace
         errors += [_error(f"{field}.alias.{error.field}", error.rule, error.value) for error in alias_errors]
     elif is_alias:
         errors.append(_error(f"{field}.alias", "must be given for type alias"))

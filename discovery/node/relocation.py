@@ -10,11 +10,12 @@ import asyncio
 import logging
 import time
 from collections.abc import Iterable, Iterator
+from itertools import filterfalse
 from typing import Final
 
 from discovery import limits
 from discovery.command import Relocate, Relocation
-from discovery.core import feature_levels, placement
+from discovery.core import feature_levels, placement, sites
 from discovery.errors import RegistryError
 from discovery.model import Group, InstanceRecord
 from discovery.registry.agent_directory import AgentDirectory
@@ -114,6 +115,6 @@ class Relocator:
 
 def _all_instances(store: Store) -> Iterator[InstanceRecord]:
     """Yield the instances while the store may change between any two. Each service is copied when it is reached."""
-    for namespace in store.namespaces():
+    for namespace in filterfalse(sites.is_mirror, store.namespaces()):
         for service in store.services(namespace):
             yield from list(store.instances(namespace, service).values())

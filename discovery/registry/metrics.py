@@ -303,6 +303,17 @@ class _NodeCollector(Collector):
         yield _gauge("discovery_dns_zone_serial", "SOA serial before truncation to 32 bits.", store.serial)
         seconds = self._node.staleness_ms() / 1000
         yield _gauge("discovery_registry_staleness_seconds", "Time since the last contact with a leader.", seconds)
+        yield from self._sites()
+
+    def _sites(self) -> Iterator[Metric]:
+        store, labels = self._node.store, ("site",)
+        instances = GaugeMetricFamily("discovery_site_instances", "Instances mirrored from the site.", labels=labels)
+        stale = GaugeMetricFamily("discovery_site_stale", "1 if its sync cannot reach the site.", labels=labels)
+        counts = store.mirrored_counts()
+        for site in sorted({*counts, *store.stale_sites}):
+            instances.add_metric((site,), counts[site])
+            stale.add_metric((site,), site in store.stale_sites)
+        yield from (instances, stale)
 
     def _quotas(self, level: int) -> Iterator[Metric]:
         labels = ("resource",)

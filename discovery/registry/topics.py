@@ -37,7 +37,7 @@ def service(namespace: str, name: str) -> Topic:
 
 
 def service_sites(namespace: str, name: str) -> Topic:
-    """Return the topic for a service in a local namespace, its mirrors at all sites, and the stale keys of sites."""
+    """Return the topic for a service, its mirrors at all sites, and the stale keys of sites."""
     return ("sites", namespace, name)
 
 
@@ -153,6 +153,8 @@ class TopicIndex(Generic[_Member]):
         yield ("namespace", change.namespace)
         yield ("service", change.namespace, change.service)
         if self._site_topics:
-            yield ("sites", sites.split(change.namespace)[0], change.service)
+            yield ("sites", change.namespace, change.service)
+            if sites.is_mirror(change.namespace):
+                yield ("sites", sites.split(change.namespace)[0], change.service)
         if change.resource == "instance":
             yield ("instance", change.namespace, change.service, change.name)

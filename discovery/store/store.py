@@ -10,6 +10,7 @@ while their service would fall below ``min_healthy``. Failure texts are replicat
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from types import MappingProxyType
@@ -21,6 +22,7 @@ from discovery import command as commands
 from discovery import limits
 from discovery.command import Command, Failure, Idempotency, LeaseEffect, Meta, Result
 from discovery.core import feature_levels
+from discovery.core.sites import is_mirror
 from discovery.core.zones import AliasIndex
 from discovery.model import Event, Group, InstanceRecord, KeyRecord, Lease, ServiceRecord, Token
 from discovery.store import replica
@@ -264,6 +266,14 @@ class Store:
         """Return the sorted sites that have a mirror of any namespace."""
         return sorted(set().union(*self._tables.catalog.mirrors.values()))
 
+    def mirrored_counts(self) -> Counter[str]:
+        """Return the number of instances in the mirror namespaces of each site, in O(mirrored services)."""
+        counts: Counter[str] = Counter()
+        for mirrors in self._tables.catalog.mirrors.values():
+            for site, mirror in mirrors.items():
+                counts[site] += sum([len(state.instances) for state in mirror.services.values()])
+        return counts
+
     @property
     def stale_sites(self) -> frozenset[str]:
         """The sites that their sync cannot reach."""
@@ -400,9 +410,11 @@ class Store:
     def index_of_service_sites(self, namespace: str, service: str) -> int:
         """Return the revision of the last change to a service, to its mirrors or to the set of stale sites.
 
-        It is at least the floor, which covers the mirrors and stale keys whose removal has been compacted.
+        It is at least the floor, which covers the mirrors and stale keys whose removal has been compacted. A service
+        in a mirror namespace has no mirrors.
         """
-        mirrors = self._tables.catalog.mirrors_index(self.floor, namespace, service)
+        floor = self.floor
+        mirrors = floor if is_mirror(namespace) else self._tables.catalog.mirrors_index(floor, namespace, service)
         return max(self._index(namespace, service), mirrors, self._tables.keys.stale_changed)
 
     def _index(self, *names: str) -> int:

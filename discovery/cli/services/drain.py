@@ -11,7 +11,7 @@ import click
 from discovery.cli.common import options, output, targets
 from discovery.cli.common.command import Command, Group
 from discovery.client import http
-from discovery.core import validation
+from discovery.core import sites, validation
 from discovery.model import OWN_SERVICE
 
 Callback = TypeVar("Callback", bound=Callable[..., Any])
@@ -114,10 +114,14 @@ def _change(
 ) -> None:  # fmt: skip
     """Set the status of the selected instances. Each is printed at once, so a failure shows how far the command got."""
     query = {"visible": "cluster" if visible == "cluster" else None}
-    results = []
+    results, skipped = [], 0
     with http.Client(servers, token, timeout_s) as client:
         for instance in _select(client, **selection):
             name, before = output.instance_name(instance), instance["status"]
+            if "mirror" in instance:
+                skipped += 1
+                output.warn(output.row([f"{name} was skipped: the sync {instance['mirror']['sync']} mirrors it"]))
+                continue
             if not applies(before, status, ends):
                 remedy = f"; end it with `{_ENDED_BY[before]} {name}`" if before in _ENDED_BY else ""
                 results.append(instance)
@@ -133,6 +137,8 @@ def _change(
                 line = f"{name}: {before}, unchanged" if after == before else f"{name}: {before} -> {after}"
             if not as_json:
                 click.echo(output.row([line]))
+    if skipped and not results:
+        output.fail("a mirrored instance cannot be changed here", hint="change its status in the source of the sync")
     if not results:
         output.fail("no instance matches", hint="`discovery instances` lists them")
     if as_json:
@@ -147,7 +153,10 @@ def _select(
     client: http.Client, service: str | None, instance_id: str | None, namespace: str, select_all: bool,
     address: str | None,
 ) -> list[Mapping[str, Any]]:  # fmt: skip
-    """Return the selected instances, from a linearizable read."""
+    """Return the selected instances, from a linearizable read.
+
+    An address selects the instances of another site only with its namespace, because sites may use the same addresses.
+    """
     if service is None:
         if address is None or select_all:
             raise click.UsageError("give SERVICE ID, SERVICE --all, or --address IP")
@@ -155,7 +164,8 @@ def _select(
         instances = [
             instance
             for instance in _list(client, http.API + "instances")
-            if _service_of(instance) != OWN_SERVICE and only in (None, instance["namespace"])
+            if _service_of(instance) != OWN_SERVICE
+            and (instance["namespace"] == only if only else not sites.is_mirror(instance["namespace"]))
         ]
     else:
         target, instance_id = targets.instance_or_service(service, instance_id, namespace)

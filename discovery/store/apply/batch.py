@@ -100,8 +100,12 @@ def _instance_refusal(ctx: ApplyContext, batch: Batch) -> Failure | None:
     for change in batch.instances:
         if isinstance(change, Register) and (failure := catalog.permanent_refusal(ctx, change)):
             return failure
-        if isinstance(change, SetStatus) and ctx.tables.catalog.instance(*target(change)) is None:
+        if not isinstance(change, SetStatus):
+            continue
+        if (record := ctx.tables.catalog.instance(*target(change))) is None:
             return Failure("not_found", f"instance {change.id} does not exist: register it first", "id", "must exist")
+        if failure := catalog.status_refusal(record, change):
+            return failure
     return None
 
 

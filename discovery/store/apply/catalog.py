@@ -46,7 +46,7 @@ def register(ctx: ApplyContext, command: Register) -> Result:
     else:
         result = _replace(ctx, record, spec, lease, _event_detail(command, record, drain))
     if drain is None:
-        ctx.tables.drains.discard((requested.namespace, requested.service, requested.id))
+        ctx.tables.drains.on_replacement(spec)
     else:
         ctx.tables.drains.put(drain)
     return result
@@ -73,7 +73,7 @@ def put_permanent(ctx: ApplyContext, command: Register) -> None:
     state = ctx.tables.catalog.find(requested.namespace, requested.service)
     record = None if state is None else state.instances.get(requested.id)
     spec, _ = _resolve_spec(ctx, command, state, record)
-    ctx.tables.drains.discard((requested.namespace, requested.service, requested.id))
+    ctx.tables.drains.on_replacement(spec)
     if record is None or record.lease or record.spec != spec:
         _replace(ctx, record, spec, (0, 0, False), "replaced by another holder" if record and record.lease else "")
 
@@ -107,7 +107,8 @@ def _resolve_spec(
     namespace, service = (requested.namespace, requested.service) if state is None else (state.namespace, state.name)
     spec = ctx.tables.interner.instance(requested, namespace, service, errors, ctx.level)
     if record is not None and not command.status_given and record.spec.status != spec.status:
-        spec = _with_status(spec, record.spec.status)
+        is_takeover = record.spec.mirror is not None and spec.mirror is None  # the source's status no longer applies
+        spec = spec if is_takeover else _with_status(spec, record.spec.status)
     if record is not None and spec.inherits_host:
         same_client = record.lease != 0 and record.lease in (command.holder, command.join)
         spec = placement.keep(spec, record.spec, same_client=same_client)
@@ -291,6 +292,15 @@ def _last_change(ctx: ApplyContext, location: tuple[str, str, str]) -> int:
     return max(floor, settings, catalog.index(floor, *names) if names else catalog.changed)
 
 
+def status_refusal(record: InstanceRecord, command: SetStatus) -> Failure | None:
+    """Return a failure if an operator sets the status of a mirrored instance, because its sync would undo that."""
+    origin = record.spec.mirror
+    if origin is None or command.holder:
+        return None
+    text = f"instance {command.id} is mirrored by the sync {origin.sync}: change its status in the source"
+    return Failure("conflict", text, "status", "must not be set on a mirrored instance")
+
+
 def set_status(ctx: ApplyContext, command: SetStatus) -> Result:
     """Change the status of an instance without touching its lease."""
     names = (command.namespace, command.service, command.id)
@@ -300,7 +310,7 @@ def set_status(ctx: ApplyContext, command: SetStatus) -> Result:
     if record is None:
         text = f"no instance {command.id} of {command.service}: register it first"
         return Failure("not_found", text, "id", "must exist")
-    refusal = check_holder(record, command.holder)
+    refusal = check_holder(record, command.holder) or status_refusal(record, command)
     if refusal is not None:
         return refusal
     before = record.spec.status

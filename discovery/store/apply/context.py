@@ -22,7 +22,7 @@ import msgspec
 
 from discovery import limits
 from discovery.command import Failure, LeaseEffect, Written
-from discovery.core import feature_levels
+from discovery.core import feature_levels, sites
 from discovery.core.validation import summary
 from discovery.errors import FieldError
 from discovery.model import (
@@ -69,6 +69,7 @@ class ApplyContext:
         "_ledger",
         "_published_brakes",
         "_touches_dns",
+        "_touches_mirrors",
         "effects",
         "level",
         "owner",
@@ -95,6 +96,7 @@ class ApplyContext:
         self._detached: dict[int, None] = {}  # leases that lost an instance or key in this command
         self._published_brakes: set[tuple[str, str]] = set()
         self._touches_dns = False
+        self._touches_mirrors = False  # DNS serves them, but they are not in the zone, so its serial stays
 
     # Instances and services
 
@@ -117,7 +119,7 @@ class ApplyContext:
             self._ledger.put(("instances", spec.namespace, spec.service), spec.id, self.owner, before, after)
         self._changes.append(Change("put", "instance", spec.namespace, spec.service, spec.id, record))
         self._add_event(kind, spec, None, detail)
-        self._touches_dns = True
+        self._touch_dns(spec)
 
     def remove_instance(
         self, record: InstanceRecord, kind: EventKind, last_heartbeat_ms: int | None = None, detail: str = ""
@@ -134,7 +136,13 @@ class ApplyContext:
             self._prune_brake((spec.namespace, spec.service))
         self._changes.append(Change("delete", "instance", spec.namespace, spec.service, spec.id, None, kind))
         self._add_event(kind, spec, last_heartbeat_ms, detail)
-        self._touches_dns = True
+        self._touch_dns(spec)
+
+    def _touch_dns(self, spec: Instance) -> None:
+        if sites.SEPARATOR in spec.namespace:
+            self._touches_mirrors = True
+        else:
+            self._touches_dns = True
 
     def _add_event(self, kind: EventKind, spec: Instance, last_heartbeat_ms: int | None, detail: str) -> None:
         self._events.append(
@@ -310,7 +318,7 @@ class ApplyContext:
         revision, changed = self.tables.revision, bool(self._changes)
         if changed:
             revision = self.revision
-            dns = revision if self._touches_dns else 0
+            dns = revision if self._touches_dns or self._touches_mirrors else 0
         return Written(revision, changed, created, dns, deleted, **fields)  # type: ignore[arg-type]
 
     def finish(self) -> Group | None:

@@ -99,6 +99,8 @@ class ValidatingLoader(Loader):
                 raise CorruptData(f"the settings of service {name} are another's")
             if self.level < feature_levels.POLICIES and record.spec.has_routing:
                 raise InvalidInput(f"service {name} needs feature level {feature_levels.POLICIES}")
+            if self.level < feature_levels.SITES and record.spec.failover:
+                raise InvalidInput(f"service {name} needs feature level {feature_levels.SITES}")
             aliases += len(record.spec.aliases)
             self._track_revision(record.mod_revision)
         super()._services(rows)
@@ -125,6 +127,8 @@ class ValidatingLoader(Loader):
                 raise InvalidInput(f"instance {spec.id} needs feature level {feature_levels.AGENTS}")
             if self.level < feature_levels.POLICIES and spec.has_position:
                 raise InvalidInput(f"instance {spec.id} needs feature level {feature_levels.POLICIES}")
+            if self.level < feature_levels.SITES and spec.mirror is not None:
+                raise InvalidInput(f"instance {spec.id} needs feature level {feature_levels.SITES}")
         super()._instances(rows)
         for record in rows:
             self._check_attachments(record.lease)

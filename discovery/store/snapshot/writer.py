@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, NamedTuple
 import msgspec
 
 from discovery import limits
-from discovery.core import consul_names, feature_levels, validation
+from discovery.core import consul_names, feature_levels, sites, validation
 from discovery.model import (
     Event,
     Group,
@@ -218,6 +218,8 @@ class Snapshot:
 
     def level(self) -> int:
         """Return the feature level required to restore the content, or 0."""
+        if self._has_site_data():
+            return feature_levels.SITES
         if self._has_routing_data():
             return feature_levels.POLICIES
         if self._has_relaxed_names():
@@ -236,6 +238,15 @@ class Snapshot:
                 if record.spec.networks:
                     needed = max(needed, feature_levels.NETWORKS)
         return needed
+
+    def _has_site_data(self) -> bool:
+        """Return whether anything needs feature level 11."""
+        return (
+            any(map(validation.has_site_rule, self._tokens))
+            or any(sites.is_mirror(name) for name, _ in self._namespaces)
+            or any(service[3] is not None and service[3].spec.failover for service in self._services)
+            or any(record.spec.mirror for service in self._services for record in service[4].values())
+        )
 
     def _has_routing_data(self) -> bool:
         """Return whether anything needs feature level 10."""

@@ -6,6 +6,8 @@ losses, a service whose leases expire one by one would never fall below any frac
 
 A *braked* lease has expired but is being kept. It is removed once the service can afford to lose it, or after
 ``brake_timeout``. A timeout also clears the recorded losses. See docs/guarantees.md, guarantee 9.
+
+The brake never holds a mirrored instance. Its lease belongs to a sync, and says nothing about its health.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from typing import Final
 import msgspec
 
 from discovery import limits
-from discovery.core import consul_names, feature_levels
+from discovery.core import consul_names, feature_levels, sites
 from discovery.model import DEFAULTS_SERVICE, OWN_SERVICE, Instance, InstanceRecord
 from discovery.store.tables.agent_records import lease_agent
 from discovery.store.tables.catalog import Catalog, ServiceState
@@ -147,7 +149,7 @@ class Brakes:
 def policy_of(catalog: Catalog, key: ServiceKey, level: int) -> Policy | None:
     """Return the brake settings of a service, or ``None`` if it has no brake. Its own settings override the default."""
     service = catalog.find(*key)
-    if service is None:
+    if service is None or sites.is_mirror(service.namespace):
         return None
     defaults = catalog.find(*DEFAULTS_SERVICE) if level >= feature_levels.RETENTION and key != OWN_SERVICE else None
     ppm, timeout_ms = 0, limits.BRAKE_TIMEOUT_MS_DEFAULT
@@ -184,7 +186,7 @@ def braked_services(
     policies: dict[ServiceKey, Policy] = {}
     for spec in specs:
         key = (spec.namespace, spec.service)
-        if spec.status == "ready" and (policy := policy_of(catalog, key, level)) is not None:
+        if spec.status == "ready" and spec.mirror is None and (policy := policy_of(catalog, key, level)) is not None:
             counts[key] = counts.get(key, 0) + 1
             policies[key] = policy
     return counts, policies

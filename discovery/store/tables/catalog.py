@@ -14,7 +14,7 @@ import msgspec
 
 from discovery.core import sites
 from discovery.core.zones import AliasIndex
-from discovery.model import Change, Instance, InstanceRecord, Service, ServiceRecord, canonical_checks
+from discovery.model import Change, Instance, InstanceRecord, Mirror, Service, ServiceRecord, canonical_checks
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
@@ -24,10 +24,19 @@ def instance_size(spec: Instance) -> int:
 
     Status, weight and flags are left out, so that a health change never needs capacity.
     """
-    return len(spec.node) + len(spec.host) + len(spec.locality) + len(_encode((
+    size = len(spec.node) + len(spec.host) + len(spec.locality) + len(_encode((
         spec.namespace, spec.service, spec.id, spec.addresses, spec.ports,
         spec.hostname, spec.tags, spec.meta, spec.networks, spec.checks and canonical_checks(spec.checks),
     )))  # fmt: skip
+    return size if spec.mirror is None else size + mirror_size(spec.mirror)
+
+
+def mirror_size(origin: Mirror) -> int:
+    """Return the bytes that the origin of an instance counts for. The statuses of its checks are left out."""
+    checks = [(check.id, check.name) for check in origin.checks]
+    return len(
+        _encode((origin.sync, origin.node, origin.node_address, origin.node_meta, origin.id, origin.name, checks))
+    )
 
 
 def settings_size(spec: Service) -> int:
@@ -37,11 +46,11 @@ def settings_size(spec: Service) -> int:
 
 
 def routing_size(spec: Service) -> int:
-    """Return the size of a service's aliases and split tags.
+    """Return the size of a service's aliases, split tags and failover sites.
 
     The shares are left out, so that shifting traffic between tags never needs capacity.
     """
-    names = (*spec.aliases, *(tag for tag, _ in spec.policy.split)) if spec.policy else spec.aliases
+    names = (*spec.aliases, *(tag for tag, _ in spec.policy.split), *spec.failover) if spec.policy else spec.aliases
     return len(_encode(names)) if names else 0
 
 
@@ -158,6 +167,8 @@ class Catalog:
         if spec.status == "ready":
             state.ready -= 1
         self.tombstones[(state.namespace, state.name, spec.id)] = revision
+        if sites.SEPARATOR in state.namespace:
+            self.tombstones[_any_site(state.namespace, state.name)] = revision
         if not state.instances and state.record is None:
             self._remove_empty_service(state, revision)
         size = instance_size(spec)
@@ -242,8 +253,6 @@ class Catalog:
         parent.order = None
         self.services -= 1
         self.tombstones[(state.namespace, state.name)] = revision
-        if sites.is_mirror(state.namespace):
-            self.tombstones[_any_site(state.namespace, state.name)] = revision
         if not parent.services:
             self._remove_namespace(state.namespace)
             self.tombstones[(state.namespace,)] = revision

@@ -10,7 +10,7 @@ from collections import deque
 from discovery import limits
 from discovery.errors import Compacted, Unavailable
 from discovery.model import Change, Event, Group, InstanceRecord, KeyRecord
-from discovery.store.tables.catalog import routing_size
+from discovery.store.tables.catalog import mirror_size, routing_size
 
 _CHANGE_BYTES = 256
 _RETAINED_FRACTION = 7 / 8  # compact in steps, so that waiters on the floor do not wake at every write
@@ -23,14 +23,14 @@ def _estimated_size(change: Change) -> int:
         return _CHANGE_BYTES + len(change.name) + len(record.value)
     if isinstance(record, InstanceRecord):
         spec = record.spec
-        if not (spec.tags or spec.meta or spec.checks or spec.node or spec.host or spec.locality):
+        if not (spec.tags or spec.meta or spec.checks or spec.node or spec.host or spec.locality or spec.mirror):
             return _CHANGE_BYTES
         size = _CHANGE_BYTES + sum(map(len, spec.tags)) + len(spec.node) + len(spec.host) + len(spec.locality)
         for check in spec.checks.items if spec.checks else ():
             size += len(check.body) + sum(len(name) + len(value) for name, value in check.headers)
         for pair in spec.meta:
             size += len(pair[0]) + len(pair[1])
-        return size
+        return size if spec.mirror is None else size + mirror_size(spec.mirror)
     return _CHANGE_BYTES if record is None else _CHANGE_BYTES + routing_size(record.spec)
 
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.command import Register, SetStatus
-from discovery.model import EventKind, Status
+from discovery.model import EventKind, Instance, Status
 
 InstanceKey = tuple[str, str, str]  # namespace, service, id
 _LEASE_LOST: Final = ("expired", "revoked")
@@ -97,7 +97,7 @@ class Drains:
         spec = command.instance
         key = (spec.namespace, spec.service, spec.id)
         drain = self._registered.get(key) or self._retained.get(key)
-        if drain is None:
+        if drain is None or spec.mirror is not None:
             return None
         if drain.lost_ms is None and command.status_given and not command.holder:
             return None  # a deliberate replacement of the instance and its status
@@ -109,6 +109,15 @@ class Drains:
             return None
         sets_status = command.status_given or not command.holder
         return replace(drain, reported=spec.status if sets_status else drain.reported, lost_ms=None)
+
+    def on_replacement(self, spec: Instance) -> None:
+        """End the drain of an instance that was registered without one.
+
+        A mirrored instance leaves a retained drain in place, for the client that may yet return.
+        """
+        key = (spec.namespace, spec.service, spec.id)
+        if spec.mirror is None or key in self._registered:
+            self.discard(key)
 
     def on_removal(self, key: InstanceKey, reason: EventKind, now_ms: int) -> None:
         """Retain the drain of an instance that lost its lease. Any other removal ends it."""

@@ -44,6 +44,10 @@ class InternPool(Generic[T]):
         pooled = self._young.get(value)
         return self._intern_slow(value, errors) if pooled is None else pooled
 
+    def find(self, value: T) -> T | None:
+        """Return the pooled copy of ``value`` if it was used recently."""
+        return self._young.get(value)
+
     def _intern_slow(self, value: T, errors: list[FieldError]) -> T:
         pooled = self._old.get(value)
         if pooled is None:
@@ -59,12 +63,25 @@ class InternPool(Generic[T]):
         return pooled
 
 
+def _with_shared_parts(origin: Mirror, share: Callable[[Any], Any]) -> Mirror:
+    """Return an origin whose parts are shared. Origins differ in their IDs, but those of one node repeat the rest."""
+    return Mirror(
+        share(origin.sync),
+        origin.node and share(origin.node),
+        origin.node_address and share(origin.node_address),
+        origin.node_meta and share(origin.node_meta),
+        origin.id,
+        origin.name and share(origin.name),
+        origin.checks and share(tuple(map(share, origin.checks))),
+    )
+
+
 class Interner:
     """The pools for all instance fields and lease TTLs."""
 
     __slots__ = (
-        "addresses", "agents", "checks", "hosts", "legacy_checks", "legacy_ports", "localities", "meta", "mirrors",
-        "networks", "nodes", "ports", "stored_tags", "tags", "ttls",
+        "addresses", "agents", "checks", "hosts", "legacy_checks", "legacy_ports", "localities", "meta",
+        "mirror_parts", "mirrors", "networks", "nodes", "ports", "stored_tags", "tags", "ttls",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -87,6 +104,9 @@ class Interner:
         )
         self.mirrors: InternPool[Mirror] = InternPool(
             validation.mirror, limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
+        )
+        self.mirror_parts: InternPool[Any] = InternPool(  # they are validated as part of an origin
+            lambda part: [], limits.SHARED_VALUES_MAX, limits.SHARED_VALUE_CHARS_MAX
         )
         # A pooled value is not validated again, so the rules below feature level 9 need pools of their own.
         self.legacy_ports: InternPool[tuple[Port, ...]] = InternPool(
@@ -131,8 +151,13 @@ class Interner:
             self.localities.intern(spec.locality, errors) if spec.locality else "",
             spec.inherits_locality,
             spec.inherits_host,
-            spec.mirror and self.mirrors.intern(spec.mirror, errors),
+            spec.mirror and self._mirror(spec.mirror, errors),
         )
+
+    def _mirror(self, origin: Mirror, errors: list[FieldError]) -> Mirror:
+        if (pooled := self.mirrors.find(origin)) is not None:
+            return pooled
+        return self.mirrors.intern(_with_shared_parts(origin, lambda part: self.mirror_parts.intern(part, [])), errors)
 
 
 class LoadInterner:
@@ -177,8 +202,16 @@ class LoadInterner:
             spec.locality and share(spec.locality, spec.locality),
             spec.inherits_locality,
             spec.inherits_host,
-            spec.mirror and share(spec.mirror, spec.mirror),
+            spec.mirror and self._mirror(spec.mirror),
         )
+
+    def _mirror(self, origin: Mirror) -> Mirror:
+        values = self._values
+        shared: Mirror | None = values.get(origin)
+        if shared is None:
+            shared = _with_shared_parts(origin, lambda part: values.setdefault(part, part))
+            values[shared] = shared
+        return shared
 
     def event(self, event: Event) -> Event:
         """Return ``event`` with shared names."""

@@ -44,7 +44,14 @@ def agent(name: str, locality: str) -> AgentInfo:
 
 async def test_unknown_service_has_no_groups(client: Any) -> None:
     response = await client.request("GET", SELECTION)
-    assert response.json == {"position": {"host": "n1", "locality": ""}, "groups": [], "steps": [], "revision": 0}
+    assert response.json == {
+        "position": {"host": "n1", "locality": ""},
+        "site": None,
+        "stale": False,
+        "groups": [],
+        "steps": [],
+        "revision": 0,
+    }
 
 
 async def test_candidates_are_the_published_instances(client: Any, registry: Any) -> None:
