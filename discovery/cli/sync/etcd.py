@@ -1,0 +1,105 @@
+"""``discovery sync etcd``: mirror the SkyDNS and CoreDNS records of an etcd cluster into the registry."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final
+
+import click
+
+from discovery.cli.common.command import Command
+from discovery.cli.sync.common import (
+    SECTIONS,
+    SourceOptions,
+    SyncOptions,
+    name_option,
+    run,
+    source_options,
+    sync_options,
+)
+from discovery.cli.sync.login import LOGIN_SECTION, login_options, login_source
+from discovery.core import inputs, validation
+
+PORT: Final = 2379
+
+
+def _urls(source: SourceOptions) -> list[str]:
+    """Return the URLs of the members. A certificate option makes TLS the default."""
+    has_tls = bool(source.ca or source.cert)
+    given = source.urls or inputs.comma_list(os.environ.get("ETCDCTL_ENDPOINTS", "")) or ["127.0.0.1"]
+    if any("@" in url for url in given):
+        raise click.UsageError("--source must not contain a login; use --source-user and --source-password-file")
+    try:
+        urls = [inputs.server_url(url, PORT, "https" if has_tls else "http") for url in given]
+    except inputs.InvalidValue as error:
+        raise click.BadParameter(str(error), param_hint="--source") from None
+    if has_tls and not all(url.startswith("https:") for url in urls):
+        raise click.UsageError("--source-ca and --source-cert have no effect on an http:// URL; use https://")
+    return list(dict.fromkeys(urls))
+
+
+def _validate_domain(ctx: click.Context, param: click.Parameter, value: str) -> str:
+    domain = inputs.name(value)
+    if "/" in domain or not domain.isprintable() or (domain and "" in domain.split(".")):
+        raise click.BadParameter(f"{value!r} must be a DNS name; the key /skydns/com/example is example.com")
+    return domain
+
+
+def _validate_prefix(ctx: click.Context, param: click.Parameter, value: str) -> str:
+    if not value.isprintable():
+        raise click.BadParameter(f"{value!r} must be printable text")
+    return value.strip()
+
+
+@click.command(
+    cls=Command,
+    epilog="""\b
+Examples:
+  discovery sync etcd --source 10.0.0.2:2379 --domain corp.internal --dry-run
+  discovery sync etcd --source https://etcd-1:2379,https://etcd-2:2379 --source-ca ca.pem
+  discovery sync etcd --domain svc.cluster.local --namespace-from-key
+
+The key /skydns/local/skydns/web/x1 becomes the instance x1 of the service web. The sync only reads from etcd. A login
+may also come from $ETCDCTL_USER and $ETCDCTL_PASSWORD. For high availability, run two copies with the same options.""",
+    option_sections={
+        **LOGIN_SECTION,
+        "Selecting records": ("--prefix", "--domain", "--namespace", "--namespace-from-key"),
+        **SECTIONS,
+    },
+)
+@source_options(
+    f"Client URL of an etcd member (repeatable)  [default: $ETCDCTL_ENDPOINTS or 127.0.0.1:{PORT}]", token_help=""
+)
+@login_options
+@click.option(
+    "--prefix", default="/skydns", show_default=True, callback=_validate_prefix, metavar="PATH",
+    help="Prefix of the keys, as in the path option of CoreDNS",
+)  # fmt: skip
+@click.option(
+    "--domain", default="skydns.local", show_default=True, callback=_validate_domain, metavar="NAME",
+    help="Domain to mirror. Each name directly below it becomes a service",
+)  # fmt: skip
+@click.option("--namespace", "-n", metavar="NS", help="Namespace to write the services to  [default: default]")
+@click.option("--namespace-from-key", is_flag=True, help="Read the names as SERVICE.NAMESPACE.DOMAIN")
+@name_option("etcd")
+@sync_options()
+def etcd(
+    source: SourceOptions, source_user: str, source_password_file: Path | None, prefix: str, domain: str,
+    namespace: str | None, namespace_from_key: bool, name: str, common: SyncOptions,
+) -> None:  # fmt: skip
+    """Mirror SkyDNS and CoreDNS records from etcd."""
+    # Imported late, so that other commands start without the HTTP library.
+    from discovery.sync.etcd.adapter import EtcdAdapter
+    from discovery.sync.etcd.convert import Layout, root_of
+
+    if namespace_from_key and namespace is not None:
+        raise click.UsageError("give either --namespace or --namespace-from-key")
+    namespace = inputs.name("default" if namespace is None else namespace)
+    if errors := validation.name(namespace, "--namespace"):
+        raise click.UsageError(validation.summary(errors))
+    user, _, password = os.environ.get("ETCDCTL_USER", "").partition(":")
+    password = os.environ.get("ETCDCTL_PASSWORD") or (password if source_user in ("", user) else "")
+    login = login_source(source_user or user, source_password_file, password)
+    layout = Layout(root_of(prefix, domain), None if namespace_from_key else namespace)
+    run("etcd", name, EtcdAdapter(_urls(source), layout, source.tls_context, login), common)

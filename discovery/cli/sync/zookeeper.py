@@ -1,0 +1,116 @@
+"""``discovery sync zookeeper``: mirror Curator service instances and serversets into the registry."""
+
+from __future__ import annotations
+
+import importlib.util
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import click
+
+from discovery.cli.common.command import Command
+from discovery.cli.sync.common import (
+    SECTIONS,
+    SourceOptions,
+    SyncOptions,
+    name_option,
+    run,
+    source_options,
+    sync_options,
+)
+from discovery.cli.sync.login import LOGIN_SECTION, login_options, login_source
+from discovery.core import inputs, validation
+
+PORT: Final = 2181
+
+
+def _znode(text: str, flag: str) -> str:
+    """Return a path with a leading slash and no trailing one, except that the root is empty."""
+    names = [name for name in text.strip().split("/") if name]
+    if not text.isprintable() or {".", ".."} & set(names):
+        raise click.BadParameter(f"{text!r} must be a ZooKeeper path, such as /services", param_hint=flag)
+    return "".join(f"/{name}" for name in names)
+
+
+def _servers(values: Sequence[str]) -> tuple[list[str], str]:
+    """Return the servers and the chroot of a connection string, which was split at its commas."""
+    hosts, chroots = [], set()
+    for value in values:
+        address, _, chroot = value.removeprefix("zk://").removeprefix("zookeeper://").partition("/")
+        if "@" in address:
+            raise click.UsageError("--source must not contain a login; use --source-user and --source-password-file")
+        try:
+            host, port = inputs.host_port(address, PORT)
+        except inputs.InvalidValue:
+            host, port = "", 0
+        if not (host and port):
+            raise click.BadParameter("must be HOST[:PORT],...[/CHROOT], such as zk-1:2181", param_hint="--source")
+        hosts.append(inputs.join_host_port(host, port))
+        chroots.add(_znode(chroot, "--source"))
+    if len(chroots - {""}) > 1:
+        raise click.BadParameter("all servers must have the same chroot", param_hint="--source")
+    return list(dict.fromkeys(hosts)), max(chroots)
+
+
+def _roots(chroot: str, paths: Sequence[str], excluded: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the full paths to mirror and to skip."""
+    roots = list(dict.fromkeys(chroot + _znode(path, "--path") for path in paths))
+    skipped = [chroot + _znode(path, "--exclude") for path in excluded]
+    for root in roots:
+        if outer := [other or "/" for other in roots if root.startswith(f"{other}/")]:
+            raise click.BadParameter(f"{root} is below {outer[0]}; give only one of them", param_hint="--path")
+    for path in skipped:
+        if not any(path.startswith(f"{root}/") for root in roots):
+            raise click.BadParameter(f"{path or '/'} is not below a --path; give the full path", param_hint="--exclude")
+    return [root or "/" for root in roots], skipped
+
+
+@click.command(
+    cls=Command,
+    epilog="""\b
+Examples:
+  discovery sync zookeeper --source zk-1,zk-2,zk-3 --dry-run      # Spring Cloud's /services
+  discovery sync zookeeper --source zk-1:2181/prod --path /discovery
+  discovery sync zookeeper --source zk-1 --path /aurora/www/prod --namespace prod
+
+The znode /services/web/ID becomes an instance of the service web. The sync only reads from ZooKeeper. It needs the
+Python package kazoo. For high availability, run two copies with the same options.""",
+    option_sections={
+        **{heading: (*flags, "--source-tls") for heading, flags in LOGIN_SECTION.items()},
+        "Selecting records": ("--path", "--exclude", "--namespace"),
+        **SECTIONS,
+    },
+)
+@source_options("Connection string: HOST[:PORT],...[/CHROOT]", default=[f"127.0.0.1:{PORT}"], token_help="")
+@click.option("--source-tls", is_flag=True, help="Use TLS. --source-ca and --source-cert imply it")
+@login_options
+@click.option(
+    "--path", "paths", multiple=True, default=["/services"], show_default=True, metavar="PATH",
+    help="Curator base path, serverset, or any znode above them (repeatable)",
+)  # fmt: skip
+@click.option("--exclude", multiple=True, metavar="PATH", help="Znode to skip, with its descendants (repeatable)")
+@click.option(
+    "--namespace", "-n", default="default", show_default=True, metavar="NS", help="Namespace to write the services to"
+)
+@name_option("zookeeper")
+@sync_options()
+def zookeeper(
+    source: SourceOptions, source_tls: bool, source_user: str, source_password_file: Path | None, paths: Sequence[str],
+    exclude: Sequence[str], namespace: str, name: str, common: SyncOptions,
+) -> None:  # fmt: skip
+    """Mirror Curator services and serversets from ZooKeeper."""
+    hosts, chroot = _servers(source.urls or [""])
+    roots, excluded = _roots(chroot, paths, exclude)
+    if errors := validation.name(namespace := inputs.name(namespace), "--namespace"):
+        raise click.UsageError(validation.summary(errors))
+    login = login_source(source_user, source_password_file)
+    if importlib.util.find_spec("kazoo") is None:
+        install = f"{sys.executable} -m pip install 'kazoo>=2.11'"
+        raise click.ClickException(f"this command needs the Python package kazoo; install it with: {install}")
+    from discovery.sync.zookeeper.adapter import Ensemble, ZooKeeperAdapter
+
+    tls = source_tls or bool(source.ca or source.cert)
+    ensemble = Ensemble(hosts, login, tls, source.ca, source.cert, source.key)
+    run("zookeeper", name, ZooKeeperAdapter(ensemble, namespace, roots, excluded), common)

@@ -1,0 +1,1 @@
+"""Mirror the SkyDNS and CoreDNS records of an etcd cluster into the registry."""

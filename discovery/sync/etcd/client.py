@@ -1,0 +1,252 @@
+"""A client for the JSON gateway of one etcd member (API version 3, etcd 3.4 and later)."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import ssl
+import time
+from collections.abc import Callable, Generator, Iterator, Mapping
+from http import HTTPStatus
+from typing import Final, TypeVar
+
+import httpx2
+import msgspec
+
+from discovery import __version__, limits
+from discovery.sync.engine.model import SourceUnavailable, printable
+
+PAGE_KEYS: Final = 2_000
+PAGE_S_MAX: Final = 30.0
+PROBE_S_MAX: Final = 3.0
+_ERROR_CHARS_MAX: Final = 200
+_HEADERS: Final = {
+    "User-Agent": f"discovery/{__version__}",
+    "Accept-Encoding": "identity",
+    "Grpc-Metadata-Hasleader": "true",  # a member without a leader refuses requests and ends watches
+}
+_REMEDIES: Final = {
+    "user name is empty": "give --source-user",
+    "permission denied": "give the user a role that can read the prefix",
+    "CommonName of client": "with authentication, etcd's gateway needs a client certificate without a common name",
+    "Not Found": "the address must be a client URL of etcd 3.4 or later, with --enable-grpc-gateway",
+}
+
+_T = TypeVar("_T")
+Login = Callable[[], tuple[str, str] | None]
+"""Returns the current user and password, if any."""
+
+
+class Header(msgspec.Struct, frozen=True):
+    """The state of the member that sent a response."""
+
+    cluster_id: str = ""
+    revision: int = 0
+
+
+class KeyValue(msgspec.Struct, frozen=True, gc=False):
+    """A key as of its last change."""
+
+    key: bytes
+    value: bytes = b""
+    mod_revision: int = 0
+
+
+class Page(msgspec.Struct, frozen=True):
+    """The response to a range request. ``count`` includes the keys that a limit or a filter left out."""
+
+    header: Header
+    kvs: list[KeyValue] = []
+    more: bool = False
+    count: int = 0
+
+
+class Event(msgspec.Struct, frozen=True, gc=False):
+    """A change of a key."""
+
+    kv: KeyValue
+    type: str = "PUT"
+
+
+class WatchResult(msgspec.Struct, frozen=True):
+    """A message of a watch. It never splits the events of one revision."""
+
+    header: Header = Header()
+    events: list[Event] = []
+    canceled: bool = False
+    cancel_reason: str = ""
+    compact_revision: int = 0
+
+
+class _Problem(msgspec.Struct, frozen=True):
+    message: str = ""
+
+
+class _WatchMessage(msgspec.Struct, frozen=True):
+    result: WatchResult | None = None
+    error: _Problem = _Problem()
+
+
+class _Session(msgspec.Struct, frozen=True):
+    token: str
+
+
+# The gateway writes 64-bit numbers as strings.
+_page_decoder: Final = msgspec.json.Decoder(Page, strict=False)
+_watch_decoder: Final = msgspec.json.Decoder(_WatchMessage, strict=False)
+_problem_decoder: Final = msgspec.json.Decoder(_Problem)
+_session_decoder: Final = msgspec.json.Decoder(_Session)
+
+
+class EtcdError(SourceUnavailable):
+    """A request has failed. ``status`` is that of the response, or 0 if it is not known."""
+
+    def __init__(self, reason: str, status: int = 0) -> None:
+        super().__init__(reason)
+        self.status: Final = status
+
+
+def prefix_range(prefix: str) -> dict[str, object]:
+    """Return the range of the keys that start with ``prefix``, which ends with a slash."""
+    return {"key": prefix.encode(), "range_end": f"{prefix[:-1]}0".encode()}
+
+
+class Member:
+    """The connections to one member. Any thread may use them. Every request raises :class:`EtcdError`."""
+
+    def __init__(self, url: str, tls: ssl.SSLContext | None, login: Login) -> None:
+        self._url = url
+        self._login = login
+        self._token: str | None = None
+        options = [(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)]
+        transport = httpx2.HTTPTransport(verify=tls or False, socket_options=options)  # None only for http://
+        self._http = httpx2.Client(transport=transport, headers=_HEADERS, trust_env=False)
+
+    def close(self) -> None:
+        """Close all connections."""
+        self._http.close()
+
+    def range(self, request: Mapping[str, object], timeout_s: float) -> Page:
+        """Send a linearizable range request. Log in first, and again if the token is no longer valid."""
+        if self._token:
+            try:
+                return self._call("/v3/kv/range", request, _page_decoder, timeout_s)
+            except EtcdError as error:
+                if error.status not in (HTTPStatus.UNAUTHORIZED, HTTPStatus.BAD_REQUEST):
+                    raise
+                self._token = None
+        if self._token is None:
+            self._token = self._authenticate(timeout_s)
+        return self._call("/v3/kv/range", request, _page_decoder, timeout_s)
+
+    def pages(self, keys: Mapping[str, object], revision: int, timeout_s: float) -> Iterator[list[KeyValue]]:
+        """Yield all keys of a range as of ``revision``."""
+        request = {**keys, "limit": PAGE_KEYS, "revision": revision}
+        while True:
+            page = self.range(request, timeout_s)
+            yield page.kvs
+            if not page.more:
+                return
+            if not page.kvs or (start := page.kvs[-1].key + b"\0") == request["key"]:
+                raise EtcdError(f"etcd at {self._url} returned a page that does not advance")
+            request["key"] = start
+
+    def watch(self, keys: Mapping[str, object], revision: int, idle_s: float) -> Generator[WatchResult]:
+        """Yield the messages of a watch that starts at ``revision``, until none has arrived for ``idle_s``."""
+        request = {"create_request": {**keys, "start_revision": revision}}
+        with self._post("/v3/watch", request, idle_s) as response:
+            pending, confirmed = bytearray(), False
+            try:
+                for chunk in response.iter_raw():
+                    pending += chunk
+                    self._check_size(pending)
+                    if b"\n" in chunk:
+                        *lines, pending = pending.split(b"\n")
+                        confirmed = True
+                        yield from (self._watch_result(line) for line in lines if line.strip())
+            except httpx2.ReadTimeout:
+                if pending or not confirmed:
+                    raise
+                return
+        raise EtcdError(f"etcd at {self._url} ended the watch")
+
+    def _watch_result(self, line: bytearray) -> WatchResult:
+        message = self._decode(_watch_decoder, line)
+        result = message.result
+        if result is None or (result.canceled and not result.compact_revision):
+            reason = result.cancel_reason if result else message.error.message
+            raise EtcdError(f"etcd at {self._url} ended the watch: {self._describe(reason)}")
+        return result
+
+    def _authenticate(self, timeout_s: float) -> str:
+        """Return a token, or an empty string if none is needed."""
+        if (login := self._login()) is None:
+            return ""
+        request = {"name": login[0], "password": login[1]}
+        try:
+            return self._call("/v3/auth/authenticate", request, _session_decoder, timeout_s).token
+        except EtcdError as error:
+            if "authentication is not enabled" in str(error):
+                return ""
+            if error.status and "etcdserver:" not in str(error) and "CommonName" not in str(error):
+                # The error page of a proxy may quote the request, and with it the password.
+                raise EtcdError(f"cannot log in to etcd at {self._url}: status {error.status}", error.status) from None
+            raise
+
+    def _call(self, path: str, request: object, decoder: msgspec.json.Decoder[_T], timeout_s: float) -> _T:
+        deadline = time.monotonic() + timeout_s
+        with self._post(path, request, timeout_s) as response:
+            return self._decode(decoder, self._read(response, deadline))
+
+    @contextlib.contextmanager
+    def _post(self, path: str, request: object, timeout_s: float) -> Iterator[httpx2.Response]:
+        """Send a request, and yield the response if its status is 200."""
+        headers = {b"Authorization": self._token.encode()} if self._token else {}
+        timeout = httpx2.Timeout(timeout_s, connect=min(timeout_s, PROBE_S_MAX))
+        content = msgspec.json.encode(request)
+        try:
+            with self._http.stream(
+                "POST", self._url + path, content=content, headers=headers, timeout=timeout
+            ) as reply:
+                if reply.status_code != HTTPStatus.OK:
+                    text = _error_text(self._read(reply, time.monotonic() + timeout_s))
+                    reason = f"etcd at {self._url} returned {reply.status_code}: {self._describe(text)}"
+                    raise EtcdError(reason, reply.status_code)
+                yield reply
+        except httpx2.TimeoutException:
+            raise EtcdError(f"timed out waiting for etcd at {self._url}") from None
+        except (httpx2.HTTPError, httpx2.InvalidURL, OSError, RuntimeError) as error:  # RuntimeError: after close()
+            raise EtcdError(f"cannot reach etcd at {self._url}: {self._describe(str(error))}") from None
+
+    def _read(self, response: httpx2.Response, deadline: float) -> bytearray:
+        body = bytearray()
+        for chunk in response.iter_raw():
+            body += chunk
+            self._check_size(body)
+            if time.monotonic() > deadline:
+                raise httpx2.ReadTimeout("the response is too slow")
+        return body
+
+    def _check_size(self, body: bytearray) -> None:
+        if len(body) > limits.ETCD_RESPONSE_BYTES_MAX:
+            raise EtcdError(f"a response of etcd at {self._url} exceeds {limits.ETCD_RESPONSE_BYTES_MAX} bytes")
+
+    def _decode(self, decoder: msgspec.json.Decoder[_T], body: bytearray) -> _T:
+        try:
+            return decoder.decode(body)
+        except (ValueError, RecursionError) as error:
+            raise EtcdError(f"cannot decode the response of etcd at {self._url}: {error}") from None
+
+    def _describe(self, text: str) -> str:
+        """Return a message as one short line, without the token, and with a remedy if one is known."""
+        text = " ".join((text.replace(self._token, "[redacted]") if self._token else text).split())
+        remedy = next((f"; {remedy}" for sign, remedy in _REMEDIES.items() if sign in text), "")
+        return printable(text[:_ERROR_CHARS_MAX]) + remedy
+
+
+def _error_text(body: bytearray) -> str:
+    """Return the message of an error response, which the gateway wraps once more for a watch."""
+    with contextlib.suppress(ValueError, RecursionError):
+        if message := _problem_decoder.decode(body).message or _watch_decoder.decode(body).error.message:
+            return message
+    return body[:4096].decode(errors="replace")

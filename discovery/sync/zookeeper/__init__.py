@@ -1,0 +1,1 @@
+"""Mirror the Curator service instances and the serversets of a ZooKeeper ensemble into the registry."""
