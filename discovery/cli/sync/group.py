@@ -5,11 +5,13 @@ from __future__ import annotations
 import click
 
 from discovery.cli.common.command import Group
-from discovery.cli.sync import cluster, kubernetes
+from discovery.cli.sync import cluster, etcd, kubernetes, zookeeper
 
 COMMANDS = (
     cluster.cluster,
     kubernetes.kubernetes,
+    etcd.etcd,
+    zookeeper.zookeeper,
 )  # fmt: skip
 
 
