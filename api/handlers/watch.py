@@ -8,7 +8,7 @@ from typing import Final
 from aiohttp import HttpVersion11, hdrs, web
 
 from discovery import limits
-from discovery.api.handlers import kv
+from discovery.api.handlers import kv, service_sites
 from discovery.api.http.server import Connection
 from discovery.api.request import blocking
 from discovery.api.request.context import REVISION, Call
@@ -19,7 +19,7 @@ from discovery.errors import Compacted, Unavailable
 from discovery.registry import topics
 from discovery.registry.topics import Topic, index_of
 
-QUERY: Final = frozenset({"namespace", "service", "key_prefix", "since", "history"})
+QUERY: Final = frozenset({"namespace", "service", "sites", "key_prefix", "since", "history"})
 EVENTS: Final = "text/event-stream"
 LINES: Final = "application/x-ndjson"
 _RESUME: Final = "Last-Event-ID"
@@ -86,8 +86,12 @@ def _headers(call: Call, topic: Topic) -> dict[str, str]:
 
 
 def _topic(call: Call) -> Topic:
-    """Return the watched topic: a service, a namespace, all namespaces or a key prefix."""
+    """Return the watched topic: a service at this or all sites, a namespace, all namespaces or a key prefix."""
     namespace, service, prefix = call.option("namespace"), call.option("service"), call.option("key_prefix")
+    if codec.query_flag("sites", call.option("sites") or "false"):
+        if namespace is None or service is None or prefix is not None:
+            codec.reject("sites", "requires namespace and service, and cannot be combined with key_prefix")
+        return service_sites.topic_of(namespace, service)
     if prefix is not None:
         for name, value in (("namespace", namespace), ("service", service)):
             if value is not None:

@@ -15,18 +15,28 @@ import msgspec
 
 from discovery.api.schema import codec, views
 from discovery.checks.redaction import public_value
+from discovery.core import sites
 from discovery.model import Change, Group, InstanceRecord, KeyRecord, Lease, ServiceRecord, lease_text
 from discovery.registry.topics import Topic
 from discovery.store.tables.agent_records import hides_own_records, is_own_record
+from discovery.store.tables.keyspace import stale_site
 
 CHUNK_BYTES: Final = 32 * 1024
 STEP: Final = 100  # lines encoded before yielding to the event loop: about a millisecond
 SCAN_STEP: Final = 1_000  # changes scanned in about the same time
 SORT_STEP: Final = 1_000  # entries sorted at once
 
+
+class SiteChange(msgspec.Struct, frozen=True, gc=False):
+    """A change of a site's stale key. A watch of all sites sends it in place of the key, which needs a permission."""
+
+    site: str
+    stale: bool
+
+
 Entry = InstanceRecord | ServiceRecord | tuple[str, KeyRecord]
 """One entry of the state."""
-_Item = tuple[int, Change, bool] | None
+_Item = tuple[int, Change | SiteChange, bool] | None
 
 
 class Format(msgspec.Struct, frozen=True):
@@ -72,8 +82,11 @@ class ChangeEncoder:
         self._zone: Final = zone
         self._lease: Final = lease
 
-    def line(self, revision: int, change: Change, more: bool) -> bytes:
+    def line(self, revision: int, change: Change | SiteChange, more: bool) -> bytes:
         """Encode one change."""
+        if isinstance(change, SiteChange):
+            line = {"kind": "put", "revision": revision, "resource": "site", "site": change.site, "stale": change.stale}
+            return codec.encode(line | {"more": True} if more else line)
         fields: dict[str, Any] = {"kind": change.kind, "revision": revision, "resource": change.resource}
         if change.resource == "key":
             fields["key"] = change.name
@@ -110,13 +123,23 @@ class ChangeEncoder:
 
 
 def matches(topic: Topic, change: Change) -> bool:
-    """Return whether the change belongs to a ``catalog``, ``namespace``, ``service`` or ``prefix`` topic."""
+    """Return whether the change belongs to a ``catalog``, ``namespace``, ``service``, ``sites`` or ``prefix`` topic."""
     kind = topic[0]
+    if kind == "sites":
+        if change.resource == "key":
+            return bool(stale_site(change.name))
+        return change.service == topic[2] and sites.split(change.namespace)[0] == topic[1]
     if change.resource == "key":
         return kind == "prefix" and change.name.startswith(topic[1]) and not _is_hidden(topic[1], change)
     if kind == "service":
         return change.service == topic[2] and change.namespace == topic[1]
     return kind == "catalog" or (kind == "namespace" and change.namespace == topic[1])
+
+
+def _as_sent(topic: Topic, change: Change) -> Change | SiteChange:
+    if topic[0] == "sites" and change.resource == "key":
+        return SiteChange(stale_site(change.name), change.kind == "put")
+    return change
 
 
 def _is_hidden(prefix: str, change: Change) -> bool:
@@ -139,7 +162,7 @@ def changes_of_groups(topic: Topic, groups: Iterable[Group]) -> Iterator[_Item]:
             yield None
         last = len(matching) - 1
         for position, change in enumerate(matching):
-            yield group.revision, change, position < last
+            yield group.revision, _as_sent(topic, change), position < last
 
 
 def changes_of_state(topic: Topic, entries: Sequence[Entry]) -> Iterator[_Item]:
@@ -151,9 +174,9 @@ def changes_of_state(topic: Topic, entries: Sequence[Entry]) -> Iterator[_Item]:
     parts = []
     for start in range(0, len(entries), SORT_STEP):
         changes = [change for change in map(_put, entries[start : start + SORT_STEP]) if matches(topic, change)]
-        parts.append(sorted([(_revision(change), change) for change in changes], key=itemgetter(0)))
+        parts.append(sorted([(_revision(each), _as_sent(topic, each)) for each in changes], key=itemgetter(0)))
         yield None
-    previous: tuple[int, Change] | None = None
+    previous: tuple[int, Change | SiteChange] | None = None
     for current in merge(*parts, key=itemgetter(0)):
         if previous is not None:
             yield *previous, previous[0] == current[0]

@@ -11,6 +11,7 @@ from typing import Final
 
 from discovery.api.watch import encoding
 from discovery.api.watch.encoding import ChangeEncoder, Chunk, Entry, Format
+from discovery.core import sites, sync_keys
 from discovery.registry.topics import Topic
 from discovery.store import Store
 
@@ -63,6 +64,14 @@ def _service(store: Store, namespace: str, service: str) -> list[Entry]:
     return [*([] if record is None else [record]), *store.instances(namespace, service).values()]
 
 
+def _sites(store: Store, namespace: str, service: str) -> list[Entry]:
+    entries = _service(store, namespace, service)
+    for site in store.service_sites(namespace, service):
+        entries += store.instances(sites.mirror_namespace(namespace, site), service).values()
+    keys = [sync_keys.stale_key(sync_keys.site_sync(site)) for site in sorted(store.stale_sites)]
+    return [*entries, *((key, record) for key in keys if (record := store.key(key)) is not None)]
+
+
 def _namespace(store: Store, namespace: str) -> list[Entry]:
     return list(chain.from_iterable(_service(store, namespace, name) for name in store.services(namespace)))
 
@@ -78,6 +87,7 @@ def _prefix(store: Store, prefix: str) -> list[Entry]:
 
 _ENTRIES_BY_TOPIC: Final[dict[str, Callable[..., list[Entry]]]] = {
     "service": _service,
+    "sites": _sites,
     "namespace": _namespace,
     "catalog": _catalog,
     "prefix": _prefix,
