@@ -21,7 +21,7 @@ from discovery.core import feature_levels, inputs, selection
 ATTEMPTS_MAX: Final = 10
 SETTINGS: Final = (
     "type", "virtual_ips", "ports", "external_name", "dns_ttl", "default_ttl", "publish_not_ready", "min_healthy",
-    "brake_timeout", "prefer", "prefer_min", "use_priority", "use_weight", "split", "aliases",
+    "brake_timeout", "prefer", "prefer_min", "use_priority", "use_weight", "split", "failover", "aliases",
 )  # fmt: skip
 _DURATIONS: Final = ("dns_ttl", "default_ttl", "brake_timeout")
 _READ_ONLY: Final = (
@@ -58,6 +58,14 @@ class _Tiers(click.ParamType[Any]):
         return [CompletionItem(given + comma + tier) for tier in selection.TIERS if tier.startswith(last)]
 
 
+def _parse_sites(ctx: click.Context, param: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the sites of all ``--failover`` options, each of which may be a list. The server validates the names."""
+    lists = [inputs.comma_list(value) for value in values]
+    if not all(lists):
+        raise click.BadParameter("must name a site; to turn failover off, use --unset failover")
+    return tuple([site.lower() for names in lists for site in names])
+
+
 @click.group(
     cls=Group,
     epilog="""\b
@@ -66,6 +74,7 @@ Examples:
   discovery service set web --min-healthy 0.5 --brake-timeout 2m
   discovery service set web --unset min-healthy
   discovery service set web --prefer zone,region --alias www.corp.internal
+  discovery service set web --failover east --failover west
   discovery service split web v1=90 v2=10
   discovery service set db --type external --external-name db.example.net
   discovery service delete db""",
@@ -88,7 +97,7 @@ def show(name: str, namespace: str, strong: bool, as_json: bool, **connection: A
 @service.command(
     "set",
     option_sections={
-        "Selection policy": ("--prefer", "--prefer-min", "--use-priority", "--use-weight"),
+        "Selection policy": ("--prefer", "--prefer-min", "--use-priority", "--use-weight", "--failover"),
         "Write options": ("--if-revision", "--visible"),
         **CONNECTION_SECTION,
     },
@@ -117,6 +126,9 @@ def show(name: str, namespace: str, strong: bool, as_json: bool, **connection: A
               help="Answer only with the ready instances that have the lowest priority value")  # fmt: skip
 @click.option("--use-weight/--no-use-weight", default=None,
               help="Choose the first address of a DNS answer by the weights of the instances")  # fmt: skip
+@click.option("--failover", multiple=True, metavar="SITE", callback=_parse_sites,
+              help="Site to use when no local instance is ready, or '*' for any (repeatable, in order; "
+              "replaces the list)")  # fmt: skip
 @click.option("--alias", "aliases", multiple=True, metavar="NAME",
               help="Further DNS name, or *.NAME for a wildcard (repeatable; replaces the list)")  # fmt: skip
 @click.option("--unset", multiple=True, type=options.Choice(tuple(_UNSET_NAMES)), metavar="SETTING",
@@ -210,8 +222,8 @@ def _update(
         if current and (unknown := sorted(changes.keys() - current.keys())):
             output.fail(f"{response.server} does not support the setting {unknown[0]}", hint="upgrade that server")
         kept = {} if "all" in removed else current
-        if kept and "split" not in kept:
-            _require_no_policies(client, response.server)
+        if kept and "failover" not in kept:
+            _require_all_settings(client, response.server, kept)
         body = {key: value for key, value in kept.items() if key not in (*_READ_ONLY, *removed)} | dict(changes)
         query = {
             "if_revision": current.get("revision", 0) if if_revision is None else if_revision,
@@ -223,12 +235,15 @@ def _update(
     return current, output.require_success(response).json()
 
 
-def _require_no_policies(client: http.Client, server: str) -> None:
-    """Exit with 1 if the cluster can have policies. An older edge omits them, so writing its view would delete them."""
+def _require_all_settings(client: http.Client, server: str, view: View) -> None:
+    """Exit with 1 if the cluster has settings that an older edge omits, because writing its view would delete them."""
+    level, lost = feature_levels.SITES, "failover list"
+    if "split" not in view:
+        level, lost = feature_levels.POLICIES, "policy and aliases"
     cluster = output.require_success(options.send(client, "GET", http.path("cluster"))).json()
-    if cluster.get("level", 0) >= feature_levels.POLICIES:
+    if cluster.get("level", 0) >= level:
         output.fail(
-            f"{server} is older than the cluster, so this change would delete the service's policy and aliases",
+            f"{server} is older than the cluster, so this change would delete the service's {lost}",
             hint="upgrade that edge, or pass a node with --server",
         )
 

@@ -13,7 +13,7 @@ from discovery.cli.services import split
 from discovery.client import Instance
 
 CURRENT = json.loads(json.dumps({**views.service("default", "web", None, (0, 0), 0, "local"), "ports": []}))
-POLICY_SETTINGS = ("prefer", "prefer_min", "use_priority", "use_weight", "split", "aliases")
+POLICY_SETTINGS = ("prefer", "prefer_min", "use_priority", "use_weight", "split", "failover", "aliases")
 OLD = {name: value for name, value in CURRENT.items() if name not in POLICY_SETTINGS}
 
 
@@ -122,3 +122,34 @@ def test_older_edge_cannot_drop_the_policy(cli: Any, server: Any, level: int, me
     result = cli("service", "set", "web", "--dns-ttl", "2")
     assert [request.method for request in server.requests] == methods
     assert ("older than the cluster" in result.stderr) == bool(result.exit_code) == (level == 10)
+
+
+@pytest.mark.parametrize(("level", "methods"), [(10, ["GET", "GET", "PUT"]), (11, ["GET", "GET"])])
+def test_older_edge_cannot_drop_the_failover_list(cli: Any, server: Any, level: int, methods: list[str]) -> None:
+    view = {name: value for name, value in CURRENT.items() if name != "failover"}
+    server.respond_with((200, view), (200, {"level": level}), (200, view))
+    result = cli("service", "set", "web", "--dns-ttl", "2")
+    assert [request.method for request in server.requests] == methods
+    assert ("would delete the service's failover list" in result.stderr) == (level == 11)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "failover"),
+    [
+        ("set web --failover West,north --failover *", ["west", "north", "*"]),
+        ("set web --dns-ttl 2", ["east"]),
+        ("set web --unset prefer", ["east"]),
+        ("split web --clear", ["east"]),
+        ("set web --unset failover", None),
+    ],
+)
+def test_failover_is_replaced_kept_or_cleared(cli: Any, server: Any, arguments: str, failover: object) -> None:
+    server.respond_with((200, CURRENT | {"failover": ["east"]}))
+    assert cli("service", *arguments.split()).exit_code == 0
+    assert server.requests[-1].json().get("failover") == failover
+    assert ["failover", "east"] in map(str.split, cli("service", "show", "web").stdout.splitlines())
+
+
+def test_empty_failover_names_the_option_that_clears_it(cli: Any, server: Any) -> None:
+    result = cli("service", "set", "web", "--failover", "")
+    assert (result.exit_code, "--unset failover" in result.stderr, server.requests) == (2, True, [])
