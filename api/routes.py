@@ -20,6 +20,7 @@ from discovery.api.handlers import (
     prometheus,
     registrations,
     selection,
+    service_sites,
     services,
     snapshot,
     tokens,
@@ -124,6 +125,19 @@ _API_ROUTES: Final = (
                 etag=True,
                 per_agent=True,
                 responses={200: responses.Selection},
+                permission="read",
+            )
+        },
+    ),
+    Route(
+        "service_sites",
+        _SERVICE + "/sites",
+        {
+            "GET": Endpoint(
+                service_sites.get,
+                "read",
+                topic=service_sites.topic,
+                responses={200: service_sites.ServiceSites},
                 permission="read",
             )
         },
