@@ -107,6 +107,15 @@ def mirror(origin: Mirror) -> MirrorView:
     )
 
 
+class ConsulView(msgspec.Struct, gc=False):
+    """The node, service ID and service name of an instance that was registered through the Consul API."""
+
+    node: str
+    node_address: str
+    id: str
+    name: str
+
+
 # A Struct rather than a TypedDict, because lists of 10,000 are built at once.
 class InstanceView(msgspec.Struct, gc=False):
     """An instance with its lease (null if it has none) and DNS names.
@@ -116,6 +125,7 @@ class InstanceView(msgspec.Struct, gc=False):
     the instance is on a Consul node. ``notes`` is in the response to a write that has less effect than it asked for.
     ``host`` and ``locality`` say where the instance runs, and are omitted if unknown. ``mirror`` is present if a sync
     has copied the instance. ``dns`` has the names of its service and its own, and is empty in a mirror namespace.
+    ``consul`` is present only in the response to ``?consul=true``.
     """
 
     namespace: str
@@ -142,6 +152,7 @@ class InstanceView(msgspec.Struct, gc=False):
     locality: str | msgspec.UnsetType = msgspec.UNSET
     mirror: MirrorView | msgspec.UnsetType = msgspec.UNSET
     notes: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    consul: ConsulView | msgspec.UnsetType = msgspec.UNSET
 
 
 def ttl_notes(dns_ttl: int, zone_ttl: int) -> tuple[str, ...]:
