@@ -217,6 +217,8 @@ INSTANCE: Final = Body(
         }
     },
 )
+_MIRRORED_INSTANCE: Final = Body({**INSTANCE.fields, "tags": Field(list_of(TEXT, limits.CONSUL_TAGS_MAX))})
+"""A mirrored instance may have all the tags that Consul allows."""
 SET_STATUS: Final = Body({"status": Field(STATUS, required=True)})
 SERVICE: Final = Body(
     {
@@ -391,7 +393,8 @@ def _parse_strict(
     caller: Callable[[], Caller],
     can_complete: bool = False,
 ) -> Registration:
-    fields = INSTANCE.read(body)
+    values = codec.decode_object(body, INSTANCE.names, INSTANCE.reserved)
+    fields = (INSTANCE if values.get("mirror") is None else _MIRRORED_INSTANCE).read_object("", values)
     if "id" in fields or "service" in fields or "namespace" in fields:
         _check_path(fields, namespace=namespace, service=service, id=instance_id)
     ttl_ms, ttl_given, join = _lease(fields)

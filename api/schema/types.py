@@ -52,7 +52,8 @@ class Body(msgspec.Struct, frozen=True, dict=True):
     extra_schema: Schema = {}
 
     @cached_property
-    def _names(self) -> frozenset[str]:
+    def names(self) -> frozenset[str]:
+        """The names of the fields."""
         return frozenset(self.fields)
 
     @cached_property
@@ -61,11 +62,11 @@ class Body(msgspec.Struct, frozen=True, dict=True):
 
     def read(self, body: bytes) -> dict[str, Any]:
         """Parse a request body and return the fields that are present. Raises InvalidInput."""
-        return self.read_object("", codec.decode_object(body, self._names, self.reserved))
+        return self.read_object("", codec.decode_object(body, self.names, self.reserved))
 
     def read_value(self, field: str, value: object) -> dict[str, Any]:
         """Parse an object that is nested in a body."""
-        return self.read_object(field, codec.check_object(value, field, self._names, self.reserved))
+        return self.read_object(field, codec.check_object(value, field, self.names, self.reserved))
 
     def read_object(self, field: str, values: Mapping[str, Any]) -> dict[str, Any]:
         """Parse the fields of an object whose names were already checked. A ``null`` without a meaning is absent."""

@@ -15,6 +15,7 @@ from discovery import limits
 from discovery.api.watch import encoding
 from discovery.api.watch.encoding import Chunk, Format
 from discovery.checks.redaction import public_value
+from discovery.core import feature_levels
 from discovery.errors import Compacted, Overloaded
 from discovery.feed import edge_compat, edge_frames, frames
 from discovery.model import Group, Token
@@ -25,8 +26,11 @@ from discovery.store.snapshot.writer import Converter
 STEP: Final = 100  # changes encoded before yielding to the event loop: about a millisecond
 REUSE_S: Final = 5.0  # how long a state file is reused for other edges
 _OVERSIZED: Final = "revision {} is too large to be sent as changes; read the state again"
-# An edge below feature level 8 runs no checks, and would show their secrets to its readers.
-_LEGACY: Final = Converter(edge_compat.downgrade, public_value)
+_CONVERTERS: Final[Mapping[int, Converter]] = {
+    # An edge below feature level 8 runs no checks, and would show their secrets to its readers.
+    feature_levels.BASE: Converter(edge_compat.downgrade, public_value),
+    feature_levels.AGENTS: Converter(edge_compat.hide_remote),
+}
 
 
 class ClusterView(Protocol):
@@ -59,7 +63,7 @@ class GroupEncoder:
     def _encode_part(self, store: Store, part: list[Group], format: Format) -> Iterator[Chunk]:
         revision = part[-1].revision
         try:
-            frame = edge_frames.groups_frame(store, part, _LEGACY if format.legacy else None)
+            frame = edge_frames.groups_frame(store, part, _CONVERTERS.get(format.edge_level))
         except frames.FeedError:
             if len(part) > 1:
                 for group in part:
@@ -97,18 +101,18 @@ class StateFile:
 
     Attributes:
         history, revision: the ID of the sequence of revisions and the position in it, which identify the state.
-        legacy: the file is for edges that predate feature level 8.
+        edge_level: the form of its records, one of :data:`discovery.feed.edge_compat.FORMS`.
         created_at: monotonic seconds.
         readers: the number of current readers.
     """
 
-    def __init__(self, store: Store, now: float, legacy: bool = False) -> None:
-        self.legacy: Final = legacy
+    def __init__(self, store: Store, now: float, edge_level: int = feature_levels.SITES) -> None:
+        self.edge_level: Final = edge_level
         self.history: Final = store.history
         self.revision: Final = store.revision
         self.created_at: Final = now
         self.readers = 0
-        self._source: Iterator[bytes] | None = edge_frames.pack(store.snapshot(), _LEGACY if legacy else None)
+        self._source: Iterator[bytes] | None = edge_frames.pack(store.snapshot(), _CONVERTERS.get(edge_level))
         self._chunks: Final[list[bytes]] = []
         self._lock: Final = asyncio.Lock()
 
@@ -138,15 +142,15 @@ class StateFiles:
         self._now: Final = now
         self._files: list[StateFile] = []
 
-    def open(self, store: Store, legacy: bool = False) -> StateFile:
+    def open(self, store: Store, edge_level: int = feature_levels.SITES) -> StateFile:
         """Return a recent file. The caller must :meth:`close` it. Raises Overloaded."""
         self._prune()
-        newest = next((file for file in reversed(self._files) if file.legacy == legacy), None)
+        newest = next((file for file in reversed(self._files) if file.edge_level == edge_level), None)
         resumable = newest is not None and newest.history == store.history and newest.revision >= store.floor
         if newest is None or not resumable or not self._is_recent(newest):
             if len(self._files) >= limits.FEED_STATES_MAX:
                 raise Overloaded(f"at least {len(self._files)} edges are already downloading the state; retry later")
-            newest = StateFile(store, self._now(), legacy)
+            newest = StateFile(store, self._now(), edge_level)
             self._files.append(newest)
         newest.readers += 1
         return newest

@@ -46,13 +46,13 @@ class Format(msgspec.Struct, frozen=True):
         sse: Server-Sent Events (WHATWG HTML section 9.2) instead of NDJSON.
         chunked: chunked transfer coding (RFC 9112 section 7.1), which HTTP/1.0 lacks.
         feed: the binary frames for read-only replicas (:mod:`.edge_feed`) instead of lines.
-        legacy: the replica predates feature level 8.
+        edge_level: the feature level whose form of the records the replica gets.
     """
 
     sse: bool
     chunked: bool
     feed: bool = False
-    legacy: bool = False
+    edge_level: int = 0
 
 
 class Chunk(msgspec.Struct, frozen=True, gc=False):

@@ -476,7 +476,8 @@ def label(text: str, field: str) -> list[FieldError]:
 
 def instance(spec: Instance) -> list[FieldError]:
     """Validate a complete instance. Errors use the field names of the API."""
-    lists = hosts(spec.addresses) + ports(spec.ports) + tags(spec.tags) + meta(spec.meta) + node(spec.node)
+    lists = hosts(spec.addresses) + ports(spec.ports) + (stored_tags if spec.mirror else tags)(spec.tags)
+    lists += meta(spec.meta) + node(spec.node)
     lists += (host(spec.host) if spec.host else []) + (locality(spec.locality) if spec.locality else [])
     lists += mirror(spec.mirror) if spec.mirror else []
     return identity(spec) + lists + networks(spec.networks) + (checks(spec.checks) if spec.checks else [])

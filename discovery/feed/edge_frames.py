@@ -9,7 +9,7 @@ same format. Frames are length-prefixed msgpack arrays, as in :mod:`discovery.fe
 * :class:`End`: the last frame, if the node has time to give a reason.
 
 Unknown trailing fields are ignored, so either side can be upgraded first. An edge announces its feature level in
-:data:`LEVEL_HEADER`; below level 8 it is *legacy*, and gets instances as :mod:`.edge_compat` describes.
+:data:`LEVEL_HEADER`; below level 11 it gets instances as :mod:`.edge_compat` describes.
 """
 
 from __future__ import annotations
