@@ -24,6 +24,7 @@ from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.list_cache import ListCache
 from discovery.api.schema import codec
+from discovery.api.schema.views import ConsulView
 from discovery.api.watch.manager import WatchManager
 from discovery.checks.allowlist import Allowlist
 from discovery.command import (
@@ -44,7 +45,7 @@ from discovery.core.agents import AgentInfo, Caller, read_settings
 from discovery.errors import Forbidden, RegistryError, Unauthorized
 from discovery.lease.heartbeats import Beat, HeartbeatResult, Records
 from discovery.lease.leadership import Consensus
-from discovery.model import Lease
+from discovery.model import Instance, Lease
 from discovery.registry.metrics import NodeStats
 from discovery.registry.readiness import Problem
 from discovery.registry.waiters import ChangeNotifier
@@ -171,6 +172,9 @@ class Application(Protocol):
     @property
     def watches(self) -> WatchManager:
         """The open watches."""
+
+    def consul_view(self, spec: Instance) -> ConsulView | None:
+        """Return the names of an instance that was registered through the Consul API."""
 
     @property
     def registry(self) -> Registry:
@@ -334,6 +338,11 @@ class Call:
         """Return a decimal query parameter, or ``None``."""
         value = self.option(name)
         return None if value is None else codec.decimal(name, value)
+
+    def flag(self, name: str) -> bool:
+        """Return a boolean query parameter, which is false if it is absent."""
+        value = self.option(name)
+        return value is not None and codec.query_flag(name, value)
 
     def lease_option(self) -> int:
         """Return ``?lease=`` as a number, or 0 if it is absent."""

@@ -22,6 +22,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "after": (_TEXT, "Start after this item; use `next` from the previous page"),
     "client": (_TEXT, "Resolve for this client address, which selects the network (default: the requester)"),
     "consistency": ({"type": "string", "enum": ["stale", "strong"]}, "strong: a linearizable read through the leader"),
+    "consul": (_FLAG, "Add the Consul node, ID and name of the instances that were registered through the Consul API"),
     "detail": (
         {"type": "string", "maxLength": limits.EVENT_DETAIL_CHARS_MAX},
         "Free text that is recorded in the deregistration event",
