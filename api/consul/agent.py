@@ -6,6 +6,7 @@ Requests act on the agent that took them, or in cluster scope on the virtual nod
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from collections.abc import Iterator
 from typing import Any, Final, NoReturn
@@ -14,7 +15,9 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from discovery.api.consul.agent_scope import AgentScope
+from discovery.api.consul.backend import takeover
 from discovery.api.consul.backend.catalog_index import ALL_CHECKS, ALL_SERVICES
+from discovery.api.consul.backend.catalog_nodes import mirror_refusal
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.catalog_reader import (
     CatalogReader,
@@ -31,9 +34,11 @@ from discovery.api.consul.backend.plan import Plan
 from discovery.api.consul.protocol import check_definition, known_fields, names, parsing
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import CHECK, SERVICE
+from discovery.api.consul.protocol.mirrored import NODE_MAINTENANCE, SERVICE_MAINTENANCE
 from discovery.api.consul.protocol.records import (
     MAINTENANCE,
     CheckRecord,
+    NodeRecord,
     ServiceRecord,
     Status,
     encode,
@@ -47,11 +52,15 @@ from discovery.api.consul.protocol.request import (
     reject,
     string_field,
 )
+from discovery.api.request.context import new_lease_id
 from discovery.api.request.pagination import in_slices
+from discovery.command import Register
+from discovery.core import feature_levels, validation
 from discovery.core.agents import LIVENESS_CHECK
+from discovery.errors import PreconditionFailed
+from discovery.model import Instance, Mirror
 
 OUTPUT_CHARS_MAX: Final = 4096  # same limit as Consul
-NODE_MAINTENANCE: Final = "_node_maintenance"
 _CATALOG_FIELDS: Final = frozenset({"CreateIndex", "ModifyIndex", "Proxy", "Connect"})
 
 
@@ -107,6 +116,8 @@ def _reject_unknown(request: ConsulRequest, kind: Kind, id: str) -> NoReturn:
         text += f" This client's entry was removed, and the one on agent {node} belongs to another host."
     elif node is not None:
         text += f" Agent {node} has this ID; send the request there, or register it at this agent too."
+    elif refusal := mirror_refusal(request, request.call.caller.agent, kind, id):
+        text += f" {refusal}."
     reject(text, 404)
 
 
@@ -160,8 +171,10 @@ async def register_service(request: ConsulRequest) -> web.Response:
 
 
 async def deregister_service(request: ConsulRequest) -> web.Response:
-    """Handle ``PUT /v1/agent/service/deregister/{id}``."""
+    """Handle ``PUT /v1/agent/service/deregister/{id}``. ``?mirror=KIND/NAME`` hands the instance to that sync."""
     id = request.call.parameters["id"]
+    if request.has("mirror"):
+        return await _hand_over(request, id, request.param("mirror"))
 
     def operation(catalog: CatalogPlan) -> None:
         scope = AgentScope.of(request)
@@ -169,6 +182,29 @@ async def deregister_service(request: ConsulRequest) -> web.Response:
             scope.deregister(catalog, record)
 
     await catalog_writer(request).request(operation)
+    return request.respond_empty()
+
+
+async def _hand_over(request: ConsulRequest, id: str, sync: str) -> web.Response:
+    """Replace a service with a mirrored instance. A batch cannot give that a lease, so a second command does."""
+    call, writer = request.call, catalog_writer(request)
+    if call.registry.level < feature_levels.SITES:
+        reject(f"?mirror= needs feature level {feature_levels.SITES}: upgrade all members first")
+    if errors := validation.mirror(Mirror(sync)):
+        reject(f"Invalid mirror: {errors[0].rule}")
+    spec: Instance | None = None
+
+    def operation(catalog: CatalogPlan) -> None:
+        nonlocal spec
+        record = _service(request, catalog, id, "disrupt")
+        name = call.caller.agent if record.node == names.CLUSTER_NODE else record.node
+        spec = catalog.hand_over(record, catalog.node(name) or NodeRecord(name, call.caller.agent_address), sync)
+
+    await writer.request(operation)
+    if spec is not None:
+        leased = Register(spec, True, takeover.HANDOVER_MS, True, 0, 0, new_lease_id(), if_revision=writer.revision)
+        with contextlib.suppress(PreconditionFailed):  # the sync has adopted it already
+            await call.registry.write(leased, actor=call.actor)
     return request.respond_empty()
 
 
@@ -192,7 +228,7 @@ async def service_maintenance(request: ConsulRequest) -> web.Response:
         record = _service(request, catalog, id, "disrupt" if enable else "keep_alive")
         catalog.authorize_service(record)
         check = CheckRecord(
-            record.node, f"_service_maintenance:{id}", record.label, instance_of(record), "Service Maintenance Mode",
+            record.node, SERVICE_MAINTENANCE + id, record.label, instance_of(record), "Service Maintenance Mode",
             notes=reason, service_id=id, service_name=record.name, kind=MAINTENANCE,
         )  # fmt: skip
         if enable:
@@ -377,6 +413,7 @@ async def health_by_name(request: ConsulRequest) -> web.Response:
         _health_json(reader, entry)
         async for entry in in_slices(entries)
         if entry is not None and entry.node.name in nodes and entry.instance.spec.service == label
+        if not entry.is_mirrored
     ]
     if not items and names.CLUSTER_NODE not in nodes:
         earlier = in_slices(reader.entries(name))

@@ -3,6 +3,8 @@
 The catalog has three kinds of node: agents, external nodes registered here, and the virtual node
 :data:`names.CLUSTER_NODE`. That node holds the services with cluster-wide IDs and those of the native API.
 
+Reads also list mirrored instances with their nodes, and with ``?dc=`` those of another site.
+
 An item of ``None`` in a list marks a skipped entry. It lets a long scan pause, and is omitted from the response.
 """
 
@@ -19,6 +21,7 @@ from discovery.api.consul.agent import catalog_writer
 from discovery.api.consul.backend.catalog_cache import ListedInstance, ShortResponse
 from discovery.api.consul.backend.catalog_index import ALL_NODES, ALL_SERVICES, node_topics
 from discovery.api.consul.backend.catalog_lists import CatalogLists, Format, cache_response, cached_response, listed
+from discovery.api.consul.backend.catalog_nodes import CatalogNodes, reject_if_mirrored
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.catalog_reader import (
     SERVER_PORT,
@@ -26,6 +29,7 @@ from discovery.api.consul.backend.catalog_reader import (
     CatalogReader,
     ServiceEntry,
     catalog_json,
+    list_topics,
     node_json,
     service_json,
     service_topics,
@@ -86,7 +90,7 @@ async def wait_for_index(request: ConsulRequest, *watched: Topic) -> int:
 
 async def services(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``GET /v1/catalog/services``: each service name with the tags of all its instances."""
-    index = await wait_for_index(request, ALL_SERVICES)
+    index = await wait_for_index(request, *list_topics(request, ALL_SERVICES))
     is_filtered = request.param("filter") or request.has("node-meta")
     tags = await (_filtered_tags(request) if is_filtered else _all_tags(request))
     ordered, parts = sorted(tags), []
@@ -98,7 +102,7 @@ async def services(request: ConsulRequest) -> web.StreamResponse:
 
 async def _all_tags(request: ConsulRequest) -> Mapping[str, Sequence[str]]:
     tags = await CatalogLists(request).tags()
-    if request.call.registry.status().members:
+    if not request.site and request.call.registry.status().members:
         tags.setdefault(SERVER_SERVICE, ())
     return tags
 
@@ -128,13 +132,13 @@ async def list_service(
     A short response that is cached skips the read queue, because queueing would cost more than sending it.
     """
     call, name = request.call, request.call.parameters["name"]
-    cached = cached_response(request, stored_label(call.store, name), format)
+    cached = cached_response(request, stored_label(call.store, name, request.namespace), format)
     if cached is not None and read_budget.current().may_skip():
         return request.respond_encoded(cached.body, cached.index or request.index(*service_topics(request, name)))
     index = await wait_for_index(request, *service_topics(request, name))
     predicate = parse(request.param("filter"), fields)
     store, lists = call.store, CatalogLists(request)
-    revision, label = store.revision, stored_label(store, name)
+    revision, label = store.revision, stored_label(store, name, request.namespace)
     selected = instances = await _instances(request, lists, label, format)
     if request.has("tag") or request.has("node-meta"):
         selected = [item async for item in in_slices(instances) if _matches(request, item.tags, item.node_meta)]
@@ -168,18 +172,18 @@ def _json_array(parts: list[bytes]) -> bytes:
 
 async def nodes(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/catalog/nodes``."""
-    index = await wait_for_index(request, ALL_NODES)
+    index = await wait_for_index(request, *list_topics(request, ALL_NODES))
     predicate = parse(request.param("filter"), NODE)
+    catalog = await CatalogNodes.for_request(request)
     items = (
-        node_json(node, request.datacenter) if node_matches(request, node.meta) else None
-        for node in CatalogReader.for_request(request).nodes()
+        node_json(node, request.datacenter) if node_matches(request, node.meta) else None for node in catalog.nodes()
     )
     return await request.respond_list(filter_items(predicate, items), index=index)
 
 
-def _node_entries(reader: CatalogReader, name: str) -> Iterator[ServiceEntry | None]:
-    servers = (entry for entry in server_entries(reader) if entry.node.name == name)
-    return itertools.chain(servers, reader.node_entries(name))
+def _node_entries(catalog: CatalogNodes, name: str) -> Iterator[ServiceEntry | None]:
+    servers = (entry for entry in server_entries(catalog.reader) if entry.node.name == name)
+    return itertools.chain(servers, catalog.entries(name))
 
 
 async def node(request: ConsulRequest) -> web.Response:
@@ -194,14 +198,14 @@ async def node_services(request: ConsulRequest) -> web.Response:
 
 async def _node_response(request: ConsulRequest, by_id: bool) -> web.Response:
     name = request.call.parameters["name"]
-    index = await wait_for_index(request, *node_topics(name, ALL_SERVICES))
+    index = await wait_for_index(request, *list_topics(request, *node_topics(name, ALL_SERVICES)))
     predicate = parse(request.param("filter"), SERVICE)
-    reader = CatalogReader.for_request(request)
-    record = reader.node(name)
+    catalog = await CatalogNodes.for_request(request)
+    record = catalog.node(name)
     if record is None:
-        empty = {"Node": None, "Services": None} if reader.agent_scoped and not by_id else None
+        empty = {"Node": None, "Services": None} if catalog.reader.agent_scoped and not by_id else None
         return request.respond(empty, index=index)
-    items = filter_items(predicate, (service_json(entry) if entry else None for entry in _node_entries(reader, name)))
+    items = filter_items(predicate, (service_json(entry) if entry else None for entry in _node_entries(catalog, name)))
     head = {"Node": node_json(record, request.datacenter)}
     if by_id:
         pairs = (None if item is None else (item["ID"], item) for item in items)
@@ -228,6 +232,7 @@ def require_removable_node(request: ConsulRequest, name: str) -> None:
 async def register(request: ConsulRequest) -> web.StreamResponse:
     """Handle ``PUT /v1/catalog/register``: register a node, and optionally a service and checks on it."""
     fields, datacenter = await request.body(known=known_fields.CATALOG_REGISTRATION), request.datacenter
+    request.require_own_datacenter(string_field(fields, "Datacenter"))
     node = parsing.node(fields, datacenter)
     registration = None
     if fields.get("service"):
@@ -244,7 +249,7 @@ async def register(request: ConsulRequest) -> web.StreamResponse:
             parsing.check(
                 node.name,
                 item,
-                _check_service(catalog, node.name, item, registration),
+                _check_service(request, catalog, node.name, item, registration),
                 datacenter=datacenter,
                 catalog=True,
             )
@@ -255,7 +260,9 @@ async def register(request: ConsulRequest) -> web.StreamResponse:
             for check in checks.values():
                 catalog.put_check(check, keep_status=False)
         else:
-            catalog.put_service(msgspec.structs.replace(registration, checks=tuple(checks.values())), keep_status=False)
+            unreported = {check.id for check, item in zip(records, check_bodies, strict=True) if not item.get("status")}
+            complete = msgspec.structs.replace(registration, checks=tuple(checks.values()))
+            catalog.put_service(complete, keep_status=False, unreported=unreported)
 
     await _register_on_node(request, node.name, operation)
     return request.respond_bool(True)
@@ -283,7 +290,11 @@ def _check_fields(value: object) -> Mapping[str, Any]:
 
 
 def _check_service(
-    catalog: CatalogPlan, node: str, check: Mapping[str, Any], registration: parsing.ServiceRegistration | None
+    request: ConsulRequest,
+    catalog: CatalogPlan,
+    node: str,
+    check: Mapping[str, Any],
+    registration: parsing.ServiceRegistration | None,
 ) -> ServiceRecord | None:
     """Return the service of a check: the one in the same request, or an existing one. A node check has none."""
     id = string_field(check, "ServiceID")
@@ -293,6 +304,7 @@ def _check_service(
         return registration.record
     record = catalog.service(node, id)
     if record is None:
+        reject_if_mirrored(request, node, "service", id)
         reject(f'ServiceID "{id}" does not exist', 404)
     return record
 
@@ -301,6 +313,7 @@ async def deregister(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/catalog/deregister``: remove a service, a check, or a node with its services and checks."""
     fields = await request.body(known=known_fields.CATALOG_DEREGISTRATION)
     node, service, check = (string_field(fields, name) for name in ("Node", "ServiceID", "CheckID"))
+    request.require_own_datacenter(string_field(fields, "Datacenter"))
     if not node:
         reject("Must provide node")
     if node == names.CLUSTER_NODE and not (service or check):
@@ -311,17 +324,21 @@ async def deregister(request: ConsulRequest) -> web.Response:
             if record := catalog.service(node, service):
                 catalog.remove_service(record)
             else:
+                reject_if_mirrored(request, node, "service", service)
                 catalog.reject_if_possibly_hidden(f'service ID "{service}"')
                 catalog.reject_if_native_instance(node, "service", service)
         elif check:
             if check_record := catalog.check(node, check):
                 catalog.remove_check(check_record)
             else:
+                reject_if_mirrored(request, node, "check", check)
                 catalog.reject_if_possibly_hidden(f'check ID "{check}"')
                 catalog.reject_if_native_instance(node, "check", check)
         else:
             catalog.authorize_nodes()
             require_removable_node(request, node)
+            if catalog.node(node) is None:
+                reject_if_mirrored(request, node)
             catalog.remove_node(node)
 
     await catalog_writer(request).request(operation)

@@ -11,10 +11,12 @@ from typing import Any, Final
 from aiohttp import web
 
 from discovery.api.consul.backend.catalog_index import ALL_CHECKS, node_topics
+from discovery.api.consul.backend.catalog_nodes import CatalogNodes
 from discovery.api.consul.backend.catalog_reader import (
     CatalogReader,
     ServiceEntry,
     check_json,
+    list_topics,
     node_json,
     service_json,
     service_topics,
@@ -66,20 +68,20 @@ async def _checks_response(request: ConsulRequest, items: Iterable[dict[str, Any
 async def node(request: ConsulRequest) -> web.Response:
     """Handle ``GET /v1/health/node/{name}``: the checks of a node and of its services."""
     name = request.call.parameters["name"]
-    index = await wait_for_index(request, *node_topics(name, ALL_CHECKS))
-    reader = CatalogReader.for_request(request)
-    record = reader.node(name)
+    index = await wait_for_index(request, *list_topics(request, *node_topics(name, ALL_CHECKS)))
+    catalog = await CatalogNodes.for_request(request)
+    record = catalog.node(name)
     if record is None:
         return request.respond([], index=index)
-    return await _checks_response(request, _node_checks(reader, record), index)
+    return await _checks_response(request, _node_checks(catalog, record), index)
 
 
-def _node_checks(reader: CatalogReader, node: NodeRecord) -> Iterator[dict[str, Any] | None]:
-    yield from map(check_json, reader.checks_of_node(node))
-    for entry in reader.node_entries(node.name):
+def _node_checks(catalog: CatalogNodes, node: NodeRecord) -> Iterator[dict[str, Any] | None]:
+    yield from map(check_json, catalog.checks(node))
+    for entry in catalog.entries(node.name):
         yield None
         if entry is not None:
-            yield from (check_json(check, entry.tags) for check in reader.checks_of(entry))
+            yield from (check_json(check, entry.tags) for check in catalog.reader.checks_of(entry))
 
 
 async def state(request: ConsulRequest) -> web.Response:
@@ -87,18 +89,19 @@ async def state(request: ConsulRequest) -> web.Response:
     state = request.call.parameters["state"].lower()
     if state not in (ANY, *STATUSES):
         reject(f"Invalid state {state[:40]!r}: must be any, passing, warning or critical")
-    index = await wait_for_index(request, ALL_CHECKS)
-    items = (check_json(*item) if item and state in (ANY, item[0].status) else None for item in _all_checks(request))
+    index = await wait_for_index(request, *list_topics(request, ALL_CHECKS))
+    found = _all_checks(request, await CatalogNodes.for_request(request))
+    items = (check_json(*item) if item and state in (ANY, item[0].status) else None for item in found)
     return await _checks_response(request, items, index)
 
 
-def _all_checks(request: ConsulRequest) -> Iterator[tuple[CheckRecord, list[str]] | None]:
+def _all_checks(request: ConsulRequest, catalog: CatalogNodes) -> Iterator[tuple[CheckRecord, list[str]] | None]:
     """Yield every check with its service's tags, node checks first. ``None`` marks where the scan may pause."""
-    reader = CatalogReader.for_request(request)
-    for node in reader.nodes():
+    reader = catalog.reader
+    for node in catalog.nodes():
         yield None
         if node_matches(request, node.meta):
-            yield from ((check, []) for check in reader.checks_of_node(node))
+            yield from ((check, []) for check in catalog.checks(node))
     for entry in reader.all_entries():
         yield None
         if node_matches(request, entry.node.meta):

@@ -1,8 +1,8 @@
 """Handlers for ``/v1/query``: prepared queries, which store a service lookup under an ID or a name.
 
 A query selects the instances of one service by tags, metadata and health. A *template* is a query for all names that
-start with its own. ``Failover`` is stored but finds nothing, because there is only one datacenter. ``Near`` is accepted
-but does not sort, like ``?near=`` on other endpoints.
+start with its own. ``Failover`` tries mirrored sites if no local instance matches. ``Near`` is accepted but does not
+sort, like ``?near=`` on other endpoints.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from discovery.api.consul.health import health_json
 from discovery.api.consul.protocol import known_fields, names, parsing
 from discovery.api.consul.protocol.records import LockRecord, QueryRecord, decode, encode
 from discovery.api.consul.protocol.request import ConsulRequest, duration_ms, reject, string_field
+from discovery.api.request.pagination import in_slices
 from discovery.command import Delete
 from discovery.core import consul_names, feature_levels
 from discovery.core.acl import AccessTarget
@@ -292,11 +293,29 @@ async def execute(request: ConsulRequest) -> web.Response:
         or request.call.can_read(names.NAMESPACE, stored_label(request.call.store, query.service))
     ):
         reject("Query not found", 404)
+    failovers = 0
+    for site in _failover_sites(request, query):
+        if await _has_results(request, query):
+            break
+        request.site, failovers = site, failovers + 1
     watched = service_topics(request, query.service)
-    head = {"Service": query.service, "DNS": _dns_json(query), "Datacenter": request.datacenter, "Failovers": 0}
+    head = {"Service": query.service, "DNS": _dns_json(query), "Datacenter": request.datacenter, "Failovers": failovers}
     envelope = head | request.query_meta(request.index(*watched), _consistency(request)), "Nodes"
     nodes = _results(query, CatalogReader.for_request(request), limit)
     return await request.respond_list(nodes, *watched, envelope=envelope)
+
+
+def _failover_sites(request: ConsulRequest, query: QueryRecord) -> list[str]:
+    datacenters = consul_names.failover_names(query.datacenters, query.targets)
+    sites = request.sites() if datacenters or query.nearest_n else []
+    return consul_names.failover_sites(query.nearest_n, datacenters, sites, request.call.store.stale_sites)
+
+
+async def _has_results(request: ConsulRequest, query: QueryRecord) -> bool:
+    """Return whether an instance matches in the datacenter that the request is for."""
+    async for _ in in_slices(_results(query, CatalogReader.for_request(request), None)):
+        return True
+    return False
 
 
 def _consistency(request: ConsulRequest) -> str:

@@ -145,7 +145,7 @@ def _stats(request: ConsulRequest, node: NodeRecord) -> dict[str, dict[str, str]
         "leader_addr": _leader_address(request),
         "server": str(node.role != "edge").lower(),
         "known_servers": str(len(status.members)),
-        "known_datacenters": "1",
+        "known_datacenters": str(1 + len(request.sites())),
         "acl": "disabled",
     }
     stats = {
@@ -166,8 +166,8 @@ def _stats(request: ConsulRequest, node: NodeRecord) -> dict[str, dict[str, str]
 
 
 async def datacenters(request: ConsulRequest) -> web.Response:
-    """Handle ``GET /v1/catalog/datacenters``."""
-    return request.respond_json([request.datacenter])
+    """Handle ``GET /v1/catalog/datacenters``: this datacenter, followed by the mirrored sites."""
+    return request.respond_json([request.datacenter, *request.sites()])
 
 
 async def coordinate_nodes(request: ConsulRequest) -> web.Response:

@@ -9,6 +9,7 @@ from typing import Final
 from urllib.parse import unquote
 
 from discovery import limits, model
+from discovery.core import sites
 from discovery.core.acl import EVERYTHING, AccessTarget, Permission
 
 DATACENTER: Final = "dc1"
@@ -51,6 +52,11 @@ def checked_instance(key: str) -> tuple[str, str, str] | None:
         return None
     parts = key.removeprefix(ALIVE).split("/")
     return (NAMESPACE, parts[0], unquote(parts[1])) if len(parts) == 3 else None
+
+
+def site_namespace(site: str) -> str:
+    """Return the namespace that has a site's Consul services. An empty site is this cluster."""
+    return sites.mirror_namespace(NAMESPACE, site) if site else NAMESPACE
 
 
 def digest(name: str) -> str:
@@ -99,17 +105,17 @@ def mirror_id(node: str, id: str) -> str:
 
 
 def failover_sites(
-    nearest_n: int, datacenters: Iterable[str], sites: Collection[str], stale: Collection[str]
+    nearest_n: int, datacenters: Iterable[str], mirrored: Collection[str], stale: Collection[str]
 ) -> list[str]:
     """Return the sites that a prepared query tries, in order, if it finds no local instance. Stale sites come last.
 
     Args:
         nearest_n: how many sites to try before ``datacenters``. Distances are unknown, so they are taken by name.
         datacenters: the result of :func:`failover_names`.
-        sites: the mirrored sites. Other names are skipped.
+        mirrored: the mirrored sites. Other names are skipped.
     """
-    nearest = sorted(sites, key=lambda site: (site in stale, site))[:nearest_n]
-    listed = dict.fromkeys([*nearest, *(name for name in map(str.lower, datacenters) if name in sites)])
+    nearest = sorted(mirrored, key=lambda site: (site in stale, site))[:nearest_n]
+    listed = dict.fromkeys([*nearest, *(name for name in map(str.lower, datacenters) if name in mirrored)])
     return sorted(listed, key=lambda site: site in stale)
 
 

@@ -27,6 +27,11 @@ TagLists = tuple[tuple[str, tuple[str, ...]], ...]
 """Each spelling of a service's name, with the sorted tags of the instances that use it."""
 
 
+def cache_key(label: str, site: str) -> str:
+    """Return the label under which the cache keeps a service of a site. An empty site is this cluster."""
+    return f"{label}@{site}" if site else label
+
+
 class ListedInstance(msgspec.Struct, frozen=True, gc=False):
     """An instance as it appears in a list, with the fields by which lists select it.
 

@@ -6,6 +6,8 @@ therefore reads every revision and notes what it affects. The same notes invalid
 
 The notes are kept in memory, and rebuilt from the change log when the state is loaded. Anything that has not changed
 since the start of that log has that revision as its index. A *label* is a service's name in the registry.
+
+Queries for another site use the store's indexes. Here, its changes only update the cache and its :class:`MirrorIndex`.
 """
 
 from __future__ import annotations
@@ -16,7 +18,8 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from discovery import limits
-from discovery.api.consul.backend.catalog_cache import CatalogCache
+from discovery.api.consul.backend.catalog_cache import CatalogCache, cache_key
+from discovery.api.consul.backend.mirror_index import MirrorIndex
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.records import (
     ServiceRecord,
@@ -27,14 +30,16 @@ from discovery.api.consul.protocol.records import (
     service_at,
     service_pointer,
 )
-from discovery.core import consul_names
-from discovery.model import Change, Group, KeyRecord
+from discovery.core import consul_names, sites
+from discovery.model import Change, Group, InstanceRecord, KeyRecord
 from discovery.registry import topics
 from discovery.registry.topics import Topic, index_of
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
 
 _KIND: Final = "consul"
+_SITE_PREFIX: Final = sites.mirror_namespace(names.NAMESPACE, "")
+_SYNC_KEYS: Final = "sync/"
 ALL_NODES: Final[Topic] = (_KIND, "nodes")
 ALL_SERVICES: Final[Topic] = (_KIND, "services")
 ALL_CHECKS: Final[Topic] = (_KIND, "checks")
@@ -98,6 +103,7 @@ class CatalogIndex:
         self._cache: Final = CatalogCache()
         self._revision = 0  # the last one that was read
         self._nodes_due: Final[dict[str, int]] = {}  # the index that their services still need; 0 for a new output
+        self._records_due: Final[dict[str, int]] = {}  # the same for mirrored instances, which ignore local checks
         self._unindexed: Final[dict[str, set[tuple[str, str]]]] = {}  # by node, the instances without a service ID key
         self._reset(store())
         self._catch_up()
@@ -122,13 +128,24 @@ class CatalogIndex:
         self._catch_up()
         return self._cache
 
+    def mirrors(self, namespace: str) -> MirrorIndex:
+        """Return the mirrored instances of this datacenter or of another site. The caller must load the latter."""
+        self._catch_up()
+        return self._mirrors[namespace] if namespace in self._mirrors else self._add_site(namespace)
+
+    def _add_site(self, namespace: str) -> MirrorIndex:
+        for unused in [name for name, index in self._mirrors.items() if index.is_loaded and not index]:
+            if unused != names.NAMESPACE:
+                del self._mirrors[unused]
+        return self._mirrors.setdefault(namespace, MirrorIndex())
+
     def index(self, topic: Topic) -> int:
         """Return the revision of the topic's last change."""
         self._catch_up()
         if topic[1] == "service":
             return self._services.index(topic[2])
         if topic[1] == "node":
-            return self._nodes.index(topic[2])
+            return max(self._nodes.index(topic[2]), self._unplaced)
         return self._services.absent if topic == ABSENT_SERVICE else self._lists[topic]
 
     def track(self, record: ServiceRecord) -> None:
@@ -177,7 +194,12 @@ class CatalogIndex:
         self._revision = start
         self._lists = dict.fromkeys((ALL_NODES, ALL_SERVICES, ALL_CHECKS, SETTINGS), start)
         self._services = _LastChanges(start, lambda label: current().counts(names.NAMESPACE, label)[0] > 0)
-        self._nodes = _LastChanges(start, lambda name: _stored_node(current(), name) is not None)
+        local = _local_mirrors(store)
+        self._mirrors = {names.NAMESPACE: local}
+        self._nodes = _LastChanges(start, lambda name: name in local.names() or bool(_stored_node(current(), name)))
+        # The log does not show which node a mirrored instance had before a change, so older changes count for all.
+        self._unplaced_until = store.revision if local or store.keys(_SYNC_KEYS, None, 1) else 0
+        self._unplaced = 0
         self._cache.clear()
 
     # What a change affects. The store may be ahead of the change. A service that has moved or vanished since then
@@ -192,8 +214,35 @@ class CatalogIndex:
             elif change.namespace == names.NAMESPACE:
                 instances.add((change.service, change.name))
                 self._mark_lists(revision, ALL_SERVICES)
+                self._mirror_changed(change, revision)
+            elif change.namespace.startswith(_SITE_PREFIX):
+                self._site_changed(change)
         for label, id in instances:
             self._instance_changed(store, label, id, revision)
+
+    def _mirror_changed(self, change: Change, revision: int) -> None:
+        """Mark the nodes that an instance has or had as a mirror."""
+        spec = change.record.spec if isinstance(change.record, InstanceRecord) else None
+        spec = spec if spec is not None and spec.mirror is not None else None
+        mirrors = self._mirrors[names.NAMESPACE]
+        if revision <= self._unplaced_until and change.resource == "instance":
+            self._unplaced = revision
+            self._mark_lists(revision, ALL_NODES)
+        if spec is None and not mirrors:
+            return
+        nodes, is_changed = mirrors.update((change.service, change.name), spec)
+        for node in nodes:
+            self._mark_node(node, revision)
+        if nodes:
+            self._mark_lists(revision, ALL_CHECKS, *([ALL_NODES] if is_changed else []))
+
+    def _site_changed(self, change: Change) -> None:
+        key = cache_key(change.service, sites.split(change.namespace)[1])
+        self._cache.drop_instance(key, change.name)
+        self._cache.drop_tag_lists(key)
+        if (mirrors := self._mirrors.get(change.namespace)) is not None:
+            spec = change.record.spec if isinstance(change.record, InstanceRecord) else None
+            mirrors.update((change.service, change.name), spec)
 
     def _key_changed(self, store: Store, change: Change, revision: int, instances: set[tuple[str, str]]) -> None:
         """Note what a key affects. Add the label and ID of its instance, if it has one, to ``instances``."""
@@ -230,6 +279,8 @@ class CatalogIndex:
         record = None if stored is None else decode(stored.value, ServiceRecord)
         if record is not None:
             self._mark_node(record.node, revision)
+            if record.node in self._mirrors[names.NAMESPACE].names():  # the service hides a mirror of itself
+                self._cache.drop_instance(label, consul_names.mirror_id(record.node, record.id))
         if stored is None or record is None or not _is_new(store, stored, label, id, revision):
             self._mark_lists(revision, ALL_CHECKS)
 
@@ -242,9 +293,11 @@ class CatalogIndex:
     def _node_record_changed(self, name: str, change: Change, revision: int) -> None:
         stored = change.record if isinstance(change.record, KeyRecord) else None
         self._node_changed(name, stored, revision)
+        self._records_due[name] = revision
         self._mark_lists(revision, ALL_NODES)
         node = node_named(name, stored)
-        if node is None or not node.external or node.create != revision:  # a new external node has nothing to list
+        is_empty = node is not None and node.external and node.create == revision  # a new node has nothing to list
+        if not is_empty or name in self._mirrors[names.NAMESPACE].names():
             self._mark_lists(revision, ALL_SERVICES, ALL_CHECKS)
 
     def _node_changed(self, name: str, stored: KeyRecord | None, revision: int) -> None:
@@ -261,6 +314,10 @@ class CatalogIndex:
             if revision and label not in marked and _is_on(store, label, id, node):
                 marked.add(label)
                 self._mark_service(label, max(revision, self._services.index(label)))
+        for label, id in self._mirrors[names.NAMESPACE].instances(node) if node in self._records_due else ():
+            self._cache.drop_instance(label, id)
+            self._mark_service(label, max(self._records_due[node], self._services.index(label)))
+        self._records_due.pop(node, None)
         if node in self._unindexed and _stored_node(store, node) is None:
             del self._unindexed[node]
 
@@ -279,6 +336,16 @@ class CatalogIndex:
             if self._lists[topic] != revision:
                 self._lists[topic] = revision
                 self._notifier.wake(topic, revision)
+
+
+def _local_mirrors(store: Store) -> MirrorIndex:
+    mirrors = MirrorIndex()
+    for label in store.services(names.NAMESPACE):
+        for id, record in store.instances(names.NAMESPACE, label).items():
+            if record.spec.mirror is not None:
+                mirrors.update((label, id), record.spec)
+    mirrors.is_loaded = True
+    return mirrors
 
 
 def _stored_node(store: Store, name: str) -> KeyRecord | None:

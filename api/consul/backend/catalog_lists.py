@@ -11,15 +11,15 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.api.consul.backend.catalog_cache import ListedInstance, Query, ShortResponse, TagLists
+from discovery.api.consul.backend.catalog_cache import ListedInstance, Query, ShortResponse, TagLists, cache_key
 from discovery.api.consul.backend.catalog_index import CatalogIndex, service_topic
 from discovery.api.consul.backend.catalog_reader import CatalogReader, ServiceEntry
-from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.request import ConsulRequest, local_address
 from discovery.api.http import read_budget
 from discovery.api.http.chunked import SINGLE_WRITE_BYTES
 from discovery.api.request.pagination import SCAN_STEP
 from discovery.core import acl
+from discovery.registry import topics
 from discovery.store import Store
 
 _RESCANNED_INSTANCES_MAX: Final = 32  # the tags of a larger service are also cached by instance
@@ -51,15 +51,17 @@ def _query(request: ConsulRequest, format: Format) -> Query:
 
 def cached_response(request: ConsulRequest, label: str, format: Format) -> ShortResponse | None:
     """Return the response that :func:`cache_response` stored for the same path and query, if the client may read it."""
-    if not request.call.can_read(names.NAMESPACE, label):
+    if not request.call.can_read(request.namespace, label):
         return None
-    return CatalogIndex.of(request.call.registry.waiting).cache.response(label, _query(request, format))
+    cache = CatalogIndex.of(request.call.registry.waiting).cache
+    return cache.response(cache_key(label, request.site), _query(request, format))
 
 
 def cache_response(request: ConsulRequest, label: str, format: Format, response: ShortResponse) -> None:
     """Cache a response that was built from the current revision, unless serving it again would not be cheap."""
     if len(response.body) <= SINGLE_WRITE_BYTES and not any(map(request.has, _SLOW_PARAMETERS)):
-        CatalogIndex.of(request.call.registry.waiting).cache.put_response(label, _query(request, format), response)
+        cache = CatalogIndex.of(request.call.registry.waiting).cache
+        cache.put_response(cache_key(label, request.site), _query(request, format), response)
 
 
 class CatalogLists:
@@ -70,13 +72,17 @@ class CatalogLists:
         self._index: Final = CatalogIndex.of(request.call.registry.waiting)
         self._address: Final = local_address(request)
         self._datacenter: Final = request.datacenter
+        self._site: Final = request.site
+        self._namespace: Final = request.namespace
         self._current: tuple[Store, int, CatalogReader] | None = None
 
     def _reader(self) -> CatalogReader:
         """Return a reader of the current revision. It has all permissions, because clients share what it reads."""
         store, registry = self._call.store, self._call.registry
         if self._current is None or self._current[0] is not store or self._current[1] != store.revision:
-            reader = CatalogReader(store, lambda: registry.status().members, self._address, None, self._datacenter)
+            reader = CatalogReader(
+                store, lambda: registry.status().members, self._address, None, self._datacenter, site=self._site
+            )
             self._current = store, store.revision, reader
         return self._current[2]
 
@@ -98,15 +104,15 @@ class CatalogLists:
             needed: returns whether the caller can use an instance. Others are encoded only if the cache keeps them.
             keep: add the missing instances to the cache.
         """
-        if not self._call.can_read(names.NAMESPACE, label):
+        if not self._call.can_read(self._namespace, label):
             return []
-        view = format and (format, self._address, self._datacenter)
-        ids, instances = self._call.store.instance_ids(names.NAMESPACE, label), []
+        key, view = cache_key(label, self._site), format and (format, self._address, self._datacenter)
+        ids, instances = self._call.store.instance_ids(self._namespace, label), []
         for start in range(0, len(ids), SCAN_STEP):
             if start:
                 await read_budget.checkpoint()
             step = ids[start : start + SCAN_STEP]
-            for id, cached in zip(step, self._index.cache.get(label, view, step), strict=True):
+            for id, cached in zip(step, self._index.cache.get(key, view, step), strict=True):
                 if cached is not None and (not cached.unless_member or self._is_replicated(cached)):
                     instances.append(cached)
                     continue
@@ -116,43 +122,45 @@ class CatalogLists:
                         self._index.track(entry.record)
                     instances.append(instance := listed(reader, entry, format))
                     if keep and self._is_replicated(instance):
-                        keep = self._index.cache.put(label, view, id, instance)
+                        keep = self._index.cache.put(key, view, id, instance)
                 await read_budget.checkpoint()
         return instances
 
     def is_complete(self, label: str, instances: Sequence[ListedInstance]) -> bool:
         """Return whether these are all instances of a service, and will stay valid until the service changes."""
-        count = self._call.store.counts(names.NAMESPACE, label)[0]
+        count = self._call.store.counts(self._namespace, label)[0]
         return len(instances) == count and not any(instance.unless_member for instance in instances)
 
     async def tags(self) -> dict[str, tuple[str, ...]]:
         """Return the name of each service with the sorted tags of all its instances."""
         call = self._call
-        labels, cached = call.store.services(names.NAMESPACE), self._index.cache.tag_lists
+        labels, cached = call.store.services(self._namespace), self._index.cache.tag_lists
         tags: dict[str, tuple[str, ...]] = {}
         for start in range(0, len(labels), SCAN_STEP):
             step = labels[start : start + SCAN_STEP]
             if call.access is not acl.FULL:
-                step = [label for label in step if call.can_read(names.NAMESPACE, label)]
+                step = [label for label in step if call.can_read(self._namespace, label)]
             for label in step:
-                for name, own in cached[label] if label in cached else await self._tag_lists(label):
+                key = cache_key(label, self._site)
+                for name, own in cached[key] if key in cached else await self._tag_lists(label):
                     tags[name] = _union((tags[name], own)) if name in tags else own
             await read_budget.checkpoint()
         return tags
 
     async def _tag_lists(self, label: str) -> TagLists:
         """Collect the tags of a service, and cache them unless it changed meanwhile."""
-        store, topic = self._call.store, service_topic(label)
-        index, count = self._index.index(topic), store.counts(names.NAMESPACE, label)[0]
+        store, waiting = self._call.store, self._call.registry.waiting
+        topic = topics.service(self._namespace, label) if self._site else service_topic(label)
+        index, count = waiting.index(topic), store.counts(self._namespace, label)[0]
         instances = await self.instances(label, None, keep=count > _RESCANNED_INSTANCES_MAX)
         by_name: dict[str, set[tuple[str, ...]]] = {}
         for name, tags in {(instance.name, instance.tags) for instance in instances}:
             by_name.setdefault(name, set()).add(tags)
         lists = tuple((name, _union(tags)) for name, tags in by_name.items())
-        exists = count > 0 or store.service(names.NAMESPACE, label) is not None
-        unchanged = exists and self._call.store is store and self._index.index(topic) == index
+        exists = count > 0 or store.service(self._namespace, label) is not None
+        unchanged = exists and self._call.store is store and waiting.index(topic) == index
         if unchanged and self.is_complete(label, instances):
-            self._index.cache.put_tag_lists(label, lists)
+            self._index.cache.put_tag_lists(cache_key(label, self._site), lists)
         return lists
 
 

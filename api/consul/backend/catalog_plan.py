@@ -9,14 +9,14 @@ adds a *guard*, which makes the commit fail if that data has changed.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from itertools import count
 from typing import Final
 
 from msgspec.structs import replace
 
 from discovery import limits, model
-from discovery.api.consul.backend import catalog_instance
+from discovery.api.consul.backend import catalog_instance, takeover
 from discovery.api.consul.backend.catalog_view import CatalogView, lease_key, needs_lease
 from discovery.api.consul.backend.instance_plan import InstancePlan
 from discovery.api.consul.backend.owner_index import Kind, OwnerIndex
@@ -41,7 +41,7 @@ from discovery.api.consul.protocol.records import (
 )
 from discovery.api.consul.protocol.request import reject
 from discovery.api.request.context import new_lease_id, permission_error
-from discovery.command import Deregister, DeregisterReason
+from discovery.command import Deregister, DeregisterReason, Register
 from discovery.core import acl, agents, feature_levels
 from discovery.core.acl import Access, AccessTarget
 from discovery.model import Instance, Port
@@ -113,11 +113,10 @@ class CatalogPlan:
             return
         service_id = id.removeprefix("service:") if kind == "check" else id
         label, _, instance = service_id.partition(":")
-        if (
-            self._visible(label)
-            and self.plan.instance(label, instance)
-            and self._view.service_at(label, instance) is None
-        ):
+        stored = self.plan.instance(label, instance) if self._visible(label) else None
+        if stored is not None and self._view.service_at(label, instance) is None:
+            if (mirror := stored.spec.mirror) is not None:
+                reject(f'Service ID "{service_id}" is mirrored by the sync {mirror.sync}: change it in the source', 409)
             reject(f'Service ID "{service_id}" was not registered through this API: deregister it through /api/v1')
 
     def _visible(self, label: str) -> bool:
@@ -229,6 +228,7 @@ class CatalogPlan:
         keep_status: bool = True,
         replace_checks: bool = False,
         predecessor: ServiceRecord | None = None,
+        unreported: Collection[str] = (),
     ) -> None:
         """Register a service with its checks. Without an address, it inherits that of its node.
 
@@ -236,13 +236,14 @@ class CatalogPlan:
             keep_status: as for :meth:`put_check`.
             replace_checks: remove checks that the registration does not list, except for maintenance.
             predecessor: the entry with this ID on another node. It moves here with its instance and its checks.
+            unreported: the IDs of checks that an external monitor maintains, and for which it has sent no status.
         """
         record = registration.record
         self._authorize(record.label)
         previous = self._previous(record, predecessor)
         record = record if previous is None else _with_tag_override(record, previous)
         spec = self._spec(replace(registration, record=record))
-        instance = self._free_instance_id(record, spec) if previous is None else instance_of(previous)
+        instance = self._new_instance_id(registration, spec) if previous is None else instance_of(previous)
         record = replace(
             record,
             instance="" if instance == names.instance_id(record.node, record.id) else instance,
@@ -253,15 +254,28 @@ class CatalogPlan:
         self.instances.specs[record.label, instance] = replace(spec, id=instance)
         self.instances.affected.add((record.label, instance))
         self._write_service(record, previous)
+        mirror = takeover.mirror_at(self.plan, record.label, instance) if previous is None else None
         for check in registration.checks:
             is_own = check.label and check.service_id == record.id
-            self.put_check(
-                replace(check, node=record.node, instance=instance) if is_own else check, keep_status=keep_status
-            )
+            placed = replace(check, node=record.node, instance=instance) if is_own else check
+            if mirror is not None and (takeover.expects_result(check) or check.id in unreported):
+                placed = takeover.inherit(placed, mirror)
+            self._put_check(placed, keep_status=keep_status)
         named = {check.id for check in registration.checks}
+        if mirror is not None:
+            self._keep_health(record, mirror, named)
         for check in self._view.checks_of(record.label, instance) if replace_checks else ():
             if check.id not in named and check.kind != MAINTENANCE:
                 self._delete_check(check)
+
+    def _keep_health(self, record: ServiceRecord, mirror: Instance, registered: Collection[str]) -> None:
+        """Carry over the health of a mirrored instance, apart from the checks that its registration lists."""
+        for check in takeover.waiting_node_checks(self._view, record.node, mirror):
+            self._write_check(self._leased(check, None))
+        if (maintenance := takeover.maintenance(record, mirror)) is not None:
+            self._put_check(maintenance, keep_status=True)
+        if self._store_outputs:
+            takeover.remember(self._view, record.node, mirror, registered)
 
     def _previous(self, record: ServiceRecord, predecessor: ServiceRecord | None) -> ServiceRecord | None:
         """Return the entry that a registration updates, and remove any other entry that it replaces."""
@@ -297,6 +311,13 @@ class CatalogPlan:
             meta=tuple(sorted(record.meta.items())),
             inherits_address=not registration.address and self.level >= feature_levels.AGENTS,
         )
+
+    def _new_instance_id(self, registration: ServiceRegistration, spec: Instance) -> str:
+        """Return the instance ID of the mirror that a new service replaces, or else a free one."""
+        record, caller = registration.record, registration.caller
+        node = caller.agent if caller and record.node == names.CLUSTER_NODE else record.node
+        mirror_id = takeover.mirror_instance_id(self._view, record, node) if self.level >= feature_levels.SITES else ""
+        return mirror_id or self._free_instance_id(record, spec)
 
     def _free_instance_id(self, record: ServiceRecord, spec: Instance) -> str:
         """Choose the instance ID of a new service. The first agent with a service ID gets it without a qualifier."""
@@ -370,6 +391,18 @@ class CatalogPlan:
         else:
             self._remove_if_left(record.node)
 
+    def hand_over(self, record: ServiceRecord, node: NodeRecord, sync: str) -> Instance | None:
+        """Remove a service, and leave a mirrored instance on ``node`` in its place. Return that instance."""
+        stored = self.plan.instance(record.label, instance_of(record))
+        self.remove_service(record)
+        if stored is None:
+            return None
+        spec = takeover.handed_over(stored.spec, record, node, sync)
+        if self.remainder is not None or self._view.service_at(record.label, spec.id) is not None:
+            reject(f'Cannot hand over service ID "{record.id}" in one step: deregister it without ?mirror=', 409)
+        self.plan.change(Register(spec, status_given=True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0))
+        return spec
+
     def _remove_service(
         self, record: ServiceRecord, reason: DeregisterReason = "deregistered", detail: str = ""
     ) -> bool:
@@ -419,6 +452,11 @@ class CatalogPlan:
             keep_status: an existing check keeps its status and output. Agent clients repeat the initial status in
                 every registration, whereas catalog clients send the current one.
         """
+        if keep_status and self.level >= feature_levels.SITES and self._view.check_at(key_of(check)) is None:
+            check = takeover.recall(self.plan, check)
+        self._put_check(check, keep_status=keep_status)
+
+    def _put_check(self, check: CheckRecord, *, keep_status: bool) -> None:
         self._authorize_check(check)
         self._displace(check)
         old = self._view.check_at(key_of(check))

@@ -2,7 +2,8 @@
 
 The nodes are the agents, the nodes registered through ``catalog/register``, and one virtual node for the whole cluster
 (:data:`names.CLUSTER_NODE`). That node has the services with cluster-wide IDs, and the instances registered through the
-native API (``/api/v1``), each with one synthetic check for its status.
+native API (``/api/v1``), each with one synthetic check for its status. A mirrored instance has the node and the checks
+that it has in its source (:mod:`..protocol.mirrored`); :mod:`.catalog_nodes` lists those nodes.
 A *label* is a service's name in the registry. A *topic* is a part of the state that a blocking query can wait on.
 """
 
@@ -16,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery.api.consul.backend.catalog_index import ABSENT_SERVICE, service_topic
-from discovery.api.consul.protocol import check_definition, names
+from discovery.api.consul.protocol import check_definition, mirrored, names
 from discovery.api.consul.protocol.names import node_id
 from discovery.api.consul.protocol.records import (
     LIVENESS,
@@ -41,6 +42,7 @@ from discovery.core import acl, consul_names
 from discovery.core.agents import LIVENESS_CHECK
 from discovery.model import InstanceRecord, is_host_name
 from discovery.raft.protocol.types import MemberStatus
+from discovery.registry import topics
 from discovery.registry.topics import Topic
 from discovery.store import Store
 
@@ -60,22 +62,26 @@ class ServiceEntry(msgspec.Struct, frozen=True):
     Args:
         record: ``None`` if the instance was registered through ``/api/v1``.
         record_revision: the revision of the record's key.
+        is_mirrored: a sync has copied the instance. It then has no record.
     """
 
     node: NodeRecord
     instance: InstanceRecord
     record: ServiceRecord | None
     record_revision: int = 0
+    is_mirrored: bool = False
 
     @property
     def name(self) -> str:
         """The service name as the client spelled it."""
-        return self.record.name if self.record else self.instance.spec.service
+        return self.record.name if self.record else mirrored.service_name(self.instance.spec)
 
     @property
     def id(self) -> str:
         """The Consul service ID, which is unique on its node."""
         spec = self.instance.spec
+        if self.is_mirrored:
+            return mirrored.service_id(spec)
         return self.record.id if self.record else f"{spec.service}:{spec.id}"
 
     @property
@@ -118,6 +124,7 @@ class CatalogReader:
         can_read: returns whether the client may read the service with this label, or nodes if the label is empty.
             ``None`` allows everything.
         agent_scoped: IDs belong to agents, so the cluster node is not listed.
+        site: the other site whose mirror to read. It has only mirrored instances, and no stored nodes or members.
 
     Attributes:
         possible_members: the nodes read so far whose address or liveness would come from Raft if they were members.
@@ -132,13 +139,16 @@ class CatalogReader:
         datacenter: str = consul_names.DATACENTER,
         *,
         agent_scoped: bool = False,
+        site: str = "",
     ) -> None:
-        self.datacenter = datacenter
+        self.datacenter = site or datacenter
+        self.site = site
+        self._namespace = consul_names.site_namespace(site)
         self.agent_scoped = agent_scoped
         self.possible_members: set[str] = set()
         self._can_read = can_read
         self._store = store
-        self._member_source = members
+        self._member_source = () if site else members
         self._address = address
         self._nodes: dict[str, NodeRecord] = {}
         self._node_checks: dict[str, list[CheckRecord]] = {}
@@ -146,13 +156,11 @@ class CatalogReader:
     @classmethod
     def for_request(cls, request: ConsulRequest) -> CatalogReader:
         """Return a reader limited to the permissions of the request."""
-        call = request.call
+        call, namespace = request.call, request.namespace
 
         def can_read(label: str) -> bool:
             """Allow nodes to any client that may read some service in the namespace."""
-            return (
-                call.can_read(names.NAMESPACE, label) if label else call.access.allows_any_in("read", names.NAMESPACE)
-            )
+            return call.can_read(namespace, label) if label else call.access.allows_any_in("read", namespace)
 
         return cls(
             call.store,
@@ -161,6 +169,7 @@ class CatalogReader:
             None if call.access is acl.FULL else can_read,
             call.app.agent.datacenter,
             agent_scoped=call.agent_scoped,
+            site=request.site,
         )
 
     # Nodes
@@ -193,10 +202,12 @@ class CatalogReader:
         return NodeRecord(member.id, (split_address(member.raft) or ("", 0))[0], node_id(member.id))
 
     def _stored_node(self, name: str) -> NodeRecord | None:
-        return None if self._hidden("") else node_named(name, self._store.key(names.key(names.NODES, name)))
+        return None if self.is_hidden("") else node_named(name, self._store.key(names.key(names.NODES, name)))
 
     def node(self, name: str) -> NodeRecord | None:
         """Find a node by name."""
+        if self.site:
+            return None
         if name == names.CLUSTER_NODE:
             return self.agent()
         if (stored := self._stored_node(name)) is not None:
@@ -206,9 +217,11 @@ class CatalogReader:
 
     def nodes(self) -> Iterator[NodeRecord]:
         """Yield the current nodes in name order, decoding each only when it is needed."""
+        if self.site:
+            return
         virtual = () if self.agent_scoped else (self.agent(),)
         cluster_nodes = {member.name: member for member in (*virtual, *self.servers())}
-        stored = {} if self._hidden("") else dict(self._store.keys(names.NODES))
+        stored = {} if self.is_hidden("") else dict(self._store.keys(names.NODES))
         unstored = (key for name in cluster_nodes if (key := names.key(names.NODES, name)) not in stored)
         for key in sorted([*stored, *unstored], key=names.unescape):
             node = read(stored[key], NodeRecord) if key in stored else None
@@ -239,9 +252,11 @@ class CatalogReader:
     def find(self, node: str, id: str) -> ServiceRecord | None:
         """Find a service registered through the Consul API by its node and service ID."""
         record = service_by_id(self._store.key, names.service_id_key(node, id))
-        return record if record and (record.node, record.id) == (node, id) and not self._hidden(record.label) else None
+        return (
+            record if record and (record.node, record.id) == (node, id) and not self.is_hidden(record.label) else None
+        )
 
-    def _hidden(self, label: str) -> bool:
+    def is_hidden(self, label: str) -> bool:
         """Return whether a service must be hidden from the client. An empty label stands for nodes and their checks."""
         return self._can_read is not None and not self._can_read(label)
 
@@ -251,7 +266,7 @@ class CatalogReader:
 
     def entry_at(self, label: str, instance_id: str) -> ServiceEntry | None:
         """Return an instance of the service ``label``."""
-        instance = self._store.instance(names.NAMESPACE, label, instance_id)
+        instance = self._store.instance(self._namespace, label, instance_id)
         return None if instance is None else self._entry(instance)
 
     def entries(self, name: str, *, shuffled: bool = False) -> Iterator[ServiceEntry]:
@@ -259,34 +274,47 @@ class CatalogReader:
 
         Each record is decoded only when it is needed.
         """
-        instances = self._instances(stored_label(self._store, name))
+        instances = self._instances(stored_label(self._store, name, self._namespace))
         if shuffled:
             random.shuffle(instances)
         return self._entries(instances)
 
     def _instances(self, label: str) -> list[InstanceRecord]:
-        if self._hidden(label):
+        if self.is_hidden(label):
             return []
-        instances = self._store.instances(names.NAMESPACE, label)
-        return [instances[id] for id in self._store.instance_ids(names.NAMESPACE, label)]
+        instances = self._store.instances(self._namespace, label)
+        return [instances[id] for id in self._store.instance_ids(self._namespace, label)]
 
     def _entries(self, instances: Iterable[InstanceRecord]) -> Iterator[ServiceEntry]:
         return (entry for instance in instances if (entry := self._entry(instance)) is not None)
 
     def _entry(self, instance: InstanceRecord) -> ServiceEntry | None:
         spec = instance.spec
-        if self._hidden(spec.service):
+        if self.is_hidden(spec.service):
             return None
+        if self.site:
+            return ServiceEntry(mirrored.node(spec).record(), instance, None, is_mirrored=True)
         stored = self._store.key(names.key(names.SERVICES, spec.service, spec.id))
         record = service_at(spec.service, spec.id, stored)
         if record is None and self._store.instance(names.NAMESPACE, spec.service, spec.id) is None:
             return None  # deregistered while a long list was being built
+        if record is None and spec.mirror is not None:
+            return self._mirrored_entry(instance)
         node = self._node_of(record)
         return None if node is None else ServiceEntry(node, instance, record, stored.mod_revision if stored else 0)
 
+    def _mirrored_entry(self, instance: InstanceRecord) -> ServiceEntry | None:
+        """Return a mirrored instance of this datacenter, unless its node and ID are also registered here."""
+        spec = instance.spec
+        name = mirrored.node_name(spec)
+        node = self.agent() if name == names.CLUSTER_NODE else self._stored_node(name)
+        if node is not None and (own := self.find(name, mirrored.service_id(spec))) and own.label == spec.service:
+            return None
+        return ServiceEntry(node or mirrored.node(spec).record(), instance, None, is_mirrored=True)
+
     def all_entries(self) -> Iterator[ServiceEntry]:
         """Return the current instances of all services. Each record is decoded only when it is needed."""
-        labels = self._store.services(names.NAMESPACE)
+        labels = self._store.services(self._namespace)
         return self._entries([instance for label in labels for instance in self._instances(label)])
 
     def node_entries(self, name: str) -> Iterator[ServiceEntry | None]:
@@ -312,7 +340,7 @@ class CatalogReader:
     def checks_of_node(self, node: NodeRecord) -> list[CheckRecord]:
         """Return the node's own checks. If it has a liveness check, that is the first."""
         if node.name not in self._node_checks:
-            checks = [] if self._hidden("") else self._checks(names.key(names.CHECKS, "", node.name) + "/")
+            checks = [] if self.is_hidden("") else self._checks(names.key(names.CHECKS, "", node.name) + "/")
             if (liveness := self.liveness(node)) is not None:
                 checks = [liveness, *(check for check in checks if check.kind != LIVENESS)]
             self._node_checks[node.name] = checks
@@ -324,18 +352,22 @@ class CatalogReader:
         Checks that clients added to the cluster node do not count. They describe one host, but that node has the
         services of many.
         """
+        if entry.is_mirrored:
+            return [*self.checks_of(entry), *mirrored.node(entry.instance.spec).check_records()]
         node = self.checks_of_node(entry.node)
         node = node[:1] if entry.node.name == names.CLUSTER_NODE else node
         return [*self.checks_of(entry), *applicable(node, entry.record)]
 
     def checks_of(self, entry: ServiceEntry) -> list[CheckRecord]:
-        """Return the checks of a service, including a synthetic one if it is draining or is a native instance."""
+        """Return the checks of a service, including a synthetic one if no other check shows its status."""
         spec = entry.instance.spec
-        stored = self.stored_checks(spec.service, spec.id)
-        if entry.record is not None and spec.status != "draining":
+        stored = mirrored.service_checks(spec) if entry.is_mirrored else self.stored_checks(spec.service, spec.id)
+        if mirrored.checks_explain_status(spec) if entry.is_mirrored else entry.record and spec.status != "draining":
             return stored
         status: Status = "warning" if spec.warning and spec.status == "ready" else _NATIVE_STATUS[spec.status]
         check = f"service:{entry.id}" if entry.record is None else f"_service_drained:{entry.id}"
+        if entry.is_mirrored and stored:
+            check = f"_service_status:{entry.id}"
         native = CheckRecord(
             entry.node.name, check, spec.service, spec.id, f"Service '{entry.name}' check", status,
             output=f"status {spec.status}", service_id=entry.id, service_name=entry.name, kind="ttl",
@@ -357,23 +389,33 @@ class CatalogReader:
     def check(self, node: str, id: str) -> tuple[str, CheckRecord] | None:
         """Find a check by node and check ID. Return its key and the check."""
         check = check_by_id(self._store.key, node, id)
-        if check is None or self._hidden(check.label):
+        if check is None or self.is_hidden(check.label):
             return None
         return key_of(check), self.check_at(key_of(check)) or check
 
 
 def service_topics(request: ConsulRequest, name: str) -> tuple[Topic, ...]:
     """Return the topics that affect a query for one service. One that the client may not read seems to be absent."""
-    labels = [label for label in consul_names.labels(name) if request.call.can_read(names.NAMESPACE, label)]
+    labels = [label for label in consul_names.labels(name) if request.call.can_read(request.namespace, label)]
+    if request.site:
+        return tuple(topics.service(request.namespace, label) for label in labels) or (topics.NOTHING,)
     return tuple(map(service_topic, labels)) or (ABSENT_SERVICE,)
 
 
-def stored_label(store: Store, name: str) -> str:
+def list_topics(request: ConsulRequest, *local: Topic) -> tuple[Topic, ...]:
+    """Return the topics of a query for more than one service. In another site, every change affects it."""
+    if not request.site:
+        return local
+    is_readable = request.call.access.allows_any_in("read", request.namespace)
+    return (topics.namespace(request.namespace) if is_readable else topics.NOTHING,)
+
+
+def stored_label(store: Store, name: str, namespace: str = names.NAMESPACE) -> str:
     """Return the registry's name for a service: the first candidate that has instances, else the preferred one."""
     labels = consul_names.labels(name)
     if len(labels) == 1:
         return labels[0]
-    return next((label for label in labels if store.counts(names.NAMESPACE, label)[0]), labels[0])
+    return next((label for label in labels if store.counts(namespace, label)[0]), labels[0])
 
 
 # Consul's JSON representations
@@ -420,7 +462,8 @@ def service_json(entry: ServiceEntry) -> dict[str, Any]:
         "ModifyIndex": max(entry.instance.mod_revision, entry.record_revision),
     }
     if (record := entry.record) is None:
-        return fields
+        mirror = entry.instance.spec.mirror
+        return fields if mirror is None else fields | {"Mirror": mirror.sync}
     tagged = record.tagged_addresses
     if record.origin and entry.node.role:
         tagged = {tag: {"Address": entry.address, "Port": entry.port} for tag in _family_tags(entry.address)} | tagged

@@ -67,7 +67,7 @@ class _Evaluation:
 
     def __call__(self, catalog: CatalogPlan) -> None:
         keys = TxnPlan((), catalog.plan, self.expired_lock_delays)
-        entries = CatalogTxn(catalog, self._request.datacenter, self._request.call.access)
+        entries = CatalogTxn(catalog, self._request)
         self._results = []
         for position, op in enumerate(self._ops):
             if isinstance(op, Op):

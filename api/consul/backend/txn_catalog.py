@@ -11,20 +11,22 @@ from typing import Any, Final, Literal, get_args
 import msgspec
 from msgspec.structs import replace
 
+from discovery.api.consul.backend import owner_index
+from discovery.api.consul.backend.catalog_nodes import reject_if_mirrored
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.catalog_reader import ServiceEntry, check_json, node_json, service_json
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.parsing import ServiceRegistration
 from discovery.api.consul.protocol.records import CheckRecord, NodeRecord, ServiceRecord, instance_of, key_of
-from discovery.api.consul.protocol.request import reject
+from discovery.api.consul.protocol.request import ConsulRequest, reject
 from discovery.command import Register, SetStatus
-from discovery.core.acl import Access
 from discovery.model import Instance, InstanceRecord, Port
 from discovery.store.apply.batch import target
 
 Kind = Literal["Node", "Service", "Check"]
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
 VERBS: Final = ("get", "set", "cas", "delete", "delete-cas")
+_ID_KINDS: Final[dict[Kind, owner_index.Kind]] = {"Service": "service", "Check": "check"}
 Result = Callable[[int], dict[str, Any]]
 """Formats a result, given the revision of the commit."""
 
@@ -57,17 +59,20 @@ class CatalogOp(msgspec.Struct, frozen=True):
 class CatalogTxn:
     """One evaluation of the catalog operations of a transaction."""
 
-    def __init__(self, catalog: CatalogPlan, datacenter: str, access: Access) -> None:
-        self._can_read_nodes = access.allows_any_in("read", names.NAMESPACE)
+    def __init__(self, catalog: CatalogPlan, request: ConsulRequest) -> None:
+        self._request = request
+        self._can_read_nodes = request.call.access.allows_any_in("read", names.NAMESPACE)
         self._catalog = catalog
         self._plan = catalog.plan
-        self._datacenter = datacenter
+        self._datacenter = request.datacenter
         self._registered: dict[tuple[str, str], ServiceRegistration] = {}  # by node and ID
         self._has_removed = False
 
     def run(self, op: CatalogOp) -> Result | None:
         """Plan an operation. Raises ConsulError if it fails, and Unauthorized or Forbidden."""
         index = self._modify_index(op)
+        if index is None and op.verb not in ("set", "cas"):
+            reject_if_mirrored(self._request, op.node, _ID_KINDS.get(op.kind), op.id)
         if op.verb == "get" and index is None:
             reject(f"{op.subject} doesn't exist")
         if op.verb == "cas" and (op.index != (index or 0) or index == 0):

@@ -12,7 +12,7 @@ import hashlib
 import re
 from typing import Final
 
-from discovery import limits, model
+from discovery import limits
 from discovery.core import consul_names
 
 NAMESPACE: Final = consul_names.NAMESPACE
@@ -30,6 +30,7 @@ OWNERS: Final = "consul/owner/"  # index: service or check ID -> the nodes that 
 FORMER_OWNERS: Final = "consul/former-owner/"  # on a lease: a remote client's replica of a shared ID was removed
 ALIVE: Final = consul_names.ALIVE  # keys that exist until the TTL of a check expires
 OUTPUTS: Final = "consul/says/"  # not longer than CHECKS, so that any valid check key has a valid output key
+INHERITED: Final = "consul/inherited/"  # on a lease: the mirrored status of a check that is not registered yet
 SESSIONS: Final = "consul/session/"
 LOCKS: Final = "consul/lock/"
 DELAYS: Final = "consul/lock-delay/"
@@ -45,7 +46,7 @@ label: Final = consul_names.label
 
 def instance_id(node: str, id: str) -> str:
     """Return the instance ID of a service whose record stores none. On the cluster node a valid ID is unchanged."""
-    return id if node == CLUSTER_NODE and model.is_instance_id(id) else qualified_id(node, id)
+    return consul_names.plain_id(id) if node == CLUSTER_NODE else qualified_id(node, id)
 
 
 def qualified_id(node: str, id: str, attempt: int = 0) -> str:

@@ -33,7 +33,8 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """An agent, or a node registered through ``catalog/register`` (key ``consul/node/NODE``).
 
     Args:
-        role: ``node`` or ``edge`` for an agent, otherwise empty.
+        role: ``node`` or ``edge`` for an agent, otherwise empty. ``mirror``, which is never stored, is an agent of
+            another system.
         url, version: the API URL and the release of an agent.
         left: the agent was removed. Its node lasts as long as it has services of remote clients.
         external: ``catalog/register`` created it at feature level 8. Older nodes show a passing ``serfHealth``.

@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Annotated, Any, Final, NoReturn, TypeVar
 from urllib.parse import unquote_plus
 
 import msgspec
@@ -34,7 +35,7 @@ from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema.codec import has_too_many_values
 from discovery.command import Command, Written
-from discovery.core import inputs
+from discovery.core import consul_names, inputs, sync_keys
 from discovery.errors import RegistryError
 from discovery.registry.topics import Topic
 
@@ -45,6 +46,7 @@ WAIT_MS_MAX: Final = 600_000
 INDEX_HEADER: Final = "X-Consul-Index"
 _AGENT_PATHS: Final = "/v1/agent/"
 _ANY_DATACENTER_PATHS: Final = (_AGENT_PATHS, "/v1/catalog/datacenters", "/v1/coordinate/datacenters")
+_MIRRORED_PATHS: Final = ("/v1/catalog/", "/v1/health/")
 _REQUIRED_PARAMETERS: Final = {"id": "ID", "name": "name", "node": "node name", "state": "check state"}
 _BLOCKING_PARAMETERS: Final = frozenset({"index", "wait"})
 _WAIT_PARAMETERS: Final = _BLOCKING_PARAMETERS | {"consistent"}
@@ -54,6 +56,15 @@ _encode: Final = msgspec.json.Encoder().encode
 Envelope = tuple[Mapping[str, object], str] | None
 Version = TypeVar("Version")
 Result = TypeVar("Result")
+
+
+class _StaleMark(msgspec.Struct):
+    """The field of a sync's stale key that responses report."""
+
+    since: Annotated[float, msgspec.Meta(ge=0)]
+
+
+_decode_stale_mark: Final = msgspec.json.Decoder(_StaleMark).decode
 
 
 class ConsulError(Exception):
@@ -76,13 +87,15 @@ class ConsulRequest:
     Attributes:
         call: the underlying request context; ``call.parameters`` are the decoded path parameters.
         shared: the response in preparation, if other requests wait for it too.
+        site: the other site whose mirror the request reads, or an empty string.
     """
 
-    __slots__ = ("_values", "call", "shared")
+    __slots__ = ("_values", "call", "shared", "site")
 
     def __init__(self, call: Call) -> None:
         self.call = call
         self.shared: Flight | None = None
+        self.site = ""
         self._values = _parse_query(call.raw_query)
 
     # Query
@@ -127,8 +140,13 @@ class ConsulRequest:
 
     @property
     def datacenter(self) -> str:
-        """The name of the only datacenter."""
-        return self.call.app.agent.datacenter
+        """The name of the datacenter that the request is for."""
+        return self.site or self.call.app.agent.datacenter
+
+    @property
+    def namespace(self) -> str:
+        """The namespace that has the services of that datacenter."""
+        return consul_names.site_namespace(self.site)
 
     @property
     def known_index(self) -> int:
@@ -136,10 +154,39 @@ class ConsulRequest:
         return (self.number("index") or 0) if self.param("index") else 0
 
     def check_datacenter(self) -> None:
-        """Reject a request for any other datacenter. As in Consul, endpoints of the agent itself ignore ``?dc=``."""
-        name = self.param("dc")
-        if name and name != self.datacenter and not self.call.request.path.startswith(_ANY_DATACENTER_PATHS):
+        """Set :attr:`site` from ``?dc=``. As in Consul, endpoints of the agent itself ignore that parameter."""
+        name, request = self.param("dc"), self.call.request
+        if not name or name == self.datacenter or request.path.startswith(_ANY_DATACENTER_PATHS):
+            return
+        is_read = request.method in ("GET", "HEAD") and request.path.startswith(_MIRRORED_PATHS)
+        if not (is_read and name in self.sites()):
+            self.require_own_datacenter(name)
+        self.site = name
+
+    def require_own_datacenter(self, name: str) -> None:
+        """Reject a datacenter other than this cluster's. An empty name is accepted."""
+        if name in ("", self.call.app.agent.datacenter):
+            return
+        if name not in self.sites():
             reject("No path to datacenter", 500)
+        reject(
+            f"Datacenter {name} is a read-only mirror that serves only catalog and health reads: "
+            "send this request to an agent of that datacenter"
+        )
+
+    def sites(self) -> list[str]:
+        """Return the names of the mirrored sites, in order."""
+        return [site for site in self.call.store.all_sites() if site != self.call.app.agent.datacenter]
+
+    def _stale_ms(self, site: str) -> int | None:
+        """Return how long the sync of a site has been unable to reach it, or ``None`` if the mirror is current."""
+        mark = self.call.store.key(sync_keys.stale_key(sync_keys.site_sync(site)))
+        if mark is None:
+            return None
+        try:
+            return max(0, int(1000 * (time.time() - _decode_stale_mark(mark.value).since)))
+        except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError):
+            return 0
 
     # Body
 
@@ -281,23 +328,30 @@ class ConsulRequest:
         Args:
             consistency: Consul's name for the mode of the read; empty for a transaction, which is never stale.
         """
-        registry = self.call.registry
+        has_leader, staleness_ms = self._contact()
         return {
             "Index": index,
-            "LastContact": registry.staleness_ms() * 1_000_000 if consistency else 0,
-            "KnownLeader": registry.has_leader(),
+            "LastContact": staleness_ms * 1_000_000 if consistency else 0,
+            "KnownLeader": has_leader,
             "ConsistencyLevel": consistency,
         }
+
+    def _contact(self) -> tuple[bool, int]:
+        """Return whether the data come from a known leader, and their age. A stale site has no known leader."""
+        registry = self.call.registry
+        if self.site and (stale_ms := self._stale_ms(self.site)) is not None:
+            return False, max(stale_ms, registry.staleness_ms())
+        return registry.has_leader(), registry.staleness_ms()
 
     def _read_response(self, body: bytes, index: int, content_type: str = JSON, status: int = 200) -> web.Response:
         return self.call.app.respond(status, body, content_type, self._read_headers(index))
 
     def _read_headers(self, index: int) -> dict[str, str]:
-        registry = self.call.registry
+        has_leader, staleness_ms = self._contact()
         return {
             INDEX_HEADER: str(index),
-            "X-Consul-Knownleader": "true" if registry.has_leader() else "false",
-            "X-Consul-Lastcontact": str(registry.staleness_ms()),
+            "X-Consul-Knownleader": "true" if has_leader else "false",
+            "X-Consul-Lastcontact": str(staleness_ms),
         }
 
     # Writing
