@@ -1,7 +1,7 @@
-"""The Consul keys that DNS workers need, and their form in the feed. No I/O.
+"""The keys that DNS workers need, and their form in the feed. No I/O.
 
-Nodes, prepared queries and the cluster settings are keys in the store. Workers receive each as a *pseudo-instance*: an
-instance in the namespace ``""``, whose ID is the key.
+Consul nodes, prepared queries, the cluster settings and the stale marks of sites are keys in the store. Workers receive
+each as a *pseudo-instance*: an instance in the namespace ``""``, whose ID is the key.
 """
 
 from __future__ import annotations
@@ -11,11 +11,18 @@ from typing import Final
 import msgspec
 
 from discovery import model
-from discovery.core import validation
+from discovery.core import consul_names, sync_keys, validation
 from discovery.core.agents import read_settings
 from discovery.core.consul_names import NODES, QUERIES, SETTINGS, ZONE
 
-DNS_LOCATIONS: Final = {NODES: ("", "node"), QUERIES: ("", "query"), SETTINGS: ("", "settings")}
+SITE_SYNCS: Final = f"sync/{sync_keys.site_sync('')}"
+"""The prefix of the keys of the syncs that mirror sites. Workers need only their stale marks."""
+DNS_LOCATIONS: Final = {
+    NODES: ("", "node"),
+    QUERIES: ("", "query"),
+    SETTINGS: ("", "settings"),
+    SITE_SYNCS: ("", "stale"),
+}
 """The namespace and service under which DNS workers store the keys of each prefix, as pseudo-instances.
 
 No DNS name has an empty label, so these cannot be resolved as ordinary services.
@@ -24,6 +31,8 @@ AGENT_TAG: Final = "agent"
 """The tag of a node's pseudo-instance if the node is an agent."""
 TEMPLATE_MARK: Final = "T:"
 """Precedes a template's prefix in its hostname. Names are looked up in lower case, so no query name equals it."""
+FAILOVER_PAIRS: Final = frozenset({"nearest_n", "datacenter"})
+"""The kinds of pair in the ``meta`` of a query that hold its failover options."""
 _FAMILY_ADDRESSES: Final = ("lan_ipv4", "lan_ipv6")
 
 
@@ -51,6 +60,9 @@ class _Query(msgspec.Struct):
     template: bool = False
     regexp: str = ""
     remove_empty_tags: bool = False
+    nearest_n: int = 0
+    datacenters: tuple[str, ...] = ()
+    targets: tuple[dict[str, str], ...] = ()
 
 
 _node_decoder: Final = msgspec.json.Decoder(_Node)
@@ -58,13 +70,23 @@ _node_decoder: Final = msgspec.json.Decoder(_Node)
 
 def dns_location(key: str) -> tuple[str, str] | None:
     """Return the namespace and service under which DNS workers store a key, or ``None`` if they do not need it."""
-    if not key.startswith((NODES, QUERIES, SETTINGS)):
+    if not key.startswith((NODES, QUERIES, SETTINGS, SITE_SYNCS)) or (
+        key.startswith(SITE_SYNCS) and not stale_site(key)
+    ):
         return None
     return next(names for prefix, names in DNS_LOCATIONS.items() if key.startswith(prefix))
 
 
+def stale_site(key: str) -> str:
+    """Return the site that a key marks as stale, or an empty string for any other key."""
+    site = key.removeprefix(SITE_SYNCS).partition("/")[0]
+    return site if key == sync_keys.stale_key(sync_keys.site_sync(site)) else ""
+
+
 def dns_instance(key: str, value: bytes) -> model.Instance | None:
     """Convert a key of :data:`DNS_LOCATIONS` to a pseudo-instance; ``None`` if it is invalid or has no effect."""
+    if key.startswith(SITE_SYNCS):
+        return model.Instance(*DNS_LOCATIONS[SITE_SYNCS], key, (), hostname="stale") if stale_site(key) else None
     try:
         if key.startswith(SETTINGS):
             return _zone_switch(key, value)
@@ -99,6 +121,12 @@ def _node(key: str, value: bytes) -> model.Instance | None:
     )
 
 
+def mirrored_node(mirror: model.Mirror) -> model.Instance:
+    """Convert the node of a mirrored instance to the form of a stored node."""
+    addresses = _valid_host(mirror.node_address)
+    return model.Instance(*DNS_LOCATIONS[NODES], "", addresses, hostname=mirror.node.lower(), meta=mirror.node_meta)
+
+
 def _valid_host(text: str) -> tuple[str, ...]:
     """Return an IP address or host name in canonical form, or nothing if ``text`` is neither."""
     if not text:
@@ -112,7 +140,7 @@ def _query(key: str, value: bytes) -> model.Instance:
 
     The criteria are ``tag`` (negated if it starts with ``!``), ``meta`` and ``node_meta`` (both ``KEY=VALUE``), and
     ``passing``. ``refused`` marks a query that DNS cannot evaluate. The options are ``regexp`` and
-    ``remove_empty_tags``.
+    ``remove_empty_tags``, and :data:`FAILOVER_PAIRS`.
     """
     query = msgspec.json.decode(value, type=_Query)
     criteria = [("service", query.service), *(("tag", tag.lower()) for tag in query.tags)]
@@ -122,6 +150,9 @@ def _query(key: str, value: bytes) -> model.Instance:
         criteria.append(("passing", ""))
     if query.ignored:  # workers do not know the individual checks of an instance
         criteria.append(("refused", ""))
+    if query.nearest_n:
+        criteria.append(("nearest_n", str(query.nearest_n)))
+    criteria += [("datacenter", site) for site in consul_names.failover_names(query.datacenters, query.targets)]
     name = query.name.lower() or key.removeprefix(QUERIES)
     if query.template:
         name = TEMPLATE_MARK + query.name.lower()

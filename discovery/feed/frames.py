@@ -31,7 +31,7 @@ node confirms this with ``State.counted`` once every worker on the port has a vi
 for that frame before it binds, because every write acknowledged without it comes earlier in the stream.
 
 During an upgrade, node and worker can differ in version. Both ignore trailing fields that they do not know. The *view
-format* (:data:`FORMAT`) says which data a worker understands. A node sends a worker of format 0 only what that can
+format* (:data:`FORMAT`) says which data a worker understands. A node sends an older worker only what that can
 serve, and never resumes a view of another format than the one it sends.
 """
 
@@ -46,15 +46,17 @@ import msgspec
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.core import consul_names
+from discovery.core import consul_names, sites
 from discovery.feed import consul_keys
 from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord, ServiceRecord, host_name
 
 PROTOCOL: Final = 1
-FORMAT: Final = 2
+FORMAT: Final = 3
 """Format 1 adds host names as addresses, node metadata, more query criteria and the cluster settings.
 
 Format 2 has the same frames, and promises that the records have the fields of feature level 10.
+
+Format 3 adds mirror namespaces, stale sites and the failover options of prepared queries.
 """
 INCOMPLETE_FORMAT: Final = 1
 """The format of a view from the state that an older edge saved, which may lack those fields."""
@@ -344,18 +346,29 @@ def to_format_0(record: InstanceRecord) -> InstanceRecord | None:
     return record
 
 
-def _change_to_format_0(change: ViewChange) -> ViewChange:
+def _to_format(record: InstanceRecord, format: int) -> InstanceRecord | None:
+    """Return an instance in a form that a worker of an older format can serve, or ``None`` if there is none."""
+    spec = record.spec
+    if sites.is_mirror(spec.namespace):  # it would get names, PTR records and zone transfers
+        return None
+    if (spec.namespace, spec.service) == consul_keys.DNS_LOCATIONS[consul_names.QUERIES]:
+        known = tuple(pair for pair in spec.meta if pair[0] not in consul_keys.FAILOVER_PAIRS)
+        record = replace(record, spec=replace(spec, meta=known))
+    return record if format else to_format_0(record)
+
+
+def _change_to_format(change: ViewChange, format: int) -> ViewChange:
     if not isinstance(change, PutInstance):
         return change
-    record, spec = to_format_0(change.record), change.record.spec
+    record, spec = _to_format(change.record, format), change.record.spec
     return DropInstance(spec.namespace, spec.service, spec.id) if record is None else PutInstance(record)
 
 
 def changes_frame(group: Group, format: int = FORMAT) -> bytes | None:
     """Encode the :class:`Changes` frame of one revision. Return ``None`` if the revision does not affect DNS."""
     changes = view_changes(group.changes)
-    if not format:
-        changes = tuple(map(_change_to_format_0, changes))
+    if format < FORMAT:
+        changes = tuple([_change_to_format(change, format) for change in changes])
     return encode(Changes(group.revision, group.serial, changes)) if changes else None
 
 
@@ -365,7 +378,8 @@ def full_view(begin: Begin, instances: Sequence[InstanceRecord], services: Seque
     for part in _batches(services):
         yield encode(Items(services=part))
     for batch in _batches(instances):
-        yield from _item_frames(batch if begin.format else tuple(filter(None, map(to_format_0, batch))))
+        converted = (_to_format(record, begin.format) for record in batch)
+        yield from _item_frames(batch if begin.format >= FORMAT else tuple(filter(None, converted)))
     yield encode(End(begin.revision))
 
 

@@ -141,7 +141,9 @@ class FeedHub:
             if connection.phase == "waiting":
                 self._sync(connection)
             else:
-                converted = frame if connection.format else frames.changes_frame(group, connection.format)
+                converted = (
+                    None if connection.format == frames.FORMAT else frames.changes_frame(group, connection.format)
+                )
                 connection.publish(group.revision, converted or frame)
         # A check that is already scheduled before this revision's deadline is enough.
         if self._timer is None or self._timer_at > self._clock() + limits.VISIBLE_TIMEOUT_S:

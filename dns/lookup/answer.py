@@ -3,7 +3,8 @@
 The *main zone* has Kubernetes-style names, and the optional *Consul zone* has Consul's. A *view* is one service,
 indexed for lookups. A service resolves to its instances (headless), to its own IPs (virtual) or to a CNAME (external).
 A name whose instances all have host names as their addresses is a CNAME too. If tags or a selection policy choose
-among the instances, :mod:`discovery.dns.lookup.selected` builds the records.
+among the instances, :mod:`discovery.dns.lookup.selected` builds the records. If there is no local candidate,
+:mod:`discovery.dns.lookup.failover` repeats the lookup in the views of other sites.
 
 ``docs/reference/dns.md`` lists the names and records. Sources: Kubernetes DNS-Based Service Discovery 1.1.0, RFC 1034
 section 4.3.2, RFC 2308 (negative responses), RFC 8020 (empty non-terminals), RFC 8482 (ANY), RFC 2782 (SRV), RFC 9460
@@ -18,7 +19,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.dns.lookup import consul, dnssd, free_names, selected, svcb
+from discovery.dns.lookup import clusterset, consul, dnssd, failover, free_names, selected, svcb
 from discovery.dns.lookup.records import (
     NODATA,
     NXDOMAIN,
@@ -40,16 +41,18 @@ from discovery.dns.zone.catalog import (
     VERSION_TTL_S,
     Catalog,
     Origin,
+    has_failover_instances,
     ptr_target,
 )
 from discovery.dns.zone.instance import rdata, srv_rdata
+from discovery.dns.zone.mirrors import SiteView, may_fail_over
 from discovery.dns.zone.service import DNSSD_PROTOCOLS, VIRTUAL_PRIORITY, VIRTUAL_WEIGHT, ServiceView
 from discovery.model import Port
 
 _WITHOUT_RECORDS: Final = frozenset(
     {
         Kind.EMPTY_NON_TERMINAL, Kind.NAMESPACE, Kind.PROTOCOL, Kind.TAG_ROOT, Kind.TAGGED_PROTOCOL,
-        Kind.BROWSE_PROTOCOL, Kind.NONEXISTENT,
+        Kind.SITE_ROOT, Kind.BROWSE_PROTOCOL, Kind.NONEXISTENT,
     }
 )  # fmt: skip
 
@@ -113,10 +116,24 @@ def _find(catalog: Catalog, origin: Origin, labels: Labels, rtype: int) -> tuple
         if result is NXDOMAIN and b"_" in parsed.service:
             result = _under_consul_name(catalog, parsed, rtype)
         return result, parsed.kind not in _WITHOUT_RECORDS and not (parsed.tags and result is NODATA)
+    if origin is catalog.origin.clusterset:
+        result = _find_in_clusterset(catalog, origin, relative, rtype)
+        return result, result is not NODATA
     if relative == name.CONSUL_NS_LABELS:
         return _server_addresses(origin, rtype), True
     result = consul.find(catalog, relative, rtype)
     return result, result is not NODATA
+
+
+def _find_in_clusterset(catalog: Catalog, origin: Origin, relative: Labels, rtype: int) -> LookupResult:
+    if len(relative) > 1 and relative[-1] == b"svc":
+        return clusterset.find(catalog, origin, relative[:-1], rtype)
+    kind = name.parse(relative).kind
+    if kind is Kind.VERSION:
+        return _version_record(clusterset.SPEC_VERSION) if rtype == codes.TXT else LookupResult()
+    if kind is Kind.NAME_SERVER:
+        return _server_addresses(origin, rtype)
+    return NODATA if kind is Kind.EMPTY_NON_TERMINAL else NXDOMAIN
 
 
 def _find_in_extra_zone(catalog: Catalog, origin: Origin, labels: Labels, rtype: int) -> tuple[LookupResult, bool]:
@@ -189,10 +206,11 @@ def _ns_addresses(origin: Origin) -> list[RRSet]:
 
 
 def _version(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
-    if rtype != codes.TXT:
-        return NODATA
-    text = bytes((len(SPEC_VERSION),)) + SPEC_VERSION
-    return LookupResult(rrset=RRSet(codes.TXT, VERSION_TTL_S, [rdata(text)]))
+    return _version_record(SPEC_VERSION) if rtype == codes.TXT else NODATA
+
+
+def _version_record(version: bytes) -> LookupResult:
+    return LookupResult(rrset=RRSet(codes.TXT, VERSION_TTL_S, [rdata(bytes((len(version),)) + version)]))
 
 
 def _name_server(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
@@ -215,10 +233,18 @@ def _namespace(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult
     return NODATA if catalog.has_namespace(parsed.namespace) else NXDOMAIN
 
 
-def _service(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
+def _with_failover(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
+    """Look up a name that selects instances. For a virtual or external service, only tag queries do."""
     view = catalog.find(parsed.namespace, parsed.service)
     if view is None:
         return NXDOMAIN
+    lookup, settings = _VIEW_LOOKUPS[parsed.kind], view.settings
+    if settings is not None and view.failover and (parsed.tags or settings.type == "headless"):
+        return failover.find(catalog, view, lambda source: lookup(catalog, source, parsed, rtype))
+    return lookup(catalog, view, parsed, rtype)
+
+
+def _service(catalog: Catalog, view: ServiceView, parsed: ParsedName, rtype: int) -> LookupResult:
     ttl = view.ttl_cap(catalog.origin.settings.ttl)
     alias = view.external_name()
     if alias is not None:
@@ -238,7 +264,23 @@ def _service(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
 
 
 def _host(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
-    view = catalog.find(parsed.namespace, parsed.service)
+    return _host_in(catalog, catalog.find(parsed.namespace, parsed.service), parsed, rtype)
+
+
+def _site(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
+    """Look up ``_site`` or a name below it. They exist for the sites in the failover list, and hold the SRV targets."""
+    local, site = catalog.find(parsed.namespace, parsed.service), parsed.site.decode("latin-1")
+    if local is None:
+        return NXDOMAIN
+    if parsed.kind is Kind.SITE_ROOT:
+        return NODATA if has_failover_instances(catalog, local) else NXDOMAIN
+    view = catalog.find_mirror(parsed.namespace, parsed.service, site) if may_fail_over(local.failover, site) else None
+    if view is None or parsed.kind is Kind.SITE_HOST:
+        return _host_in(catalog, view, parsed, rtype)
+    return _service(catalog, view, parsed, rtype)
+
+
+def _host_in(catalog: Catalog, view: ServiceView | None, parsed: ParsedName, rtype: int) -> LookupResult:
     host = view.hosts.get(parsed.host) if view is not None else None
     if view is None or host is None:
         return NXDOMAIN
@@ -246,24 +288,18 @@ def _host(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
     return host_records(catalog.origin.settings, host, rtype, ttl, view)
 
 
-def _protocol(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
-    view = catalog.find(parsed.namespace, parsed.service)
-    if view is None:
-        return NXDOMAIN
+def _protocol(catalog: Catalog, view: ServiceView, parsed: ParsedName, rtype: int) -> LookupResult:
     if view.is_virtual():
         return LookupResult(view=view) if any(_virtual_ports(view, parsed.protocol, None)) else NXDOMAIN
     return LookupResult(view=view) if parsed.protocol in view.ports else NXDOMAIN
 
 
-def _port(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
-    view = catalog.find(parsed.namespace, parsed.service)
-    if view is None:
-        return NXDOMAIN
+def _port(catalog: Catalog, view: ServiceView, parsed: ParsedName, rtype: int) -> LookupResult:
     key = (parsed.protocol, parsed.port)
     ports = list(_virtual_ports(view, *key)) if view.is_virtual() else ()
     if not ports and (view.is_virtual() or parsed.port not in view.ports.get(parsed.protocol, ())):
         return NXDOMAIN
-    if rtype == codes.PTR and parsed.protocol in DNSSD_PROTOCOLS:
+    if rtype == codes.PTR and parsed.protocol in DNSSD_PROTOCOLS and not isinstance(view, SiteView):
         result = dnssd.list_instances(catalog, (view,), key)
         result.view = view
         return result
@@ -277,11 +313,8 @@ def _port(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
     return _virtual_srv(catalog, view, ports) if view.is_virtual() else _headless_srv(catalog, view, key)
 
 
-def _tagged(catalog: Catalog, parsed: ParsedName, rtype: int) -> LookupResult:
+def _tagged(catalog: Catalog, view: ServiceView, parsed: ParsedName, rtype: int) -> LookupResult:
     """Look up ``_tag`` or a name below it. These names list instances, even for a virtual service."""
-    view = catalog.find(parsed.namespace, parsed.service)
-    if view is None:
-        return NXDOMAIN
     if parsed.kind is Kind.TAG_ROOT:
         return LookupResult(view=view)
     selector, settings = view.selector(catalog.origin), catalog.origin.settings
@@ -396,19 +429,20 @@ def _resolve_out_of_zone(origin: Origin, labels: Labels) -> Response:
     return Response(rcode=rcode, authoritative=False, ede=codes.EDE_NOT_AUTHORITATIVE)
 
 
+_VIEW_LOOKUPS: Final[dict[Kind, Callable[[Catalog, ServiceView, ParsedName, int], LookupResult]]] = {
+    Kind.SERVICE: _service,
+    Kind.PROTOCOL: _protocol,
+    Kind.PORT: _port,
+    **dict.fromkeys((Kind.TAG_ROOT, Kind.TAGGED_SERVICE, Kind.TAGGED_PROTOCOL, Kind.TAGGED_PORT), _tagged),
+}
 _LOOKUPS: Final[dict[Kind, Callable[[Catalog, ParsedName, int], LookupResult]]] = {
     Kind.VERSION: _version,
     Kind.NAME_SERVER: _name_server,
     Kind.EMPTY_NON_TERMINAL: _empty_non_terminal,
     Kind.NAMESPACE: _namespace,
-    Kind.SERVICE: _service,
     Kind.HOST: _host,
-    Kind.PROTOCOL: _protocol,
-    Kind.PORT: _port,
-    Kind.TAG_ROOT: _tagged,
-    Kind.TAGGED_SERVICE: _tagged,
-    Kind.TAGGED_PROTOCOL: _tagged,
-    Kind.TAGGED_PORT: _tagged,
+    **dict.fromkeys(_VIEW_LOOKUPS, _with_failover),
+    **dict.fromkeys((Kind.SITE_ROOT, Kind.SITE, Kind.SITE_HOST), _site),
     Kind.BROWSE_PROTOCOL: dnssd.find_protocol,
     Kind.BROWSE_TYPE: dnssd.find_type,
     Kind.BROWSE_META: dnssd.find_meta,

@@ -6,25 +6,27 @@ The zone publishes the same instances as the main zone. Its names are::
     [TAG.]SERVICE.service   _SERVICE._tcp[.service]   _SERVICE._TAG[.service]
     NODE.node   QUERY.query   HEX.addr
 
-Each may be followed by the datacenter, as in ``.dc1`` or ``.dc1.dc``. Their ancestors are empty non-terminals (RFC
-8020), so that resolvers with QNAME minimization find them. As in Consul, a name that is a CNAME for other types still
-answers SRV (a service) or TXT (a node) itself.
+Each may be followed by the datacenter, as in ``.dc1`` or ``.dc1.dc``. A service or an address may be followed by a
+mirrored site instead. Their ancestors are empty non-terminals (RFC 8020), so that resolvers with QNAME minimization
+find them. As in Consul, a name that is a CNAME for other types still answers SRV (a service) or TXT (a node) itself.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import chain
 from typing import Final
 
 from discovery.core import consul_names
-from discovery.dns.lookup import prepared_query, selected
+from discovery.dns.lookup import failover, prepared_query, selected
 from discovery.dns.lookup.records import NODATA, NXDOMAIN, LookupResult, address_records, external_cname, host_records
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import RRSet
-from discovery.dns.zone.catalog import Catalog
+from discovery.dns.zone.catalog import CONSUL_LABELS, Catalog
 from discovery.dns.zone.instance import HostGroup, PublishedInstance, rdata, srv_rdata
+from discovery.dns.zone.mirrors import SiteView, node_label
 from discovery.dns.zone.selector import Pool
 from discovery.dns.zone.service import ServiceView
 from discovery.dns.zone.tag_index import PASSING, InstanceGroup
@@ -53,13 +55,16 @@ def find(catalog: Catalog, relative: Labels, rtype: int) -> LookupResult:
     2. The last label selects the kind of lookup, except in ``_SERVICE._tcp``.
     3. The remaining labels are the name. If there are none, the name is an empty non-terminal.
     """
-    labels = _without_datacenter(relative, catalog.origin.datacenter)  # 1
-    if not labels or labels == (b"dc",):
+    labels, site = _split_datacenter(catalog, relative)  # 1
+    if not labels or (labels == (b"dc",) and not site):
         return NODATA
-    lookup = _LOOKUPS.get(labels[-1])  # 2
+    kind, subject = labels[-1], labels[:-1]  # 2
+    if kind == b"service":
+        return _service(catalog, subject, rtype, site) if subject else NODATA  # 3
+    lookup = _LOOKUPS.get(kind) if not site or kind == b"addr" else None
     if lookup is None:
-        return _rfc2782(catalog, labels, rtype) if labels[-1].startswith(b"_") else NXDOMAIN
-    return lookup(catalog, labels[:-1], rtype) if len(labels) > 1 else NODATA  # 3
+        return _rfc2782(catalog, labels, rtype, site) if kind.startswith(b"_") else NXDOMAIN
+    return lookup(catalog, subject, rtype) if subject else NODATA
 
 
 def is_nxdomain(catalog: Catalog, relative: Labels) -> bool:
@@ -69,60 +74,80 @@ def is_nxdomain(catalog: Catalog, relative: Labels) -> bool:
     return find(catalog, relative, _NO_TYPE) is NXDOMAIN
 
 
-def _without_datacenter(relative: Labels, datacenter: bytes) -> Labels:
+def _split_datacenter(catalog: Catalog, relative: Labels) -> tuple[Labels, str]:
+    """Return the labels in front of the datacenter, and the site if that is not this datacenter."""
+    datacenter = catalog.origin.datacenter
     for end in ((datacenter, b"dc"), (datacenter,)):
         if relative[-len(end) :] == end:
-            return relative[: -len(end)]
-    return relative
+            return relative[: -len(end)], ""
+    is_explicit = len(relative) > 1 and relative[-1] == b"dc"
+    at = -2 if is_explicit else -1
+    if is_explicit or not (relative[-1] in CONSUL_LABELS or relative[-1].startswith(b"_")):
+        site = relative[at].decode("latin-1")
+        if site in catalog.mirrors.all_sites:
+            return relative[:at], site
+    return relative, ""
 
 
-def _service(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
+def _service(catalog: Catalog, labels: Labels, rtype: int, site: str) -> LookupResult:
     """Look up ``SERVICE``, ``TAG.SERVICE`` or ``_SERVICE._TAG``. A tag may contain dots.
 
     The name of a service may start with an underscore too, but two such labels are always the RFC 2782 form.
     """
     service, tag = labels[-1], b".".join(labels[:-1])
     if service.startswith(b"_") and (
-        (len(labels) == 2 and tag.startswith(b"_")) or _find_service(catalog, service) is None
+        (len(labels) == 2 and tag.startswith(b"_")) or _find_service(catalog, service, site) is None
     ):
-        return _rfc2782(catalog, labels, rtype)
-    return _tagged(catalog, service, tag, rtype)
+        return _rfc2782(catalog, labels, rtype, site)
+    return _tagged(catalog, service, tag, rtype, site)
 
 
-def _rfc2782(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
+def _rfc2782(catalog: Catalog, labels: Labels, rtype: int, site: str) -> LookupResult:
     """Look up ``_SERVICE._TAG``, where ``_tcp`` means no tag. ``_TAG`` alone is an empty non-terminal."""
     if len(labels) == 1:
         return NODATA
     if len(labels) > 2 or not labels[0].startswith(b"_"):
         return NXDOMAIN
-    return _tagged(catalog, labels[0][1:], b"" if labels[1] == b"_tcp" else labels[1][1:], rtype)
+    return _tagged(catalog, labels[0][1:], b"" if labels[1] == b"_tcp" else labels[1][1:], rtype, site)
 
 
-def _tagged(catalog: Catalog, service: bytes, tag: bytes, rtype: int) -> LookupResult:
-    view = _find_service(catalog, service)
+def _tagged(catalog: Catalog, service: bytes, tag: bytes, rtype: int, site: str) -> LookupResult:
+    """Look up a service with an optional tag. The local policy does not apply to a name that has a site."""
+    view = _find_service(catalog, service, site)
     if view is None:
         return NXDOMAIN
-    if view.has_policy() and (tag or (view.has_instances() and (rtype == codes.SRV or not view.is_virtual()))):
-        pool = view.selector(catalog.origin).pool((tag,) if tag else ())
-        if pool is None:
-            return NXDOMAIN
-        result = _selected_records(catalog, view, pool, rtype)
-    elif not tag and (rtype != codes.SRV or not view.has_instances()):
-        result = _service_records(catalog, view, rtype)
-    elif (group := view.index().with_tag(tag)) is not None:
-        result = _group_records(catalog, view, group, rtype, is_unfiltered=not tag)
+    if site or not view.has_policy():
+        result = _without_policy(catalog, view, tag, rtype)
+    elif view.failover:
+        result = failover.find(catalog, view, lambda source: _with_policy(catalog, source, tag, rtype))
     else:
-        return NXDOMAIN
-    if b"_" in view.name:
+        result = _with_policy(catalog, view, tag, rtype)
+    if result.view is not None and b"_" in view.name:
         result.view = None  # not cached, because a Consul service of this name would take precedence
     return result
 
 
-def _find_service(catalog: Catalog, service: bytes) -> ServiceView | None:
+def _with_policy(catalog: Catalog, view: ServiceView, tag: bytes, rtype: int) -> LookupResult:
+    if not tag and (not view.has_instances() or (view.is_virtual() and rtype != codes.SRV)):
+        return _service_records(catalog, view, rtype)
+    pool = view.selector(catalog.origin).pool((tag,) if tag else ())
+    return NXDOMAIN if pool is None else _selected_records(catalog, view, pool, rtype)
+
+
+def _without_policy(catalog: Catalog, view: ServiceView, tag: bytes, rtype: int) -> LookupResult:
+    if not tag and (rtype != codes.SRV or not view.has_instances()):
+        return _service_records(catalog, view, rtype)
+    group = view.index().with_tag(tag)
+    return NXDOMAIN if group is None else _group_records(catalog, view, group, rtype, is_unfiltered=not tag)
+
+
+def _find_service(catalog: Catalog, service: bytes, site: str = "") -> ServiceView | None:
+    """Return a service by its Consul name, at this site or at another."""
+    find = partial(catalog.find_mirror, site=site) if site else catalog.find
     if service == consul_names.SERVER_SERVICE.encode():
-        return catalog.find(*_SERVERS)
-    view = catalog.find(_NAMESPACE, stored_label(_NAMESPACE, service))
-    return catalog.find(_NAMESPACE, service) if view is None and b"_" in service else view
+        return find(*_SERVERS)
+    view = find(_NAMESPACE, stored_label(_NAMESPACE, service))
+    return find(_NAMESPACE, service) if view is None and b"_" in service else view
 
 
 def stored_label(namespace: bytes, service: bytes) -> bytes:
@@ -180,21 +205,30 @@ def _srv_records(
     """Return one SRV record per instance, and the addresses of the targets.
 
     The target is the instance's alias, else the name of the node whose address it inherits, else a name that encodes
-    its first address, such as ``0a000007.addr.dc1``.
+    its first address, such as ``0a000007.addr.dc1``. The nodes of other sites have no names here.
     """
-    is_servers = (view.namespace, view.name) == _SERVERS
+    is_servers, is_remote = (view.namespace, view.name) == _SERVERS, isinstance(view, SiteView)
     data: dict[bytes, None] = {}
     glue: dict[bytes, RRSet] = {}
     for instance in instances:
         spec, target = instance.spec, instance.alias
         if not target:
             address = instance.addresses[0]
-            node = _server_node(catalog, instance) if is_servers else spec.node if spec.inherits_address else ""
+            node = "" if is_remote else _server_node(catalog, instance) if is_servers else _address_node(spec)
             target = (node and _node_name(catalog, node)) or _wire_name(catalog, (address[2:].hex().encode(), b"addr"))
             glue[target] = RRSet(_ADDRESS_TYPES[len(address) - 2], ttl, [address], target)
         priority = min(1 + spec.priority, _PRIORITY_MAX)  # Consul always uses priority 1
         data[srv_rdata(priority, spec.weight, _port(spec.ports, is_server=is_servers), target)] = None
     return RRSet(codes.SRV, ttl, list(data)), list(glue.values())
+
+
+def _address_node(spec: Instance) -> str:
+    """Return the node whose address an instance inherits, or has in the Consul that it was mirrored from."""
+    mirror = spec.mirror
+    if mirror is None:
+        return spec.node if spec.inherits_address else ""
+    has_name = node_label(spec) not in (b"", consul_names.CLUSTER_NODE.encode())
+    return mirror.node if has_name and spec.addresses == (mirror.node_address,) else ""
 
 
 def _port(ports: tuple[Port, ...], *, is_server: bool) -> int:
@@ -250,6 +284,7 @@ def _node(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
     2. A cluster node without an agent resolves to its own instance. That is not cached, because an agent can appear.
     3. Agents and the nodes from Consul's catalog API have their addresses, and their metadata as TXT records. Only
        agents are cached, because a new cluster node can take the name of any other node.
+    4. The node of a mirrored instance resolves in the same way, unless one of the above has its name.
     """
     settings = catalog.origin.settings
     label = b".".join(labels)
@@ -263,6 +298,10 @@ def _node(catalog: Catalog, labels: Labels, rtype: int) -> LookupResult:
             result = host_records(settings, servers.hosts[label], rtype, servers.ttl_cap(settings.ttl), servers)
             result.view = None
             return result
+    if node is None and (mirror := catalog.mirrors.node(label)) is not None:  # 4
+        nodes = catalog.origin.new_view(*consul_keys.DNS_LOCATIONS[consul_names.NODES])
+        nodes.put(consul_keys.mirrored_node(mirror))
+        node = _named(nodes, label)
     if nodes is None or node is None:
         return NXDOMAIN
     if rtype == codes.TXT and node.spec.meta:  # 3
@@ -305,11 +344,10 @@ def _prepared_query(catalog: Catalog, labels: Labels, rtype: int) -> LookupResul
     selection = prepared_query.evaluate(query, query_name.decode("utf-8", "replace"), catalog.find(*_NODES))
     if selection is None:
         return LookupResult(refused=True)
-    service, criteria = selection
-    view = _find_service(catalog, service.lower().encode()) if service else None
-    group = view.index().matching(criteria) if view is not None else None
-    if view is None or group is None:
+    found = _first_match(catalog, selection) if selection.service else None
+    if found is None:
         return NXDOMAIN
+    (view, group), criteria = found, selection.criteria
     is_unfiltered = criteria.required <= {PASSING} and not criteria.excluded and criteria.nodes is None
     result = _group_records(catalog, view, group, rtype, is_unfiltered=is_unfiltered)
     result.view = None  # the service view does not report changes to the prepared query or to nodes
@@ -318,6 +356,18 @@ def _prepared_query(catalog: Catalog, labels: Labels, rtype: int) -> LookupResul
         if result.rrset is not None:
             result.rrset.ttl = min(result.rrset.ttl, query.dns_ttl)
     return result
+
+
+def _first_match(catalog: Catalog, selection: prepared_query.Selection) -> tuple[ServiceView, InstanceGroup] | None:
+    """Return the local instances that match a prepared query, or else those of its first failover site that has any."""
+    service, criteria, mirrors = selection.service.lower().encode(), selection.criteria, catalog.mirrors
+    sites = consul_names.failover_sites(selection.nearest_n, selection.datacenters, mirrors.all_sites, mirrors.stale)
+    for site in ("", *sites):
+        view = _find_service(catalog, service, site)
+        group = None if view is None else view.index().matching(criteria.at_other_site() if site else criteria)
+        if view is not None and group is not None:
+            return view, group
+    return None
 
 
 def _find_query(catalog: Catalog, query_name: bytes) -> Instance | None:
@@ -336,7 +386,6 @@ def _find_query(catalog: Catalog, query_name: bytes) -> Instance | None:
 
 
 _LOOKUPS: Final[dict[bytes, Callable[[Catalog, Labels, int], LookupResult]]] = {
-    b"service": _service,
     b"node": _node,
     b"addr": _address,
     b"query": _prepared_query,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from discovery.core import consul_names
 from discovery.core.regexp import Regexp, RegexpError
@@ -21,8 +21,17 @@ _KINDS: Final = frozenset({"tag", "meta", "node_meta", "passing"})
 _OPTIONS: Final = frozenset({"regexp", "remove_empty_tags"})
 
 
-def evaluate(query: Instance, name: str, nodes: ServiceView | None) -> tuple[str, Criteria] | None:
-    """Return the service and the criteria of a query, or ``None`` if the worker lacks the data to apply them.
+class Selection(NamedTuple):
+    """The instances that a query selects, and its failover options."""
+
+    service: str
+    criteria: Criteria
+    nearest_n: int
+    datacenters: list[str]
+
+
+def evaluate(query: Instance, name: str, nodes: ServiceView | None) -> Selection | None:
+    """Return what a query selects, or ``None`` if the worker lacks the data to apply them.
 
     Args:
         name: the name that the client used, for a template.
@@ -32,6 +41,9 @@ def evaluate(query: Instance, name: str, nodes: ServiceView | None) -> tuple[str
         (_, service), *pairs = _render(query, name)
     except (consul_names.TemplateError, RegexpError):
         return None
+    nearest_n = sum(int(text) for kind, text in pairs if kind == "nearest_n")
+    datacenters = [text for kind, text in pairs if kind == "datacenter"]
+    pairs = [pair for pair in pairs if pair[0] not in consul_keys.FAILOVER_PAIRS]
     if any(kind not in _KINDS for kind, _ in pairs):
         return None
     node_meta = frozenset(("meta", text) for kind, text in pairs if kind == "node_meta")
@@ -45,7 +57,9 @@ def evaluate(query: Instance, name: str, nodes: ServiceView | None) -> tuple[str
             on_nodes = frozenset() if group is None else group.as_nodes()
     negated = {(kind, text) for kind, text in pairs if kind == "tag" and text.startswith("!")}
     required = frozenset(pair for pair in pairs if pair[0] != "node_meta") - negated
-    return service, Criteria(required, frozenset((kind, text[1:]) for kind, text in negated), on_nodes)
+    excluded = frozenset((kind, text[1:]) for kind, text in negated)
+    mirrored = frozenset(pair for pair in pairs if pair[0] == "node_meta")
+    return Selection(service, Criteria(required, excluded, on_nodes, mirrored), nearest_n, datacenters)
 
 
 def _render(query: Instance, name: str) -> _Pairs:

@@ -99,6 +99,8 @@ def srv_records(
     additional: list[RRSet] = []
     for instance in instances:
         owner = view.target_name(instance)
+        if not owner:
+            continue
         spec = instance.spec
         for number in instance.port_numbers(protocol, port):
             data[srv_rdata(spec.priority, spec.weight, number, owner)] = None

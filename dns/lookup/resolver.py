@@ -8,29 +8,30 @@ Nothing is cached, so nothing can become stale.
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 from msgspec.structs import replace
 
-from discovery.core import static_records
+from discovery.core import sites, static_records
 from discovery.core.static_records import StaticRecords
-from discovery.core.zones import AliasIndex
+from discovery.core.zones import AliasIndex, is_within
 from discovery.dns.lookup import free_names
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.protocol import codes, presentation
 from discovery.dns.protocol.name import BadName, Labels, from_text, from_wire, to_text
 from discovery.dns.protocol.sections import RRSet
-from discovery.dns.zone.catalog import CONSUL_SWITCH, Origin, key_of
+from discovery.dns.zone.catalog import CONSUL_SWITCH, Origin, has_failover_instances, key_of
 from discovery.dns.zone.instance import packed
+from discovery.dns.zone.mirrors import AllSites, SiteView, node_label
 from discovery.dns.zone.networks import Networks
 from discovery.dns.zone.ptr_index import relative_name
 from discovery.dns.zone.reverse import Prefix, PtrNames
-from discovery.dns.zone.service import ServiceType, ServiceView
+from discovery.dns.zone.service import ServiceType, ServiceView, is_published
 from discovery.dns.zone.settings import Settings
 from discovery.errors import FieldError, InvalidInput
 from discovery.feed import consul_keys
-from discovery.model import Instance, InstanceRecord, KeyRecord, Service, ServiceRecord, host_name
+from discovery.model import Instance, InstanceRecord, KeyRecord, Mirror, Service, ServiceRecord, host_name
 
 _UNSUPPORTED_TYPES: Final = frozenset({codes.OPT, codes.TSIG, codes.IXFR, codes.AXFR})
 
@@ -45,6 +46,19 @@ class Source(Protocol):
     @property
     def aliases(self) -> AliasIndex:
         """The aliases of all services."""
+
+    @property
+    def stale_sites(self) -> Collection[str]:
+        """The sites that their sync cannot reach."""
+
+    def all_sites(self) -> Sequence[str]:
+        """Return the sites that have a mirror of any namespace."""
+
+    def sites(self, namespace: str) -> Sequence[str]:
+        """Return the sites that have a mirror of a local namespace."""
+
+    def service_sites(self, namespace: str, service: str) -> Sequence[str]:
+        """Return the sites that have mirrored instances of a service."""
 
     def instances(self, namespace: str, service: str) -> Mapping[str, InstanceRecord]:
         """Return the service's instances by ID."""
@@ -92,6 +106,43 @@ class _AllowedAliases:
         return self._index.has_below(name)
 
 
+class _StoreMirrors:
+    """The :class:`discovery.dns.zone.mirrors.Mirrors` of a source."""
+
+    def __init__(self, origin: Origin, source: Source) -> None:
+        self._origin = origin
+        self._source = source
+        self.stale = source.stale_sites
+        self.all_sites = source.all_sites()
+
+    def sites(self, namespace: bytes, service: bytes) -> Collection[str]:
+        """Return the sites that have instances of a service, whether or not those are ready."""
+        return self._source.service_sites(_decode_label(namespace), _decode_label(service))
+
+    def has_namespace(self, namespace: bytes) -> bool:
+        """Return whether any site has an instance in a namespace."""
+        return bool(self._source.sites(_decode_label(namespace)))
+
+    def combined(self, namespace: bytes, service: bytes) -> AllSites:
+        """Return a new state of the cluster set, which continues the zone's turns."""
+        return AllSites(self._origin.static_view, next(self._origin.turns))
+
+    def node(self, label: bytes) -> Mirror | None:
+        """Return the Consul node of this lower-case name, if a published instance was mirrored from it."""
+        mirrored = (record.spec for record in self._source.all_instances() if record.spec.mirror is not None)
+        on_node = (spec for spec in mirrored if node_label(spec) == label)
+        return next((spec.mirror for spec in on_node if _is_published(self._source, spec)), None)
+
+
+def _is_published(source: Source, spec: Instance) -> bool:
+    settings = source.service(spec.namespace, spec.service)
+    return is_published(spec, None if settings is None else settings.spec)
+
+
+def _has_failover(source: Source) -> bool:
+    return any(record.spec.policy is not None and record.spec.policy.failover for record in source.all_services())
+
+
 class StoreCatalog:
     """A :class:`discovery.dns.zone.catalog.Catalog` that reads from a source. It is valid for one query."""
 
@@ -106,7 +157,20 @@ class StoreCatalog:
         self._source = source
         self.aliases = _AllowedAliases(origin, source.aliases)
         self._views: dict[tuple[bytes, bytes], ServiceView] = {}
-        self.origin = origin.for_cluster(consul_zone=self.find(*CONSUL_SWITCH) is not None)
+        self._site_views: dict[tuple[bytes, bytes, str], ServiceView] = {}
+        self.mirrors = _StoreMirrors(origin, source)
+        self._configured = origin
+        self._choose_origin(has_sites=bool(self.mirrors.all_sites))
+
+    def _choose_origin(self, *, has_sites: bool) -> None:
+        self.origin = self._configured.for_cluster(
+            consul_zone=self.find(*CONSUL_SWITCH) is not None, has_sites=has_sites
+        )
+
+    def prepare(self, labels: Labels) -> None:
+        """Serve the cluster set if a name is in it and a service has failover. Other names are not worth that scan."""
+        if not self.mirrors.all_sites and is_within(key_of(labels), sites.CLUSTERSET_ZONE):
+            self._choose_origin(has_sites=_has_failover(self._source))
 
     @property
     def serial(self) -> int:
@@ -115,25 +179,45 @@ class StoreCatalog:
 
     def find(self, namespace: bytes, service: bytes) -> ServiceView | None:
         """Return the service if its name exists in DNS."""
+        if sites.SEPARATOR.encode() in namespace:
+            return None
         view = self._views.get((namespace, service))
         if view is None:
             view = self._views[namespace, service] = self._build_view(_decode_label(namespace), _decode_label(service))
-        return view if view.exists() else None
+        return view if view.exists() or (view.failover and has_failover_instances(self, view)) else None
 
-    def _build_view(self, namespace: str, service: str) -> ServiceView:
+    def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceView | None:
+        """Return a service at another site if it has a ready instance there."""
+        if site not in self.mirrors.sites(namespace, service):
+            return None
+        view = self._site_views.get((namespace, service, site))
+        if view is None:
+            local = self._configured_view(namespace.decode(), service.decode())
+            view = self._site_views[namespace, service, site] = SiteView.of(local, site, self._network, None)
+            self._add_instances(view, sites.mirror_namespace(namespace.decode(), site), service.decode())
+        return view if view.has_instances() else None
+
+    def _configured_view(self, namespace: str, service: str) -> ServiceView:
         view = self.origin.new_view(namespace, service, self._network)
         settings = self._source.service(namespace, service)
         if settings is not None:
             view.configure(settings.spec if self._has_policies else replace(settings.spec, policy=None))
+        return view
+
+    def _build_view(self, namespace: str, service: str) -> ServiceView:
+        view = self._configured_view(namespace, service)
         for prefix, location in consul_keys.DNS_LOCATIONS.items():
             if location == (namespace, service):
                 specs = (consul_keys.dns_instance(key, record.value) for key, record in self._source.keys(prefix))
                 for spec in filter(None, specs):
                     view.put(spec)
+        self._add_instances(view, namespace, service)
+        return view
+
+    def _add_instances(self, view: ServiceView, namespace: str, service: str) -> None:
         instances = self._source.instances(namespace, service)
         for instance_id in sorted(instances):
             view.put(instances[instance_id].spec)
-        return view
 
     def has_namespace(self, namespace: bytes) -> bool:
         """Return whether any name exists below ``<namespace>.svc``."""
@@ -175,14 +259,8 @@ class StoreCatalog:
     def _published(self) -> Iterator[Instance]:
         for record in self._source.all_instances():
             spec = record.spec
-            if spec.status == "ready" or (
-                spec.status == "not_ready" and self._publishes_not_ready(spec.namespace, spec.service)
-            ):
+            if sites.SEPARATOR not in spec.namespace and (spec.status == "ready" or _is_published(self._source, spec)):
                 yield spec
-
-    def _publishes_not_ready(self, namespace: str, service: str) -> bool:
-        settings = self._source.service(namespace, service)
-        return settings is not None and settings.spec.publish_not_ready
 
     def _virtual_services(self) -> Iterator[Service]:
         return (record.spec for record in self._source.all_services() if record.spec.type == "virtual")
@@ -275,6 +353,7 @@ class Resolver:
         if source is None:
             return {"rcode": codes.RCODE_TEXT[codes.SERVFAIL], "answers": [], "stale": True, "ttl_max": ttl_max}
         catalog = StoreCatalog(self._origin, source, network)
+        catalog.prepare(labels)
         response = resolve(catalog, labels, rtype)
         records = [record for rrset in response.answer for record in _format_records(rrset, labels)]
         return {

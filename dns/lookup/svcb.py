@@ -64,6 +64,8 @@ def records(
     additional: list[RRSet] = []
     for instance in instances:
         owner = view.target_name(instance)
+        if not owner:
+            continue
         data |= dict.fromkeys(instance_rdata(instance, key, owner))
         additional += additional_addresses(instance, ttl_cap, owner)
         if len(data) >= count_max:

@@ -13,6 +13,7 @@ from collections.abc import Container, Generator, Iterable, Iterator, Mapping
 import msgspec
 
 from discovery import limits
+from discovery.core import sites
 from discovery.dns.zone import packing
 from discovery.dns.zone.catalog import Origin, Zone
 from discovery.dns.zone.instance import PublishedInstance
@@ -126,7 +127,7 @@ class JournaledZone(Zone):
         """Return whether a namespace has services other than ``keys``, and the service types that those offer."""
         label = namespace.encode()
         names, types = self._names.get(label, {}), self._types.get(label, {})
-        exists = any((namespace, service.decode()) not in keys for service in names)
+        exists = any(view.exists() and view.key not in keys for view in names.values())  # failover is not transferred
         offered = {
             key
             for key, views in types.items()
@@ -161,7 +162,7 @@ class JournaledZone(Zone):
 
     def _append(self, key: ServiceKey, id: str, previous: Instance | Service | None) -> None:
         entries = self._journal
-        if entries is None or not key[0]:
+        if entries is None or not key[0] or sites.SEPARATOR in key[0]:
             return
         entries.append(UndoEntry(self.serial, key, id, previous))
         self.change_count += 1

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 
 from discovery import limits
 from discovery.command import Deregister, Register
+from discovery.core import sites
 from discovery.dns.lookup import consul, free_names
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.lookup.resolver import Source, StoreCatalog
@@ -320,6 +321,8 @@ def _instance_of(update: Record, origin: Origin) -> _InstanceKey | None:
             raise UpdateRejected(codes.REFUSED)
         parsed = target
     if parsed.kind not in (Kind.HOST, Kind.SERVICE) or update.rtype not in (*_ADDRESS_SIZES, codes.ANY, codes.SRV):
+        raise UpdateRejected(codes.REFUSED)
+    if sites.SEPARATOR.encode() in parsed.namespace:  # a mirror namespace has no names
         raise UpdateRejected(codes.REFUSED)
     id = parsed.host if parsed.kind is Kind.HOST else SERVICE_INSTANCE_ID.encode()
     return parsed.namespace.decode("latin-1"), parsed.service.decode("latin-1"), id.decode("latin-1")

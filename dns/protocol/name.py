@@ -31,7 +31,9 @@ UNIQUE_HEX_CHARS: Final = 8
 NS_LABELS: Final = (b"ns", b"dns")
 CONSUL_NS_LABELS: Final = (b"ns",)  # in the Consul zone
 TAG_LABEL: Final = b"_tag"
+SITE_LABEL: Final = b"_site"
 DOTTED_TAG_LABELS_MAX: Final = 8  # in a query with more tag labels, each label is a tag
+_BRANCH_LABELS: Final = frozenset({TAG_LABEL, SITE_LABEL})
 _PROTOCOL_LABELS: Final = frozenset({f"_{protocol}".encode() for protocol in model.PROTOCOLS})
 
 
@@ -157,6 +159,9 @@ class Kind(Enum):
     TAGGED_SERVICE = "service with tags"
     TAGGED_PROTOCOL = "protocol with tags"
     TAGGED_PORT = "port with tags"
+    SITE_ROOT = "parent of failover sites"
+    SITE = "failover site"
+    SITE_HOST = "host at a failover site"
     BROWSE_PROTOCOL = "DNS-SD protocol"
     BROWSE_TYPE = "DNS-SD service type"
     BROWSE_META = "DNS-SD enumeration"
@@ -174,6 +179,7 @@ class ParsedName(msgspec.Struct, frozen=True, gc=False):
     protocol: bytes = b""
     port: bytes = b""
     tags: Labels = ()
+    site: bytes = b""
 
 
 _APEX: Final = ParsedName(Kind.APEX)
@@ -198,10 +204,11 @@ def parse(relative: Labels) -> ParsedName:
     8. ``_<port>._<protocol>.<service>.<namespace>.svc``: SRV, sections 2.3.2 and 2.4.2
     9. DNS-SD names (RFC 6763): a protocol in place of the service, or an instance label in front of form 8
     10. tag queries: forms 5, 6 and 8 with ``<tag>[.<tag>...]._tag`` in front of the service
-    11. any other name does not exist
+    11. failover sites: forms 5 and 7 with ``<site>._site`` in front of the service
+    12. any other name does not exist
     """
-    if len(relative) > 3 and relative[-4] == TAG_LABEL and not relative[-3].startswith(b"_"):  # 10
-        return _parse_tagged(relative[:-4], *relative[-3:])
+    if len(relative) > 3 and relative[-4] in _BRANCH_LABELS and not relative[-3].startswith(b"_"):  # 10, 11
+        return (_parse_tagged if relative[-4] == TAG_LABEL else _parse_site)(relative[:-4], *relative[-3:])
     if len(relative) >= 3 and (
         len(relative) > 5 or relative[-3].startswith(b"_")
     ):  # 9; a service name never starts with "_"
@@ -227,7 +234,20 @@ def parse(relative: Labels) -> ParsedName:
             return _NAME_SERVER
         case (b"dns",) | (b"svc",):
             return _EMPTY_NON_TERMINAL
-    return NONEXISTENT  # 11
+    return NONEXISTENT  # 12
+
+
+def _parse_site(labels: Labels, service: bytes, namespace: bytes, last: bytes) -> ParsedName:
+    """Classify a name, given the labels in front of ``_site``."""
+    if last != b"svc" or len(labels) > 2:
+        return NONEXISTENT
+    if len(labels) == 2:
+        return ParsedName(Kind.SITE_HOST, namespace, service, labels[0], site=labels[1])
+    return (
+        ParsedName(Kind.SITE, namespace, service, site=labels[0])
+        if labels
+        else ParsedName(Kind.SITE_ROOT, namespace, service)
+    )
 
 
 def _parse_tagged(labels: Labels, service: bytes, namespace: bytes, last: bytes) -> ParsedName:

@@ -195,6 +195,8 @@ class FastPath:
             return None
         request = _Request(tag + body, body, end, template, labels, view, catalog.origin.settings)
         if view.settings is not None and view.settings.policy is not None and len(labels) != 4:
+            if len(labels) > 3 and view.failover:  # the port may exist only at another site
+                return None
             reply = build(self, request) if view.is_virtual() else self._with_policy(catalog, request)
         else:
             reply = build(self, request)
@@ -219,7 +221,7 @@ class FastPath:
             reply = self._selected(request, pool, key, TAGGED)
             self.noerror_count += reply is not None
             return reply
-        if key is None and selector.has_name_below(parsed.tags):
+        if request.view.failover or (key is None and selector.has_name_below(parsed.tags)):
             return None
         return self._nxdomain(catalog, request.labels, request.template, request.body, request.end)
 
@@ -504,7 +506,7 @@ def is_nxdomain(catalog: Catalog, labels: Sequence[bytes]) -> bool:
     view = catalog.find(labels[-2], labels[-3])
     if view is None:
         return _UNDERSCORE not in labels[-3]  # else a DNS-SD name or a Consul service may exist there
-    if count == 3 or labels[-4] == TAG_LABEL:
+    if count == 3 or labels[-4] == TAG_LABEL or (view.settings is not None and _may_fail_over(view, labels)):
         return False
     first = labels[0]
     if count == 4 and not first.startswith(b"_"):
@@ -518,6 +520,11 @@ def is_nxdomain(catalog: Catalog, labels: Sequence[bytes]) -> bool:
     protocol = labels[1]
     underscores = first.startswith(b"_") and protocol.startswith(b"_")
     return not underscores or first[1:] not in view.ports.get(protocol[1:], ())
+
+
+def _may_fail_over(view: ServiceView, labels: Sequence[bytes]) -> bool:
+    """Return whether another site may provide a name below a service: a port name, or a name below ``_site``."""
+    return bool(view.failover) and labels[-4].startswith(b"_")
 
 
 def _is_nxdomain_near_apex(catalog: Catalog, labels: Sequence[bytes]) -> bool:

@@ -345,7 +345,7 @@ class FeedClient:
                     yield from self._prepare_service(zone, change.record.spec)
                 origin = zone.origin
                 _apply_change(zone, change)
-                if zone.origin is not origin:  # the Consul zone was switched on or off
+                if zone.origin is not origin:  # the Consul zone or the cluster set was switched on or off
                     self._responder.install(zone)
                 if number % _CHANGES_PER_STEP == 0:
                     yield

@@ -6,6 +6,7 @@ only on the :class:`Catalog` protocol, so that the node can also run it on its o
 
 from __future__ import annotations
 
+import copy
 import struct
 import weakref
 import zlib
@@ -18,7 +19,7 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.core import consul_names, static_records
+from discovery.core import consul_names, sites, static_records
 from discovery.core.selection import Position
 from discovery.core.static_records import StaticRecords
 from discovery.core.zones import Zones, ancestors, forward_zones, is_reverse, is_within
@@ -28,6 +29,13 @@ from discovery.dns.zone import reverse
 from discovery.dns.zone.aliases import Aliases, AliasTable, top_label
 from discovery.dns.zone.budget import IndexBudget
 from discovery.dns.zone.instance import Addresses, address_rdata, rdata
+from discovery.dns.zone.mirrors import (
+    Mirrors,
+    MirrorTable,
+    SiteView,
+    may_fail_over,
+    without_unused_origin,
+)
 from discovery.dns.zone.ptr_index import PtrIndex
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.rotation import RoundRobin
@@ -38,6 +46,7 @@ from discovery.model import Instance, Service
 
 _SOA_TIMES: Final = struct.Struct("!IIIII")
 _SERVICE_OF: Final = attrgetter("namespace", "service")
+_MIRROR_OF: Final = attrgetter("mirror")
 REFRESH_S: Final = 7200
 RETRY_S: Final = 1800
 EXPIRE_S: Final = 86400
@@ -49,6 +58,8 @@ ADDRESS_SIZES: Final = {codes.A: 2 + 4, codes.AAAA: 2 + 16}  # RDATA with its le
 HINFO_RFC8482: Final = rdata(b"\x07RFC8482\x00")
 CONSUL_SWITCH: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[consul_names.SETTINGS])
 """The pseudo-service that exists while the cluster settings enable the Consul zone."""
+STALE_SITES: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[consul_keys.SITE_SYNCS])
+"""The pseudo-service that has an instance for each stale site."""
 CONSUL_LABELS: Final = (b"service", b"node", b"addr", b"query", b"dc", *name.CONSUL_NS_LABELS)
 """The labels directly below the apex of the Consul zone, besides the datacenter and those of ``_SERVICE._TAG``."""
 
@@ -74,7 +85,8 @@ class Origin:
         zone_parents: the names above those.
         static_view: stands in for a service in the cached responses that depend only on aliases and static records.
         consul: the origin of the Consul zone, if there is one. See :meth:`for_cluster`.
-        datacenter: the datacenter's label in the Consul zone.
+        clusterset: the origin of ``clusterset.local``, while it is served. See :meth:`for_cluster`.
+        datacenter: the datacenter's label in the Consul zone, which is also the name of this site.
         forwarded_datacenters: the labels below the automatic Consul zone that have a forward zone. Their names are
             not local.
         position: the position of all clients, which is that of this agent.
@@ -107,6 +119,7 @@ class Origin:
         self.reverse_zones |= dict.fromkeys(map(name.from_text, filter(is_reverse, static.zones)))
         self._reverse_lengths = sorted({len(labels) for labels in self.reverse_zones}, reverse=True)
         self.consul: Origin | None = None
+        self.clusterset: Origin | None = None
         self.datacenter = settings.datacenter.lower().encode()
         self.forwarded_datacenters: frozenset[bytes] = frozenset()
         self._without_consul = self
@@ -160,12 +173,29 @@ class Origin:
         is_ours = any(label in (b"", self.datacenter, *CONSUL_LABELS) or label.startswith(b"_") for label in labels)
         return None if is_ours or self.labels[-1] == apex else labels
 
-    def for_cluster(self, *, consul_zone: bool) -> Origin:
-        """Return the origin to use under the cluster setting ``consul_zone``. A configured zone ignores the setting.
+    def for_cluster(self, *, consul_zone: bool, has_sites: bool = False) -> Origin:
+        """Return the origin to use for the state of the cluster.
 
-        Until the setting is known, the zone counts as enabled, so that its names are neither forwarded nor refused.
+        Args:
+            consul_zone: the cluster setting, which a configured Consul zone ignores. Until it is known, the zone counts
+                as enabled, so that its names are neither forwarded nor refused.
+            has_sites: whether the cluster mirrors another site or has a failover policy.
         """
-        return self if consul_zone else self._without_consul
+        origin = self if consul_zone else self._without_consul
+        return origin._with_clusterset if has_sites else origin
+
+    @cached_property
+    def _with_clusterset(self) -> Origin:
+        """A copy that serves the cluster set too, unless the configuration gives any of its names another use."""
+        apex, zones = sites.CLUSTERSET_ZONE, self.zones
+        configured = (zones.main, zones.consul, *zones.extra, *forward_zones(self.settings.forward))
+        is_static = apex in self.static.names or self.static.has_below(apex)
+        if is_static or any(is_within(apex, zone) or is_within(zone, apex) for zone in configured):
+            return self
+        origin = copy.copy(self)
+        origin.clusterset = Origin(apex, replace(self.settings, consul_zone="", consul_auto=False, extra_zones=()))
+        origin.ancestors = self.ancestors | {origin.clusterset.labels[1:]}
+        return origin
 
     def soa(self, serial: int) -> bytes:
         """Return the SOA RDATA. Its minimum field is the TTL of negative responses (RFC 2308 section 4)."""
@@ -182,6 +212,8 @@ class Origin:
         consul = self.consul
         if consul is not None and labels[-consul.label_count :] == consul.labels:
             return None if len(labels) > 1 and labels[-2] in self.forwarded_datacenters else consul
+        if self.clusterset is not None and labels[-self.clusterset.label_count :] == self.clusterset.labels:
+            return self.clusterset
         for length in self._extra_lengths:
             if labels[-length:] in self._extra:
                 if (origin := self._extra[labels[-length:]]) is not None:
@@ -216,11 +248,18 @@ class Catalog(Protocol):
         """The aliases that the local zones allow."""
 
     @property
+    def mirrors(self) -> Mirrors:
+        """The other sites, and the mirrored Consul nodes."""
+
+    @property
     def serial(self) -> int:
         """The SOA serial."""
 
     def find(self, namespace: bytes, service: bytes) -> ServiceView | None:
-        """Return the service if its name exists in DNS."""
+        """Return the local service if its name exists in DNS, if only because a failover site has instances."""
+
+    def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceView | None:
+        """Return a service at another site if it has a ready instance there."""
 
     def has_namespace(self, namespace: bytes) -> bool:
         """Return whether any name exists below ``<namespace>.svc``."""
@@ -241,7 +280,7 @@ class Catalog(Protocol):
 class Zone:
     """A DNS worker's catalog. Changes from the node are applied with the ``put_*`` and ``drop_*`` methods.
 
-    A change of the cluster settings can replace ``origin``. Cached responses are invalid after that.
+    A change of the cluster settings or of the sites can replace ``origin``. Cached responses are invalid after that.
 
     Args:
         index_bytes_max: the budget of the indexes that queries build for packed services.
@@ -250,9 +289,12 @@ class Zone:
     def __init__(self, origin: Origin, index_bytes_max: int = limits.DNS_INDEX_BYTES_MAX) -> None:
         self._configured = origin
         self.origin = origin.for_cluster(consul_zone=False)
+        self._has_consul_zone = False
         self.serial = 0
         self.aliases: Final = AliasTable(origin.zones, origin.static_labels)
         self.budget: Final = IndexBudget(index_bytes_max)
+        self.mirrors: Final = MirrorTable(self.budget)
+        self._with_failover: set[ServiceView] = set()
         self._names: dict[bytes, dict[bytes, ServiceView]] = {}  # the services that exist in DNS
         self._absent: dict[tuple[bytes, bytes], ServiceView] = {}  # the others, such as those with no ready instance
         self._types: dict[bytes, dict[ServiceType, RoundRobin[ServiceView]]] = {}  # by namespace
@@ -264,6 +306,11 @@ class Zone:
         """Return the service if its name exists in DNS."""
         services = self._names.get(namespace)
         return services.get(service) if services is not None else None
+
+    def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceView | None:
+        """Return a service at another site if it has a ready instance there."""
+        view = self.mirrors.sites(namespace, service).get(site)
+        return view if view is not None and view.has_instances() else None
 
     def has_namespace(self, namespace: bytes) -> bool:
         """Return whether any name exists below ``<namespace>.svc``."""
@@ -287,7 +334,7 @@ class Zone:
         return self._ptr_index.has_address_below(prefix)
 
     def views(self) -> Iterator[ServiceView]:
-        """Iterate over all services, including those whose name does not exist."""
+        """Iterate over all local services, including those whose name does not exist."""
         return chain(*[services.values() for services in self._names.values()], self._absent.values())
 
     def start_journal(self) -> None:
@@ -296,7 +343,11 @@ class Zone:
     def load(self, specs: Iterable[Instance]) -> Iterator[None]:
         """Add distinct instances during a full sync, yielding often. It is fastest if they are grouped by service."""
         for (namespace, service), group in groupby(specs, _SERVICE_OF):
-            view, instances = self._view(namespace, service), list(group)
+            instances = [spec if spec.mirror is None else without_unused_origin(spec) for spec in group]
+            if sites.SEPARATOR in namespace:
+                yield from self._load_mirrored(namespace, service, instances)
+                continue
+            view = self._view(namespace, service)
             types = view.types()
             published = view.load(instances, self.origin.settings.networks)
             if published is None:
@@ -305,52 +356,115 @@ class Zone:
                     yield
             else:
                 self._ptr_index.add_instances(published)
+                for spec in filter(_MIRROR_OF, published):
+                    self.mirrors.replace_node(None, spec)
                 self._reindex(view, types)
                 yield
 
+    def _load_mirrored(self, namespace: str, service: str, specs: Sequence[Instance]) -> Iterator[None]:
+        local, site, view = self._site_view(namespace, service)
+        if view.load(specs, self.origin.settings.networks) is None:
+            for spec in specs:
+                self.put_instance(spec)
+                yield
+        else:
+            self._reindex_site(local, site, view)
+            yield
+
     def put_instance(self, spec: Instance) -> Instance | None:
-        """Add or replace an instance. Return its previous version if that was published."""
+        """Add or replace an instance. Return its previous version if that was published in the main zone."""
+        if spec.mirror is not None:
+            spec = without_unused_origin(spec)
+        if sites.SEPARATOR in spec.namespace:
+            local, site, mirror = self._site_view(spec.namespace, spec.service)
+            self._put(mirror, spec)
+            self._reindex_site(local, site, mirror)
+            return None
         view = self._view(spec.namespace, spec.service)
         types = view.types()
+        old = self._put(view, spec)
+        new = spec if is_published(spec, view.settings) else None
+        self._ptr_index.replace_instance(old, new)
+        if spec.mirror is not None or (old is not None and old.mirror is not None):
+            self.mirrors.replace_node(old, new)
+        self._reindex(view, types)
+        return old
+
+    def _put(self, view: ServiceView, spec: Instance) -> Instance | None:
         if spec.networks:
             view.add_network_views(spec, self.origin.settings.networks)
         old = view.put(spec)
         if view.settings is not None and view.settings.policy is not None:
             view.keep_selected(self.origin)
-        self._ptr_index.replace_instance(old, spec if is_published(spec, view.settings) else None)
-        self._reindex(view, types)
         return old
 
     def drop_instance(self, namespace: str, service: str, instance_id: str) -> Instance | None:
-        """Remove an instance, and return it if it was published.
+        """Remove an instance, and return it if it was published in the main zone.
 
         An unknown one is ignored, because the node may repeat a change after a reconnect.
         """
+        if sites.SEPARATOR in namespace:
+            local, site, mirror = self._site_view(namespace, service)
+            mirror.drop(instance_id)
+            self._reindex_site(local, site, mirror)
+            return None
         view = self._view(namespace, service)
         types = view.types()
         old = view.drop(instance_id)
         self._ptr_index.replace_instance(old, None)
+        if old is not None and old.mirror is not None:
+            self.mirrors.replace_node(old, None)
         self._reindex(view, types)
         return old
 
     def prepare_service(self, spec: Service, has_time: Callable[[], bool]) -> Iterator[None]:
         """Prepare a new policy in short steps while there is time. Call :meth:`put_service` directly after the last."""
-        if spec.policy is not None:
-            yield from self._view(spec.namespace, spec.name).prepare_policy(self.origin, spec.policy, has_time)
+        if spec.policy is None:
+            return
+        local = self._view(spec.namespace, spec.name)
+        mirrors = self.mirrors.sites(local.namespace, local.name)
+        views = [local, *(view for site, view in mirrors.items() if may_fail_over(spec.policy.failover, site))]
+        # All views must keep their selectors until the last step, because queries are served in between.
+        prepared = []
+        for view in views:
+            prepared += yield from view.prepare_policy(self.origin, spec.policy, has_time)
+        for index, selector in prepared:
+            index.selector = selector
 
     def put_service(self, spec: Service) -> None:
-        """Set a service's settings."""
-        self._configure(self._view(spec.namespace, spec.name), spec)
+        """Set a service's settings. Those in a mirror namespace have no effect."""
+        if not sites.is_mirror(spec.namespace):
+            self._configure(self._view(spec.namespace, spec.name), spec)
 
     def drop_service(self, namespace: str, service: str) -> None:
         """Remove a service's settings."""
-        self._configure(self._view(namespace, service), None)
+        if not sites.is_mirror(namespace):
+            self._configure(self._view(namespace, service), None)
 
     def _view(self, namespace: str, service: str) -> ServiceView:
         """Return a service's view, or a new one that :meth:`_reindex` stores if it is no longer empty."""
         namespace_label, label = namespace.encode(), service.encode()
         view = self.find(namespace_label, label) or self._absent.get((namespace_label, label))
         return view or ServiceView(namespace, service, self.origin.wire, budget=self.budget)
+
+    def _site_view(self, namespace: str, service: str) -> tuple[ServiceView, str, SiteView]:
+        """Return the local view, the site and its view for a service in a mirror namespace."""
+        local_namespace, site = sites.split(namespace)
+        local = self._view(local_namespace, service)
+        return local, site, self.mirrors.view(local, site)
+
+    def _reindex_site(self, local: ServiceView, site: str, view: SiteView) -> None:
+        """Update the indexes after a change at another site."""
+        had_sites = bool(self.mirrors.all_sites)
+        self.mirrors.store(local, site, view)
+        if had_sites != bool(self.mirrors.all_sites):
+            self._choose_origin()
+        if local in self._with_failover:
+            self._reindex(local, local.types())
+
+    def _choose_origin(self) -> None:
+        has_sites = bool(self.mirrors.all_sites or self._with_failover)
+        self.origin = self._configured.for_cluster(consul_zone=self._has_consul_zone, has_sites=has_sites)
 
     def _configure(self, view: ServiceView, settings: Service | None) -> tuple[list[Instance], list[Instance]]:
         """Change the settings. Return the instances that this unpublished and those that it published."""
@@ -360,7 +474,14 @@ class Zone:
         removed, added = view.configure(settings)
         for spec in removed:
             self._ptr_index.replace_instance(spec, None)
+            self.mirrors.replace_node(spec, None)
         self._ptr_index.add_instances(added)
+        for spec in filter(_MIRROR_OF, added):
+            self.mirrors.replace_node(None, spec)
+        self.mirrors.configure(view)
+        if bool(view.failover) != (view in self._with_failover):
+            self._with_failover ^= {view}
+            self._choose_origin()
         self._reindex(view, types)
         return removed, added
 
@@ -371,15 +492,16 @@ class Zone:
             return
         keys = self.aliases.update(view.key, old, new)
         for displaced in (self.origin.static_view, *[self._view(*key) for key in keys]):
-            for cached in (displaced, *displaced.network_views.values()):
-                if cached.on_change is not None:
-                    cached.on_change(cached, None)
+            displaced.report_change(None)
 
     def _reindex(self, view: ServiceView, previous_types: frozenset[ServiceType]) -> None:
         """Update the indexes by name and by type after a change."""
         namespace, exists = view.namespace, view.exists()
-        if not namespace and (namespace, view.name) == CONSUL_SWITCH:
-            self.origin = self._configured.for_cluster(consul_zone=exists)
+        if self.mirrors.all_sites:
+            self.mirrors.report_change(view)
+            exists = exists or (view in self._with_failover and has_failover_instances(self, view))
+        if not namespace:
+            self._on_pseudo_change(view)
         if (types := view.types()) is not previous_types:
             self._reindex_types(view, previous_types, types)
         services = self._names.get(namespace)
@@ -394,6 +516,18 @@ class Zone:
         if not view.is_empty():
             self._absent[namespace, view.name] = view
 
+    def _on_pseudo_change(self, view: ServiceView) -> None:
+        """Apply a change of the cluster settings or of the stale sites."""
+        if (view.namespace, view.name) == CONSUL_SWITCH:
+            self._has_consul_zone = view.exists()
+            self._choose_origin()
+        elif (view.namespace, view.name) == STALE_SITES:
+            stale = frozenset(filter(None, map(consul_keys.stale_site, view.published)))
+            if stale != self.mirrors.stale:
+                self.mirrors.stale = stale
+                for service in self._with_failover:
+                    service.report_change()
+
     def _reindex_types(self, view: ServiceView, old: frozenset[ServiceType], new: frozenset[ServiceType]) -> None:
         types = self._types.setdefault(view.namespace, {})
         for key in sorted(old - new) if old else ():
@@ -406,6 +540,13 @@ class Zone:
             types[key].add(view, None)
         if not types:
             del self._types[view.namespace]
+
+
+def has_failover_instances(catalog: Catalog, local: ServiceView) -> bool:
+    """Return whether a site in the failover list of a service has a ready instance of it."""
+    key = local.namespace, local.name
+    listed = (site for site in catalog.mirrors.sites(*key) if may_fail_over(local.failover, site))
+    return any(catalog.find_mirror(*key, site) is not None for site in listed)
 
 
 def ptr_target(text: bytes, origin: Origin) -> Labels:

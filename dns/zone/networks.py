@@ -61,6 +61,7 @@ class NetworkCatalog:
     def __init__(self, zone: Zone, network: str) -> None:
         self.origin: Origin = zone.origin
         self.aliases = zone.aliases
+        self.mirrors = zone.mirrors
         self._zone = zone
         self._network = network
 
@@ -73,6 +74,11 @@ class NetworkCatalog:
         """Return the service if its name exists in DNS."""
         view = self._zone.find(namespace, service)
         return view if view is None or not view.network_views else view.network_views.get(self._network, view)
+
+    def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceView | None:
+        """Return a service at another site if it has a ready instance there."""
+        view = self._zone.find_mirror(namespace, service, site)
+        return None if view is None else view.network_views.get(self._network, view)
 
     def has_namespace(self, namespace: bytes) -> bool:
         """Return whether any name exists below ``<namespace>.svc``."""

@@ -10,7 +10,7 @@ query, so it is *resident*: its indexes are permanent and are updated incrementa
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import count, takewhile
 from sys import intern
@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from discovery.dns.zone import packing
 from discovery.dns.zone.budget import IndexBudget
 from discovery.dns.zone.instance import (
+    ENTIRE_SERVICE,
     NO_ADDRESSES,
     Addresses,
     Dependency,
@@ -47,6 +48,7 @@ DNSSD_PROTOCOLS: Final = frozenset({b"tcp", b"udp"})  # RFC 6763 section 4.1.2 a
 OnChange = Callable[["ServiceView", "frozenset[Dependency] | None"], None]
 _NO_NETWORK_VIEWS: Final[Mapping[str, ServiceView]] = MappingProxyType({})  # shared by most services
 _NO_TYPES: Final[frozenset[ServiceType]] = frozenset()
+_ANY_INSTANCE: Final[frozenset[Dependency]] = frozenset({ENTIRE_SERVICE})
 VIRTUAL_PRIORITY: Final = 0
 VIRTUAL_WEIGHT: Final = 1  # the default weight of an instance
 # A service that exceeds either limit becomes resident. They bound the time that a query spends on indexing.
@@ -161,6 +163,12 @@ class ServiceView:
         """Return whether the service has a selection policy."""
         return self.settings is not None and self.settings.policy is not None
 
+    @property
+    def failover(self) -> tuple[str, ...]:
+        """The failover list of its policy."""
+        settings = self.settings
+        return () if settings is None or settings.policy is None else settings.policy.failover
+
     def selector(self, origin: Origin) -> Selector:
         """Return the index for tag queries and the selection policy. It is built on first use."""
         index = self._index or self._build_index()
@@ -180,10 +188,13 @@ class ServiceView:
             if view._unpublished is not None:
                 view.selector(origin).pool(())
 
-    def prepare_policy(self, origin: Origin, policy: Policy, has_time: Callable[[], bool]) -> Iterator[None]:
+    def prepare_policy(
+        self, origin: Origin, policy: Policy, has_time: Callable[[], bool]
+    ) -> Generator[None, None, list[tuple[InstanceIndex, Selector]]]:
         """Index the instances of a resident service for a new policy, in short steps while there is time.
 
-        The service must not change in between. Call :meth:`configure` directly after the last step.
+        The service must not change in between. Assign each returned selector to its index, and then call
+        :meth:`configure` at once.
         """
         prepared = []
         for view in (self, *self.network_views.values()):
@@ -192,8 +203,7 @@ class ServiceView:
                 selector = view._new_selector(origin, policy)
                 yield from takewhile(lambda _: has_time(), selector.prepare(index.selector))
                 prepared.append((index, selector))
-        for index, selector in prepared:
-            index.selector = selector
+        return prepared
 
     def _set_policy(self, policy: Policy | None) -> None:
         """Pass a policy to the selector, or drop the selector if its cells no longer apply."""
@@ -231,7 +241,11 @@ class ServiceView:
 
     def is_empty(self) -> bool:
         """Return whether the view has no settings and no instances, and can be discarded."""
-        return self.settings is None and not self._count and not self._unpublished and self._packed == packing.EMPTY
+        return self.settings is None and self.is_vacant()
+
+    def is_vacant(self) -> bool:
+        """Return whether the view has no instances, published or not."""
+        return not self._count and not self._unpublished and self._packed == packing.EMPTY
 
     def ttl_cap(self, cap: int) -> int:
         """Return the maximum TTL in seconds: the lower of ``cap`` and the service's own TTL."""
@@ -354,6 +368,12 @@ class ServiceView:
 
     # Changes
 
+    def report_change(self, changed: frozenset[Dependency] | None = _ANY_INSTANCE) -> None:
+        """Call ``on_change`` for the clients of all networks, after a change outside this view."""
+        for view in (self, *self.network_views.values()):
+            if view.on_change is not None:
+                view.on_change(view, changed)
+
     def _instances(self) -> list[Instance]:
         """Return all instances, published or not."""
         if self._unpublished is None:
@@ -394,7 +414,7 @@ class ServiceView:
         """
         for network in networks:
             if network not in self.network_views and visible_addresses(network, spec) is not spec.addresses:
-                view = ServiceView(*self.key, b"", network, self._budget)
+                view = type(self)(*self.key, b"", network, self._budget)
                 view.wire = self.wire
                 view.configure(self.settings)
                 for other in self._instances():

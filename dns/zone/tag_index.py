@@ -32,16 +32,25 @@ _ByTrait = dict[Trait, dict[PublishedInstance, None]]
 
 
 class Criteria(NamedTuple):
-    """The conditions of a prepared query. If ``nodes`` is set, an instance needs one of those traits."""
+    """The conditions of a prepared query.
+
+    If ``nodes`` is set, an instance needs one of those traits, or all of ``node_meta``, which only a mirrored one has.
+    """
 
     required: frozenset[Trait] = frozenset()
     excluded: frozenset[Trait] = frozenset()
     nodes: frozenset[Trait] | None = None
+    node_meta: frozenset[Trait] = frozenset()
+
+    def at_other_site(self) -> Criteria:
+        """Return the conditions for the instances of another site, whose nodes are not the local ones."""
+        return self if self.nodes is None else self._replace(nodes=frozenset())
 
     def match(self, instance: PublishedInstance) -> bool:
         """Return whether an instance meets all conditions."""
         traits = _traits(instance)
-        is_on_node = self.nodes is None or not self.nodes.isdisjoint(traits)
+        is_mirrored_match = bool(self.node_meta) and self.node_meta <= traits
+        is_on_node = self.nodes is None or not self.nodes.isdisjoint(traits) or is_mirrored_match
         return is_on_node and self.required <= traits and self.excluded.isdisjoint(traits)
 
 
@@ -124,7 +133,7 @@ class TagIndex:
         group = self._by_criteria.pop(key, None)
         if group is None:
             group = InstanceGroup(filter(key.match, _candidates(self._by_trait, key, self.all)))
-            self._charge(group.size() + _GROUP_BYTES + sum(map(_size, key.required | key.excluded)))
+            self._charge(group.size() + _GROUP_BYTES + sum(map(_size, key.required | key.excluded | key.node_meta)))
             if len(self._by_criteria) >= CRITERIA_MAX:
                 del self._by_criteria[next(iter(self._by_criteria))]
         self._by_criteria[key] = group
@@ -277,7 +286,8 @@ def _candidates(by_trait: _ByTrait, criteria: Criteria, everyone: InstanceGroup)
     """Return the smallest set at hand that contains all matches."""
     sets: list[Collection[PublishedInstance]] = [by_trait[trait] for trait in sorted(criteria.required)]
     if criteria.nodes is not None:
-        sets.append([instance for node in sorted(criteria.nodes) for instance in by_trait.get(node, ())])
+        traits = [*sorted(criteria.nodes), *sorted(criteria.node_meta)[:1]]
+        sets.append(dict.fromkeys([instance for trait in traits for instance in by_trait.get(trait, ())]))
     sets.sort(key=len)
     return sets[0] if sets else everyone.instances
 
@@ -290,7 +300,10 @@ def lower_tags(instance: PublishedInstance) -> set[bytes]:
 def _traits(instance: PublishedInstance) -> set[Trait]:
     spec = instance.spec
     traits = {("tag", tag.lower()) for tag in spec.tags} | {("meta", f"{key}={value}") for key, value in spec.meta}
-    traits.add(("node", spec.id if (spec.namespace, spec.service) == OWN_SERVICE else spec.node.lower()))
+    node = spec.node if spec.mirror is None else spec.mirror.node
+    traits.add(("node", spec.id if (spec.namespace, spec.service) == OWN_SERVICE else node.lower()))
+    if spec.mirror is not None:
+        traits.update([("node_meta", f"{key}={value}") for key, value in spec.mirror.node_meta])
     if spec.status == "ready" and not spec.warning:
         traits.add(PASSING)
     return traits

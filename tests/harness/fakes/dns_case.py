@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import dnslib
 
-from discovery.core import consul_names, static_records
+from discovery.core import consul_names, sites, static_records, sync_keys
 from discovery.core.static_records import StaticRecords
 from discovery.core.zones import AliasIndex
 from discovery.dns.server import network_responder
@@ -42,6 +42,7 @@ class Registry:
     nodes: dict[str, str | dict[str, Any]] = field(default_factory=dict)  # Consul nodes: address or record by name
     consul_zone: bool = False  # the cluster setting
     queries: dict[str, dict[str, Any]] = field(default_factory=dict)  # Consul prepared queries: definition by name
+    stale_sites: set[str] = field(default_factory=set)
 
     def put(self, *specs: Instance | Service) -> Registry:
         """Add instances and service settings."""
@@ -79,6 +80,18 @@ class Registry:
                 index.add(alias, key)
         return index
 
+    def all_sites(self) -> Sequence[str]:
+        """Return the sites that have a mirror of any namespace."""
+        return sorted({sites.split(key[0])[1] for key in self.specs} - {""})
+
+    def sites(self, namespace: str) -> Sequence[str]:
+        """Return the sites that have a mirror of a local namespace."""
+        return [site for site in self.all_sites() if self.services(sites.mirror_namespace(namespace, site))]
+
+    def service_sites(self, namespace: str, service: str) -> Sequence[str]:
+        """Return the sites that have mirrored instances of a service."""
+        return [site for site in self.all_sites() if self.instances(sites.mirror_namespace(namespace, site), service)]
+
     def instances(self, namespace: str, service: str) -> Mapping[str, InstanceRecord]:
         """Return the service's instances by ID."""
         return {
@@ -95,12 +108,13 @@ class Registry:
         return sorted({key[1] for key in (*self.specs, *self.settings) if key[0] == namespace})
 
     def keys(self, prefix: str) -> Sequence[tuple[str, KeyRecord]]:
-        """Return the keys that hold the Consul nodes, the prepared queries and the cluster settings."""
+        """Return the keys of the Consul nodes, the prepared queries, the cluster settings and the stale marks."""
         values: dict[str, dict[str, Any]] = {
             **{
                 f"{consul_names.NODES}{name}": {"name": name, **({"address": node} if isinstance(node, str) else node)}
                 for name, node in self.nodes.items()
             },
+            **{sync_keys.stale_key(sync_keys.site_sync(site)): {"since": 1} for site in sorted(self.stale_sites)},
             consul_names.SETTINGS: {"consul_zone": self.consul_zone},
             **{
                 f"{consul_names.QUERIES}{name}": {"name": name, **definition}

@@ -1,0 +1,151 @@
+"""The zone ``clusterset.local``, in which a service has the instances of all sites. No I/O.
+
+Source: Kubernetes DNS-Based Multicluster Service Discovery 1.0.0 (KEP-1645), section 2.4. Every service is headless
+here, and the site is the cluster ID. The names below ``NAMESPACE.svc`` are::
+
+    SERVICE   _PORT._PROTOCOL.SERVICE   HOSTNAME.SITE.SERVICE
+
+An answer is merged from the views of the sites, so the zone stores no instances. Selection policies do not apply.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from discovery.dns.lookup.records import (
+    NODATA,
+    NXDOMAIN,
+    LookupResult,
+    additional_addresses,
+    address_records,
+    host_records,
+)
+from discovery.dns.protocol import codes, name
+from discovery.dns.protocol.name import Labels
+from discovery.dns.protocol.sections import RRSet
+from discovery.dns.zone.catalog import ADDRESS_TYPES, Catalog, Origin
+from discovery.dns.zone.instance import PublishedInstance, srv_rdata
+from discovery.dns.zone.mirrors import AllSites, fitting_target
+from discovery.dns.zone.priority import PriorityRoundRobin
+from discovery.dns.zone.rotation import T, stride
+from discovery.dns.zone.service import ServiceView
+
+SPEC_VERSION: Final = b"1.0.0"
+
+
+def find(catalog: Catalog, origin: Origin, labels: Labels, rtype: int) -> LookupResult:
+    """Look up a name below ``svc``. ``labels`` are those in front of ``svc``, and there must be at least one."""
+    if len(labels) == 1:
+        return NODATA if catalog.has_namespace(labels[0]) or catalog.mirrors.has_namespace(labels[0]) else NXDOMAIN
+    service = _Service(catalog, origin, labels[-1], labels[-2])
+    match labels[:-2]:
+        case ():
+            return service.find(rtype)
+        case (port, protocol) if port.startswith(b"_") and protocol.startswith(b"_"):
+            return service.find_port((protocol[1:], port[1:]), rtype)
+        case (host, site):
+            view = service.at(site.decode("latin-1"))
+            if view is None or host not in view.hosts:
+                return NXDOMAIN
+            return host_records(origin.settings, view.hosts[host], rtype, view.ttl_cap(origin.settings.ttl), view)
+        case (label,):  # a site has no records of its own (section 2.4.4)
+            is_protocol = label.startswith(b"_") and any(label[1:] in view.ports for view in service.views().values())
+            return NODATA if is_protocol or service.at(label.decode("latin-1")) is not None else NXDOMAIN
+    return NXDOMAIN
+
+
+class _Service:
+    """One service at all sites, for one query."""
+
+    def __init__(self, catalog: Catalog, origin: Origin, namespace: bytes, service: bytes) -> None:
+        self._catalog, self._origin, self._key = catalog, origin, (namespace, service)
+        self._own_site = origin.datacenter.decode()
+        self._sites = catalog.mirrors.sites(namespace, service)
+        self._state: AllSites | None = catalog.mirrors.combined(namespace, service) if self._sites else None
+
+    def at(self, site: str) -> ServiceView | None:
+        """Return the view of a site if it has a published instance."""
+        view = self._catalog.find(*self._key) if site == self._own_site else self._catalog.find_mirror(*self._key, site)
+        return view if view is not None and view.has_instances() else None
+
+    def views(self) -> dict[str, ServiceView]:
+        """Return the views that have a published instance, by site."""
+        return {site: view for site in sorted({self._own_site, *self._sites}) if (view := self.at(site)) is not None}
+
+    def find(self, rtype: int) -> LookupResult:
+        """Look up the service's own name."""
+        views = self.views()
+        if not views:
+            return NXDOMAIN
+        if rtype == codes.SRV and (sets := {site: view.with_ports for site, view in views.items() if view.with_ports}):
+            return self._srv(views, sets, None)
+        settings, ttl = self._origin.settings, self._ttl_cap(views)
+        addresses = [view.addresses for view in views.values()]
+        if all(records.is_alias() for records in addresses):
+            return address_records(settings, addresses[self._next_turn(rtype) % len(addresses)], rtype, ttl, None)
+        families = [records.of_type(rtype) for records in addresses] if rtype in ADDRESS_TYPES else []
+        rotations = [rotation for rotation in families if rotation]
+        if not rotations:
+            return LookupResult(view=self._dependency(views))
+        data = list(dict.fromkeys(data for _, data in self._merge(rotations, rtype, PriorityRoundRobin.select)))
+        ttl = min(rotation.ttls.minimum(ttl) for rotation in rotations)
+        return LookupResult(rrset=RRSet(rtype, ttl, data), view=self._dependency(views))
+
+    def find_port(self, key: tuple[bytes, bytes], rtype: int) -> LookupResult:
+        """Look up the name of a port, given its protocol and name."""
+        views = self.views()
+        sets = {site: having for site, view in views.items() if (having := view.ports.get(key[0], {}).get(key[1]))}
+        if not sets:
+            return NXDOMAIN
+        return self._srv(views, sets, key) if rtype == codes.SRV else LookupResult(view=self._dependency(views))
+
+    def _srv(
+        self, views: Mapping[str, ServiceView], sets: Mapping[str, PriorityRoundRobin[PublishedInstance]],
+        key: tuple[bytes, bytes] | None,
+    ) -> LookupResult:  # fmt: skip
+        """Return the SRV records of the instances in ``sets``, for the port ``key`` or for all ports."""
+        sites, ttl_cap, count_max = list(sets), self._ttl_cap(views), self._origin.settings.max_answers
+        below = (self._key[1], self._key[0], b"svc", *self._origin.labels)
+        domains = [name.to_wire((site.encode(), *below)) for site in sites]
+        chosen = self._merge(list(sets.values()), codes.SRV, PriorityRoundRobin.select_by_priority)
+        data: dict[bytes, None] = {}
+        additional: list[RRSet] = []
+        for index, instance in sorted(chosen, key=lambda item: item[1].spec.priority):
+            spec, target = instance.spec, fitting_target(views[sites[index]], instance, domains[index])
+            for number in instance.port_numbers(*(key or (None, None))):
+                data[srv_rdata(spec.priority, spec.weight, number, target)] = None
+            additional += additional_addresses(instance, ttl_cap, target)
+            if len(data) >= count_max:
+                break
+        ttl = min(having.ttls.minimum(ttl_cap) for having in sets.values())
+        rrset = RRSet(codes.SRV, ttl, list(data)[:count_max])
+        return LookupResult(rrset=rrset, additional=additional, view=self._dependency(views))
+
+    def _merge(
+        self, sets: Sequence[PriorityRoundRobin[T]], rtype: int, select: Callable[[PriorityRoundRobin[T], int], list[T]]
+    ) -> list[tuple[int, T]]:
+        """Return the items of the next answer, each with the index of its set.
+
+        If not all fit, each set contributes in proportion to its size, so the work does not depend on those sizes.
+        """
+        count_max, total = self._origin.settings.max_answers, sum(map(len, sets))
+        if len(sets) == 1:
+            return [(0, item) for item in select(sets[0], count_max)]
+        parts = [
+            part.elements if total <= count_max else select(part, -(-count_max * len(part) // total)) for part in sets
+        ]
+        merged = [(index, item) for index, part in enumerate(parts) for item in part]
+        start = self._next_turn(rtype) * stride(len(merged)) % len(merged)
+        return [*merged[start:], *merged[:start]][:count_max]
+
+    def _next_turn(self, rtype: int) -> int:
+        # Any client can choose the type, so the other types share one counter.
+        return 0 if self._state is None else self._state.next_turn(rtype if rtype in (*ADDRESS_TYPES, codes.SRV) else 0)
+
+    def _ttl_cap(self, views: Mapping[str, ServiceView]) -> int:
+        return next(iter(views.values())).ttl_cap(self._origin.settings.ttl)  # all have the TTL of the local service
+
+    def _dependency(self, views: Mapping[str, ServiceView]) -> ServiceView:
+        """Return the view that reports every change that affects the answer."""
+        return views[self._own_site] if self._state is None else self._state.view

@@ -1,0 +1,217 @@
+"""A DNS worker's index of what syncs have mirrored: the services of other sites, and Consul nodes. No I/O.
+
+The service ``web`` in the mirror namespace ``default@east`` is a :class:`SiteView` that is filed under the local
+service ``web`` in ``default``. Failover, the cluster set and the Consul zone all read that one view.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+from functools import lru_cache
+from itertools import count
+from sys import intern
+from types import MappingProxyType
+from typing import Final, Protocol
+
+from msgspec.structs import replace
+
+from discovery.core import consul_names, sites
+from discovery.dns.protocol.name import NAME_BYTES_MAX, SITE_LABEL
+from discovery.dns.zone.budget import IndexBudget
+from discovery.dns.zone.instance import PublishedInstance
+from discovery.dns.zone.service import ServiceView
+from discovery.model import Instance, Mirror, Service
+
+_NO_VIEWS: Final[Mapping[str, SiteView]] = MappingProxyType({})
+
+
+class SiteView(ServiceView):
+    """The instances of a service at another site. It has the namespace and name of the local service."""
+
+    __slots__ = ()
+
+    @classmethod
+    def of(cls, local: ServiceView, site: str, network: str | None, budget: IndexBudget | None) -> SiteView:
+        """Return an empty view whose names are below ``SITE._site`` of a local service."""
+        view = cls(*local.key, b"", network, budget)
+        view.name = local.name
+        view.wire = b"%c%b%c%b%b" % (len(site), site.encode(), len(SITE_LABEL), SITE_LABEL, local.wire)
+        view.configure(site_settings(local.settings, site))
+        return view
+
+    def target_name(self, instance: PublishedInstance) -> bytes:
+        """Return the wire name for an SRV or SVCB target, or ``b""`` if no name of the instance fits."""
+        return fitting_target(self, instance, self.wire)
+
+
+def fitting_target(view: ServiceView, instance: PublishedInstance, domain: bytes) -> bytes:
+    """Return an instance's alias, or its name below ``domain``. Return ``b""`` if even its unique label is too long."""
+    if instance.alias:
+        return instance.alias
+    for label in (view.target(instance), instance.unique_label):
+        if 1 + len(label) + len(domain) <= NAME_BYTES_MAX:
+            return bytes((len(label),)) + label + domain
+    return b""
+
+
+def may_fail_over(failover: Collection[str], site: str) -> bool:
+    """Return whether a failover list covers a site."""
+    return site in failover or sites.ANY in failover
+
+
+def site_settings(local: Service | None, site: str) -> Service | None:
+    """Return the local settings that apply to a site's instances: the TTL, and the policy if it can choose the site."""
+    if local is None:
+        return None
+    policy = local.policy if local.policy is not None and may_fail_over(local.policy.failover, site) else None
+    if policy is None and local.dns_ttl is None:
+        return None
+    return Service(local.namespace, local.name, dns_ttl=local.dns_ttl, policy=policy)
+
+
+def without_unused_origin(spec: Instance) -> Instance:
+    """Return an instance with only those parts of its ``mirror`` that DNS reads, to save memory."""
+    mirror = spec.mirror
+    if mirror is None:
+        return spec
+    is_used = mirror.node and (mirror.node_meta or not sites.is_mirror(spec.namespace))
+    return replace(spec, mirror=_node_origin(mirror.node, mirror.node_address, mirror.node_meta) if is_used else None)
+
+
+@lru_cache(1024)
+def _node_origin(node: str, address: str, meta: tuple[tuple[str, str], ...]) -> Mirror:
+    return Mirror("", node, address, meta)
+
+
+def node_label(spec: Instance) -> bytes:
+    """Return the name under which an instance makes its mirrored Consul node resolve, or ``b""`` if it does not."""
+    mirror = spec.mirror
+    is_named = mirror is not None and mirror.node_address and spec.namespace == consul_names.NAMESPACE
+    return mirror.node.lower().encode() if mirror is not None and is_named else b""
+
+
+class AllSites:
+    """The state behind the cluster set's answers for one service.
+
+    Attributes:
+        view: stands in for the service in the response cache. It reports a change at any site.
+    """
+
+    __slots__ = ("_first_turn", "_turns", "view")
+
+    def __init__(self, view: ServiceView, first_turn: int = 0) -> None:
+        self.view = view
+        self._first_turn = first_turn
+        self._turns: dict[int, Iterator[int]] = {}
+
+    def next_turn(self, rtype: int) -> int:
+        """Advance the rotation of a record type, and return its position."""
+        return next(self._turns.setdefault(rtype, count(self._first_turn)))
+
+
+class Mirrors(Protocol):
+    """What lookups read about mirrors, besides their views. Namespaces are the local ones."""
+
+    @property
+    def stale(self) -> Collection[str]:
+        """The sites that their sync cannot reach."""
+
+    @property
+    def all_sites(self) -> Collection[str]:
+        """The sites that have a mirrored instance."""
+
+    def sites(self, namespace: bytes, service: bytes) -> Collection[str]:
+        """Return the sites that have instances of a service, whether or not those are ready."""
+
+    def has_namespace(self, namespace: bytes) -> bool:
+        """Return whether any site has an instance in a namespace."""
+
+    def combined(self, namespace: bytes, service: bytes) -> AllSites:
+        """Return the cluster set's state for a service that has :meth:`sites`."""
+
+    def node(self, label: bytes) -> Mirror | None:
+        """Return the Consul node of this lower-case name, if a published instance was mirrored from it."""
+
+
+class MirrorTable:
+    """The :class:`Mirrors` of a worker."""
+
+    def __init__(self, budget: IndexBudget) -> None:
+        self.stale: frozenset[str] = frozenset()
+        self.all_sites: Final[Counter[str]] = Counter()  # the number of services of each
+        self._budget = budget
+        self._views: dict[bytes, dict[bytes, dict[str, SiteView]]] = {}  # by namespace, service and site
+        self._combined: dict[tuple[bytes, bytes], AllSites] = {}  # only of services that were queried
+        self._nodes: dict[bytes, Counter[Mirror]] = {}  # during a change, a node's instances can disagree
+
+    def sites(self, namespace: bytes, service: bytes) -> Mapping[str, SiteView]:
+        """Return the views of a service by site, whether or not their instances are ready."""
+        services = self._views.get(namespace)
+        return _NO_VIEWS if services is None else services.get(service, _NO_VIEWS)
+
+    def has_namespace(self, namespace: bytes) -> bool:
+        """Return whether any site has an instance in a namespace."""
+        return namespace in self._views
+
+    def combined(self, namespace: bytes, service: bytes) -> AllSites:
+        """Return the cluster set's state for a service that has :meth:`sites`."""
+        state = self._combined.get((namespace, service))
+        if state is None:
+            view = ServiceView(namespace.decode(), service.decode(), b"", budget=self._budget)
+            state = self._combined[namespace, service] = AllSites(view)
+        return state
+
+    def node(self, label: bytes) -> Mirror | None:
+        """Return the Consul node of this lower-case name, if a published instance was mirrored from it."""
+        return next(reversed(self._nodes.get(label, {})), None)
+
+    def view(self, local: ServiceView, site: str) -> SiteView:
+        """Return a site's view of a service, or a new one that :meth:`store` keeps if it has instances."""
+        return self.sites(local.namespace, local.name).get(site) or SiteView.of(local, site, None, self._budget)
+
+    def store(self, local: ServiceView, site: str, view: SiteView) -> None:
+        """Add or remove a site's view after a change, and invalidate the responses that depend on it."""
+        namespace, service = local.namespace, local.name
+        views = self.sites(namespace, service)
+        if not views or may_fail_over(local.failover, site):  # without sites, the cluster set depends on ``local``
+            local.report_change()
+        self.report_change(local)
+        if view.is_vacant() != (site in views):
+            return
+        if site not in views:
+            self._views.setdefault(namespace, {}).setdefault(service, {})[intern(site)] = view
+            self.all_sites[site] += 1
+            return
+        del self._views[namespace][service][site]
+        self.all_sites[site] -= 1
+        if not self.all_sites[site]:
+            del self.all_sites[site]
+        if not views:
+            self._combined.pop((namespace, service), None)
+            del self._views[namespace][service]
+            if not self._views[namespace]:
+                del self._views[namespace]
+
+    def report_change(self, local: ServiceView) -> None:
+        """Invalidate the cluster set's responses for a service."""
+        if (state := self._combined.get((local.namespace, local.name))) is not None:
+            state.view.report_change()
+
+    def configure(self, local: ServiceView) -> None:
+        """Pass the new settings of a local service on to its sites."""
+        for site, view in self.sites(local.namespace, local.name).items():
+            if (settings := site_settings(local.settings, site)) != view.settings:
+                view.configure(settings)
+
+    def replace_node(self, old: Instance | None, new: Instance | None) -> None:
+        """Update the mirrored nodes after a published instance was added, replaced or removed."""
+        for spec, step in ((new, 1), (old, -1)):
+            if spec is None or spec.mirror is None or not (label := node_label(spec)):
+                continue
+            versions = self._nodes.setdefault(label, Counter())
+            versions[spec.mirror] += step
+            if not versions[spec.mirror]:
+                del versions[spec.mirror]
+            if not versions:
+                del self._nodes[label]
