@@ -32,6 +32,26 @@ def test_format_0_gets_no_host_names_or_checks() -> None:
     assert frames.decode_from_node(list(view)[1][4:]).instances == (sent(CHECKED, 0).record,)
 
 
+@pytest.mark.parametrize("format", range(frames.FORMAT))
+def test_older_formats_get_no_mirrors_or_query_failover(format: int) -> None:
+    remote = instance("web", "a", "10.0.1.1", namespace="default@east")
+    assert sent(remote, frames.FORMAT).record.spec == remote
+    assert sent(remote, format) == frames.DropInstance("default@east", "web", "a")
+    view = frames.full_view(frames.Begin("h", 1, 1, format), [instance_record(remote)], [])
+    assert frames.decode_from_node(list(view)[1][4:]).instances == ()
+    query = consul_keys.dns_instance(
+        "consul/query/1", b'{"name":"q","service":"web","nearest_n":1,"datacenters":["e"]}'
+    )
+    assert sent(query, frames.FORMAT).record.spec.meta == (("service", "web"), ("nearest_n", "1"), ("datacenter", "e"))
+    assert sent(query, format).record.spec.meta == (("service", "web"),)
+
+
+def test_only_stale_marks_of_sites_reach_workers() -> None:
+    keys = ["sync/cluster/east/stale", "sync/cluster/east/replicas/stale", "sync/cluster/stale", "sync/etcd/east/stale"]
+    changes = [Change("delete", "key", "", "", key, None) for key in keys]
+    assert frames.view_changes(changes) == (frames.DropInstance("", "stale", keys[0]),)
+
+
 @pytest.mark.parametrize(
     ("fields", "refused"),
     [(b'"only_passing":true', True), (b'"node_meta":{"a":"b"}', True), (b'"tags":["v1"]', False)],

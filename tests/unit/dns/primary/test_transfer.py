@@ -18,7 +18,7 @@ from discovery.dns.protocol.message import TC, TCP_BYTES_MAX, parse_query
 from discovery.dns.protocol.sections import RRSet
 from discovery.dns.zone.catalog import Origin
 from discovery.dns.zone.settings import Settings
-from discovery.model import Instance, Port, Service
+from discovery.model import Instance, Policy, Port, Service
 from harness.fakes.dns_case import Registry, instance, query_packet
 from tests.unit.dns.zone.test_catalog import QUESTIONS, STEPS, apply
 
@@ -124,6 +124,17 @@ def test_ixfr_applied_to_old_zone_gives_new_zone(before: list[Step], after: list
     assert not set(deleted) & set(added)
     patched = (set(old[1:-1]) - set(deleted)) | set(added)
     assert patched == set(rows(transfer.axfr(zone, TRANSFER_ORIGIN))[1:-1])
+
+
+def test_mirrors_and_failover_are_not_transferred() -> None:
+    zone = make_zone([Service("default", "web", policy=Policy(failover=("*",)))])
+    empty, serial, logged = rows(transfer.axfr(zone, TRANSFER_ORIGIN)), zone.serial, zone.change_count
+    zone.put_instance(instance("web", "a", "10.0.1.1", namespace="default@east", ports={"http": 80}))
+    assert zone.find(b"default", b"web") is not None
+    assert (rows(transfer.axfr(zone, TRANSFER_ORIGIN)), zone.change_count) == (empty, logged)
+    change(zone, instance("db", "a", "10.0.0.1"))
+    added = set(rows(transfer.ixfr(zone, TRANSFER_ORIGIN, serial)))
+    assert added - {soa_row(serial)} == set(rows(transfer.axfr(zone, TRANSFER_ORIGIN))) - set(empty)
 
 
 def soa_row(serial: int) -> Row:

@@ -248,6 +248,8 @@ def test_exists_prerequisite_depends_on_least_recently_changed_instance() -> Non
         (WEB, 5, "CNAME", "example.com."),
         ("default.svc", 5, "A", "10.0.0.1"),
         ("ns.dns", 5, "A", "10.0.0.1"),
+        ("a.web.default\\@east.svc", 5, "A", "10.0.0.1"),
+        ("a.east._site.web.default.svc", 5, "A", "10.0.0.1"),
         (HTTP, 5, "SRV", "0 1 80 elsewhere.example."),
         (HTTP, 5, "SRV", "0 1 80 a.api.default.svc.cluster.local."),
         ("leased.web.default.svc", 5, "A", "10.0.0.1"),
