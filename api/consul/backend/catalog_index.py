@@ -20,7 +20,7 @@ from typing import Final
 from discovery import limits
 from discovery.api.consul.backend.catalog_cache import CatalogCache, cache_key
 from discovery.api.consul.backend.mirror_index import MirrorIndex
-from discovery.api.consul.protocol import names
+from discovery.api.consul.protocol import mirrored, names
 from discovery.api.consul.protocol.records import (
     ServiceRecord,
     decode,
@@ -31,7 +31,7 @@ from discovery.api.consul.protocol.records import (
     service_pointer,
 )
 from discovery.core import consul_names, sites
-from discovery.model import Change, Group, InstanceRecord, KeyRecord
+from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord
 from discovery.registry import topics
 from discovery.registry.topics import Topic, index_of
 from discovery.registry.waiters import ChangeNotifier
@@ -223,7 +223,7 @@ class CatalogIndex:
     def _mirror_changed(self, change: Change, revision: int) -> None:
         """Mark the nodes that an instance has or had as a mirror."""
         spec = change.record.spec if isinstance(change.record, InstanceRecord) else None
-        spec = spec if spec is not None and spec.mirror is not None else None
+        spec = spec if spec is not None and _has_mirrored_node(spec) else None
         mirrors = self._mirrors[names.NAMESPACE]
         if revision <= self._unplaced_until and change.resource == "instance":
             self._unplaced = revision
@@ -341,11 +341,15 @@ class CatalogIndex:
 def _local_mirrors(store: Store) -> MirrorIndex:
     mirrors = MirrorIndex()
     for label in store.services(names.NAMESPACE):
-        for id, record in store.instances(names.NAMESPACE, label).items():
-            if record.spec.mirror is not None:
-                mirrors.update((label, id), record.spec)
+        records = store.instances(names.NAMESPACE, label).values()
+        mirrors.load(record.spec for record in records if record.spec.mirror and _has_mirrored_node(record.spec))
     mirrors.is_loaded = True
     return mirrors
+
+
+def _has_mirrored_node(spec: Instance) -> bool:
+    """Return whether an instance needs the index. Reads of the cluster node scan all instances anyway."""
+    return spec.mirror is not None and mirrored.node_name(spec) != names.CLUSTER_NODE
 
 
 def _stored_node(store: Store, name: str) -> KeyRecord | None:

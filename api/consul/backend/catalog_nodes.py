@@ -21,6 +21,8 @@ from discovery.api.consul.protocol.request import ConsulRequest, reject
 from discovery.api.request.pagination import in_slices
 from discovery.model import Instance
 
+_REFUSAL_SCAN_MAX: Final = 10_000  # the scan cannot pause; an ID that it misses is treated as unknown
+
 
 class CatalogNodes:
     """The nodes of one datacenter, as one request sees them."""
@@ -85,7 +87,7 @@ def mirror_refusal(request: ConsulRequest, node: str, kind: Kind | None = None, 
     """
     call = request.call
     mirrors = CatalogIndex.of(call.registry.waiting).mirrors(names.NAMESPACE)
-    for label, instance in mirrors.instances(node):
+    for label, instance in itertools.islice(mirrors.instances(node), _REFUSAL_SCAN_MAX):
         record = call.store.instance(names.NAMESPACE, label, instance)
         if record is None or record.spec.mirror is None or not call.can_read(names.NAMESPACE, label):
             continue

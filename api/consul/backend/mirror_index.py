@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from discovery.api.consul.protocol import mirrored
@@ -17,11 +17,18 @@ Location = tuple[str, str]
 class _Node:
     """The instances of a node, and how many of them give each description of it."""
 
-    __slots__ = ("descriptions", "instances")
+    __slots__ = ("_descriptions", "instances")
 
     def __init__(self) -> None:
         self.instances: Final[dict[Location, Instance]] = {}
-        self.descriptions: Final[Counter[MirroredNode]] = Counter()
+        self._descriptions: Counter[MirroredNode] | None = None
+
+    @property
+    def descriptions(self) -> Counter[MirroredNode]:
+        """The counts. They are computed on first use, so that loading a state does not pay for all nodes at once."""
+        if self._descriptions is None:
+            self._descriptions = Counter(map(mirrored.node, self.instances.values()))
+        return self._descriptions
 
 
 class MirrorIndex:
@@ -35,6 +42,16 @@ class MirrorIndex:
         self.is_loaded = False
         self._nodes: Final[dict[str, _Node]] = {}
         self._node_of: Final[dict[Location, _Node]] = {}
+
+    def load(self, instances: Iterable[Instance]) -> None:
+        """Add instances before the first read or update."""
+        for spec in instances:
+            location, node = (spec.service, spec.id), self._node(mirrored.node_name(spec))
+            node.instances[location] = spec
+            self._node_of[location] = node
+
+    def _node(self, name: str) -> _Node:
+        return self._nodes.get(name) or self._nodes.setdefault(name, _Node())
 
     def __bool__(self) -> bool:
         return bool(self._nodes)
@@ -57,23 +74,24 @@ class MirrorIndex:
         Returns:
             The nodes that it was or is on, and whether the description of one of them may have changed.
         """
-        old_node = self._node_of.pop(location, None)
-        old = None if old_node is None else mirrored.node(old_node.instances.pop(location))
-        is_changed = False
-        names = set()
+        counts: dict[MirroredNode, int] = {}  # before the change
+        if (node := self._node_of.pop(location, None)) is not None:
+            old = mirrored.node(node.instances[location])
+            counts[old] = node.descriptions[old]
+            node.descriptions[old] -= 1
+            del node.instances[location]
         if spec is not None:
             new = mirrored.node(spec)
-            node = self._node_of[location] = self._nodes.get(new.name) or self._nodes.setdefault(new.name, _Node())
-            node.instances[location] = spec
+            node = self._node_of[location] = self._node(new.name)
+            counts.setdefault(new, node.descriptions[new])
             node.descriptions[new] += 1
-            is_changed = node.descriptions[new] == 1
-            names.add(new.name)
-        if old_node is not None and old is not None:
-            names.add(old.name)
-            old_node.descriptions[old] -= 1
-            if not old_node.descriptions[old]:
-                del old_node.descriptions[old]
+            node.instances[location] = spec
+        is_changed = not all(counts.values())
+        for description in counts:
+            node = self._nodes[description.name]
+            if not node.descriptions[description]:
                 is_changed = True
-            if not old_node.instances:
-                del self._nodes[old.name]
-        return names, is_changed
+                del node.descriptions[description]
+                if not node.instances:
+                    del self._nodes[description.name]
+        return {description.name for description in counts}, is_changed

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.records import LIVENESS_OUTPUT, MAINTENANCE, CheckRecord, NodeRecord, Status
-from discovery.core import consul_names
+from discovery.core import sites
 from discovery.core.agents import LIVENESS_CHECK
 from discovery.model import Instance, Mirror
 
@@ -54,7 +54,11 @@ def _kind(id: str) -> str:
 
 def node_name(spec: Instance) -> str:
     """Return the node of an instance: that in its source, else its host, else the cluster node."""
-    return (spec.mirror or UNKNOWN).node or spec.host or names.CLUSTER_NODE
+    if spec.mirror is not None and spec.mirror.node:
+        return spec.mirror.node
+    site = sites.split(spec.namespace)[1]
+    host = spec.host.removesuffix(f".{site}") if site else spec.host  # the sync of a site appends its name
+    return host or names.CLUSTER_NODE
 
 
 def node(spec: Instance) -> MirroredNode:
@@ -71,17 +75,9 @@ def service_name(spec: Instance) -> str:
 
 
 def service_id(spec: Instance) -> str:
-    """Return the service ID, which is unique on the node.
-
-    Another site gives only the node and the instance ID, which is either the service ID or derived from it.
-    """
+    """Return the service ID, which is unique on the node."""
     mirror = spec.mirror or UNKNOWN
-    if mirror.id:
-        return mirror.id
-    if not mirror.node:
-        return f"{spec.service}:{spec.id}"
-    stem = spec.id.removeprefix(f"{mirror.node}.").rpartition("-")[0]
-    return stem if stem and consul_names.qualified_id(mirror.node, stem) == spec.id else spec.id
+    return mirror.id or (spec.id if mirror.node else f"{spec.service}:{spec.id}")
 
 
 def service_checks(spec: Instance) -> list[CheckRecord]:

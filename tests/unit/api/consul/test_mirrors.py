@@ -351,7 +351,7 @@ async def test_handover_leaves_a_leased_mirror(h1: Any, registry: Any, was_mirro
 
 async def test_site_is_separate_from_the_local_catalog(h1: Any, registry: Any) -> None:
     await write(h1, REGISTER, WEB)
-    await put(registry, at_site("east", consul_names.qualified_id("h1", "w2"), tags=("far",)))
+    await put(registry, at_site("east", "w2", tags=("far",)))
     assert await get(h1, "catalog/datacenters") == ["dc1", "east"]
     for dc, expected in [("east", ("east", "10.1.0.1", "w2")), ("dc1", ("dc1", "192.0.2.9", "w1"))] * 2:
         entries = await get(h1, f"catalog/service/web?dc={dc}")
@@ -361,6 +361,11 @@ async def test_site_is_separate_from_the_local_catalog(h1: Any, registry: Any) -
     assert list((await get(h1, "catalog/node/h1?dc=east"))["Services"]) == ["w2"]
     assert await get(h1, "health/service/consul?dc=east") == await get(h1, "health/state/any?dc=east") == []
     assert CatalogIndex.of(registry.waiting).cache.tag_lists == {"web@east": (("web", ("far",)),)}
+
+
+async def test_host_of_a_site_has_its_name_at_that_site(client: Any, registry: Any) -> None:
+    await put(registry, at_site("east", host="h7.east", mirror=Mirror("cluster/east")))
+    assert list((await get(client, "catalog/node/h7?dc=east"))["Services"]) == ["web:w1"]
 
 
 @pytest.mark.parametrize(("dc", "status", "text"), [("east", 400, b"read-only"), ("west", 500, b"No path")])
