@@ -20,7 +20,6 @@ import msgspec
 from msgspec.structs import astuple
 
 from discovery import limits
-from discovery.core import sites
 
 Protocol = Literal["tcp", "udp", "sctp"]
 Status = Literal["ready", "not_ready", "draining", "maintenance"]
@@ -220,7 +219,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     @property
     def is_mirrored(self) -> bool:
         """Whether it is a copy of an instance in another system: it has ``mirror`` or is in a mirror namespace."""
-        return self.mirror is not None or sites.SEPARATOR in self.namespace
+        return self.mirror is not None or "@" in self.namespace  # see discovery.core.sites
 
 
 _BASIC_CHECK_FIELDS: Final = Check.__struct_fields__.index("method")

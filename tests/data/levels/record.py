@@ -11,7 +11,19 @@ from discovery import command as c
 from discovery import limits
 from discovery.core import feature_levels
 from discovery.core.agents import SETTINGS_KEY
-from discovery.model import STATUSES, Check, Checks, Instance, Policy, Port, Service, Token, Verdict
+from discovery.model import (
+    STATUSES,
+    Check,
+    Checks,
+    Instance,
+    Mirror,
+    MirroredCheck,
+    Policy,
+    Port,
+    Service,
+    Token,
+    Verdict,
+)
 from discovery.store import Store
 from discovery.store.tables.agent_records import keys_of
 from harness.checkers import level_log
@@ -54,6 +66,14 @@ POLICIES = (
     Policy(prefer_min=2),
     Policy(split=(("v1", 9_000),)),
 )
+MIRRORS = (
+    Mirror("cluster/east"),
+    Mirror("consul/old", "Host 1", "10.0.0.1", (("rack", "7"),), "web:80", "Web"),
+    Mirror("consul/old", "Host 1", checks=(MirroredCheck("serfHealth", "Serf", "critical", True),)),
+    Mirror("invalid"),
+)
+FAILOVERS = (("east",), ("west", "*"), ("east", "east"), ("Not a site",))
+MIRRORED_SERVICES = [("default@east", "web")] * 4 + [("default@west", "web"), ("default@", "web")]
 AGENTS = ("e1", "e2", "e3")
 NEW_CHECKS = (
     Check("https", 443, path="/", method="POST", headers=(("X-Key", "k"),), body="{}", warning_statuses=(429,)),
@@ -87,6 +107,8 @@ class Recorder:
         return (*self.service(), f"i{self.random.randrange(6)}")
 
     def service(self):
+        if self.at_sites_level(0.2):
+            return self.pick(*MIRRORED_SERVICES)
         return self.pick(*RELAXED_SERVICES) if self.at_names_level(0.25) else self.pick(*SERVICES)
 
     def at_names_level(self, probability):
@@ -137,6 +159,24 @@ class Recorder:
             c.PutToken(Token(pick("a", "b"), bytes(32), (rule,))),
         )
 
+    def at_sites_level(self, probability):
+        """Like :meth:`at_agents_level`, for the level of sites."""
+        return self.level >= feature_levels.SITES and self.random.random() < probability
+
+    def site_command(self):
+        pick, name = self.pick, self.name()
+        record = self.store.instance(*name)
+        plain = Instance(*name, ("10.0.0.1",), status=pick("ready", "ready", "not_ready"), mirror=pick(None, *MIRRORS))
+        holder = pick(0, self.last_lease.get(name, 0))
+        stale = f"sync/cluster/{pick('east', 'west')}/stale"
+        return pick(
+            *[c.Register(plain, pick(True, False), 3_000, True, 0, holder, len(self.entries) + 1)] * 6,
+            *[c.SetStatus(*name, pick(*STATUSES), pick(0, record.lease if record else 0))] * 3,
+            c.SetService(Service(*self.service(), policy=Policy(failover=pick(*FAILOVERS)))),
+            c.PutToken(Token(pick("a", "b"), bytes(32), (pick("register:*@east", "read:default@*/web", "read:a@"),))),
+            pick(c.Put(stale, b"{}"), c.Delete(stale)),
+        )
+
     def at_agents_level(self, probability):
         """Return true with a probability from the level of agents on. It draws no random number below that level."""
         return self.level >= feature_levels.AGENTS and self.random.random() < probability
@@ -176,6 +216,8 @@ class Recorder:
             host, locality = self.position()
             inherits = {"inherits_host": self.pick(True, True, False), "inherits_locality": self.pick(True, False)}
             spec = replace(spec, host=host, locality=locality, **inherits)
+        if self.at_sites_level(0.1):
+            spec = replace(spec, mirror=self.pick(*MIRRORS))
         old = self.store.instance(*name)
         join = self.pick(0, 0, 0, 0, self.lease())
         ttl_ms = None if join else self.pick(None, 3_000, 3_000, 120_000)
@@ -229,6 +271,8 @@ class Recorder:
         )
 
     def command(self):
+        if self.at_sites_level(0.25):
+            return self.site_command()
         if self.at_policies_level(0.15):
             return self.policy_command()
         if self.at_names_level(0.08):

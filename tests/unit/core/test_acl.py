@@ -146,3 +146,33 @@ def test_alias_rule_with_an_invalid_name_is_rejected(scope: str) -> None:
 
 def test_only_operate_has_an_alias_scope() -> None:
     assert (parse_rule("read:alias:a.b"), parse_rule("register:alias:a.b")) == (None, None)
+
+
+@pytest.mark.parametrize(
+    ("text", "readable", "writable"),
+    [
+        ("register", "shop shop@east shop@west web@east", "shop shop@east shop@west web@east"),
+        ("register:*", "shop shop@east shop@west web@east", "shop"),
+        ("register:sh*", "shop shop@east shop@west", "shop"),
+        ("register:shop/web", "shop shop@east shop@west", "shop"),
+        ("register:shop@east", "shop@east", "shop@east"),
+        ("register:*@east/web", "shop@east web@east", "shop@east web@east"),
+        ("register:shop@*", "shop@east shop@west", "shop@east shop@west"),
+        ("register:shop@east/db", "", ""),
+    ],
+)
+def test_rule_covers_mirror_namespaces(text: str, readable: str, writable: str) -> None:
+    client, namespaces = access(text), ("shop", "shop@east", "shop@west", "web@east")
+    for permission, expected in (("read", readable), ("register", writable)):
+        allowed = [name for name in namespaces if client.allows(permission, AccessTarget(name, "web"))]
+        assert allowed == expected.split()
+        assert all(client.allows_any_in(permission, name) for name in allowed)
+
+
+@pytest.mark.parametrize("text", ["read:shop@", "read:@east", "read:a@b@c", "read:shop/web@east", "read:shop@e*t"])
+def test_rule_with_an_invalid_site_is_rejected(text: str) -> None:
+    assert parse_rule(text) is None
+
+
+def test_rules_for_different_sites_share_no_cached_response() -> None:
+    assert len({access(text).view for text in ("read:shop", "read:shop@east", "read:shop@west")}) == 3
