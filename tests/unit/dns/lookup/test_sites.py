@@ -369,6 +369,13 @@ def test_clusterset_spreads_first_records_by_site_size(sizes: tuple[int, ...], r
     assert server.cache_hits > 500
 
 
+def test_first_mirror_of_a_service_invalidates_its_clusterset_answer() -> None:
+    server = responder(Registry().put(at("", "a", "10.0.0.1"), at("east", "a", "10.0.1.9", service="db")))
+    assert (ask(server, SET), ask(server, SET), server.cache_hits) == (found("10.0.0.1"), found("10.0.0.1"), 1)
+    zone_of(server).put_instance(at("east", "a", "10.0.1.1"))
+    assert ask(server, SET) == found("10.0.0.1", "10.0.1.1")
+
+
 def test_mirrors_leave_nothing_behind() -> None:
     server = responder(Registry().put(at("east", "a", "10.0.1.1")))
     zone = zone_of(server)
