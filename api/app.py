@@ -26,6 +26,7 @@ from discovery.api.consul import routes as consul
 from discovery.api.consul.backend.catalog_index import CatalogIndex
 from discovery.api.consul.protocol import paths
 from discovery.api.consul.protocol.request import TEXT, problem_text
+from discovery.api.consul_origin import consul_view
 from discovery.api.edge.forwarder import Forwarder, Link
 from discovery.api.edge.routes import edge_routes
 from discovery.api.edge.upstream import Upstream
@@ -47,13 +48,14 @@ from discovery.api.request.reads import ReadPipeline
 from discovery.api.request.router import Endpoint, Route, Router
 from discovery.api.routes import ROUTES
 from discovery.api.schema.codec import parse_query, reject
+from discovery.api.schema.views import ConsulView
 from discovery.api.startup import require_state
 from discovery.api.watch.manager import WatchManager
 from discovery.checks.allowlist import Allowlist
 from discovery.core import acl
 from discovery.core.agents import AgentInfo, Caller
 from discovery.errors import Forbidden, MethodNotAllowed, NotApplied, NotFound, RegistryError, Unauthorized
-from discovery.model import Token
+from discovery.model import Instance, Token
 from discovery.registry.metrics import Exposition, HttpCounters, ReadCounts, XdsStats
 
 log: Final = logging.getLogger(__name__)
@@ -139,7 +141,7 @@ class App:
         self.transfers: Final = Transfers()
         self._reads_rejected = 0
         self._reads: Final = ReadPipeline(self.coalescer, Compressor(), self._raw)
-        self.watches: Final = WatchManager(registry, settings.zone, now)
+        self.watches: Final = WatchManager(registry, settings.zone, now, self.consul_view)
         self.counters: Final = HttpCounters()
         self._exposition: Exposition | None = None
         self._guard: Final = RequestGuard(
@@ -357,6 +359,10 @@ class App:
         """Return the headers that identify the current state."""
         store = self.registry.store
         return {REVISION: str(store.revision), _HISTORY: store.history}
+
+    def consul_view(self, spec: Instance) -> ConsulView | None:
+        """Return the names of an instance that was registered through the Consul API."""
+        return consul_view(self.registry.store, spec)
 
     def problem(self, error: RegistryError) -> web.Response:
         """Return the error as problem+json."""

@@ -15,7 +15,7 @@ from discovery.api.handlers.placement import place
 from discovery.api.http import read_budget
 from discovery.api.request.context import JSON, Call, new_lease_id
 from discovery.api.request.list_cache import CachedList, build_list, list_body
-from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, names_after, page_of, take_page
+from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, in_slices, names_after, page_of, take_page
 from discovery.api.schema import checks, codec, requests, resubmission, views
 from discovery.api.schema.responses import Heartbeats
 from discovery.api.schema.types import Body, Field, Kind, list_of
@@ -31,7 +31,7 @@ from discovery.store.tables.catalog import mirror_size
 LIST_QUERY: Final = frozenset({"status", "tag", "meta"})
 REASONS: Final[tuple[DeregisterReason, ...]] = get_args(DeregisterReason)
 DELETE_QUERY: Final = frozenset({"lease", "if_revision", "reason", "detail"})
-_FILTER_QUERY: Final = LIST_QUERY | PAGE_QUERY  # with any of these, a list does not cover the entire service
+PAGED_QUERY: Final = LIST_QUERY | PAGE_QUERY | {"consul"}  # with any of these, a list is not cached
 _BATCH_ITEM_SCHEMA: Final = {"type": "array", "items": {"type": "string"}, "minItems": 3, "maxItems": 4}
 BATCH: Final = Body(
     {
@@ -286,7 +286,7 @@ async def list_of_service(call: Call) -> web.StreamResponse:
     if names not in cache:  # cached names were validated when their list was built
         names = requests.names(*names)[:2]
     state = store.history, store.index_of_service(*names)
-    unfiltered = _FILTER_QUERY.isdisjoint(call.query)
+    unfiltered = PAGED_QUERY.isdisjoint(call.query)
     if unfiltered and (cached := cache.get(names, state)) is not None:
         return await _cached_list_response(call, cached)
     page = page_of(call)
@@ -396,7 +396,11 @@ async def _page_response(
     call: Call, records: list[InstanceRecord], next_after: str | None, index: int, revision: int,
     settings: views.SettingsView | None = None,
 ) -> web.StreamResponse:  # fmt: skip
-    body = codec.encode(list_body(await instance_views(call, records), next_after, revision, settings))
+    items = await instance_views(call, records)
+    if call.flag("consul"):
+        async for item, record in in_slices(zip(items, records, strict=True)):
+            item.consul = call.app.consul_view(record.spec) or msgspec.UNSET
+    body = codec.encode(list_body(items, next_after, revision, settings))
     return call.bytes_response(body, index, revision, JSON, {} if settings is None else call.position_headers())
 
 

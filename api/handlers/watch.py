@@ -19,7 +19,7 @@ from discovery.errors import Compacted, Unavailable
 from discovery.registry import topics
 from discovery.registry.topics import Topic, index_of
 
-QUERY: Final = frozenset({"namespace", "service", "sites", "key_prefix", "since", "history"})
+QUERY: Final = frozenset({"namespace", "service", "sites", "key_prefix", "since", "history", "consul"})
 EVENTS: Final = "text/event-stream"
 LINES: Final = "application/x-ndjson"
 _RESUME: Final = "Last-Event-ID"
@@ -28,7 +28,9 @@ _RESUME: Final = "Last-Event-ID"
 async def get(call: Call) -> web.StreamResponse:
     """Stream the current state, or the changes after ``since``, and then every new change."""
     request = call.request
-    format = Format(EVENTS in request.headers.get(hdrs.ACCEPT, ""), request.version >= HttpVersion11)
+    format = Format(
+        EVENTS in request.headers.get(hdrs.ACCEPT, ""), request.version >= HttpVersion11, consul=call.flag("consul")
+    )
     headers = {
         hdrs.CONTENT_TYPE: EVENTS if format.sse else LINES,
         "X-Accel-Buffering": "no",  # otherwise nginx buffers the stream

@@ -16,7 +16,7 @@ import msgspec
 from discovery.api.schema import codec, views
 from discovery.checks.redaction import public_value
 from discovery.core import sites
-from discovery.model import Change, Group, InstanceRecord, KeyRecord, Lease, ServiceRecord, lease_text
+from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord, Lease, ServiceRecord, lease_text
 from discovery.registry.topics import Topic
 from discovery.store.tables.agent_records import hides_own_records, is_own_record
 from discovery.store.tables.keyspace import stale_site
@@ -36,6 +36,7 @@ class SiteChange(msgspec.Struct, frozen=True, gc=False):
 
 Entry = InstanceRecord | ServiceRecord | tuple[str, KeyRecord]
 """One entry of the state."""
+ConsulNames = Callable[[Instance], views.ConsulView | None]
 _Item = tuple[int, Change | SiteChange, bool] | None
 
 
@@ -47,12 +48,14 @@ class Format(msgspec.Struct, frozen=True):
         chunked: chunked transfer coding (RFC 9112 section 7.1), which HTTP/1.0 lacks.
         feed: the binary frames for read-only replicas (:mod:`.edge_feed`) instead of lines.
         edge_level: the feature level whose form of the records the replica gets.
+        consul: instances have the field ``consul``.
     """
 
     sse: bool
     chunked: bool
     feed: bool = False
     edge_level: int = 0
+    consul: bool = False
 
 
 class Chunk(msgspec.Struct, frozen=True, gc=False):
@@ -76,13 +79,15 @@ class ChangeEncoder:
     Args:
         zone: the DNS suffix.
         lease: returns a lease by ID, or ``None`` if it has ended.
+        consul: returns the current Consul names of an instance, if it has any.
     """
 
-    def __init__(self, zone: str, lease: Callable[[int], Lease | None]) -> None:
+    def __init__(self, zone: str, lease: Callable[[int], Lease | None], consul: ConsulNames = lambda _: None) -> None:
+        self._consul: Final = consul
         self._zone: Final = zone
         self._lease: Final = lease
 
-    def line(self, revision: int, change: Change | SiteChange, more: bool) -> bytes:
+    def line(self, revision: int, change: Change | SiteChange, more: bool, consul: bool = False) -> bytes:
         """Encode one change."""
         if isinstance(change, SiteChange):
             line = {"kind": "put", "revision": revision, "resource": "site", "site": change.site, "stale": change.stale}
@@ -95,6 +100,8 @@ class ChangeEncoder:
             if change.resource == "instance":
                 fields["id"] = change.name
         self._add_record(fields, change.record)
+        if consul and isinstance(change.record, InstanceRecord):
+            fields["instance"].consul = self._consul(change.record.spec) or msgspec.UNSET
         if change.record is None:
             fields["reason"] = change.reason
         if more:
@@ -206,7 +213,8 @@ def encode_chunks(changes: Iterable[_Item], format: Format, encoder: ChangeEncod
     for item in changes:
         if item is not None:
             last_revision, change, more = item
-            lines.append(frame_line(encoder.line(last_revision, change, more), format, None if more else last_revision))
+            line = encoder.line(last_revision, change, more, format.consul)
+            lines.append(frame_line(line, format, None if more else last_revision))
             size += len(lines[-1])
             revision = revision if more else last_revision
         if lines and (item is None or size >= CHUNK_BYTES or len(lines) >= STEP):

@@ -20,7 +20,7 @@ from msgspec import structs
 from discovery import limits
 from discovery.api.http.server import Connection
 from discovery.api.watch import edge_feed, encoding
-from discovery.api.watch.encoding import ChangeEncoder, Chunk, Format
+from discovery.api.watch.encoding import ChangeEncoder, Chunk, ConsulNames, Format
 from discovery.api.watch.group import WatchGroup
 from discovery.api.watch.initial_state import InitialState
 from discovery.api.watch.watcher import SLOW, Watcher
@@ -58,9 +58,11 @@ class WatchManager:
         files: complete states for edges (read-only replicas).
     """
 
-    def __init__(self, node: Node, zone: str, now: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, node: Node, zone: str, now: Callable[[], float] = time.monotonic, consul: ConsulNames = lambda _: None
+    ) -> None:
         self.now: Final = now
-        self.encoder: Final = ChangeEncoder(zone, lambda id: self.store.brief_lease(id))
+        self.encoder: Final = ChangeEncoder(zone, lambda id: self.store.brief_lease(id), consul)
         self.blocked: Final[dict[Watcher, None]] = {}
         self.ended: Final[dict[str, int]] = {}
         self.files: Final = edge_feed.StateFiles(now)
