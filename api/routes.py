@@ -39,7 +39,7 @@ _IF_REVISION: Final = frozenset({"if_revision"})
 _SERVICE: Final = "/api/v1/namespaces/{namespace}/services/{service}"
 _INSTANCE: Final = _SERVICE + "/instances/{id}"
 
-_PAGE: Final = PAGE_QUERY | instances.LIST_QUERY
+_PAGE: Final = instances.PAGED_QUERY
 
 _API_ROUTES: Final = (
     Route(
