@@ -107,14 +107,15 @@ def _definition(kind: Kind, fields: object, file: str, datacenter: str) -> Defin
     if kind == "service":
         registration = parsing.service(names.CLUSTER_NODE, body, datacenter=datacenter)
         id = service_id = registration.record.id
+        label = registration.record.label
         check_ids = tuple(check.id for check in registration.checks)
     else:
         id = parsing.check(names.CLUSTER_NODE, body, None, datacenter=datacenter).id
-        service_id, check_ids = string_field(body, "ServiceID"), (id,)
+        service_id, check_ids, label = string_field(body, "ServiceID"), (id,), ""
     if LIVENESS_CHECK in check_ids:
         reject(f"the check ID {LIVENESS_CHECK} is reserved: choose another")
     by_id = {id: script for id, script in zip(check_ids, scripts, strict=True) if script is not None}
-    return Definition(Name(kind, id), file, body, service_id, check_ids, by_id, token)
+    return Definition(Name(kind, id), file, body, service_id, check_ids, by_id, token, label)
 
 
 def _take_tokens(bodies: Iterable[dict[str, Any]]) -> Iterator[str]:

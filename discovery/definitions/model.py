@@ -31,6 +31,7 @@ class Definition(msgspec.Struct, frozen=True):
         check_ids: the checks that it defines.
         scripts: the commands of those checks that have one, by check ID.
         token: the token to register it with; empty for the agent's own permission.
+        label: the registry's name for the service that it defines; empty for a check.
     """
 
     name: Name
@@ -40,6 +41,7 @@ class Definition(msgspec.Struct, frozen=True):
     check_ids: tuple[str, ...] = ()
     scripts: dict[str, Script] = {}
     token: str = ""
+    label: str = ""
 
     @property
     def names(self) -> set[Name]:

@@ -13,7 +13,7 @@ import msgspec
 
 from discovery.api.consul.protocol import names, records
 from discovery.api.consul.protocol.records import CheckRecord, ServiceRecord
-from discovery.core import agents
+from discovery.core import agents, consul_names
 from discovery.definitions.model import Definition, Name
 from discovery.model import KeyRecord
 from discovery.store import Store
@@ -52,6 +52,17 @@ def is_registered(store: Store, view: View, name: Name) -> bool:
     """Return whether the store has an entry from this agent's files."""
     entries = (_entry(store, node, name) for node in (view.agent, names.CLUSTER_NODE))
     return any(entry is not None and entry.file_agent == view.agent for entry in entries)
+
+
+def released(store: Store, view: View, definitions: Iterable[Definition]) -> set[str]:
+    """Return the IDs of the services that the agent has handed back to Consul, so that a sync now mirrors them."""
+    return {
+        item.service_id
+        for item in definitions
+        if item.label
+        and (stored := store.instance(names.NAMESPACE, item.label, consul_names.mirror_id(view.agent, item.service_id)))
+        and stored.spec.mirror is not None
+    }
 
 
 def conflict(store: Store, view: View, definition: Definition) -> str:

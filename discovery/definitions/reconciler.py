@@ -143,7 +143,9 @@ class Reconciler:
         if view != self._view or now >= self._scan_at_s:
             await self._scan(self._directory, view)
             self._scan_at_s = now + SCAN_INTERVAL_S
-        for batch in _batches([item for item in definitions if self._is_due(view, item)]):
+        due = [item for item in definitions if self._is_due(view, item)]
+        released = plan.released(transport.store, view, due)
+        for batch in _batches([item for item in due if item.name in self._unsent or item.service_id not in released]):
             outcomes = await asyncio.gather(*(self._send(item, now) for item in batch), return_exceptions=True)
             for error in filter(None, outcomes):
                 raise error
