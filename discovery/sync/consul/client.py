@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import queue
-import socket
 import ssl
 import threading
 import time
@@ -31,9 +30,17 @@ PROBE_TIMEOUT_S: Final = 5.0
 QUERY_GAP_S: Final = 0.2  # between two responses to a watch, so that a busy catalog does not overload the servers
 _PROBE_PATH: Final = "/v1/catalog/service/consul"
 _ERROR_CHARS_MAX: Final = 200
+_AUTHORIZATIONS_MAX: Final = 64  # in one request
 
 _T = TypeVar("_T")
 Params = Mapping[str, str]
+
+
+class _Authorization(msgspec.Struct, rename="pascal"):
+    allow: bool
+
+
+_AUTHORIZATIONS: Final = msgspec.json.Decoder(list[_Authorization])
 
 
 class ConsulError(SourceUnavailable):
@@ -88,19 +95,24 @@ class ConsulClient:
 
     Args:
         urls: servers or agents of one datacenter, as ``http://HOST:PORT`` or ``https://HOST:PORT``.
+        tls: returns the TLS context. It is called again after a connection has failed, so that files can be renewed.
     """
 
     def __init__(
-        self, urls: Sequence[str], token: Callable[[], str] = lambda: "", tls: ssl.SSLContext | None = None
-    ) -> None:
+        self, urls: Sequence[str], token: Callable[[], str] = lambda: "",
+        tls: Callable[[], ssl.SSLContext] = ssl.create_default_context,
+    ) -> None:  # fmt: skip
         self._urls = [url.rstrip("/") for url in urls]
         self._current = 0
         self._token = token
-        transport = httpx2.HTTPTransport(
-            verify=tls or True, socket_options=[(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)]
-        )
+        self._tls = tls
+        self._http = self._connect()
+
+    def _connect(self) -> httpx2.Client:
+        has_tls = any(url.startswith("https:") for url in self._urls)
+        transport = httpx2.HTTPTransport(verify=has_tls and self._tls())
         headers = {"User-Agent": f"discovery/{__version__}", "Accept-Encoding": "identity"}
-        self._http = httpx2.Client(transport=transport, headers=headers, trust_env=False)
+        return httpx2.Client(transport=transport, headers=headers, trust_env=False)
 
     def close(self) -> None:
         """Close all connections."""
@@ -130,6 +142,23 @@ class ConsulClient:
             self._current = number
             return response
         raise ConsulError("; ".join(map(str, errors)), errors[0].status)
+
+    def unreadable(self, resources: Sequence[tuple[str, str]], timeout_s: float = TIMEOUT_S) -> list[tuple[str, str]]:
+        """Return the resources, such as ``("service", "web")``, that the token may not read. Raises ConsulError.
+
+        An empty name stands for the default of its kind. Consul can report this from version 1.7.
+        """
+        denied = []
+        for start in range(0, len(resources), _AUTHORIZATIONS_MAX):
+            batch = resources[start : start + _AUTHORIZATIONS_MAX]
+            body = [{"Resource": resource, "Segment": name, "Access": "read"} for resource, name in batch]
+            absent = HTTPStatus.UNAUTHORIZED, HTTPStatus.NOT_FOUND  # ACLs are disabled, or Consul is older
+            response = self.request("POST", "/v1/internal/acl/authorize", body=body, accept=absent, timeout_s=timeout_s)
+            if response.status in absent:
+                break
+            results = response.decode(_AUTHORIZATIONS)
+            denied += [resource for resource, result in zip(batch, results, strict=False) if not result.allow]
+        return denied
 
     def watch(
         self, path: str, stopped: threading.Event, params: Params | None = None, *, accept: Collection[int] = ()
@@ -197,8 +226,12 @@ class ConsulClient:
             ) as response:
                 data = _read(response.iter_raw(), deadline)
         except (httpx2.HTTPError, httpx2.InvalidURL, OSError) as error:
+            if url.startswith("https:"):
+                self._http = self._connect()  # other threads may still use the previous one
             raise ConsulError(f"cannot reach Consul at {url}: {_redact(str(error), token) or 'timed out'}") from None
         status = response.status_code
+        if "X-Registry-History" in response.headers:
+            raise ConsulError(f"{url} is a discovery agent, not Consul; use the address of a Consul server")
         if status != HTTPStatus.OK and status not in accept:
             text = _redact(data[:4096].decode(errors="replace"), token)
             raise ConsulError(f"Consul at {url} returned {status} for {path}: {text}", status)

@@ -1,0 +1,176 @@
+"""``discovery sync consul`` and ``discovery sync consul-handover``: move from Consul while both systems run."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+import click
+from msgspec.structs import replace
+
+from discovery.cli.common import options
+from discovery.cli.common.command import CONNECTION_SECTION, Command
+from discovery.cli.sync import common as shared
+from discovery.cli.sync.common import SECTIONS, SOURCE_SECTION, SourceOptions, SyncOptions, name_option, sync_options
+from discovery.client.http import Client
+from discovery.client.servers import InvalidServer, server_url
+from discovery.core import inputs
+from discovery.sync.engine.model import SourceUnavailable, printable
+from discovery.system import user_files
+
+if TYPE_CHECKING:
+    from discovery.sync.consul.client import ConsulClient
+    from discovery.sync.engine.tasks import Task
+
+NAME: Final = "consul"
+_TOKEN_HELP: Final = "File with a Consul ACL token  [default: $CONSUL_HTTP_TOKEN_FILE or $CONSUL_HTTP_TOKEN]"  # noqa: S105
+
+source_options: Final = shared.source_options(
+    "URL or HOST[:PORT] of a Consul server (repeatable; required)", token_help=_TOKEN_HELP
+)
+
+
+def connect(source: SourceOptions) -> ConsulClient:
+    """Return a client for the Consul cluster that the options name."""
+    from discovery.sync.consul.client import ConsulClient, token_source
+
+    if not source.urls:
+        raise click.UsageError("--source is required, as in --source http://10.0.0.1:8500")
+    try:
+        return ConsulClient(list(map(server_url, source.urls)), token_source(source.token_file), source.tls_context)
+    except InvalidServer as error:
+        raise click.BadParameter(str(error), param_hint="'--source'") from error
+    except user_files.InvalidFile as error:
+        raise click.UsageError(f"Consul token file {error}") from error
+    except SourceUnavailable as error:
+        raise click.UsageError(str(error)) from error
+
+
+def _names(ctx: click.Context, param: click.Parameter, values: Sequence[str]) -> tuple[str, ...]:
+    """Split lists of names. Their case stays, because Consul's ACLs depend on it."""
+    names = tuple(name for value in values for name in inputs.comma_list(value))
+    if values and not names:
+        raise click.BadParameter("it must not be empty")
+    return names
+
+
+@click.command(
+    cls=Command,
+    epilog="""\b
+Examples:
+  discovery sync consul --source 10.0.0.1 --source 10.0.0.2          # mirror Consul's catalog
+  discovery sync consul --source 10.0.0.1 --direction both --kv /    # during a migration
+  discovery sync consul --source 10.0.0.1 --remove                   # delete the copies in Consul
+
+Consul's services appear in the namespace default, with their node, ID and health. In the other direction, the services
+of the node web1 appear in Consul on the node web1-discovery. For high availability, run two copies with the same
+options. See docs/guides/migration.md.""",
+    option_sections={
+        **SOURCE_SECTION,
+        "What to copy": ("--direction", "--service", "--exclude", "--tag", "--kv", "--remove"),
+        **SECTIONS,
+    },
+)
+@source_options
+@name_option(NAME)
+@click.option(
+    "--direction", type=options.Choice(["from-consul", "to-consul", "both"]), default="from-consul", show_default=True,
+    help="Mirror Consul's services, copy the registry's own services to Consul, or both",
+)  # fmt: skip
+@click.option(
+    "--service", "names", multiple=True, callback=_names, metavar="NAME",
+    help="Service to copy (repeatable)  [default: all]",
+)  # fmt: skip
+@click.option("--exclude", multiple=True, callback=_names, metavar="NAME", help="Service to skip (repeatable)")
+@click.option("--tag", "tags", multiple=True, metavar="TAG", help="Copy only instances with this tag (repeatable)")
+@click.option(
+    "--kv", "prefixes", multiple=True, metavar="PREFIX",
+    help="Also copy the keys with this prefix (repeatable); / means all keys",
+)  # fmt: skip
+@click.option("--remove", is_flag=True, help="Delete the services and nodes that this sync wrote to Consul, and exit")
+@sync_options()
+def consul(
+    source: SourceOptions, name: str, direction: str, names: tuple[str, ...], exclude: tuple[str, ...],
+    tags: tuple[str, ...], prefixes: Sequence[str], remove: bool, common: SyncOptions,
+) -> None:  # fmt: skip
+    """Mirror Consul's catalog, in one or both directions."""
+    from discovery.sync.cluster.remote import Remote
+    from discovery.sync.consul.adapter import ConsulAdapter
+    from discovery.sync.consul.convert import Selection
+    from discovery.sync.consul.kv import KeyMirror
+    from discovery.sync.consul.writer import CatalogCleaner, CatalogWriter
+
+    client = connect(source)
+    if remove:
+        if names or exclude or tags:
+            raise click.UsageError("--remove deletes all copies; leave out --service, --exclude and --tag")
+        once = dataclasses.replace(common, settings=replace(common.settings, once=True))
+        shared.run("consul", name, None, once, [CatalogCleaner(client)])
+        return
+    inbound, outbound = direction != "to-consul", direction != "from-consul"
+    selection = Selection(names, exclude, tags)
+    tasks: list[Task] = []
+    if outbound:
+        with common.connect() as registry:
+            remote = Remote(registry.servers, registry.token, registry.token_file)
+        tasks.append(CatalogWriter(client, remote, selection))
+    if keys := tuple(prefix.removeprefix("/") for prefix in prefixes):
+        tasks.append(KeyMirror(client, imports=keys if inbound else (), exports=keys if outbound else ()))
+    shared.run("consul", name, ConsulAdapter(client, selection) if inbound else None, common, tasks)
+
+
+@click.command(
+    "consul-handover",
+    cls=Command,
+    epilog="""\b
+Examples:
+  discovery sync consul-handover --source :8500 --server :8510 && consul leave
+  discovery sync consul-handover --source :8500 --server :8510 --back
+
+Run it on a host while its Consul agent and its discovery agent both run, and while `discovery sync consul` runs
+anywhere. When it succeeds, the old agent can stop without a gap for clients on other hosts. It is safe to repeat. See
+docs/guides/migration.md.""",
+    option_sections={**SOURCE_SECTION, **CONNECTION_SECTION},
+)
+@shared.source_options("URL or HOST[:PORT] of this host's Consul agent (required)", token_help=_TOKEN_HELP)
+@name_option(NAME)
+@click.option("--back", is_flag=True, help="Hand the services back to the Consul agent")
+@click.option(
+    "--grace", "grace_s", type=options.Duration(), default="15m", show_default=True, metavar="TIME",
+    help="TTL of the copied checks. Their applications must report to them or register them again within this time",
+)  # fmt: skip
+@click.option("--one-way", is_flag=True, help="Do not wait for copies in Consul, because the sync writes none")
+@click.option("--ignore-sessions", is_flag=True, help="Continue although the old agent has sessions")
+@click.option(
+    "--wait", "wait_s", type=options.Duration(), default="2m", show_default=True, metavar="TIME",
+    help="Time to wait for the services to appear on the other side",
+)  # fmt: skip
+@click.option("--dry-run", is_flag=True, help="Print what would be copied, and exit")
+@options.servers
+def handover(
+    source: SourceOptions, name: str, back: bool, grace_s: float, one_way: bool, ignore_sessions: bool, wait_s: float,
+    dry_run: bool, servers: list[str], token: str,
+) -> None:  # fmt: skip
+    """Move a host's services from its Consul agent, or back."""
+    from discovery.sync.consul.handover import Agent, Handover, HandoverError
+
+    if grace_s < 1:
+        raise click.BadParameter("it must be at least 1s", param_hint="'--grace'")
+    try:
+        with Client(servers, token) as client:
+            agents = Agent(connect(source)), Agent(client)
+            move = Handover(*agents, back=back, sync=name, report=lambda text: click.echo(printable(text)))
+            if not ignore_sessions:
+                move.require_no_sessions()
+            move.copy(grace_s, dry_run=dry_run)
+            if dry_run:
+                return
+            move.wait_for_new_agent(wait_s)
+            if back:
+                move.release(wait_s)
+            elif not one_way:
+                move.wait_for_copies(wait_s)
+    except HandoverError as error:
+        raise click.ClickException(printable(str(error))) from error
+    click.echo(f"the {'discovery' if back else 'Consul'} agent of {printable(move.node)} can stop now")

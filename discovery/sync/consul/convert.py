@@ -1,0 +1,98 @@
+"""Select Consul's instances, and convert them to records of the registry. No I/O."""
+
+from __future__ import annotations
+
+import functools
+
+from discovery import limits, model
+from discovery.core import consul_names, placement, validation
+from discovery.sync.consul.objects import HealthEntry, Service
+from discovery.sync.engine.adapter import Record
+from discovery.sync.engine.model import Body
+
+label = functools.lru_cache(maxsize=65536)(consul_names.label)
+
+
+class Selection:
+    """The services that a sync copies, in either direction.
+
+    Args:
+        names: the only services to copy; all if it is empty.
+        tags: the tags that an instance must have. As in Consul, case is ignored.
+    """
+
+    def __init__(self, names: tuple[str, ...] = (), excluded: tuple[str, ...] = (), tags: tuple[str, ...] = ()) -> None:
+        self.names = names
+        self.excluded = excluded
+        self._labels = set(map(label, names))
+        self._excluded_labels = {consul_names.SERVER_SERVICE, *map(label, excluded)}
+        self._tags = {tag.lower() for tag in tags}
+
+    def includes_name(self, name: str) -> bool:
+        """Return whether instances of a service may be selected."""
+        return label(name) not in self._excluded_labels and (not self._labels or label(name) in self._labels)
+
+    def includes(self, service: Service) -> bool:
+        """Return whether an instance is selected."""
+        has_tags = not self._tags or self._tags <= {tag.lower() for tag in service.tags or ()}
+        return has_tags and service.is_ordinary and self.includes_name(service.service)
+
+    def mirrors(self, entry: HealthEntry) -> bool:
+        """Return whether an instance of Consul belongs in the registry. Copies that any sync has written do not."""
+        return not entry.node.sync and not entry.node.peer_name and self.includes(entry.service)
+
+
+def record(entry: HealthEntry) -> Record:
+    """Convert an instance. The engine validates the result."""
+    node, service, status = entry.node, entry.service, entry.status
+    host, weights = node.node.lower(), service.weights
+    body: Body = {
+        "addresses": _addresses(entry),
+        "ports": [{"port": service.port}] if service.port else [],
+        "tags": list(service.tags or ()),
+        "meta": service.meta or {},
+        "weight": 1 if weights is None else weights.warning if status == "warning" else weights.passing,
+        "status": "not_ready" if status == "critical" else "ready",
+        "warning": status == "warning",
+        "host": "" if validation.host(host) else host,
+        "locality": placement.from_consul(service.locality or node.locality or {}),
+        "mirror": {
+            "node": node.node,
+            "node_address": node.address,
+            "node_meta": dict(sorted((node.meta or {}).items())[: limits.META_PAIRS_MAX]),
+            "id": service.id,
+            "name": service.service,
+            "checks": _checks(entry),
+        },
+    }
+    key = consul_names.NAMESPACE, label(service.service)
+    return Record(entry.path, key, consul_names.mirror_id(node.node, service.id), body)
+
+
+def _addresses(entry: HealthEntry) -> list[str]:
+    """Return the address of an instance, and its tagged address of the other IP family if it has one."""
+    node, service = entry.node, entry.service
+    address = service.address or node.address
+    address = validation.canonical_host(address.removeprefix("::ffff:") if "." in address else address)
+    if model.is_host_name(address):
+        return [address]
+    tag = "lan_ipv4" if ":" in address else "lan_ipv6"
+    if tagged := (service.tagged_addresses or {}).get(tag):
+        other = tagged.address
+    else:
+        other = "" if service.address else (node.tagged_addresses or {}).get(tag, "")
+    is_usable = other and (":" in other) != (":" in address)
+    other = validation.canonical_address(other) if is_usable else ""
+    return [address, other] if other and not validation.address_rule(other) else [address]
+
+
+def _checks(entry: HealthEntry) -> list[Body]:
+    """Return the results of an instance's checks. If there are too many, failing ones come first."""
+    checks = sorted(entry.checks or (), key=lambda check: (bool(check.service_id), check.check_id))
+    if len(checks) > limits.MIRROR_CHECKS_MAX:
+        checks.sort(key=lambda check: (check.status != "critical", check.status == "passing"))
+    size = limits.INSTANCE_NODE_CHARS_MAX
+    return [
+        {"id": c.check_id[:size], "name": c.name[:size], "status": c.known_status, "of_node": not c.service_id}
+        for c in checks[: limits.MIRROR_CHECKS_MAX]
+    ]

@@ -1,0 +1,41 @@
+"""Run ``discovery sync consul`` as a process."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+PROGRAM: Final = Path(sys.executable).with_name("discovery")
+
+
+def environment(home: Path) -> dict[str, str]:
+    """Return an environment without the machine's Consul address, tokens, profile and proxies."""
+    return {"PATH": f"{PROGRAM.parent}:{os.environ['PATH']}", "HOME": str(home), "DISCOVERY_PROFILE": ""}
+
+
+def run_sync(home: Path, *arguments: str, env: Mapping[str, str] = {}) -> subprocess.CompletedProcess[str]:
+    """Run ``discovery sync`` until it exits."""
+    command = [str(PROGRAM), "sync", *arguments]
+    variables = {**environment(home), **env}
+    return subprocess.run(command, env=variables, capture_output=True, text=True, timeout=120, check=False)  # noqa: S603
+
+
+@contextlib.contextmanager
+def running_sync(log: Path, options: Sequence[str]) -> Iterator[subprocess.Popen[bytes]]:
+    """Run the sync during the block, and end it with SIGKILL. If the block fails, the exception shows its log."""
+    with log.open("ab") as file:
+        command = [str(PROGRAM), "sync", "consul", *options]
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=file, env=environment(log.parent))  # noqa: S603
+    try:
+        yield process
+    except Exception as error:
+        error.add_note(f"log of the sync:\n{log.read_text()[-4000:]}")
+        raise
+    finally:
+        process.kill()
+        process.wait()
