@@ -5,11 +5,13 @@ from __future__ import annotations
 import click
 
 from discovery.cli.common.command import Group
-from discovery.cli.sync import cluster, etcd, kubernetes, zookeeper
+from discovery.cli.sync import cluster, consul, etcd, kubernetes, zookeeper
 
 COMMANDS = (
     cluster.cluster,
     kubernetes.kubernetes,
+    consul.consul,
+    consul.handover,
     etcd.etcd,
     zookeeper.zookeeper,
 )  # fmt: skip
