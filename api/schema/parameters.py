@@ -61,6 +61,7 @@ QUERY: Final[dict[str, tuple[Schema, str]]] = {
     "service": (NAME_SCHEMA, "Only this service"),
     "since": (_number(0), "Only changes after this revision"),
     "site": (SITE_SCHEMA, "Select among the instances of this site only, without failover"),
+    "sites": (_FLAG, "Also watch the mirrors of the service at all sites, and which sites are stale"),
     "status": ({"type": "string", "enum": list(STATUSES)}, "Only instances with this status"),
     "tag": ({"type": "array", "items": {"type": "string"}}, "Only instances with all of these tags"),
     "type": ({"type": "string", "pattern": "^[A-Za-z][A-Za-z0-9]{0,9}$"}, "The DNS record type (default A)"),

@@ -195,7 +195,7 @@ INSTANCE: Final = Body(
         "weight": Field(integer_range(0, validation.UINT16_MAX), "SRV weight (default 1)"),
         "priority": Field(integer_range(0, validation.UINT16_MAX), "SRV priority (default 0)"),
         "dns_ttl": Field(nullable(DNS_TTL)),
-        "tags": Field(list_of(TEXT, limits.TAGS_PER_INSTANCE_MAX)),
+        "tags": Field(list_of(TEXT, limits.TAGS_PER_INSTANCE_MAX), "With mirror, the higher limits of Consul apply"),
         "meta": Field(map_of(TEXT, limits.META_PAIRS_MAX)),
         "status": Field(STATUS, "If omitted: ready for a new instance, unchanged for an existing one"),
         "checks": Field(

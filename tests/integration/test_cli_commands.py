@@ -151,6 +151,19 @@ def test_drain_and_maintenance_each_end_only_their_own_status(cli: Cli) -> None:
     assert "no instance matches" in cli("drain --address 127.0.1.98 -n other", code=1).stderr
 
 
+def test_drain_skips_mirrored_instances(cli: Cli, url: str) -> None:
+    with Client([url]) as sync:
+        for namespace, name in (("moving", "consul/old"), ("moving@east", "cluster/east")):
+            body = {"address": "127.0.2.1", "ttl": 300, "mirror": {"sync": name}}
+            assert sync.write("PUT", f"{API}namespaces/{namespace}/services/web/instances/copy", body).ok
+    cli("register moving/web --id own -a 127.0.2.1 --ttl 5m")
+    result = cli("drain --address 127.0.2.1")
+    assert result.stdout == "moving/web/own: ready -> draining\n"
+    assert ("consul/old" in result.stderr, "cluster/east" in result.stderr) == (True, False)
+    assert "in the source" in cli("drain web copy -n moving@east", code=1).stderr
+    assert column(cli, "moving/web", "status") == ["ready", "draining"]
+
+
 def test_service_set_changes_only_the_given_settings(cli: Cli, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     with Client([url]) as other:
         path = f"{API}namespaces/prod/services/set"
