@@ -47,13 +47,6 @@ def _origin(view: Mapping[str, Any]) -> Body:
     """Return the fields of ``mirror`` that say how the Consul API of the source shows the instance."""
     if "mirror" in view:
         return {name: value for name, value in view["mirror"].items() if name != "sync"}
-    origin = {"node": view["node"]} if "node" in view else {}
-    if id := _consul_id(view.get("node", ""), view["id"]):
-        origin["id"] = id
-    return origin
-
-
-def _consul_id(node: str, instance_id: str) -> str:
-    """Return the Consul service ID that a qualified instance ID was made of, or an empty string."""
-    id = instance_id.rpartition("-")[0][len(node) + 1 :]
-    return id if node and consul_names.qualified_id(node, id) == instance_id else ""
+    origin = view.get("consul") or {"node": view.get("node", "")}
+    implied = {"node": consul_names.CLUSTER_NODE, "id": view["id"], "name": view["service"]}
+    return {name: value for name, value in origin.items() if value and value != implied.get(name)}

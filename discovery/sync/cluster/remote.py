@@ -43,10 +43,15 @@ class Identity(msgspec.Struct, frozen=True):
 
 
 class Server(msgspec.Struct, frozen=True):
-    """A server that was current when it was selected, and the history that it had then."""
+    """A server that was current when it was selected, and the history that it had then.
+
+    Args:
+        consul: the value for ``?consul=``, or ``None`` for a server before version 0.7.0, which rejects it.
+    """
 
     url: str
     history: str
+    consul: str | None
 
 
 class Remote:
@@ -114,7 +119,7 @@ class Remote:
             with self.client(url) as client:
                 identity = self._identify(client)
                 self.verify(identity)
-                server = Server(url, identity.history)
+                server = Server(url, identity.history, "true" if identity.site else None)
                 self.probe(client, server, namespace)
                 return server
 
@@ -149,7 +154,8 @@ class Remote:
         views: list[View] = []
         after = None
         while True:
-            response = self._strong_read(client, server, target, {"limit": PAGE_SIZE, "after": after})
+            query = {"limit": PAGE_SIZE, "after": after, "consul": server.consul}
+            response = self._strong_read(client, server, target, query)
             with parsing(server.url):
                 page = response.json()
                 views += page["instances"]

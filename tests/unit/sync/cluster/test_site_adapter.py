@@ -40,9 +40,13 @@ def test_host_is_qualified_with_the_site(host: str, expected: str) -> None:
     assert body(host=host)["host"] == expected
 
 
-def test_consul_id_is_recovered_only_from_a_qualified_id() -> None:
-    assert body(node="h1", id=consul_names.qualified_id("h1", "web-1"))["mirror"] == {"node": "h1", "id": "web-1"}
-    assert body(node="h1", id="h1.web-1-01234567")["mirror"] == {"node": "h1"}
+def test_consul_names_are_kept_where_they_differ_from_the_instance() -> None:
+    names = {"node": "h1", "node_address": "10.0.0.9", "id": "web/1", "name": "Web"}
+    assert body(node="h1", consul=names)["mirror"] == names
+    assert body(node="h1")["mirror"] == {"node": "h1"}
+    assert "mirror" not in body(
+        consul={"node": consul_names.CLUSTER_NODE, "node_address": "", "id": "a", "name": "web"}
+    )
 
 
 def test_origin_of_a_mirrored_instance_is_kept_without_its_sync() -> None:
