@@ -1,0 +1,246 @@
+"""Measure ``discovery sync cluster`` between two sites. Run by ``make bench``.
+
+docs/internals/benchmarks.md describes the method.
+
+    bench_sync.py                              run everything (about five minutes) and print the tables
+    bench_sync.py "10000 "                     run only the rows with these prefixes
+    bench_sync.py --page docs/performance.md   also update the tables in that page
+"""
+
+from __future__ import annotations
+
+import random
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from discovery import limits
+from discovery.client.http import Client
+from discovery.client.watch import Watch
+from discovery.client.watch_cursor import Group
+from harness.bench.cpu import cpu_s, pss_mib
+from harness.bench.dataset import PER_SERVICE, address_of, populate, service_of
+from harness.bench.dns_load import on_cpu_s, quantile
+from harness.bench.report import Range, Report
+from harness.bench.runner import parse_options, progress, publishing
+from harness.bench.site_estimate import Costs, Usage, add_estimate
+from harness.cluster.link import Link
+from harness.cluster.mirrors import running_sync, site_node
+from harness.cluster.nodes import Node, eventually
+
+COUNTS = (10_000, 30_000, 100_000)
+BASELINE_S, SETTLE_S, IDLE_S = 5.0, 5.0, 30.0
+CHANGES, CHANGES_PER_S = 2_000, 50
+LARGE_CHANGES, LARGE_CHANGES_PER_S, LARGE_SHARE = 200, 10, 10
+WAIT_S = 600
+P99_MS_MAX, GROWTH_MAX = 1000, 1.5  # linear growth gives 1, quadratic growth 10
+MIB = 1024 * 1024
+FIRST, LATENCY, COSTS = "First sync", "From a write in the source to the mirror", "Measured costs"
+
+
+class FirstSync(NamedTuple):
+    """The time and CPU of a first sync, and the memory after it."""
+
+    instances: int
+    elapsed_s: float
+    cpu: Usage
+    memory: Usage
+    catalog_bytes: int
+
+
+class Sites:
+    """A source with ``count`` instances, an empty mirror, and the link between them."""
+
+    def __init__(self, stack: ExitStack, folder: Path, count: int) -> None:
+        self.count = count
+        self.source, self.mirror = (stack.enter_context(closing(site_node(folder, site))) for site in ("east", "west"))
+        populate(self.source.data, count)
+        for node in (self.source.start(), self.mirror.start()):
+            node.wait_ready(WAIT_S)
+        self._link = stack.enter_context(closing(Link(self.source.http_port)))
+        self._stack, self._folder = stack, folder
+        self._pids = [self.source.node_process(), self.mirror.node_process(), self.mirror.worker_processes()[0]]
+        self._sync: int | None = None
+
+    def _counters(self) -> Usage:
+        # The sync's threads come and go, and the scheduler's counts vanish with them.
+        sync_s = 0.0 if self._sync is None else cpu_s(self._sync)
+        return Usage(*(on_cpu_s([pid]) for pid in self._pids), sync_s, self._link.bytes)
+
+    def used(self, work: Callable[[], object]) -> tuple[Usage, float]:
+        """Return the CPU seconds and link bytes that ``work`` took, and the elapsed seconds."""
+        before, started = self._counters(), time.monotonic()
+        work()
+        return minus(self._counters(), before), time.monotonic() - started
+
+    def idle(self, seconds: float) -> Usage:
+        """Return the usage per second without changes."""
+        time.sleep(SETTLE_S)
+        return divided(*self.used(lambda: time.sleep(seconds)))
+
+    def first_sync(self) -> FirstSync:
+        """Start the sync, and measure from its first request until the mirror has all instances."""
+        instances, catalog_bytes = quota(self.mirror, "instances"), quota(self.mirror, "catalog_bytes")
+        options = ("--source", self._link.url, "--server", self.mirror.url)
+        self._sync = self._stack.enter_context(running_sync(self._folder / "sync.log", *options)).pid
+        eventually(lambda: any(b"/watch" in request for request in self._link.requests), WAIT_S, "a watch")
+        cpu, elapsed_s = self.used(lambda: self._wait_for_instances(instances + self.count))
+        last = self.count - 1
+        assert address_of(last) in self.mirror.query(f"{service_of(last)}.default.svc.clusterset.local.").addresses
+        memory = Usage(*(pss_mib(pid) * MIB for pid in (*self._pids, self._sync)), 0)
+        return FirstSync(self.count, elapsed_s, cpu, memory, quota(self.mirror, "catalog_bytes") - catalog_bytes)
+
+    def _wait_for_instances(self, count: int) -> None:
+        deadline = time.monotonic() + WAIT_S
+        while quota(self.mirror, "instances") < count:
+            assert time.monotonic() < deadline, "the first sync timed out"
+            time.sleep(0.1)
+
+    def add_service(self, size: int) -> None:
+        """Register the service ``large`` in the source, and wait until it is mirrored."""
+        before, step = quota(self.mirror, "instances"), limits.REGISTRATIONS_PER_REQUEST_MAX
+        for start in range(0, size, step):
+            items = [
+                {
+                    "namespace": "default",
+                    "service": "large",
+                    "id": f"i{n}",
+                    "body": {"address": address_of(n), "ttl": None},
+                }
+                for n in range(start, min(size, start + step))
+            ]
+            assert self.source.request("POST", "registrations", {"instances": items}).json()["failed"] == 0
+        self._wait_for_instances(before + size)
+
+    def latencies_ms(self, instances: list[tuple[str, int]], per_s: float) -> list[float]:
+        """Give each instance a new port at a fixed rate. Return the sorted delays until the mirror reports them."""
+        due: dict[tuple[str, str], float] = {}
+        with self._arrivals(len(instances)) as arrived, Client([self.source.url]) as client:
+            started = time.monotonic()
+            for position, (service, number) in enumerate(instances):
+                due[service, f"i{number}"] = at = started + position / per_s
+                time.sleep(max(0.0, at - time.monotonic()))
+                body = {"address": address_of(number), "ports": {"http": 8081}, "meta": {"version": "1", "zone": "a"}}
+                path = f"/api/v1/namespaces/default/services/{service}/instances/i{number}"
+                assert client.write("PUT", path, body | {"ttl": 3600}).ok
+        return sorted((arrived[key] - at) * 1000 for key, at in due.items())
+
+    @contextmanager
+    def _arrivals(self, count: int) -> Iterator[dict[tuple[str, str], float]]:
+        """Record when the mirror reports each changed instance, and wait for ``count`` of them after the block."""
+        arrived: dict[tuple[str, str], float] = {}
+
+        def record(group: Group) -> None:
+            now = time.monotonic()
+            arrived.update({(change["service"], change["id"]): now for _, change in group if change["kind"] == "put"})
+            if len(arrived) >= count:
+                raise EOFError
+
+        def watch(since: int) -> None:
+            with suppress(EOFError):
+                Watch([self.mirror.url], "", {"namespace": "default@east"}, since, record).run()
+
+        revision = int(self.mirror.request("GET", "cluster").headers["x-registry-revision"])
+        thread = threading.Thread(target=watch, args=(revision,), daemon=True)
+        thread.start()
+        yield arrived
+        thread.join(WAIT_S)
+
+
+def quota(node: Node, resource: str) -> int:
+    """Return how much of a resource is in use."""
+    return next(item["used"] for item in node.request("GET", "quotas").json()["quotas"] if item["resource"] == resource)
+
+
+def minus(usage: Usage, other: Usage) -> Usage:
+    """Return the difference of each field, or 0 where noise makes it negative."""
+    return Usage(*(max(0.0, value - subtrahend) for value, subtrahend in zip(usage, other, strict=True)))
+
+
+def divided(usage: Usage, divisor: float) -> Usage:
+    """Return the quotient of each field."""
+    return Usage(*(value / divisor for value in usage))
+
+
+def measure_latency(report: Report, sites: Sites, case: str, instances: list[tuple[str, int]], per_s: int) -> None:
+    """Add a row of latencies."""
+    delays = sites.latencies_ms(instances, per_s)
+    p99 = quantile(delays, 0.99)
+    report.table(LATENCY, "mirrored instances", "changes", "p50", "p99", "max")
+    figures = (f"{value:,.0f} ms" for value in (quantile(delays, 0.5), p99, delays[-1]))
+    report.row(LATENCY, case, f"{len(delays):,} at {per_s}/s", *figures)
+    report.check_goal(f"p99, {case}", Range.of([p99]), P99_MS_MAX, " ms")
+
+
+def measure_running(report: Report, sites: Sites, baseline: Usage) -> tuple[Usage, Usage]:
+    """Measure the latencies. Return what the sync adds per idle second, and the cost per change."""
+    idle = sites.idle(IDLE_S)
+    numbers = random.Random(1).sample(range(sites.count), CHANGES)
+    changed, case = (
+        [(service_of(number), number) for number in numbers],
+        f"{sites.count:,} in services of {PER_SERVICE}",
+    )
+    used, elapsed_s = sites.used(lambda: measure_latency(report, sites, case, changed, CHANGES_PER_S))
+    size = sites.count // LARGE_SHARE
+    sites.add_service(size)
+    time.sleep(SETTLE_S)
+    changed = [("large", number) for number in range(LARGE_CHANGES)]
+    measure_latency(report, sites, f"and {size:,} in one service", changed, LARGE_CHANGES_PER_S)
+    return minus(idle, baseline), divided(minus(used, divided(idle, 1 / elapsed_s)), CHANGES)
+
+
+def report_first_syncs(report: Report, runs: list[FirstSync]) -> None:
+    """Add the table of first syncs, and check that they grow linearly."""
+    columns = ("time", "CPU of all processes", "time per instance, relative", "CPU per instance, relative")
+    report.table(FIRST, "instances", *columns)
+    base = runs[0]
+    for run in runs:
+        scale = base.instances / run.instances
+        ratios = scale * run.elapsed_s / base.elapsed_s, scale * sum(run.cpu[:-1]) / sum(base.cpu[:-1])
+        seconds = (f"{value:.1f} s" for value in (run.elapsed_s, sum(run.cpu[:-1])))
+        report.row(FIRST, f"{run.instances:,}", *seconds, *(f"{ratio:.2f}" for ratio in ratios))
+    report.check_goal("growth of the time per instance", Range.of([ratios[0]]), GROWTH_MAX)
+
+
+def report_costs(report: Report, small: FirstSync, large: FirstSync, idle: Usage, change: Usage) -> None:
+    """Add the table of costs, and the calculation for many sites."""
+    memory = divided(minus(large.memory, small.memory), large.instances - small.instances)
+    first, sync_base = divided(large.cpu, large.instances), small.memory.sync - small.instances * memory.sync
+    report.table(COSTS, "", "source's node", "mirror's node", "mirror's DNS worker", "sync", "link")
+    report.row(COSTS, "memory per instance", "", *(f"{value:,.0f} bytes" for value in memory[1:-1]), "")
+    report.row(COSTS, "memory without instances", "", "", "", f"{sync_base / MIB:.0f} MiB", "")
+    for name, usage in (("first sync, per instance", first), ("one change", change)):
+        report.row(COSTS, name, *(f"{value * 1e6:,.0f} us" for value in usage[:-1]), f"{usage.link:,.0f} bytes")
+    report.row(COSTS, "idle, of a core", *(f"{value * 100:.2f} %" for value in idle[:-1]), f"{idle.link:,.0f} bytes/s")
+    size = large.catalog_bytes / large.instances
+    add_estimate(report, Costs(memory, sync_base, first, change, idle, large.instances, size, PER_SERVICE))
+
+
+def main() -> None:
+    """Run the benchmark."""
+    options = parse_options(__doc__.splitlines()[0], (f"{count} instances" for count in COUNTS))
+    counts = [count for count in COUNTS if options.selects(f"{count} instances")]
+    if not counts:
+        sys.exit("no row has that prefix; --help lists the rows")
+    report, runs = Report(), []
+    with publishing("sync", report, options.page):
+        for count in counts:
+            with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+                sites = Sites(stack, Path(folder), count)
+                baseline = sites.idle(BASELINE_S if count == counts[-1] else 0.1)
+                runs.append(sites.first_sync())
+                progress(f"{count} instances", f"first sync in {runs[-1].elapsed_s:.1f} s")
+                if count == counts[-1]:
+                    idle, change = measure_running(report, sites, baseline)
+        report_first_syncs(report, runs)
+        if len(runs) > 1:
+            report_costs(report, runs[0], runs[-1], idle, change)
+
+
+if __name__ == "__main__":
+    main()
