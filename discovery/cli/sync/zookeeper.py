@@ -109,8 +109,8 @@ def zookeeper(
     if importlib.util.find_spec("kazoo") is None:
         install = f"{sys.executable} -m pip install 'kazoo>=2.11'"
         raise click.ClickException(f"this command needs the Python package kazoo; install it with: {install}")
-    from discovery.sync.zookeeper.adapter import Ensemble, ZooKeeperAdapter
+    from discovery.sync.zookeeper.adapter import ZooKeeperAdapter
+    from discovery.sync.zookeeper.session import Ensemble
 
-    tls = source_tls or bool(source.ca or source.cert)
-    ensemble = Ensemble(hosts, login, tls, source.ca, source.cert, source.key)
+    ensemble = Ensemble(hosts, login, source.tls_context if source_tls or source.ca or source.cert else None)
     run("zookeeper", name, ZooKeeperAdapter(ensemble, namespace, roots, excluded), common)

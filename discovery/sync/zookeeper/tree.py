@@ -13,8 +13,8 @@ from discovery import limits
 from discovery.sync.engine.adapter import Entry
 from discovery.sync.engine.model import SourceUnavailable, printable
 from discovery.sync.zookeeper import convert
+from discovery.sync.zookeeper.session import RESPONSE_S_MAX
 
-RESPONSE_S_MAX: Final = 10.0
 _REQUESTS_IN_FLIGHT_MAX: Final = 200
 
 
