@@ -4,10 +4,20 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any, Final
+
+import msgspec
 
 from harness.cluster.nodes import HOST, eventually, free_port, request
 from harness.cluster.requirements import require_tool
+
+_OPERATIONS_MAX: Final = 128  # in one transaction
+
+
+def _as_bytes(value: object) -> bytes:
+    return value if isinstance(value, bytes) else msgspec.json.encode(value)
 
 
 class Etcd:
@@ -24,10 +34,10 @@ class Etcd:
         self._member += [f"--initial-advertise-peer-urls={self._peer}"]
         self._process: subprocess.Popen[bytes] | None = None
 
-    def start(self) -> None:
-        """Start etcd and wait until it is healthy."""
+    def start(self, *options: str) -> None:
+        """Start etcd and wait until it is healthy. ``options`` override the usual ones."""
         command = [self._etcd, *self._member, f"--listen-peer-urls={self._peer}"]
-        command += [f"--listen-client-urls={self.url}", f"--advertise-client-urls={self.url}"]
+        command += [f"--listen-client-urls={self.url}", f"--advertise-client-urls={self.url}", *options]
         command += ["--heartbeat-interval=20", "--election-timeout=200"]  # a single member elects itself sooner
         with (self._folder / "etcd.log").open("ab") as log:
             self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env={})  # noqa: S603
@@ -39,6 +49,24 @@ class Etcd:
             self._process.kill()
             self._process.wait()
             self._process = None
+
+    def call(self, path: str, **fields: object) -> Any:
+        """Send a request to the JSON gateway, and return the response. Bytes are encoded as it expects."""
+        response = request(self.url, "POST", f"/v3/{path}", msgspec.json.encode(fields))
+        assert response.status == 200, response.body
+        return response.json()
+
+    def write(self, values: Mapping[str, object]) -> int:
+        """Write keys, and return the revision. ``None`` deletes a key, and anything but bytes is stored as JSON."""
+        operations = [
+            {"request_delete_range": {"key": key.encode()}}
+            if value is None
+            else {"request_put": {"key": key.encode(), "value": _as_bytes(value)}}
+            for key, value in values.items()
+        ]
+        for start in range(0, len(operations), _OPERATIONS_MAX):
+            response = self.call("kv/txn", success=operations[start : start + _OPERATIONS_MAX])
+        return int(response["header"]["revision"])
 
     def backup(self, snapshot: Path) -> None:
         """Write a snapshot of the running member."""

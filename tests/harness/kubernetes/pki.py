@@ -39,10 +39,10 @@ class ClusterCa:
         usage = x509.KeyUsage(True, False, False, False, False, True, False, False, False)  # signatures, certificates
         self._sign(self.cert, self._name, self._key, [x509.BasicConstraints(ca=True, path_length=None), usage])
 
-    def server(self, names: Sequence[str], addresses: Sequence[str] = ()) -> tuple[Path, Path]:
-        """Issue a server certificate. Return the paths of the certificate and the key."""
+    def server(self, names: Sequence[str], addresses: Sequence[str] = (), is_client: bool = False) -> tuple[Path, Path]:
+        """Issue a server certificate, optionally valid for a client too. Return its path and that of the key."""
         alternatives = [*map(x509.DNSName, names), *(x509.IPAddress(ipaddress.ip_address(a)) for a in addresses)]
-        usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH])
+        usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, *[ExtendedKeyUsageOID.CLIENT_AUTH] * is_client])
         return self._issue("kube-apiserver", [usage, x509.SubjectAlternativeName(alternatives)])
 
     def client(self, user: str) -> tuple[Path, Path]:

@@ -1,4 +1,4 @@
-"""Run ``discovery sync kubernetes`` as a process."""
+"""Run ``discovery sync`` as a process."""
 
 from __future__ import annotations
 
@@ -16,17 +16,19 @@ PROGRAM: Final = Path(sys.executable).with_name("discovery")
 
 
 def isolated_environment(home: Path) -> dict[str, str]:
-    """Return the environment without the machine's kubeconfig, service account and proxies."""
-    kept = {k: v for k, v in os.environ.items() if not k.startswith("KUBE") and not k.lower().endswith("_proxy")}
+    """Return the environment without the machine's kubeconfig, service account, etcd settings and proxies."""
+    kept = {k: v for k, v in os.environ.items() if not (k.startswith(("KUBE", "ETCD")) or k.lower().endswith("_proxy"))}
     return {**kept, "HOME": str(home)}
 
 
 class SyncProcess:
     """A running sync. Its stderr is appended to ``log``, and ``env`` is added to an isolated environment."""
 
-    def __init__(self, log: Path, *options: str, env: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self, log: Path, *options: str, env: Mapping[str, str] | None = None, kind: str = "kubernetes"
+    ) -> None:
         self.log = log
-        self._command = [str(PROGRAM), "sync", "kubernetes", *options]
+        self._command = [str(PROGRAM), "sync", kind, *options]
         self._env = {**isolated_environment(log.parent), **(env or {})}
         self.start()
 
