@@ -23,6 +23,7 @@ from discovery.client.http import Client, Response, Unreachable
 from discovery.core import join_token
 from discovery.errors import InvalidInput, RegistryError
 from discovery.supervisor import upgrade_status
+from discovery.system import user_files
 
 PATH: Final = http.API + "tokens"
 FILE: Final = "operator-token"
@@ -145,16 +146,28 @@ def _no_leader_reason(node: Client) -> str:
 @click.argument("name")
 @allow_option
 @ttl_option
+@click.option(
+    "--secret-file", type=options.UserPath(allow_dash=True), metavar="FILE",
+    help="Import the secret in this file, or - for stdin, instead of generating one",
+)  # fmt: skip
 @options.client
-def create(name: str, allow: Sequence[str], ttl: float | None, as_json: bool, **connection: Any) -> None:
+def create(
+    name: str, allow: Sequence[str], ttl: float | None, secret_file: str | None, as_json: bool, **connection: Any
+) -> None:
     """Create a token and print it.
 
     The token cannot be displayed again.
     """
     if not allow:
         raise click.UsageError("at least one --allow is required, such as --allow read or --allow register:default/web")
+    body: dict[str, object] = {"name": name, "allow": list(allow), "ttl": ttl}
+    if secret_file is not None:
+        try:
+            body["secret"] = user_files.read_token(secret_file, stdin=True)
+        except user_files.InvalidFile as error:
+            raise click.BadParameter(str(error), param_hint="--secret-file") from error
     with Client(**connection) as node:
-        response = _post(node, {"name": name, "allow": list(allow), "ttl": ttl}, NOT_APPLIED)
+        response = _post(node, body, NOT_APPLIED)
     _print_token(response, as_json)
 
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 import click
 
 from discovery.cli.common.command import Group
-from discovery.cli.sync import cluster, consul, etcd, kubernetes, zookeeper
+from discovery.cli.sync import cluster, consul, consul_tokens, etcd, kubernetes, zookeeper
 
 COMMANDS = (
     cluster.cluster,
     kubernetes.kubernetes,
     consul.consul,
     consul.handover,
+    consul_tokens.consul_tokens,
     etcd.etcd,
     zookeeper.zookeeper,
 )  # fmt: skip

@@ -1,0 +1,85 @@
+"""The translation of Consul ACL policies to token rules."""
+
+from __future__ import annotations
+
+import itertools
+import random
+
+import pytest
+
+from discovery.api.consul.protocol import names
+from discovery.core import acl, consul_names
+from discovery.sync.consul.acl_rules import Grant, parse, translate
+
+
+@pytest.mark.parametrize(
+    ("policy", "rules", "loss"),
+    [
+        ('service "web" { policy = "write" }', ["register:default/web"], None),
+        ('service "My_Service" { policy = "read" }', ["read:default/my-service-b7067a67"], None),
+        ('service_prefix "" { policy = "read" }\nnode_prefix "" { policy = "read" }', ["read:default/*"], None),
+        ('{"key_prefix": {"app/": {"policy": "list"}}}', ["read:key:consul/kv/app/*"], None),
+        ('key "100%" { policy = "write" }', ["register:key:consul/kv/100%25"], None),
+        ('key "a" { policy = "read" }\nkey "a" { policy = "write" }', ["register:key:consul/kv/a"], None),
+        ('key "a" { policy = "write" }\nkey "a" { policy = "deny" }', [], None),
+        ('acl = "write"', ["operate"], None),
+        ('acl = "read"', [], None),
+        ("", [], None),
+        ('key "a*" { policy = "write" }', [], 'key "a*" is left out'),
+        ('key_prefix "" { policy = "write" }\nkey "a" { policy = "deny" }', [], 'key_prefix "" is left out'),
+        (
+            'service_prefix "w" { policy = "write" }\nservice "Web" { policy = "read" }',
+            ["read:default/web", "read:default/w*"],
+            'service_prefix "w" only reads',
+        ),
+        ('session_prefix "" { policy = "write" }', [], "needs the wider rule register:key:consul/kv/*"),
+        (
+            'session_prefix "" { policy = "write" }\nkey_prefix "" { policy = "write" }',
+            ["register:key:consul/kv/*"],
+            None,
+        ),
+    ],
+)
+def test_translate(policy: str, rules: list[str], loss: str | None) -> None:
+    result = translate(parse(policy))
+    assert sorted(result.rules) == sorted(rules)
+    assert [loss in text for text in result.losses] == ([True] if loss else [])
+
+
+@pytest.mark.parametrize(
+    "policy", ['key "a" {', 'key "a" { policy = "all" }', '{"key": 1}', '{"key": {"a": "read"}}', "{"]
+)
+def test_parse_rejects_an_invalid_policy(policy: str) -> None:
+    with pytest.raises(ValueError, match=r"invalid HCL|unknown policy|expected a block|Expecting"):
+        parse(policy)
+
+
+def consul_level(grants: list[Grant], name: str) -> int:
+    """Evaluate rules as Consul does: an exact rule decides, and otherwise the longest prefix."""
+    matching = [g for g in grants if (name.startswith(g.name) if g.is_prefix else name == g.name)]
+    best = max(((not g.is_prefix, len(g.name)) for g in matching), default=None)
+    levels = [g.level for g in matching if (not g.is_prefix, len(g.name)) == best]
+    return max(levels) if levels and min(levels) else 0
+
+
+@pytest.mark.parametrize(("resource", "alphabet"), [("key", "a/%*."), ("service", "ab")])
+def test_translation_never_allows_more_than_consul(resource: str, alphabet: str) -> None:
+    generator = random.Random(1)
+    texts = ["".join(chars) for size in range(4) for chars in itertools.product(alphabet, repeat=size)]
+    allowed = 0
+    for _ in range(200):
+        choices = generator.sample(texts[: 1 + len(alphabet) + len(alphabet) ** 2], 3)
+        grants = [
+            Grant(resource, generator.choice(choices), generator.random() < 0.6, generator.randrange(3))
+            for _ in range(4)
+        ]
+        access = acl.Access(map(acl.parse_rule, translate(grants).rules))
+        for name in texts[1:]:
+            if resource == "key":
+                target = acl.AccessTarget(key=names.kv_key(name))
+            else:
+                target = acl.AccessTarget("default", consul_names.label(name))
+            level = access.allows("read", target) + access.allows("register", target)
+            assert level <= consul_level(grants, name), (grants, name)
+            allowed += level
+    assert allowed > 100
