@@ -34,7 +34,8 @@ from harness.cluster.mirrors import running_sync, site_node
 from harness.cluster.nodes import Node, eventually
 
 COUNTS = (10_000, 30_000, 100_000)
-BASELINE_S, SETTLE_S, IDLE_S = 5.0, 5.0, 30.0
+BASELINE_S, IDLE_S = 5.0, 30.0
+SETTLE_S_MAX, QUIET_CORES = 30.0, 0.05
 CHANGES, CHANGES_PER_S = 2_000, 50
 LARGE_CHANGES, LARGE_CHANGES_PER_S, LARGE_SHARE = 200, 10, 10
 WAIT_S = 600
@@ -66,6 +67,7 @@ class Sites:
         self._stack, self._folder = stack, folder
         self._pids = [self.source.node_process(), self.mirror.node_process(), self.mirror.worker_processes()[0]]
         self._sync: int | None = None
+        self.settle()
 
     def _counters(self) -> Usage:
         # The sync's threads come and go, and the scheduler's counts vanish with them.
@@ -78,9 +80,14 @@ class Sites:
         work()
         return minus(self._counters(), before), time.monotonic() - started
 
+    def settle(self) -> None:
+        """Wait until the work that follows a burst of writes has ended, or for at most ``SETTLE_S_MAX``."""
+        deadline = time.monotonic() + SETTLE_S_MAX
+        while sum(self.idle(1.0)[:-1]) > QUIET_CORES and time.monotonic() < deadline:
+            pass
+
     def idle(self, seconds: float) -> Usage:
         """Return the usage per second without changes."""
-        time.sleep(SETTLE_S)
         return divided(*self.used(lambda: time.sleep(seconds)))
 
     def first_sync(self) -> FirstSync:
@@ -89,7 +96,10 @@ class Sites:
         options = ("--source", self._link.url, "--server", self.mirror.url)
         self._sync = self._stack.enter_context(running_sync(self._folder / "sync.log", *options)).pid
         eventually(lambda: any(b"/watch" in request for request in self._link.requests), WAIT_S, "a watch")
-        cpu, elapsed_s = self.used(lambda: self._wait_for_instances(instances + self.count))
+        before = self._counters()
+        elapsed_s = self.used(lambda: self._wait_for_instances(instances + self.count))[1]
+        self.settle()
+        cpu = minus(self._counters(), before)
         last = self.count - 1
         assert address_of(last) in self.mirror.query(f"{service_of(last)}.default.svc.clusterset.local.").addresses
         memory = Usage(*(pss_mib(pid) * MIB for pid in (*self._pids, self._sync)), 0)
@@ -188,7 +198,7 @@ def measure_running(report: Report, sites: Sites, baseline: Usage) -> tuple[Usag
     used, elapsed_s = sites.used(lambda: measure_latency(report, sites, case, changed, CHANGES_PER_S))
     size = sites.count // LARGE_SHARE
     sites.add_service(size)
-    time.sleep(SETTLE_S)
+    sites.settle()
     changed = [("large", number) for number in range(LARGE_CHANGES)]
     measure_latency(report, sites, f"and {size:,} in one service", changed, LARGE_CHANGES_PER_S)
     return minus(idle, baseline), divided(minus(used, divided(idle, 1 / elapsed_s)), CHANGES)
@@ -197,13 +207,20 @@ def measure_running(report: Report, sites: Sites, baseline: Usage) -> tuple[Usag
 def report_first_syncs(report: Report, runs: list[FirstSync]) -> None:
     """Add the table of first syncs, and check that they grow linearly."""
     columns = ("time", "CPU of all processes", "time per instance, relative", "CPU per instance, relative")
-    report.table(FIRST, "instances", *columns)
+    report.table(FIRST, "instances", *columns, "time per added instance")
     base = runs[0]
-    for run in runs:
+    for previous, run in zip([None, *runs], runs, strict=False):
+        added = previous and (run.elapsed_s - previous.elapsed_s) / (run.instances - previous.instances)
         scale = base.instances / run.instances
         ratios = scale * run.elapsed_s / base.elapsed_s, scale * sum(run.cpu[:-1]) / sum(base.cpu[:-1])
         seconds = (f"{value:.1f} s" for value in (run.elapsed_s, sum(run.cpu[:-1])))
-        report.row(FIRST, f"{run.instances:,}", *seconds, *(f"{ratio:.2f}" for ratio in ratios))
+        report.row(
+            FIRST,
+            f"{run.instances:,}",
+            *seconds,
+            *(f"{ratio:.2f}" for ratio in ratios),
+            f"{added * 1e6:,.0f} us" if added else "",
+        )
     report.check_goal("growth of the time per instance", Range.of([ratios[0]]), GROWTH_MAX)
 
 
