@@ -461,13 +461,14 @@ def service_json(entry: ServiceEntry) -> dict[str, Any]:
         "CreateIndex": entry.instance.create_revision,
         "ModifyIndex": max(entry.instance.mod_revision, entry.record_revision),
     }
-    if (record := entry.record) is None:
-        mirror = entry.instance.spec.mirror
-        return fields if mirror is None else fields | {"Mirror": mirror.sync}
-    tagged = record.tagged_addresses
-    if record.origin and entry.node.role:
+    record, mirror = entry.record, entry.instance.spec.mirror
+    if record is None and mirror is None:
+        return fields
+    tagged = record.tagged_addresses if record else {}
+    if entry.node.role and (record is None or record.origin):
         tagged = {tag: {"Address": entry.address, "Port": entry.port} for tag in _family_tags(entry.address)} | tagged
-    return record.extra | fields | ({"TaggedAddresses": tagged} if tagged else {})
+    extra = record.extra if record else {"Mirror": mirror and mirror.sync}
+    return extra | fields | ({"TaggedAddresses": tagged} if tagged else {})
 
 
 def catalog_json(reader: CatalogReader, entry: ServiceEntry) -> dict[str, Any]:

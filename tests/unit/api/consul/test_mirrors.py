@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from discovery import limits
 from discovery.api.consul.backend.catalog_index import CatalogIndex
 from discovery.command import Batch, Delete, Deregister, Put, Register
 from discovery.core import consul_names, feature_levels, sync_keys
@@ -100,6 +101,7 @@ async def test_reads_show_the_node_id_and_checks_of_the_source(client: Any, regi
     assert (node["Node"], node["Address"], node["Meta"]) == ("h1", "192.0.2.1", {"rack": "r1"})
     assert (service["ID"], service["Service"], service["Meta"]) == ("w1", "Web", {"a": "b"})
     assert (service["Weights"]["Passing"], service["Mirror"]) == (3, "consul/old")
+    assert service["TaggedAddresses"]["lan_ipv4"] == {"Address": "10.0.0.7", "Port": 80}
     assert [(check["CheckID"], check["ServiceID"]) for check in entry["Checks"]] == [(SERF.id, ""), (OWN.id, "w1")]
     assert (await get(client, "catalog/services"))["Web"] == ["v1"]
     assert await get(client, "catalog/services?node-meta=rack:r1") == {"Web": ["v1"]}
@@ -224,6 +226,22 @@ async def test_removal_wakes_blocking_query(client: Any, registry: Any, route: s
     assert '"h1"' not in json.dumps(await asyncio.wait_for(waiting, 30))
 
 
+async def test_restarted_node_dates_the_removal_of_a_mirror(client: Any, registry: Any, node: Any) -> None:
+    await put(registry, copy_of("h1", "w1"))
+    await put(registry, copy_of("h1", "w2"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 3)
+        for number in range(5):
+            await registry.write(Put(f"k{number}", b""))
+        await registry.write(Deregister("default", "web", mirror_id("h1", "w2")))
+    assert registry.store.floor
+    restarted = type(registry)()
+    restarted.store = Store.load(registry.store.snapshot().chunks())
+    async with node(restarted) as other:
+        response = await other.request("GET", "/v1/catalog/node/h1")
+    assert int(response.headers["X-Consul-Index"]) == registry.store.revision
+
+
 # Takeover
 
 
@@ -310,6 +328,16 @@ async def test_mirror_of_an_older_registration_is_not_listed(h1: Any, registry: 
     assert len((await get(h1, "catalog/node-services/h1"))["Services"]) == 1
     await write(h1, "/v1/agent/service/deregister/w1")
     assert ["Mirror" in entry["Service"] for entry in await get(h1, "health/service/web")] == [True]
+
+
+async def test_service_that_moves_to_the_node_hides_a_cached_mirror(h1: Any, registry: Any) -> None:
+    await registry.write(Put(consul_names.SETTINGS, msgspec.json.encode(ClusterSettings(consul_ids="cluster"))))
+    await write(h1, REGISTER, WEB)
+    await put(registry, copy_of())
+    await registry.write(Put(consul_names.SETTINGS, msgspec.json.encode(ClusterSettings(consul_ids="agent"))))
+    assert len(await get(h1, "health/service/web")) == 2
+    await write(h1, REGISTER, WEB)
+    assert ["Mirror" in entry["Service"] for entry in await get(h1, "health/service/web")] == [False]
 
 
 @pytest.mark.parametrize("existed", [True, False])
