@@ -82,7 +82,8 @@ class Terminal:
         assert status == 0, f"{command}\n{self.log.read_text()[-3000:]}"
         assert not expected or sorted(lines) == sorted(expected)
         if command.startswith("discovery edge"):
-            eventually(lambda: self.log.read_text().count("ready id=") > starts, 60, "the edge")
+            eventually(lambda: self.log.read_text().count("ready id=") > starts or self.run("kill -0 $!")[0], 60)
+            assert self.log.read_text().count("ready id=") > starts, self.log.read_text()[-3000:]
 
     def close(self) -> None:
         os.killpg(self._shell.pid, signal.SIGKILL)
@@ -121,7 +122,7 @@ class Host:
         for part in (self.consul, self.edge, self.terminal):
             stack.callback(part.close)
         config = self.terminal.localize(re.findall(r"^```toml\n(.*?)^```$", PAGE, re.M | re.S)[0])
-        (folder / "discovery.toml").write_text(f'agent_address = "{self.address}"\n{config}[dns]\nworkers = 1\n')
+        (folder / "discovery.toml").write_text(f'{config}[agent]\naddress = "{self.address}"\n[dns]\nworkers = 1\n')
         self.consul.start()
 
     def register(self) -> None:
