@@ -112,10 +112,10 @@ def _fits(text: str) -> bool:
 
 
 def _comparable(service: Service) -> Service:
-    """Return only the fields that are copied, in the form in which Consul returns them."""
+    """Return only the fields that a transaction stores, in the form in which Consul returns them."""
     return Service(
         service.id, service.service, address=service.address, port=service.port, tags=service.tags or None,
-        meta=service.meta, weights=service.weights, tagged_addresses=service.tagged_addresses or None,
+        meta=service.meta, weights=service.weights,
     )  # fmt: skip
 
 
