@@ -38,6 +38,8 @@ def scrape(
             floor=3,
             serial=9,
             totals=lambda: Totals(5, 4, 3, 2, 1),
+            mirrored_counts=lambda: {"east": 2},
+            stale_sites=frozenset({"east"}),
             braked_leases=lambda: {7, 8},
             usage=lambda now_ms, level: [Usage("keys", 30, 100, "team-a", 10, 40)],
         ),

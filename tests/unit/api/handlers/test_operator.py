@@ -73,6 +73,7 @@ async def test_cluster_status_is_this_nodes_view(client: Any) -> None:
     response = await client.request("GET", "/api/v1/cluster")
     assert response.json == {
         "node": "n1",
+        "datacenter": "dc1",
         "leader": "n1",
         "term": 1,
         "revision": 0,

@@ -24,6 +24,7 @@ DEFAULTS = {
     "prefer_min": 1,
     "use_priority": False,
     "use_weight": False,
+    "failover": [],
     "split": {},
     "aliases": [],
     "instances": 0,

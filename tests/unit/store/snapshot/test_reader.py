@@ -6,7 +6,7 @@ import msgspec
 
 from discovery.command import Failure, Meta, Register, encode
 from discovery.core import feature_levels
-from discovery.model import Check, Checks, Instance, Port
+from discovery.model import Check, Checks, Instance, Mirror, MirroredCheck, Port
 from discovery.store import Store
 from discovery.store.tables.interning import LoadInterner
 
@@ -34,7 +34,9 @@ def test_loaded_instances_and_changes_share_equal_values():
 def test_sharing_keeps_every_field_of_an_instance():
     checks = Checks("n1", (Check("tcp", 80),))
     values = ("host", 2, 3, 4, ("blue",), (("zone", "a"),), "draining", ("lan",), checks, "n1", True, True, True)
-    spec = Instance("default", "web", "a", ("10.0.0.1",), (Port("http", 80),), *values, "h1", "eu/a", True, True)
+    origin = Mirror("consul/old", "n", "10.0.0.1", (("k", "v"),), "id", "Web", (MirroredCheck("c", "C", "passing"),))
+    values += ("h1", "eu/a", True, True, origin)
+    spec = Instance("default", "web", "a", ("10.0.0.1",), (Port("http", 80),), *values)
     assert all(getattr(spec, field.name) != field.default for field in msgspec.structs.fields(Instance))
     assert LoadInterner().instance(spec, "default", "web") == spec
 
