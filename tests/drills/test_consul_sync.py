@@ -256,6 +256,25 @@ def test_handover_refuses_sessions_and_other_names(node: Node, tmp_path: Path) -
 
 
 @pytest.mark.long
+def test_handover_both_ways_with_a_node_name_that_is_not_a_label(tmp_path: Path) -> None:
+    def nodes() -> list[str]:
+        return [entry["Node"]["Node"] for entry in node.request("GET", "/v1/health/service/news?passing").json()]
+
+    with running_consul(tmp_path, "N1.example.com") as agent, running_cluster(tmp_path, 1) as cluster:
+        node = cluster.nodes[0]
+        pair = Pair(agent, node, tmp_path)
+        body = {"Name": "news", "Port": 80, "Tags": [pair.name], "Check": {"TTL": "10m", "Status": "passing"}}
+        agent.call("PUT", "/v1/agent/service/register", body)
+        with pair.sync("--direction", "both"):
+            wait(lambda: nodes() == ["N1.example.com"], "the mirrored instance")
+            for options, owner in (((), "n1"), (("--back",), "N1.example.com")):
+                result = run_sync(tmp_path, "consul-handover", *pair.options, *options)
+                assert result.returncode == 0, result.stderr
+                wait(lambda owner=owner: nodes() == [owner], f"only the instance of {owner}")
+            wait(lambda: not pair.own_nodes(), "the removal of the copy")
+
+
+@pytest.mark.long
 def test_source_restart_and_lower_index_over_tls(node: Node, tmp_path: Path) -> None:
     authority, port = Authority(tmp_path), free_port()
     files = authority.files("server")

@@ -160,6 +160,7 @@ def handover(
     try:
         with Client(servers, token) as client:
             agents = Agent(connect(source)), Agent(client)
+            old = agents[1] if back else agents[0]
             move = Handover(*agents, back=back, sync=name, report=lambda text: click.echo(printable(text)))
             if not ignore_sessions:
                 move.require_no_sessions()
@@ -173,4 +174,4 @@ def handover(
                 move.wait_for_copies(wait_s)
     except HandoverError as error:
         raise click.ClickException(printable(str(error))) from error
-    click.echo(f"the {'discovery' if back else 'Consul'} agent of {printable(move.node)} can stop now")
+    click.echo(f"the {old.system} agent of {printable(old.node)} can stop now")

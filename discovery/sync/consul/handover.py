@@ -6,6 +6,8 @@ with the same ID and status, which lasts until its application reports to it or 
 
 from __future__ import annotations
 
+import functools
+import re
 import time
 from collections.abc import Callable, Iterator
 from http import HTTPStatus
@@ -73,8 +75,9 @@ class Agent:
         except ValueError as error:
             raise HandoverError(f"cannot decode the response of {self.system} for {path}: {error}") from None
 
-    def name(self) -> str:
-        """Return the agent's node name."""
+    @functools.cached_property
+    def node(self) -> str:
+        """The agent's node name."""
         match self.read("/v1/agent/self", _ANY):
             case {"Config": {"NodeName": str(name)}}:
                 return name
@@ -102,7 +105,7 @@ class Handover:
         report: receives a line of text for each step.
 
     Raises:
-        HandoverError: from any method, and if the agents have different names.
+        HandoverError: from any method, and if the names of the agents do not match.
     """
 
     def __init__(
@@ -112,18 +115,17 @@ class Handover:
         self._old, self._new = (discovery, consul) if back else (consul, discovery)
         self._sync = sync
         self._report = report
-        self.node: Final = consul.name()
+        name = consul.node.lower()
         discovery.send("GET", "/api/v1/cluster")  # it fails if this is a Consul agent too
-        if (other := discovery.name()) != self.node.lower() and other != self.node:
+        if discovery.node not in (name.partition(".")[0], re.sub(r"[^a-z0-9]", "-", name)):
             raise HandoverError(
-                f"the Consul agent is {self.node!r}, but the discovery agent is {other!r}; "
+                f"the Consul agent is {consul.node!r}, but the discovery agent is {discovery.node!r}; "
                 "run this command on one host, and give its discovery agent the Consul node name as --id"
             )
 
     def require_no_sessions(self) -> None:
         """Refuse to continue if the old agent has sessions, whose users would take their locks again elsewhere."""
-        name = self.node if self._old is self._consul else self._discovery.name()
-        if sessions := self._old.read(f"/v1/session/node/{quote(name, safe='')}", _ANY):
+        if sessions := self._old.read(f"/v1/session/node/{quote(self._old.node, safe='')}", _ANY):
             names = ", ".join(sorted(session.get("Name") or session["ID"] for session in sessions))
             raise HandoverError(
                 f"the {self._old.system} agent has sessions, which do not move: {names}. Their locks could get a "
@@ -144,14 +146,14 @@ class Handover:
     def wait_for_copies(self, timeout_s: float) -> None:
         """Wait until Consul has the sync's copy of each service, so that its own agent can leave."""
         remedy = f"check that the sync {self._sync!r} runs with --direction both and selects them, or pass --one-way"
-        node = copies.node_name(self.node, self._sync)
+        node = copies.node_name(self._discovery.node, self._sync)
         self._wait(lambda service: self._is_as_healthy(service, self._consul.entry(node, service)), timeout_s, remedy)
 
     def wait_for_new_agent(self, timeout_s: float) -> None:
         """Wait until the new agent's catalog has each service, and it is as healthy as on the old agent."""
 
         def has_arrived(service: Service) -> bool:
-            entry = self._new.entry(self.node, service)
+            entry = self._new.entry(self._new.node, service)
             return self._is_as_healthy(service, entry) and entry is not None and not entry.service.mirror
 
         self._wait(has_arrived, timeout_s, f"check them on the {self._new.system} agent")
@@ -165,7 +167,7 @@ class Handover:
             self._discovery.send("PUT", path)
 
         def is_mirrored(service: Service) -> bool:
-            entry = self._discovery.entry(self.node, service)
+            entry = self._discovery.entry(self._consul.node, service)
             checks = {check.check_id for check in entry.checks or ()} if entry else set()
             return entry is not None and bool(entry.service.mirror) and _HANDOVER_CHECK not in checks
 
