@@ -62,7 +62,8 @@ class ConsulAdapter:
         """Return the records of a service from a consistent read. Raises SourceUnavailable."""
         if not self._selection.includes_name(key[1]):
             return []
-        names, entries = self._names(key[1], timeout_s), {}
+        names = self._names(key[1], timeout_s)
+        entries: dict[str, HealthEntry] = {}
         for name in names:
             response = self._client.get(f"/v1/health/service/{quote(name, safe='')}", timeout_s=timeout_s)
             self._require_unfiltered(response)

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from http import HTTPStatus
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 import httpx2
 import msgspec
@@ -51,7 +51,7 @@ class ConsulError(SourceUnavailable):
         self.status: Final = status
 
 
-class Response(NamedTuple):
+class Response(msgspec.Struct, frozen=True):
     """A response of Consul.
 
     Args:

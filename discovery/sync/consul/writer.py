@@ -111,10 +111,12 @@ class _Transactions:
     def read(self) -> Catalog:
         """Return what the sync has written. Raises SourceUnavailable."""
         nodes = self._client.get("/v1/catalog/nodes").decode(objects.NODES)
-        dump = self._client.get(objects.DUMP_PATH, {"filter": f'"{objects.SYNC_META_KEY}" in Meta'})
+        dump = self._client.get(objects.DUMP_PATH, {"filter": f'"{objects.SYNC_META_KEY}" in Meta'}).decode(
+            objects.DUMP
+        )
         if not nodes or self._client.unreadable([("node", "")]):
             raise SourceUnavailable('the Consul token may not read all nodes; allow "write" on node_prefix ""')
-        return Catalog(self.sync, nodes, dump.decode(objects.DUMP))
+        return Catalog(self.sync, nodes, dump)
 
     def apply(self, catalog: Catalog, services: Mapping[str, Mapping[Place, Copy]]) -> tuple[bool, list[str]]:
         """Write the differences. Return whether there were any that Consul did not refuse, and the problems."""
