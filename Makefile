@@ -28,7 +28,7 @@ install = PYTHONSAFEPATH= $(if $(HAVE_UV),uv pip install --python $(1)/bin/pytho
 
 SEEDS ?= 1..200
 T ?= tests
-BENCHMARKS ?= consul http xds slow_disk dns scale agents
+BENCHMARKS ?= consul http xds slow_disk dns scale agents sync
 PROCFILE ?= Procfile
 # pytest-xdist workers. Tests that start processes mostly wait, so they get more workers than there are cores.
 CORES := $(shell nproc)
