@@ -19,13 +19,14 @@ from discovery.api.request.pagination import SLICE
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, requests, views
 from discovery.api.schema.responses import Cluster, Health, Member, Quota, Role
+from discovery.core import sites
 from discovery.core.acl import EVERYTHING, AccessTarget
 from discovery.errors import FieldError, Unavailable
 from discovery.model import Event
 from discovery.raft.protocol.types import MemberStatus
 from discovery.registry.topics import index_of
 
-EVENTS_QUERY: Final = frozenset({"namespace", "service", "since", "limit"})
+EVENTS_QUERY: Final = frozenset({"namespace", "service", "site", "since", "limit"})
 RESOLVE_QUERY: Final = frozenset({"name", "type", "client"})
 READY_FOR: Final = ("dns", "reads", "writes")
 METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
@@ -46,7 +47,11 @@ async def events(call: Call) -> web.StreamResponse:
         await blocking.wait_for_revision(call, since, limits.AHEAD_S_MAX)
         store = call.store
     index, revision = index_of(store, topics.events(call)), store.revision
-    items = await _last_events(call, store.events(since, namespace, service), limit)
+    candidates = store.events(since, namespace, service)
+    if (site := call.option("site")) is not None:
+        suffix = sites.mirror_namespace("", requests.name("site", site))
+        candidates = [event for event in candidates if event.namespace.endswith(suffix)]
+    items = await _last_events(call, candidates, limit)
     return call.read_response({"events": items}, index, revision)
 
 

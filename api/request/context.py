@@ -320,7 +320,7 @@ class Call:
         if (lease := self.store.lease(lease_id)) is None:
             return
         attached = [
-            *(AccessTarget(item[0], item[1]) for item in lease.instances),
+            *(AccessTarget(*service) for service in {item[:2] for item in lease.instances}),
             *(AccessTarget(key=key) for key in lease.keys),
         ]
         if not all(self.access.allows(*consul_names.required_permission("register", item)) for item in attached):

@@ -1,11 +1,13 @@
 """The keys in which syncs record what they own. No I/O.
 
-An *owner* is the name that the replicas of one sync share. Its keys are below ``sync/kubernetes/OWNER/``:
+An *owner* is the name that the replicas of one sync share. Its keys are below ``sync/KIND/OWNER/``:
 
 ==========================  ==========================================================================
 ``lease/SHARD``             the ID of a lease that holds instances; attached to that lease
 ``replica/LEASE``           the namespaces that one replica mirrors; attached to that replica's lease
-``service/NAMESPACE/NAME``  a *claim*: the settings that the owner wants for a service; it has no lease
+``connected/LEASE``         exists while one replica follows the source; attached to a short lease
+``stale``                   a :class:`Stale`, while no replica does; attached to a lease of the instances
+``service/NAMESPACE/NAME``  a *claim*: the settings that a Kubernetes sync wants for a service; no lease
 ==========================  ==========================================================================
 
 Settings cannot have a lease. Instead, the leader removes the claims and settings of an owner that has no leased key.
@@ -20,11 +22,23 @@ import msgspec
 
 from discovery import limits, model
 
+ALL: Final = "sync/"
 KUBERNETES: Final = "kubernetes"
-ROOT: Final = f"sync/{KUBERNETES}/"
+CLUSTER: Final = "cluster"
+ROOT: Final = f"{ALL}{KUBERNETES}/"
 LEASE: Final = "lease"
 REPLICA: Final = "replica"
+CONNECTED: Final = "connected"
+STALE: Final = "stale"
 CLAIM: Final = "service"
+_YEAR_10000_S: Final = 253_402_300_800
+
+
+class Stale(msgspec.Struct, frozen=True):
+    """The value of a stale key: the Unix time from which no replica reaches the source, and the first error."""
+
+    since: Annotated[float, msgspec.Meta(ge=0, lt=_YEAR_10000_S - 1)]
+    reason: str = ""
 
 
 class Port(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -69,17 +83,25 @@ def _without_addresses(settings: Settings) -> Settings:
 
 def stale_key(sync: str) -> str:
     """Return the key that exists while no replica of the sync ``KIND/NAME`` can reach its source."""
-    return f"sync/{sync}/stale"
+    return f"{ALL}{sync}/{STALE}"
+
+
+def decode_stale(value: bytes) -> Stale | None:
+    """Return the value of a stale key, or ``None`` if no sync wrote it."""
+    try:
+        return msgspec.json.decode(value, type=Stale)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
 
 
 def site_sync(site: str) -> str:
     """Return the name of the sync that mirrors a site."""
-    return f"cluster/{site}"
+    return f"{CLUSTER}/{site}"
 
 
 def prefix(owner: str, kind: str = KUBERNETES) -> str:
     """Return the prefix of an owner's keys."""
-    return f"sync/{kind}/{owner}/"
+    return f"{ALL}{kind}/{owner}/"
 
 
 def claim_key(owner: str, namespace: str, service: str) -> str:
@@ -89,7 +111,7 @@ def claim_key(owner: str, namespace: str, service: str) -> str:
 
 def split(key: str) -> tuple[str, str, str]:
     """Split a key of a sync into its owner's name, the kind of the key and the rest. Missing parts are empty."""
-    owner, _, rest = key.removeprefix("sync/").partition("/")[2].partition("/")
+    owner, _, rest = key.removeprefix(ALL).partition("/")[2].partition("/")
     kind, _, name = rest.partition("/")
     return owner, kind, name
 

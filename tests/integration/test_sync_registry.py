@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from discovery.client.http import Client
-from discovery.sync.engine.model import Coverage, DesiredState, Key, Owner
+from discovery.sync.engine.model import Coverage, DesiredState, Key, Owner, SourceHealth
 from discovery.sync.engine.reconciler import Reconciler
+from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.work_queue import WorkQueue
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Node, eventually, running_cluster
@@ -39,6 +40,12 @@ class FixedSource:
 
     fetch = cached
 
+    def health(self) -> SourceHealth:
+        return SourceHealth(connected=True)
+
+    def withdraw(self, expired: bool) -> tuple[str, ...]:
+        return ()
+
     def problems(self) -> list[str]:
         return []
 
@@ -47,7 +54,7 @@ class FixedSource:
 def running_sync(url: str, token: str) -> Iterator[Reconciler]:
     stopped = threading.Event()
     with Client([url], token) as client:
-        reconciler = Reconciler(client, FixedSource(), WorkQueue(), Owner("blue", "owner"), 3.0)
+        reconciler = Reconciler(client, FixedSource(), WorkQueue(), Owner("blue", "owner"), Settings(3.0))
         thread = threading.Thread(target=reconciler.run, args=(stopped.is_set, client.close))
         thread.start()
         try:

@@ -29,6 +29,7 @@ from discovery.system import log
 
 if TYPE_CHECKING:
     from discovery.sync.engine.adapter import Adapter
+    from discovery.sync.engine.records import AdapterSource
     from discovery.sync.engine.tasks import Task
 
 Callback = Callable[..., None]
@@ -230,12 +231,13 @@ def run(kind: str, name: str, adapter: Adapter | None, common: SyncOptions, task
     from discovery.sync.engine.records import AdapterSource
 
     owner, queue = Owner(name, kind=kind), WorkQueue()
-    run_source(owner, None if adapter is None else AdapterSource(adapter, owner.sync, queue.add), queue, common, tasks)
+    run_source(owner, None if adapter is None else AdapterSource(adapter, owner, queue), queue, common, tasks)
 
 
 def run_source(
-    owner: Owner, source: Source | None, queue: WorkQueue, common: SyncOptions, tasks: Sequence[Task] = ()
-) -> None:
+    owner: Owner, source: Source | AdapterSource | None, queue: WorkQueue, common: SyncOptions,
+    tasks: Sequence[Task] = (),
+) -> None:  # fmt: skip
     """Run a sync whose source has its own cache, and adds its changes to ``queue``."""
     from discovery.sync.engine import runner
 

@@ -12,10 +12,10 @@ import click
 from discovery.cli.common import options
 from discovery.cli.common.command import Command
 from discovery.cli.sync.common import SECTIONS, SyncOptions, run_source, split_names, sync_options, validate_label
-from discovery.sync.engine.model import Owner
+from discovery.sync.engine.model import CLUSTER_META_KEY, Owner
 from discovery.sync.engine.work_queue import WorkQueue
 from discovery.sync.kubernetes.cache import ObjectCache
-from discovery.sync.kubernetes.convert import ANSWER_MODES, CLUSTER_META_KEY, AnswerMode
+from discovery.sync.kubernetes.convert import ANSWER_MODES, AnswerMode
 
 logger: Final = logging.getLogger(__name__)
 

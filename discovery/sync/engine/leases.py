@@ -4,6 +4,9 @@ Instances are attached to a few *shared* leases. Their IDs are stored in keys at
 all that it finds there, so a restarted or second replica continues without a gap. Each replica also has a lease of its
 own, with a key that lists the namespaces that it mirrors. A token need not permit that key: the leader also takes a
 shared lease as a sign of life.
+
+The Kubernetes sync assigns services to a fixed number of leases, as its earlier releases do. An adapter's instances
+fill one lease after another, so neither a service nor the sync is limited by the size of a lease.
 """
 
 from __future__ import annotations
@@ -25,6 +28,8 @@ from discovery.sync.engine.registry import Registry
 logger: Final = logging.getLogger(__name__)
 
 SHARDS: Final = 16  # services are sharded over leases, because one holds at most limits.LEASE_ATTACHMENTS_MAX instances
+FILL_MAX: Final = 2_000  # instances to which one replica fills a lease; other replicas may add as many meanwhile
+REFILL_S: Final = 60.0  # time between searches for leases whose instances have been removed
 ANNOUNCE_RETRY_S: Final = 30.0  # time between attempts to store a forbidden replica key
 
 
@@ -32,17 +37,19 @@ class Leases:
     """The leases that one replica renews.
 
     Args:
-        on_lost: called after a lease has expired or was revoked, with a test for the services that it held.
+        on_lost: called after a lease has ended, with its ID and a test for the services assigned to it.
 
     Attributes:
         renew_at: the time of the next renewal.
+        shortest_ttl_s: the shortest TTL at the last renewal.
     """
 
     def __init__(
-        self, registry: Registry, observer: Observer, ttl_s: float, on_lost: Callable[[Callable[[Key], bool]], None],
-        clock: Callable[[], float],
+        self, registry: Registry, observer: Observer, ttl_s: float, clock: Callable[[], float],
+        on_lost: Callable[[str, Callable[[Key], bool]], None],
     ) -> None:  # fmt: skip
         self.renew_at = clock()
+        self.shortest_ttl_s = ttl_s
         self._registry = registry
         self._observer = observer
         self._ttl_s = ttl_s
@@ -50,6 +57,9 @@ class Leases:
         self._clock = clock
         self._prefix = f"kv/{registry.owner.prefix}"
         self._shared: dict[int, str] = {}
+        self._ids: set[str] = set()  # the values of `_shared`
+        self._open = (-1, 0)  # the shard that is being filled, and the room that it has left
+        self._refill_at = clock()
         self._own = ""
         self._forbidden_at: float | None = None  # when the replica key was last refused
 
@@ -60,13 +70,12 @@ class Leases:
                 self.lost(lease)
         for shard, lease in self._observer.leases.items():
             if self._shared.get(shard) != lease:
-                self._shared[shard] = lease
-                self.renew_at = self._clock()
+                self._hold(shard, lease)
 
     def announce(self, coverage: Coverage) -> None:
         """Store this replica's key, unless it is up to date. If the token forbids that, hold a shared lease."""
         if self._forbidden_within(ANNOUNCE_RETRY_S):
-            self._hold_any()
+            self.any()
             return
         while not self._own or self._observer.replicas.get(self._own) != coverage:
             self._own = self._own or self._grant()
@@ -88,21 +97,33 @@ class Leases:
                 self._registry.owner.prefix,
             )
         self._forbidden_at = self._clock()
-        self._hold_any()
+        self.any()
 
     def _forbidden_within(self, seconds: float) -> bool:
         return self._forbidden_at is not None and self._clock() - self._forbidden_at < seconds
 
-    def _hold_any(self) -> None:
-        if not self._shared:
-            self._for_shard(0)
+    def any(self) -> str:
+        """Return a shared lease, and grant one if there is none."""
+        return self._for_shard(min(self._shared, default=0))
+
+    def is_shared(self, lease: str) -> bool:
+        """Return whether a lease is one of the shared leases."""
+        return lease in self._ids
+
+    def _hold(self, shard: int, lease: str) -> None:
+        self._shared[shard] = lease
+        self._ids = set(self._shared.values())
+        self.renew_at = self._clock()
 
     def others_cover(self, namespace: str) -> bool:
         """Return whether another replica may mirror a namespace."""
+        return any(coverage.includes(namespace) for coverage in self.other_coverages())
+
+    def other_coverages(self) -> set[Coverage]:
+        """Return the namespaces that other replicas may mirror."""
         if self._forbidden_within(2 * ANNOUNCE_RETRY_S):  # replicas with the same token have no key either
-            return True
-        replicas = self._observer.replicas
-        return any(coverage.includes(namespace) for lease, coverage in replicas.items() if lease != self._own)
+            return {Coverage()}
+        return {coverage for lease, coverage in self._observer.replicas.items() if lease != self._own}
 
     def renew_if_due(self) -> None:
         """Renew all leases if due. A lease keeps the TTL that it was granted with, so the shortest sets the pace."""
@@ -115,6 +136,7 @@ class Leases:
                 self.lost(lease)
             else:
                 shortest_s = min(shortest_s, ttl_s)
+        self.shortest_ttl_s = shortest_s
         self.renew_at = now + shortest_s / HEARTBEATS_PER_TTL
 
     def lost(self, lease: str) -> None:
@@ -122,23 +144,40 @@ class Leases:
         logger.warning("lease %s has expired; registering again", lease)
         shards = {shard for shard, other in self._shared.items() if other == lease}
         self._shared = {shard: other for shard, other in self._shared.items() if other != lease}
+        self._ids.discard(lease)
         self._observer.leases = {shard: other for shard, other in self._observer.leases.items() if other != lease}
         if self._own == lease:
             self._own = ""
-        self._on_lost(lambda key: _shard(key) in shards)
+        self._on_lost(lease, lambda key: _shard(key) in shards)
 
     def for_service(self, key: Key) -> str:
         """Return the lease for a service's instances: the one stored for its shard, or else a new one."""
         return self._for_shard(_shard(key))
+
+    def for_new_instance(self) -> str:
+        """Return a lease that has room for one more instance."""
+        shard, room = self._open
+        while room <= 0:
+            shard += 1
+            if shard not in self._shared and self._clock() >= self._refill_at:
+                shard, self._refill_at = 0, self._clock() + REFILL_S
+            response = self._registry.request("GET", f"leases/{self._for_shard(shard)}", allow=(404,))
+            room = FILL_MAX - (len(response.json()["instances"]) if response.ok else 0)
+            room = room if room >= FILL_MAX // 4 else 0  # a few free places are not worth a request
+        self._open = shard, room - 1
+        return self._for_shard(shard)
 
     def _for_shard(self, shard: int) -> str:
         path = f"{self._prefix}{sync_keys.LEASE}/{shard}"
         while shard not in self._shared:
             response = self._registry.request("GET", f"{path}?consistency=strong", allow=(404,))
             lease = response.body.decode("ascii") if response.ok else self._grant()
-            if response.ok or self._store(path, lease):
-                self._shared[shard] = lease
-                self.renew_at = self._clock()
+            if response.ok:
+                self._hold(shard, lease)
+            elif self._store(path, lease):
+                renew_at = min(self.renew_at, self._clock() + self._ttl_s / HEARTBEATS_PER_TTL)
+                self._hold(shard, lease)
+                self.renew_at = renew_at  # renewing all leases for each new one would take quadratic time
         return self._shared[shard]
 
     def _store(self, path: str, lease: str) -> bool:

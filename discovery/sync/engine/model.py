@@ -7,21 +7,67 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from discovery.core import sync_keys
+from discovery.core import sites, sync_keys
 from discovery.core.sync_keys import Settings
 
 Key = tuple[str, str]
 """The namespace and name of a service."""
 Body = dict[str, Any]
-Version = tuple[frozenset[tuple[str, int]], int]
-"""The revisions of an owner's instances of one service, and that of its claim."""
+CLUSTER_META_KEY: Final = "kubernetes-cluster"
+"""The ``meta`` key with which the Kubernetes sync marks its instances."""
 REGION_META_KEY: Final = "kubernetes-region"
 """The ``meta`` key of the instances whose locality the sync has set. All others inherit theirs."""
 MESSAGE_CHARS_MAX: Final = 500
 _DEFAULTS: Final[Body] = {
     "addresses": [], "networks": [], "ports": [], "hostname": None, "weight": 1, "priority": 0, "dns_ttl": None,
-    "tags": [], "meta": {}, "locality": "", "mirror": None,
+    "tags": [], "meta": {}, "locality": "", "warning": False, "mirror": None,
 }  # fmt: skip
+
+
+class Version(msgspec.Struct, frozen=True):
+    """The revisions of an owner's instances of one service, and that of its claim.
+
+    Args:
+        ids: the only IDs that it describes, or ``None`` for all.
+    """
+
+    instances: dict[str, int] = {}
+    claim: int = 0
+    ids: frozenset[str] | None = None
+
+
+class InstanceEvent(msgspec.Struct, frozen=True, gc=False):
+    """A change of an instance in the registry."""
+
+    namespace: str
+    service: str
+    id: str
+    kind: str
+    revision: int
+
+    @property
+    def key(self) -> Key:
+        """The service of the instance."""
+        return self.namespace, self.service
+
+    @property
+    def is_removal(self) -> bool:
+        """Whether the instance is certain to be gone. ``check_failed`` can also be a change of its status."""
+        return self.kind in ("deregistered", "expired", "revoked")
+
+
+class SourceHealth(msgspec.Struct, frozen=True):
+    """The state of a replica's connection to its source. While it starts, it is neither connected nor cut off.
+
+    Args:
+        connected: all of the source is loaded and followed.
+        outage: why a part of the source cannot be followed, or empty.
+        loaded: the number of an adapter's scopes that have been listed.
+    """
+
+    connected: bool = False
+    outage: str = ""
+    loaded: int = 0
 
 
 class DesiredState(msgspec.Struct, frozen=True):
@@ -31,11 +77,13 @@ class DesiredState(msgspec.Struct, frozen=True):
         settings: the request body for the service settings, or ``None`` if it needs none.
         instances: the request bodies by instance ID, without a lease.
         warnings: messages about data that could not be converted.
+        withdrawn: it is empty because the source has been unreachable for too long, so it needs no confirmation.
     """
 
     settings: Body | None = None
     instances: dict[str, Body] = {}
     warnings: tuple[str, ...] = ()
+    withdrawn: bool = False
 
 
 class Claim(msgspec.Struct, frozen=True):
@@ -68,6 +116,9 @@ class ActualState(msgspec.Struct, frozen=True):
         revisions: the revisions of all instances, including those of other clients.
         claim: the owner's claim.
         other_claims: the claims of other owners.
+        ids: the only IDs that this state describes, or ``None`` for all.
+        has_more: the owner has instances outside ``ids``.
+        withdrawn: the instances that must be removed whatever the source has, so that needs no confirmation.
     """
 
     instances: dict[str, Body] = {}
@@ -75,11 +126,15 @@ class ActualState(msgspec.Struct, frozen=True):
     settings: StoredSettings = StoredSettings()
     claim: Claim | None = None
     other_claims: tuple[Claim, ...] = ()
+    ids: frozenset[str] | None = None
+    has_more: bool = False
+    withdrawn: frozenset[str] = frozenset()
 
     @property
     def version(self) -> Version:
         """A value that changes whenever any process writes the owner's part of the service."""
-        return frozenset((id, self.revisions[id]) for id in self.instances), self.claim.revision if self.claim else 0
+        revisions = {id: self.revisions[id] for id in self.instances}
+        return Version(revisions, self.claim.revision if self.claim else 0, self.ids)
 
 
 class Owner(msgspec.Struct, frozen=True):
@@ -105,6 +160,15 @@ class Owner(msgspec.Struct, frozen=True):
         """The prefix of the owner's keys."""
         return sync_keys.prefix(self.name, self.kind)
 
+    @property
+    def site(self) -> str:
+        """The site whose mirror namespaces the owner writes, or an empty string if it writes local namespaces."""
+        return self.name if self.kind == sync_keys.CLUSTER else ""
+
+    def may_write(self, namespace: str) -> bool:
+        """Return whether the owner can have instances in a namespace, with any options."""
+        return sites.split(namespace)[1] == self.site
+
     def owns_id(self, id: str) -> bool:
         """Return whether an instance ID may be this owner's."""
         return not self.meta_key or id.startswith(f"{self.name}:")
@@ -113,7 +177,7 @@ class Owner(msgspec.Struct, frozen=True):
         """Return whether an instance from the API was registered by this owner."""
         if not self.meta_key:
             return bool(view.get("mirror", {}).get("sync") == self.sync)
-        return self.owns_id(view["id"]) and view["meta"].get(self.meta_key) == self.name
+        return "mirror" not in view and self.owns_id(view["id"]) and view["meta"].get(self.meta_key) == self.name
 
 
 class Coverage(msgspec.Struct, frozen=True):
@@ -140,7 +204,10 @@ class SourceUnavailable(Exception):
 
 
 class Source(Protocol):
-    """A system whose services are mirrored. It reports changes through the reconciler's work queue."""
+    """A system whose services are mirrored as a whole, with settings. It reports changes through the work queue.
+
+    Any other system has an :class:`~discovery.sync.engine.adapter.Adapter`.
+    """
 
     def coverage(self) -> Coverage:
         """Return the namespaces that this replica mirrors."""
@@ -167,6 +234,12 @@ class Source(Protocol):
     def fetch(self, key: Key, level: int, timeout_s: float) -> DesiredState:
         """Return the desired state from a consistent read that bypasses the cache. Raises SourceUnavailable."""
 
+    def health(self) -> SourceHealth:
+        """Return the state of the connection."""
+
+    def withdraw(self, expired: bool) -> tuple[str, ...]:
+        """Treat the parts of the source that are not followed as empty, or end that. Return their names."""
+
     def problems(self) -> Collection[str]:
         """Return the reasons why the cache may be incomplete or out of date."""
 
@@ -183,10 +256,19 @@ def mirrored_body(view: Mapping[str, Any]) -> Body:
     return body | {"status": view["status"], "host": view.get("host", "")}
 
 
+def pack(body: Body) -> bytes:
+    """Return a body as canonical JSON, which takes a fraction of the memory."""
+    return msgspec.json.encode(body, order="sorted")
+
+
+def unpack(data: bytes) -> Body:
+    """Reverse :func:`pack`."""
+    body: Body = msgspec.json.decode(data)
+    return body
+
+
 def registered_body(view: Mapping[str, Any]) -> Body:
     """Convert an instance from the API to the form of :attr:`DesiredState.instances`, so that they can be compared."""
-    if "mirror" in view:
-        return mirrored_body(view)
     ports = [{key: value for key, value in port.items() if value is not None} for port in view["ports"]]
     return {
         "addresses": list(view["addresses"]),

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import base64
 import contextlib
-from typing import Any
+import math
+from typing import Any, Final
 
 import msgspec
 
 from discovery.client.protocol import Response
 from discovery.core import sync_keys
-from discovery.sync.engine.model import Coverage, Key
+from discovery.sync.engine.model import Coverage, InstanceEvent, Key
 from discovery.sync.engine.registry import Registry
 
 
@@ -21,12 +22,24 @@ class Changes(msgspec.Struct):
     """The changes since the previous call of :meth:`Observer.take_changes`.
 
     Args:
-        services: those whose instances or claims were written.
-        resync: any service may be affected, because events were missed or the replicas have changed.
+        claims: the services whose claims were written.
+        events: the last event of each instance.
+        missed: events were missed, so any service may have changed.
     """
 
-    services: set[Key] = set()
-    resync: bool = False
+    claims: set[Key] = set()
+    events: list[InstanceEvent] = []
+    missed: bool = False
+
+
+class _Events(msgspec.Struct):
+    """The response of ``GET /api/v1/events``."""
+
+    events: list[InstanceEvent]
+
+
+_UNDATED: Final = sync_keys.Stale(math.inf)  # a key that no sync wrote: it never expires any data
+_decode_events: Final = msgspec.json.Decoder(_Events).decode
 
 
 class Observer:
@@ -36,12 +49,16 @@ class Observer:
         leases: the owner's shared leases, by shard.
         replicas: the coverage of each of the owner's replicas, by its lease.
         claimants: the revision of each owner's claim, by service.
+        connected: the leases of the replicas that follow the source.
+        stale: the value of the stale key, if it exists.
     """
 
     def __init__(self, registry: Registry) -> None:
         self.leases: dict[int, str] = {}
         self.replicas: dict[str, Coverage] = {}
         self.claimants: dict[Key, dict[str, int]] = {}
+        self.connected: set[str] = set()
+        self.stale: sync_keys.Stale | None = None
         self._registry = registry
         self._owner = registry.owner
         own = self._owner.prefix
@@ -61,11 +78,15 @@ class Observer:
         """Poll the registry and return the changes. After an error, the next call returns them."""
         revision = self.refresh_keys()
         if self._events_revision is None:
-            self._events_revision, self._changes.resync = revision, True
+            self._events_revision, self._changes.missed = revision, True
         elif revision > self._events_revision:  # a node that is behind would block the request
             self._read_events()
         changes, self._changes = self._changes, Changes()
         return changes
+
+    def skip_events(self) -> None:
+        """Stop reading the events so far. The next poll reports them as missed."""
+        self._events_revision = None
 
     def refresh_keys(self) -> int:
         """Read the sync keys again if any has changed. Return the registry's revision."""
@@ -106,6 +127,7 @@ class Observer:
         items = self._list(*self._scopes[self._scope])
         leases: dict[int, str] = {}
         claimants: dict[Key, dict[str, int]] = {}
+        self.connected, self.stale = set(), None
         for item in items:
             owner, kind, name = sync_keys.split(item["key"])
             if service := sync_keys.claimed_service(item["key"]):
@@ -113,9 +135,13 @@ class Observer:
             elif (owner, kind) == (self._owner.name, sync_keys.LEASE) and item["lease"]:
                 with contextlib.suppress(ValueError):  # not written by a sync
                     leases[int(name)] = item["lease"]
+            elif (owner, kind) == (self._owner.name, sync_keys.CONNECTED) and item["lease"]:
+                self.connected.add(item["lease"])
+            elif item["key"] == sync_keys.stale_key(self._owner.sync):
+                self.stale = sync_keys.decode_stale(base64.b64decode(item["value_base64"])) or _UNDATED
         for key in claimants.keys() | self.claimants.keys():
             if self.claimants.get(key) != claimants.get(key):
-                self._changes.services.add(key)
+                self._changes.claims.add(key)
         self.leases, self.claimants = leases, claimants
         self._set_replicas(items)
 
@@ -126,15 +152,14 @@ class Observer:
             if (owner, kind) == (self._owner.name, sync_keys.REPLICA) and item["lease"]:
                 with contextlib.suppress(ValueError, msgspec.DecodeError):  # not written by a sync
                     replicas[name] = msgspec.json.decode(base64.b64decode(item["value_base64"]), type=Coverage)
-        self._changes.resync |= set(replicas.values()) != set(self.replicas.values())
         self.replicas = replicas
 
     def _read_events(self) -> None:
-        response = self._registry.request("GET", f"events?since={self._events_revision}", allow=(410,))
+        site = f"&site={self._owner.site}" if self._owner.site else ""
+        response = self._registry.request("GET", f"events?since={self._events_revision}{site}", allow=(410,))
         if not response.ok:
-            self._events_revision = None
+            self.skip_events()
             return
         self._events_revision = int(response.headers["x-registry-revision"])
-        for event in response.json()["events"]:
-            if self._owner.owns_id(event["id"]):
-                self._changes.services.add((event["namespace"], event["service"]))
+        events = (event for event in _decode_events(response.body).events if self._owner.owns_id(event.id))
+        self._changes.events = list({(event.key, event.id): event for event in events}.values())

@@ -68,7 +68,7 @@ def plan(desired: DesiredState, actual: ActualState) -> Plan:
     changed = [
         PutInstance(id, body)
         for id, body in desired.instances.items()
-        if not is_registered(body, actual.instances.get(id))
+        if not is_registered(body, actual.instances.get(id)) and not _is_foreign(id, actual)
     ]
     puts = sorted(changed, key=lambda write: (write.body["status"] != "ready", write.id))
     deletes = [DeleteInstance(id) for id in sorted(actual.instances.keys() - desired.instances.keys())]
@@ -95,6 +95,16 @@ def plan(desired: DesiredState, actual: ActualState) -> Plan:
     if wanted is None:
         return Plan((*writes, SetClaim(None)))
     return Plan(tuple(writes), "" if target.includes(wanted) else CLAIMED_SETTINGS)
+
+
+def collisions(desired: DesiredState, actual: ActualState) -> list[str]:
+    """Return a message if instances are left out because another client has their IDs."""
+    ids = sorted(id for id in desired.instances if _is_foreign(id, actual))
+    return [f"another client has registered {id}; deregister it to let the sync register its own" for id in ids[:1]]
+
+
+def _is_foreign(id: str, actual: ActualState) -> bool:
+    return id in actual.revisions and id not in actual.instances
 
 
 def additions(desired: DesiredState, actual: ActualState) -> tuple[Write, ...]:

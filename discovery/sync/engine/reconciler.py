@@ -1,18 +1,22 @@
 """Make the registry match a source, one service at a time.
 
-A service is queued when it changes in the source or in the registry. The reconciler reads it from the registry, takes
-its desired state from the cache or, if :mod:`.trust` demands it, directly from the source, and writes the differences.
-If a paused replica still lands an outdated write, every replica sees the event and repairs the service.
+A service is queued when it changes in the source or in the registry. The reconciler takes its desired state from the
+cache or, if :mod:`.trust` demands it, directly from the source, and writes the differences. If a paused replica still
+lands an outdated write, every replica sees the event and repairs the service.
 
-Services that only need instances registered wait briefly for those queued behind them, and share bulk requests.
+A Kubernetes service is read from the registry and compared as a whole, with its settings. For an adapter,
+:mod:`.backlog` restricts both states to the instances that differ, and needs no read.
 
-Nothing is removed while the source is unreachable, because that implies nothing about the instances.
+Services that only need instances written wait briefly for those queued behind them, and share their requests.
+
+Nothing is removed because the source is unreachable, until the sync has been stale for too long (:mod:`.staleness`).
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
@@ -23,19 +27,23 @@ from discovery.client import bulk
 from discovery.client.protocol import HEARTBEATS_PER_TTL, retry_delay_s
 from discovery.client.runner import Sender
 from discovery.core.sync_keys import Settings
+from discovery.sync.engine.backlog import Backlog
 from discovery.sync.engine.backoff import SourceBackoff
 from discovery.sync.engine.leases import Leases
 from discovery.sync.engine.model import (
     ActualState,
     Claim,
+    Coverage,
     DesiredState,
+    InstanceEvent,
     Key,
     Owner,
     Source,
+    SourceHealth,
     SourceUnavailable,
     Version,
 )
-from discovery.sync.engine.observer import Observer
+from discovery.sync.engine.observer import Changes, Observer
 from discovery.sync.engine.pauses import PauseDetector
 from discovery.sync.engine.plan import (
     NEWEST_CLAIM,
@@ -46,27 +54,33 @@ from discovery.sync.engine.plan import (
     SetSettings,
     Write,
     additions,
+    collisions,
     plan,
     unfinished,
 )
+from discovery.sync.engine.records import AdapterSource
 from discovery.sync.engine.registry import (
     ConcurrentWrite,
+    InstanceDelete,
     InstancePut,
     LeaseExpired,
     PermanentError,
-    PutResult,
     Registry,
     TemporaryError,
+    WriteResult,
 )
+from discovery.sync.engine.request_pool import RequestPool
+from discovery.sync.engine.settings import Settings as SyncSettings
+from discovery.sync.engine.staleness import Staleness
 from discovery.sync.engine.telemetry import Telemetry
 from discovery.sync.engine.trust import Trust
 from discovery.sync.engine.work_queue import WorkQueue
 
 POLL_INTERVAL_S: Final = 0.5  # time between polls for the writes of other processes
-RESYNC_INTERVAL_S: Final = 300.0  # time between full comparisons with the registry
+RESYNC_INTERVAL_S: Final = 300.0  # time between full comparisons of the Kubernetes services
 RECHECK_S: Final = 1.0  # time between direct reads of a service whose cached state is known to be stale
 FETCH_S_MAX: Final = 5.0
-BATCH_S_MAX: Final = 0.2  # how long registrations wait for those of further services
+BATCH_S_MAX: Final = 0.2  # how long writes wait for those of further services
 WRITES_BEFORE_BATCH_MAX: Final = 10  # a service that needs more writes does not overtake them
 RETRY_S_MAX: Final = 2.0
 REJECTED_RETRY_S_MAX: Final = 30.0
@@ -77,10 +91,11 @@ CONTESTED: Final = (
 
 
 class _Batched(NamedTuple):
-    """A service whose registrations have not been sent yet."""
+    """A service whose writes have not been sent yet."""
 
     actual: ActualState
     puts: list[InstancePut]
+    deletes: list[InstanceDelete]
 
 
 class Reconciler:
@@ -88,12 +103,13 @@ class Reconciler:
 
     Args:
         queue: the queue to which ``source`` adds its changes.
-        ttl_s: the TTL of the leases.
+        pool: further connections to the registry, for concurrent requests.
     """
 
     def __init__(
-        self, client: Sender, source: Source, queue: WorkQueue, owner: Owner, ttl_s: float, *,
-        clock: Callable[[], float] = time.monotonic,
+        self, client: Sender, source: Source | AdapterSource, queue: WorkQueue, owner: Owner, settings: SyncSettings, *,
+        pool: RequestPool | None = None, clock: Callable[[], float] = time.monotonic,
+        wall_clock: Callable[[], float] = time.time,
     ) -> None:  # fmt: skip
         self.telemetry: Final = Telemetry(clock)
         self.pauses: Final = PauseDetector(clock)
@@ -101,13 +117,25 @@ class Reconciler:
         self._queue = queue
         self._owner = owner
         self._clock = clock
-        self._fetch_timeout_s = min(FETCH_S_MAX, ttl_s / HEARTBEATS_PER_TTL)  # the leases must outlast a hung source
-        self._registry = Registry(client, owner)
+        # The leases must outlast a hung source.
+        self._fetch_timeout_s = min(FETCH_S_MAX, settings.ttl_s / HEARTBEATS_PER_TTL)
+        self._registry = Registry(client, owner, pool)
         self._observer = Observer(self._registry)
-        self._leases = Leases(self._registry, self._observer, ttl_s, self._on_lease_lost, clock)
+        self._leases = Leases(self._registry, self._observer, settings.ttl_s, clock, self._on_lease_lost)
+        self._staleness = Staleness(self._registry, self._observer, self._leases, settings, clock, wall_clock)
         self._trust = Trust()
         self._backoff = SourceBackoff()
+        # Where both states of a service come from.
+        self._states: Backlog | Source = (
+            Backlog(source, self._registry, queue, self._trust, self._leases, self._keep_alive)
+            if isinstance(source, AdapterSource)
+            else source
+        )
         self._level = 0
+        self._health = SourceHealth()
+        self._withdrawn: tuple[str, ...] = ()
+        self._coverages: tuple[Coverage, set[Coverage]] | None = None
+        self._reload_due = True
         self._retry_at: dict[Key, float] = {}
         self._rejections: dict[Key, int] = {}
         self._deferred: set[Key] = set()
@@ -116,12 +144,50 @@ class Reconciler:
         self.telemetry.queued.set_function(queue.__len__)
         self.telemetry.registered.set_function(self._trust.instance_count)
         self.telemetry.replicas.set_function(lambda: len(self._observer.replicas))
+        self.telemetry.source_up.set_function(lambda: source.health().connected)
+        self.telemetry.stale.set_function(lambda: self._staleness.since is not None)
+        self.telemetry.stale_s.set_function(self._staleness.age_s)
 
     def problems(self) -> list[str]:
         """Return the reasons why this replica is not ready. Any thread may call this."""
         problem = self.telemetry.registry_problem
         unconfirmed = [f"cannot confirm changes: {reason}" for reason in self._backoff.reasons()]
         return [*self._source.problems(), *unconfirmed, *([f"registry: {problem}"] if problem else [])]
+
+    def is_idle(self) -> bool:
+        """Return whether the source is loaded and every change has been attempted."""
+        is_waiting = self._states.is_waiting() if isinstance(self._states, Backlog) else False
+        is_deferred = bool(self._deferred) and not self._backoff.reasons()
+        return self._health.connected and not (len(self._queue) or is_waiting or is_deferred)
+
+    def leave(self) -> float:
+        """Renew the leases a last time and stop counting as connected. Return for how long the data lasts."""
+        self._leases.renew_at = self._clock()
+        self._leases.renew_if_due()
+        self._staleness.disconnect()
+        return self._leases.shortest_ttl_s
+
+    def preview(self) -> Iterator[tuple[Key, Plan, list[str]]]:
+        """Yield the plan for each service and its problems, without any write. The source must be loaded."""
+        self._observer.refresh_keys()
+        self._leases.adopt()
+        self._leases.renew_at = math.inf
+        self._resync(reload=True)
+        self._queue_abandoned()
+        keys: list[Key] = []
+        while len(self._queue) and (queued := self._queue.pop(0.0)):
+            keys.append(queued)
+        for key in sorted(set(keys)):
+            desired, actual = DesiredState(), ActualState()
+            if not self._covers(key[0]):
+                actual = actual if self._leases.others_cover(key[0]) else self._read(key, with_settings=False)
+            elif isinstance(self._states, Backlog):
+                desired, actual = self._states.select(key, everything=True)
+            elif (cached := self._states.cached(key, self._level)) is not None:
+                self.telemetry.set_warnings(key, cached.warnings)
+                desired, actual = cached, self._read(key, with_settings=cached.settings is not None)
+            result = plan(desired, actual)
+            yield key, result, [*filter(None, [result.conflict]), *collisions(desired, actual)]
 
     def run(self, stopped: Callable[[], bool], reconnect: Callable[[], object]) -> None:
         """Reconcile until ``stopped()`` returns true. Call ``reconnect()`` after each failure of the registry."""
@@ -151,7 +217,9 @@ class Reconciler:
         idle_s = min(self._poll_at, self._leases.renew_at) - self._clock()
         key = self._queue.pop(max(0.0, min(wait_s, idle_s)))
         if key is not None:
+            self._batch[key] = _Batched(ActualState(), [], [])  # so that it is queued again after an error
             try:
+                self._check_stale_mark()
                 self._reconcile_batch(key)
             finally:
                 unsent, self._batch = list(self._batch), {}
@@ -165,37 +233,114 @@ class Reconciler:
         """Renew the leases if due. Long operations call this too, since a thousand requests can outlast a lease."""
         self.telemetry.progress()
         self._leases.renew_if_due()
+        self._staleness.renew_if_due()
 
-    def _on_lease_lost(self, held: Callable[[Key], bool]) -> None:
+    def _on_lease_lost(self, lease: str, is_assigned: Callable[[Key], bool]) -> None:
+        states = self._states
         self.telemetry.leases_lost.inc()
-        self._trust.lease_lost(held)
+        if isinstance(states, Backlog):
+            self._trust.lease_lost(lambda key: states.has_lease(key, lease))
+        else:
+            self._trust.lease_lost(is_assigned)
         self._poll_at = self._resync_at = self._clock()
+
+    def _covers(self, namespace: str) -> bool:
+        return self._owner.may_write(namespace) and self._source.coverage().includes(namespace)
+
+    def _is_standing_by(self) -> bool:
+        """Return whether the work is left to a connected replica. A Kubernetes replica may watch other namespaces."""
+        return self._staleness.standing_by and isinstance(self._states, Backlog)
 
     def _poll(self) -> None:
         now = self._clock()
+        if self._reload_due and isinstance(self._states, Backlog):
+            self._registry.require_mirrors()
+        if self._is_standing_by():
+            self._observer.skip_events()
         changes = self._observer.take_changes()
-        self._queue.add(sorted(changes.services))
-        if changes.resync:
-            self._resync_at = now
-        self._leases.adopt()
+        try:
+            self._leases.adopt()  # before the events, which hide the instances that a lost lease held
+        finally:
+            self._queue_changes(changes)
         self._keep_alive()
         self._leases.announce(self._source.coverage())
+        self._check_source()
         self._queue.add([key for key, due in self._retry_at.items() if due <= now])
         self._trust.expire(now)
-        if self._clock() >= self._resync_at:
-            self._resync()
+        if not self._is_standing_by():
+            self._queue_abandoned()
+            if self._reload_due or self._clock() >= self._resync_at:
+                self._resync(reload=self._reload_due)
         self._poll_at = self._clock() + POLL_INTERVAL_S
 
-    def _resync(self) -> None:
-        """Queue every service that the source has or the owner has written."""
+    def _queue_changes(self, changes: Changes) -> None:
+        """Queue the services that other processes have written."""
+        self._queue.add(sorted(changes.claims))
+        if isinstance(self._states, Backlog):
+            covered = set(filter(self._covers, {event.namespace for event in changes.events}))
+            self._states.poll(event for event in changes.events if event.namespace in covered)
+        else:
+            self._queue.add(sorted({event.key for event in changes.events if not self._is_known(event)}))
+        if changes.missed and not self._is_standing_by():
+            self._reload_due, self._coverages = True, None
+
+    def _is_known(self, event: InstanceEvent) -> bool:
+        """Return whether an event is that of the last write which this replica has seen or sent."""
+        revision = 0 if event.is_removal else event.revision
+        return self._trust.revision(event.key, event.id) == revision and event.key not in self._rejections
+
+    def _check_source(self) -> None:
+        """Update the stale mark, and compare all services if a part of the source has been loaded or withdrawn."""
+        health, was_standing_by = self._source.health(), self._is_standing_by()
+        try:
+            self._staleness.update(health)
+        finally:
+            self._reload_due |= was_standing_by and not self._is_standing_by()
+        withdrawn = self._source.withdraw(self._staleness.expired)
+        if (health.loaded, withdrawn) != (self._health.loaded, self._withdrawn):
+            self._resync_at = self._poll_at = self._clock()
+        self._health, self._withdrawn = health, withdrawn
+
+    def _check_stale_mark(self) -> None:
+        """Before a write, delete the mark if the source is back, or notice that another replica has deleted it."""
+        if self._staleness.expired:
+            self._observer.refresh_keys()
+        if self._staleness.since is not None:
+            self._check_source()
+
+    def _queue_abandoned(self) -> None:
+        """Queue the services that no replica mirrors, if the replicas' namespaces have changed."""
+        coverages = self._source.coverage(), self._leases.other_coverages()
+        if coverages == self._coverages:
+            return
+        if self._coverages is not None and coverages[0] != self._coverages[0]:
+            self._reload_due = True
+        keys = list(self._registry.services(lambda name: not (self._covers(name) or self._leases.others_cover(name))))
+        self._queue.add([*keys, *(key for key in self._claimed() if not self._covers(key[0]))], background=True)
+        self._coverages = coverages
+
+    def _claimed(self) -> list[Key]:
+        return [key for key, claims in self._observer.claimants.items() if self._owner.name in claims]
+
+    def _resync(self, *, reload: bool) -> None:
+        """Queue every service that the source has or the owner has written.
+
+        Args:
+            reload: events were missed, so any service in the mirrored namespaces may have the owner's instances.
+        """
         self._level = self._registry.level()
         self._observer.widen()
-        keys = {key for key, claims in self._observer.claimants.items() if self._owner.name in claims}
-        for key in self._registry.services():
-            self._keep_alive()
-            keys.add(key)
-        self._queue.add(sorted(keys.union(self._source.services())), background=True)
-        self._resync_at = self._clock() + RESYNC_INTERVAL_S
+        existing = list(self._registry.services(self._covers)) if reload else []
+        if not isinstance(self._states, Backlog):
+            keys = {*existing, *self._claimed(), *self._trust.services(), *self._source.services()}
+            self._queue.add(sorted(keys), background=True)
+        elif reload:
+            self._states.reload(existing)
+        else:
+            self._states.compare_all()
+        # Only settings change without an event.
+        self._resync_at = math.inf if isinstance(self._states, Backlog) else self._clock() + RESYNC_INTERVAL_S
+        self._reload_due = False
 
     def _retry(self, key: Key, delay_s: float) -> None:
         due = self._clock() + delay_s
@@ -212,7 +357,7 @@ class Reconciler:
     # Batches
 
     def _reconcile_batch(self, first: Key) -> None:
-        """Reconcile a service and, while the batch has registrations and room, the services queued behind it."""
+        """Reconcile a service and, while the batch has writes and room, the services queued behind it."""
         deadline = self._clock() + BATCH_S_MAX
         key: Key | None = first
         while key is not None:
@@ -221,7 +366,7 @@ class Reconciler:
             self._batch.pop(key, None)  # it has changed again
             with self._handling_errors(key):
                 self._reconcile(key)
-            count = sum(len(service.puts) for service in self._batch.values())
+            count = sum(len(service.puts) + len(service.deletes) for service in self._batch.values())
             key = self._queue.pop(0.0) if 0 < count < bulk.ITEMS_MAX and self._clock() < deadline else None
         self._flush()
 
@@ -240,16 +385,20 @@ class Reconciler:
     def _flush(self) -> None:
         """Send the batch, and record the outcome for each of its services. Raises TemporaryError."""
         results = iter(self._put([put for service in self._batch.values() for put in service.puts]))
+        put_results = {key: list(itertools.islice(results, len(service.puts))) for key, service in self._batch.items()}
+        # A service keeps its old instances until the new ones are registered or rejected.
+        deletes = {key: service.deletes for key, service in self._batch.items() if _is_final(put_results[key])}
+        results = iter(self._delete([delete for group in deletes.values() for delete in group]))
         batch, self._batch = self._batch, {}
         failure: TemporaryError | None = None
-        for key, (actual, puts) in batch.items():
-            own = list(itertools.islice(results, len(puts)))
+        for key, (actual, puts, _) in batch.items():
+            own = [*put_results[key], *itertools.islice(results, len(deletes.get(key, ())))]
             try:
                 with self._handling_errors(key):
-                    instances = dict(actual.version[0])
-                    rejections = _record_puts(puts, own, instances)
+                    version = actual.version
+                    rejections = _record_results([*puts, *deletes.get(key, ())], own, version.instances)
                     self._report(key, rejections[:1])
-                    self._trust.record(key, (frozenset(instances.items()), actual.version[1]))
+                    self._trust.record(key, version)
             except TemporaryError as error:
                 failure = error
         if failure is not None:
@@ -261,12 +410,13 @@ class Reconciler:
             self._flush()
 
     def _apply_or_batch(self, key: Key, desired: DesiredState, actual: ActualState) -> None:
-        """Add a service to the batch if it only needs registrations, and otherwise write it now."""
+        """Add a service to the batch if it only needs instances written, and otherwise write it now."""
         result = plan(desired, actual)
         puts = [write for write in result.writes if isinstance(write, PutInstance)]
-        if puts and result == Plan(tuple(puts)):
+        deletes = [write for write in result.writes if isinstance(write, DeleteInstance)]
+        if result.writes and result == Plan((*puts, *deletes)) and not collisions(desired, actual):
             self._trust.wrote(key, desired)
-            self._batch[key] = _Batched(actual, self._conditional(key, puts, actual))
+            self._batch[key] = _Batched(actual, self._conditional(key, puts, actual), _deletes(key, deletes, actual))
             return
         if len(result.writes) > WRITES_BEFORE_BATCH_MAX:
             self._flush_early()
@@ -277,20 +427,35 @@ class Reconciler:
     def _reconcile(self, key: Key) -> None:
         deferred = key in self._deferred
         self._deferred.discard(key)
-        if not self._source.coverage().includes(key[0]):
+        states = self._states
+        if isinstance(states, Backlog) and (self._is_standing_by() or not self._covers(key[0])):
+            states.skip(key)
+        if self._is_standing_by():
+            self._report(key, ())
+        elif not self._covers(key[0]):
             self._remove_if_abandoned(key)
-            return
-        cached = self._source.cached(key, self._level)
-        if cached is None:
+        elif isinstance(states, Backlog):
+            cached, actual = states.select(key)
+            if actual.ids:
+                self._decide(key, cached, actual, may_defer=False)  # the backlog defers single instances
+            elif states.is_settled(key):
+                self._report(key, ())
+                self._trust.record(key, actual.version)
+        elif (desired := states.cached(key, self._level)) is None:
             self._retry(key, 0.0)
-            return
-        self.telemetry.set_warnings(key, cached.warnings)
-        actual = self._read(key, with_settings=cached.settings is not None)
+        else:
+            self.telemetry.set_warnings(key, desired.warnings)
+            actual = self._read(key, with_settings=desired.settings is not None)
+            self._decide(key, desired, actual, may_defer=not deferred)
+
+    def _decide(self, key: Key, cached: DesiredState, actual: ActualState, *, may_defer: bool) -> None:
+        """Write a service from the cache, confirm it with the source first, or wait."""
         self._trust.suspect(self.pauses.tick())
         trusted = self._trust.allows_cache(key, actual.version, self._clock())
-        if trusted or not (self._trust.is_stale(key) or plan(cached, actual).writes):
+        withdrawn = cached.withdrawn or actual.ids == actual.withdrawn
+        if trusted or withdrawn or not (self._trust.is_stale(key) or plan(cached, actual).writes):
             self._apply_or_batch(key, cached, actual)
-        elif not deferred and self._trust.written_by_others(key, actual.version):
+        elif may_defer and self._trust.written_by_others(key, actual.version):
             self._deferred.add(key)  # usually another replica got the same change a moment earlier
             self._retry(key, 0.0)
         elif (reason := self._backoff.hold(key, self._clock())) is not None:
@@ -302,7 +467,9 @@ class Reconciler:
     def _await_source(self, key: Key, cached: DesiredState, actual: ActualState, reason: str) -> None:
         """Handle a change that cannot be confirmed. Only a service that is missing is written, from the cache."""
         problems = [f"cannot confirm a change: {reason}"]
-        if self._trust.begin_restore(key, actual):
+        if actual.withdrawn:
+            problems += self._write(key, [DeleteInstance(id) for id in sorted(actual.withdrawn)], cached, actual)[1]
+        elif self._trust.begin_restore(key, actual):
             writes = additions(cached, actual)
             version, rejections = self._write(key, writes, cached, actual)
             problems += rejections
@@ -322,16 +489,24 @@ class Reconciler:
         """
         if (level := self._registry.level()) != self._level:  # another replica may have noticed it first
             self._level, self._resync_at = level, self._clock()
-        actual = self._read(key, with_settings=True)
+        states, timeout_s = self._states, self._fetch_timeout_s
+        if isinstance(states, Backlog):
+            cached, actual = states.select(key, everything=True)  # because the source can only read a whole service
+        else:
+            actual = self._read(key, with_settings=True)
         try:
-            desired = self._source.fetch(key, self._level, self._fetch_timeout_s)
+            if isinstance(states, Backlog):
+                desired = states.fetch(key, actual, timeout_s)
+                stale = desired != states.cached(key, actual)
+            else:
+                desired = states.fetch(key, self._level, timeout_s)
+                stale = desired != states.cached(key, self._level)
         except SourceUnavailable as error:
             self.telemetry.fetches.labels("failed").inc()
             self._backoff.failed(key, error, self._clock())
             self._await_source(key, cached, actual, str(error))
             return
         self._queue.add(self._backoff.succeeded(key))
-        stale = desired != self._source.cached(key, self._level)
         self.telemetry.fetches.labels("stale" if stale else "current").inc()
         if stale:
             self._trust.suspect(self._clock())
@@ -376,7 +551,7 @@ class Reconciler:
     def _apply(self, key: Key, desired: DesiredState, actual: ActualState, *, contested: bool = False) -> Version:
         """Write the differences and return the resulting version."""
         result = plan(desired, actual)
-        writes, problems = result.writes, [result.conflict] if result.conflict else []
+        writes, problems = result.writes, [*filter(None, [result.conflict]), *collisions(desired, actual)]
         if contested and writes:
             writes = tuple(w for w in writes if isinstance(w, PutInstance) and w.id not in actual.revisions)
             problems.append(CONTESTED)
@@ -393,32 +568,34 @@ class Reconciler:
                 self._leases.for_service(key)  # the leader removes settings only after this lease has ended
         if writes:
             self._trust.wrote(key, desired)
-        instances = {id: actual.revisions[id] for id in actual.instances}
-        claim_revision = actual.version[1]
+        instances, claim_revision = actual.version.instances, actual.version.claim
         rejections: dict[type[Write], str] = {}  # the first of each kind
-        for write in _group_puts(writes):
+        for write in _group(writes):
             self._keep_alive()
             try:
                 if isinstance(write, list):
-                    puts = self._conditional(key, write, actual)
-                    for rejection in _record_puts(puts, self._put(puts), instances):
-                        rejections.setdefault(PutInstance, rejection)
+                    for rejection in self._write_instances(key, write, actual, instances):
+                        rejections.setdefault(type(write[0]), rejection)
                     continue
-                if isinstance(write, DeleteInstance):
-                    self._registry.delete_instance(key, write.id, actual.revisions[write.id])
-                    del instances[write.id]
-                elif rejections.keys() & {SetClaim, SetSettings}:
+                if rejections.keys() & {SetClaim, SetSettings}:
                     continue  # settings must not exist without a claim
-                elif isinstance(write, SetClaim):
+                if isinstance(write, SetClaim):
                     claim_revision = self._registry.set_claim(key, write.settings, claim_revision)
                 else:
                     self._registry.set_settings(key, write.settings, actual.settings, self._level)
-                if isinstance(write, SetClaim | SetSettings):
-                    self._after_settings_write(key, actual)
-                self.telemetry.writes.labels(_WRITE_LABELS[type(write)]).inc()
+                self._after_settings_write(key, actual)
+                self.telemetry.writes.labels(WRITE_LABELS[type(write)]).inc()
             except PermanentError as error:
-                rejections.setdefault(PutInstance if isinstance(write, list) else type(write), str(error))
-        return (frozenset(instances.items()), claim_revision), list(rejections.values())
+                rejections.setdefault(type(write[0] if isinstance(write, list) else write), str(error))
+        return Version(instances, claim_revision, actual.ids), list(rejections.values())
+
+    def _write_instances(
+        self, key: Key, writes: Sequence[PutInstance | DeleteInstance], actual: ActualState, revisions: dict[str, int]
+    ) -> list[str]:
+        """Send writes of one kind, update ``revisions``, and return the rejections."""
+        puts = self._conditional(key, [write for write in writes if isinstance(write, PutInstance)], actual)
+        deletes = _deletes(key, [write for write in writes if isinstance(write, DeleteInstance)], actual)
+        return _record_results([*puts, *deletes], [*self._put(puts), *self._delete(deletes)], revisions)
 
     def _after_settings_write(self, key: Key, before: ActualState) -> None:
         """Read the service again soon, because another replica may be writing its claim or settings too."""
@@ -427,47 +604,81 @@ class Reconciler:
         self._retry(key, 0.0)
 
     def _conditional(self, key: Key, writes: Sequence[PutInstance], actual: ActualState) -> list[InstancePut]:
-        lease = self._leases.for_service(key)
-        return [InstancePut(key, write.id, write.body, lease, actual.revisions.get(write.id, 0)) for write in writes]
+        """Assign leases to registrations, and make each depend on the revision in ``actual``."""
+        puts = []
+        for write in writes:
+            moves = False
+            if isinstance(self._states, Backlog):
+                current = self._states.lease_of(key, write.id)
+                lease = current if current and self._leases.is_shared(current) else self._leases.for_new_instance()
+                moves = current not in (None, lease)
+            else:
+                lease = self._leases.for_service(key)
+            puts.append(InstancePut(key, write.id, write.body, lease, actual.revisions.get(write.id, 0), moves))
+        return puts
 
-    def _put(self, puts: Sequence[InstancePut]) -> list[PutResult]:
+    def _put(self, puts: Sequence[InstancePut]) -> list[WriteResult]:
         results = self._registry.put_instances(puts, self._keep_alive)
-        if count := sum(isinstance(result, int) for result in results):
-            self.telemetry.writes.labels(_WRITE_LABELS[PutInstance]).inc(count)
+        for put, result in zip(puts, results, strict=True):
+            self._on_result(put, result)
         for lease in {put.lease for put, result in zip(puts, results, strict=True) if isinstance(result, LeaseExpired)}:
             self._leases.lost(lease)
         return results
 
+    def _delete(self, deletes: Sequence[InstanceDelete]) -> list[WriteResult]:
+        results = []
+        for delete, result in zip(deletes, self._registry.delete_instances(deletes, self._keep_alive), strict=True):
+            self._on_result(delete, result)
+            results.append(result)
+        return results
 
-def _group_puts(writes: Sequence[Write]) -> Iterator[list[PutInstance] | DeleteInstance | SetClaim | SetSettings]:
-    """Yield the writes in order, with consecutive registrations as one list."""
-    puts: list[PutInstance] = []
-    for write in writes:
-        if isinstance(write, PutInstance):
-            puts.append(write)
-            continue
-        if puts:
-            yield puts
-            puts = []
-        yield write
-    if puts:
-        yield puts
-
-
-def _record_puts(puts: Sequence[InstancePut], results: Sequence[PutResult], revisions: dict[str, int]) -> list[str]:
-    """Store the new revisions by ID, and return the rejections. Raises TemporaryError, ConcurrentWrite."""
-    rejections = []
-    for put, result in zip(puts, results, strict=True):
+    def _on_result(self, write: InstancePut | InstanceDelete, result: WriteResult) -> None:
         if isinstance(result, int):
-            revisions[put.id] = result
-        elif isinstance(result, PermanentError):
+            self.telemetry.writes.labels(WRITE_LABELS[PutInstance if result else DeleteInstance]).inc()
+        if isinstance(self._states, Backlog) and self._covers(write.key[0]):
+            self._states.wrote(write, result)
+
+
+def _group(writes: Sequence[Write]) -> Iterator[list[PutInstance | DeleteInstance] | SetClaim | SetSettings]:
+    """Yield the writes in order, with consecutive registrations or removals as one list."""
+    for _, run in itertools.groupby(writes, type):
+        instances: list[PutInstance | DeleteInstance] = []
+        for write in run:
+            if isinstance(write, PutInstance | DeleteInstance):
+                instances.append(write)
+            else:
+                yield write
+        if instances:
+            yield instances
+
+
+def _deletes(key: Key, writes: Sequence[DeleteInstance], actual: ActualState) -> list[InstanceDelete]:
+    return [InstanceDelete(key, write.id, actual.revisions[write.id]) for write in writes]
+
+
+def _is_final(results: Sequence[WriteResult]) -> bool:
+    """Return whether each write has succeeded or been rejected."""
+    return all(isinstance(result, int | PermanentError) for result in results)
+
+
+def _record_results(
+    writes: Sequence[InstancePut | InstanceDelete], results: Sequence[WriteResult], revisions: dict[str, int]
+) -> list[str]:
+    """Update the revisions by ID, and return the rejections. Raises TemporaryError, ConcurrentWrite."""
+    rejections = []
+    for write, result in zip(writes, results, strict=True):
+        if isinstance(result, PermanentError):
             rejections.append(str(result))
-        else:
+        elif not isinstance(result, int):
             raise result
+        elif isinstance(write, InstancePut):
+            revisions[write.id] = result
+        else:
+            del revisions[write.id]
     return rejections
 
 
-_WRITE_LABELS: Final[dict[type[Write], str]] = {
+WRITE_LABELS: Final[dict[type[Write], str]] = {
     PutInstance: "register",
     DeleteInstance: "deregister",
     SetClaim: "claim",

@@ -4,143 +4,287 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final
 
 from prometheus_client.core import GaugeMetricFamily, Metric
 
 from discovery.sync.engine.adapter import Adapter, Entry, Malformed, Record
-from discovery.sync.engine.bodies import normalize
-from discovery.sync.engine.model import Coverage, DesiredState, Key, SourceUnavailable, printable
+from discovery.sync.engine.bodies import Packed, normalize
+from discovery.sync.engine.model import Coverage, Key, Owner, SourceHealth, SourceUnavailable, printable, unpack
 from discovery.sync.engine.tasks import supervise
+from discovery.sync.engine.telemetry import WatchStatus, watch_metrics
+from discovery.sync.engine.work_queue import WorkQueue
 
 logger: Final = logging.getLogger(__name__)
 
+LOAD_S_MAX: Final = 120.0  # a first listing that takes longer counts as an outage
+LOGGED_MAX: Final = 100  # skipped records that are logged per update
+
 
 class Scope:
-    """The cache of one scope. It implements :class:`~discovery.sync.engine.adapter.Sink`."""
+    """The cache of one scope. It implements :class:`~discovery.sync.engine.adapter.Sink`.
 
-    def __init__(self, name: str, sync: str, on_change: Callable[[Iterable[Key]], None]) -> None:
+    Args:
+        lock: shared by all scopes of a source.
+        on_change: called under the lock with the IDs that have changed, those to register first, and with whether this
+            is the first listing.
+
+    Attributes:
+        failure: why the scope is not followed. It is also empty during the first attempt.
+        services: the record of each ID. Of several, it is the one with the first path.
+    """
+
+    def __init__(
+        self, name: str, owner: Owner, lock: threading.RLock,
+        on_change: Callable[[Sequence[tuple[Key, str]], bool], None],
+    ) -> None:  # fmt: skip
         self.name: Final = name
+        self.status: Final = WatchStatus(name)
         self.loaded = False
-        self.problem = "not loaded yet"
-        self._sync = sync
+        self.failure = ""
+        self.services: Final[dict[Key, dict[str, Packed]]] = {}
+        self._owner = owner
+        self._lock = lock
         self._on_change = on_change
-        self._lock = threading.RLock()
-        self._entries: dict[str, Entry] = {}
-        self._services: dict[Key, dict[str, Record]] = {}
+        self._records: dict[str, Packed] = {}
+        self._malformed: dict[str, str] = {}
+        self._shadowed: dict[tuple[Key, str], dict[str, Packed]] = {}
 
     def replace(self, entries: Iterable[Entry]) -> None:
-        """Replace all entries with a complete listing."""
-        listed = list(entries)
+        """Replace all entries with a complete listing, and mark the scope as loaded and current."""
+        listed = self._normalize(entries)
         with self._lock:
+            self._apply(listed, {*self._records, *self._malformed} - listed.keys())
             self.loaded = True
-            self.update(listed, self._entries.keys() - {entry.path for entry in listed})
+            self.status.lists += 1
+            self._succeeded()
 
     def update(self, entries: Iterable[Entry] = (), deleted: Iterable[str] = ()) -> None:
-        """Store entries and delete paths."""
-        changed: set[Key] = set()
+        """Store entries and delete paths, in one step. If the scope is loaded, mark it as current."""
+        stored = self._normalize(entries)
+        paths = [path for path in deleted if path not in stored]
         with self._lock:
-            for path in deleted:
-                self._store(path, None, changed)
-            for entry in entries:
-                self._store(entry.path, normalize(entry, self._sync) if isinstance(entry, Record) else entry, changed)
+            self._apply(stored, paths)
             if self.loaded:
-                self.problem = ""
-        self._on_change(sorted(changed))
+                self._succeeded()
 
     def records(self, key: Key) -> Sequence[Record]:
         """Return the cached records of a service."""
         with self._lock:
-            return list(self._services.get(key, {}).values())
+            records = list(self.services.get(key, {}).values())
+        return [Record(record.path, key, record.id, unpack(record.body)) for record in records]
 
-    def services(self) -> list[Key]:
-        """Return the services that have records."""
-        with self._lock:
-            return list(self._services)
+    def has(self, path: str) -> bool:
+        """Return whether a valid record has this path."""
+        return path in self._records
 
     def failed(self, reason: str) -> bool:
         """Record why the scope is not followed, and return whether that is new."""
-        is_new, self.problem = reason != self.problem, reason
+        with self._lock:
+            is_new, self.failure = reason != self.failure, reason
+            self.status.connected = False
+            self.status.errors += 1
         return is_new
 
-    def _store(self, path: str, entry: Entry | None, changed: set[Key]) -> None:
-        if (previous := self._entries.get(path)) == entry:
-            return
-        self._entries.pop(path, None)
-        if isinstance(previous, Record):
-            changed.add(previous.key)
-            del self._services[previous.key][path]
-            if not self._services[previous.key]:
-                del self._services[previous.key]
-        if isinstance(entry, Record):
-            changed.add(entry.key)
-            self._services.setdefault(entry.key, {})[path] = entry
-        elif isinstance(entry, Malformed):
-            logger.warning("skipping malformed record %s: %s", printable(path), printable(entry.reason))
-        if entry is not None:
-            self._entries[path] = entry
+    def skipped_count(self) -> int:
+        """Return the number of entries that are malformed, or whose ID an entry with other data has."""
+        with self._lock:
+            return len(self._malformed) + sum(
+                record.body != self.services[key][id].body
+                for (key, id), records in self._shadowed.items()
+                for record in records.values()
+            )
+
+    def _succeeded(self) -> None:
+        if self.failure:
+            logger.info("following %s again", printable(self.name or "the source"))
+        self.failure, self.status.connected, self.status.last_success = "", True, time.time()
+
+    def _normalize(self, entries: Iterable[Entry]) -> dict[str, Packed | Malformed]:
+        """Convert entries without the lock, since a listing takes seconds."""
+        known = self._records
+        return {
+            entry.path: normalize(entry, self._owner, known.get(entry.path)) if isinstance(entry, Record) else entry
+            for entry in entries
+        }
+
+    def _apply(self, entries: dict[str, Packed | Malformed], deleted: Iterable[str]) -> None:
+        added: list[tuple[Key, str]] = []
+        removed: list[tuple[Key, str]] = []
+        skipped: list[Malformed] = []
+        for path in deleted:
+            self._malformed.pop(path, None)
+            removed += self._remove(path)
+        for path, entry in entries.items():
+            if isinstance(entry, Malformed):
+                removed += self._remove(path)
+                skipped += [entry] if self._malformed.get(path) != entry.reason else []
+                self._malformed[path] = entry.reason
+            elif self._records.get(path) != entry:
+                self._malformed.pop(path, None)
+                removed += self._remove(path)
+                skipped += self._add(entry)
+                added.append((entry.key, entry.id))
+        self._on_change(added + removed, not self.loaded)
+        self.status.skipped += len(skipped)
+        for entry in skipped[:LOGGED_MAX]:
+            logger.warning("skipping malformed record %s: %s", printable(entry.path), printable(entry.reason))
+        if len(skipped) > LOGGED_MAX:
+            logger.warning("skipping %d more malformed records", len(skipped) - LOGGED_MAX)
+
+    def _add(self, record: Packed) -> list[Malformed]:
+        """Store a record, and return the one that is skipped because it has the same ID and other data."""
+        self._records[record.path] = record
+        service = self.services.setdefault(record.key, {})
+        other = service.setdefault(record.id, record)
+        if other is record:
+            return []
+        first, second = (record, other) if record.path < other.path else (other, record)
+        service[record.id] = first
+        self._shadowed.setdefault((record.key, record.id), {})[second.path] = second
+        return [] if first.body == second.body else [Malformed(second.path, f"{first.path} has the same instance ID")]
+
+    def _remove(self, path: str) -> list[tuple[Key, str]]:
+        """Remove a record, and return its service and ID if it existed."""
+        if (record := self._records.pop(path, None)) is None:
+            return []
+        name, service = (record.key, record.id), self.services[record.key]
+        if shadowed := self._shadowed.get(name):
+            if shadowed.pop(path, None) is None:
+                service[record.id] = shadowed.pop(min(shadowed))
+            if not shadowed:
+                del self._shadowed[name]
+        else:
+            del service[record.id]
+            if not service:
+                del self.services[record.key]
+        return [name]
 
 
 class AdapterSource:
-    """The desired state of each service, according to an adapter."""
+    """The records of all scopes of an adapter. If several scopes have an ID, the first counts. Thread-safe."""
 
-    def __init__(self, adapter: Adapter, sync: str, on_change: Callable[[Iterable[Key]], None]) -> None:
+    def __init__(
+        self, adapter: Adapter, owner: Owner, queue: WorkQueue, clock: Callable[[], float] = time.monotonic
+    ) -> None:
         self._adapter = adapter
+        self._owner = owner
+        self._queue = queue
+        self._clock = clock
+        self._started_at = clock()
         self._stopped = threading.Event()
-        self._sync = sync
-        self._scopes = [Scope(name, sync, on_change) for name in adapter.scopes()]
+        self._lock = threading.RLock()
+        self._changes: dict[Key, dict[str, None]] = {}
+        self.scopes: Final = [Scope(name, owner, self._lock, self._on_change) for name in adapter.scopes()]
+        self._kept = self.scopes  # those that are not withdrawn
 
     def start(self) -> None:
         """Follow each scope in a thread."""
-        for scope in self._scopes:
+        for scope in self.scopes:
             threading.Thread(target=self._follow, args=(scope,), name="follower", daemon=True).start()
 
     def stop(self) -> None:
         """Tell the followers to stop."""
         self._stopped.set()
 
+    def coverage(self) -> Coverage:
+        """Return the namespaces that the adapter writes."""
+        return self._adapter.coverage()
+
+    def health(self) -> SourceHealth:
+        """Return how many scopes are loaded, and why one is not followed."""
+        is_late = self._clock() - self._started_at > LOAD_S_MAX
+        outages = (_problem(scope) for scope in self.scopes if scope.failure or (is_late and not scope.loaded))
+        loaded = sum(scope.loaded for scope in self.scopes)
+        return SourceHealth(not self.problems(), next(outages, ""), loaded)
+
+    def problems(self) -> list[str]:
+        """Return a line for each scope that is not followed."""
+        return [_problem(scope) for scope in self.scopes if not scope.status.connected]
+
+    def withdraw(self, expired: bool) -> tuple[str, ...]:
+        """Treat the scopes that are not followed as empty, or end that. Return their names."""
+        self._kept = [scope for scope in self.scopes if scope.status.connected or not expired]
+        return tuple(scope.name for scope in self.scopes if scope not in self._kept)
+
+    @property
+    def has_withdrawn(self) -> bool:
+        """Whether a scope is withdrawn."""
+        return len(self._kept) < len(self.scopes)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether a record that is not in the cache does not exist."""
+        return all(scope.loaded for scope in self._kept)
+
+    def services(self) -> list[Key]:
+        """Return the services that have records."""
+        with self._lock:
+            return [key for scope in self._kept for key in scope.services]
+
+    def ids(self, key: Key) -> list[str]:
+        """Return the IDs of a service."""
+        with self._lock:
+            return [id for scope in self._kept for id in scope.services.get(key, ())]
+
+    def bodies(self, key: Key) -> Iterator[tuple[str, bytes]]:
+        """Return the ID and packed body of each record of a service."""
+        with self._lock:
+            records = [record for scope in self._kept for record in scope.services.get(key, {}).values()]
+        return ((record.id, record.body) for record in records)
+
+    def body(self, key: Key, id: str) -> bytes | None:
+        """Return the packed body of an instance, or ``None`` if the cache has none."""
+        with self._lock:
+            for scope in self._kept:
+                if (service := scope.services.get(key)) and (record := service.get(id)):
+                    return record.body
+        return None
+
+    def take_changes(self, key: Key) -> dict[str, None]:
+        """Return the IDs of a service that have changed since the last call, as an ordered set."""
+        with self._lock:
+            return self._changes.pop(key, {})
+
+    def read(self, key: Key, ids: Collection[str], timeout_s: float) -> dict[str, bytes]:
+        """Return the packed bodies of some instances according to the source. Raises SourceUnavailable."""
+        try:
+            records = [record for record in self._adapter.read(key, timeout_s) if record.id in ids]
+        except SourceUnavailable as error:
+            raise SourceUnavailable(printable(str(error)), error.namespace) from error
+        except Exception as error:
+            logger.debug("internal error in a read of the source", exc_info=True)
+            raise SourceUnavailable(printable(f"internal error: {type(error).__name__}: {error}")) from error
+        with self._lock:
+            order = {record.path: self._position(record.path) for record in records}
+        records.sort(key=lambda record: (order[record.path], record.path), reverse=True)
+        entries = (normalize(record, self._owner) for record in records)
+        return {entry.id: entry.body for entry in entries if isinstance(entry, Packed) and entry.key == key}
+
+    def skipped_count(self) -> int:
+        """Return the number of records that are skipped now."""
+        return sum(scope.skipped_count() for scope in self.scopes)
+
     def collect(self) -> Iterator[Metric]:
         """Yield the metrics of the scopes."""
-        up = GaugeMetricFamily("discovery_sync_watch_up", "Whether the scope is followed", labels=("resource",))
-        for scope in self._scopes:
-            up.add_metric((scope.name,), not scope.problem)
-        yield up
+        yield from watch_metrics(scope.status for scope in self.scopes)
+        yield GaugeMetricFamily("discovery_sync_skipped_records", "Records that are skipped now", self.skipped_count())
+
+    def _position(self, path: str) -> int:
+        """Return the position of the first scope that has a path."""
+        return next((number for number, scope in enumerate(self.scopes) if scope.has(path)), len(self.scopes))
 
     def _follow(self, scope: Scope) -> None:
         name, stopped = scope.name or "the source", self._stopped
         supervise(name, lambda: self._adapter.follow(scope.name, scope, stopped), scope.failed, stopped)
 
-    def coverage(self) -> Coverage:
-        """Return the namespaces that the adapter writes."""
-        return self._adapter.coverage()
-
-    def services(self) -> list[Key]:
-        """Return the services that have records."""
-        return [key for scope in self._scopes for key in scope.services()]
-
-    def cached(self, key: Key, level: int) -> DesiredState | None:
-        """Return the desired state according to the cache, or ``None`` until all scopes are loaded."""
-        if not all(scope.loaded for scope in self._scopes):
-            return None
-        return _desired(record for scope in self._scopes for record in scope.records(key))
-
-    def fetch(self, key: Key, level: int, timeout_s: float) -> DesiredState:
-        """Return the desired state according to the source. Raises SourceUnavailable."""
-        try:
-            entries = [normalize(record, self._sync) for record in self._adapter.read(key, timeout_s)]
-        except SourceUnavailable:
-            raise
-        except Exception as error:
-            raise SourceUnavailable(f"internal error: {type(error).__name__}: {error}") from error
-        return _desired(entry for entry in entries if isinstance(entry, Record))
-
-    def problems(self) -> list[str]:
-        """Return a line for each scope that is not followed."""
-        return [f"{scope.name or 'source'}: {scope.problem}" for scope in self._scopes if scope.problem]
+    def _on_change(self, names: Sequence[tuple[Key, str]], is_first: bool) -> None:
+        for key, id in names:
+            self._changes.setdefault(key, {})[id] = None
+        self._queue.add(dict.fromkeys(key for key, _ in names), background=is_first)
 
 
-def _desired(records: Iterable[Record]) -> DesiredState:
-    """Return the instances of records. Of those with the same ID, the one with the first path counts."""
-    ordered = sorted(records, key=lambda record: record.path, reverse=True)
-    return DesiredState(instances={record.id: record.body for record in ordered})
+def _problem(scope: Scope) -> str:
+    return f"{printable(scope.name) or 'source'}: {scope.failure or 'not loaded yet'}"

@@ -20,11 +20,12 @@ from discovery.client.runner import Sender, drive
 from discovery.core import feature_levels, sync_keys
 from discovery.core.sync_keys import Settings
 from discovery.sync.engine.model import ActualState, Body, Claim, Key, Owner, StoredSettings, registered_body
+from discovery.sync.engine.request_pool import RequestPool
 
 REQUEST_S_MAX: Final = 5.0  # timeout per server, after which the next one is tried
 # The request itself is valid, and may succeed with a new token or after a pause.
 _RETRYABLE_STATUSES: Final = frozenset({401, 429})
-_POLICY_FIELDS: Final = ("prefer", "prefer_min", "use_priority", "use_weight", "split")
+_POLICY_FIELDS: Final = ("prefer", "prefer_min", "use_priority", "use_weight", "split", "failover")
 _OPERATOR_SETTINGS: Final = ("dns_ttl", "default_ttl", "min_healthy", "brake_timeout", "aliases", *_POLICY_FIELDS)
 _DEFAULTS: Final[Body] = {
     "aliases": [],
@@ -33,6 +34,7 @@ _DEFAULTS: Final[Body] = {
     "use_priority": False,
     "use_weight": False,
     "split": {},
+    "failover": [],
 }
 
 
@@ -53,24 +55,45 @@ class LeaseExpired(ConcurrentWrite):
 
 
 class InstancePut(msgspec.Struct, frozen=True):
-    """The registration of an instance under ``lease``, provided that it still has ``revision``."""
+    """The registration of an instance under ``lease``, provided that it still has ``revision``.
+
+    Args:
+        moves: it has another lease now, or none.
+    """
 
     key: Key
     id: str
     body: Body
     lease: str
     revision: int
+    moves: bool = False
 
 
-PutResult = int | TemporaryError | PermanentError | ConcurrentWrite
-"""The new revision of an instance, or why it was not registered."""
+class InstanceDelete(msgspec.Struct, frozen=True):
+    """The removal of an instance, provided that it still has ``revision``."""
+
+    key: Key
+    id: str
+    revision: int
+
+
+WriteResult = int | TemporaryError | PermanentError | ConcurrentWrite
+"""The new revision of an instance (0 after its removal), or why it was not written."""
+
+
+_Outcome = Response | TemporaryError
 
 
 class Registry:
-    """The requests of one owner. Each may raise TemporaryError, PermanentError or ConcurrentWrite."""
+    """The requests of one owner. Each may raise TemporaryError, PermanentError or ConcurrentWrite.
 
-    def __init__(self, client: Sender, owner: Owner) -> None:
+    Args:
+        pool: sends concurrently the requests that have no bulk form. Without it, they are sent one by one.
+    """
+
+    def __init__(self, client: Sender, owner: Owner, pool: RequestPool | None = None) -> None:
         self._client = client
+        self._pool = pool
         self.owner: Final = owner
 
     def request(self, method: str, path: str, body: object = None, *, allow: tuple[int, ...] = ()) -> Response:
@@ -82,10 +105,30 @@ class Registry:
         raise _error(method, path, response)
 
     def _send(self, method: str, target: str, body: bytes | None) -> Response:
-        try:
-            return self._client.send(method, target, body, timeout_s=REQUEST_S_MAX)
-        except Unreachable as error:
-            raise TemporaryError(" ".join(str(error).split())) from error
+        return _send(self._client, method, target, body)
+
+    def _send_all(self, method: str, paths: Sequence[str], keep_alive: Callable[[], object]) -> list[_Outcome]:
+        """Send requests without a body. After one has failed temporarily, the rest get its error."""
+        failures: list[TemporaryError] = []
+
+        def send(client: Sender, path: str) -> _Outcome:
+            try:
+                response = failures[0] if failures else _send(client, method, API + path, None)
+            except TemporaryError as error:
+                response = error
+            if isinstance(response, Response) and _is_temporary(response):
+                response = TemporaryError(str(_error(method, path, response)))
+            if isinstance(response, TemporaryError) and not failures:
+                failures.append(response)
+            return response
+
+        if self._pool is not None and len(paths) > 1:
+            return self._pool.map(send, paths)
+        outcomes = []
+        for path in paths:
+            keep_alive()
+            outcomes.append(send(self._client, path))
+        return outcomes
 
     def items(self, path: str, name: str, **query: str) -> Iterator[Any]:
         """Yield the items of a paginated, linearizable list from the field ``name`` of each page."""
@@ -104,15 +147,43 @@ class Registry:
         response = self.request("GET", "cluster", allow=(403,))
         return int(response.json().get("level", 0)) if response.ok else 0
 
-    def services(self) -> Iterator[Key]:
-        """Yield the service of each of the owner's instances."""
-        for view in self.items("instances", "instances"):
-            if self.owner.owns(view):
-                yield view["namespace"], view["service"]
+    def require_mirrors(self) -> None:
+        """Check that the server stores and shows ``mirror``, if the token may read that. Raises PermanentError."""
+        response = self.request("GET", "cluster", allow=(403,))
+        view = response.json() if response.ok else {"level": feature_levels.SITES, "datacenter": ""}
+        if (level := view.get("level", 0)) < feature_levels.SITES:
+            raise PermanentError(
+                f"this sync needs feature level {feature_levels.SITES}, but the cluster has {level}; upgrade its nodes"
+            )
+        if "datacenter" not in view:
+            raise PermanentError("the server is an edge of an earlier release; upgrade it, or use a node as --server")
+
+    def services(self, wanted: Callable[[str], bool]) -> Iterator[Key]:
+        """Yield the services of those namespaces that the owner can write and that are ``wanted``."""
+        for namespace in self.items("namespaces", "namespaces"):
+            if self.owner.may_write(namespace) and wanted(namespace):
+                services = self.items(f"namespaces/{quote(namespace, safe='')}/services", "services")
+                yield from ((namespace, service["name"]) for service in services if service["instances"])
+
+    def instances(self, key: Key) -> Iterator[Any]:
+        """Yield all instances of a service."""
+        return self.items(f"{_service_path(key)}/instances", "instances")
+
+    def get_instances(self, key: Key, ids: Sequence[str], keep_alive: Callable[[], object]) -> Iterator[Any]:
+        """Yield each of these instances, or ``None`` if it does not exist."""
+        for start in range(0, len(ids), bulk.ITEMS_MAX):
+            keep_alive()
+            paths = [f"{_instance_path(key, id)}?consistency=strong" for id in ids[start : start + bulk.ITEMS_MAX]]
+            for path, outcome in zip(paths, self._send_all("GET", paths, keep_alive), strict=True):
+                if isinstance(outcome, TemporaryError):
+                    raise outcome
+                if not outcome.ok and outcome.status != 404:
+                    raise _error("GET", path, outcome)
+                yield outcome.json() if outcome.ok else None
 
     def read_instances(self, key: Key) -> ActualState:
         """Return a service's instances, without its settings and claims."""
-        views = list(self.items(f"{_service_path(key)}/instances", "instances"))
+        views = list(self.instances(key))
         own = {view["id"]: registered_body(view) for view in views if self.owner.owns(view)}
         return ActualState(own, {view["id"]: view["revision"] for view in views})
 
@@ -136,7 +207,7 @@ class Registry:
 
     # Writes
 
-    def put_instances(self, puts: Sequence[InstancePut], before_request: Callable[[], object]) -> list[PutResult]:
+    def put_instances(self, puts: Sequence[InstancePut], before_request: Callable[[], object]) -> list[WriteResult]:
         """Register instances with few requests, and return the result of each. Raises TemporaryError.
 
         Args:
@@ -159,9 +230,18 @@ class Registry:
             raise TemporaryError(str(error)) from error
         return [_put_result(put, response) for put, response in zip(puts, responses, strict=True)]
 
-    def delete_instance(self, key: Key, id: str, revision: int) -> None:
-        """Deregister an instance."""
-        self.request("DELETE", f"{_instance_path(key, id)}?if_revision={revision}")
+    def delete_instances(
+        self, deletes: Sequence[InstanceDelete], keep_alive: Callable[[], object]
+    ) -> Iterator[WriteResult]:
+        """Deregister instances concurrently, and yield the result of each. Raises TemporaryError."""
+        for start in range(0, len(deletes), bulk.ITEMS_MAX):
+            keep_alive()
+            chunk = deletes[start : start + bulk.ITEMS_MAX]
+            paths = [f"{_instance_path(delete.key, delete.id)}?if_revision={delete.revision}" for delete in chunk]
+            for path, outcome in zip(paths, self._send_all("DELETE", paths, keep_alive), strict=True):
+                if isinstance(outcome, TemporaryError):
+                    raise outcome
+                yield 0 if outcome.ok else _error("DELETE", path, outcome)
 
     def set_claim(self, key: Key, settings: Settings | None, revision: int) -> int:
         """Store or delete the owner's claim, and return its new revision, which is 0 after a deletion."""
@@ -192,6 +272,17 @@ class Registry:
         self.request("DELETE", _service_path(key), allow=(409,))
 
 
+def _send(client: Sender, method: str, target: str, body: bytes | None) -> Response:
+    try:
+        return client.send(method, target, body, timeout_s=REQUEST_S_MAX)
+    except Unreachable as error:
+        raise TemporaryError(" ".join(str(error).split())) from error
+
+
+def _is_temporary(response: Response) -> bool:
+    return response.status >= 500 or response.status in _RETRYABLE_STATUSES
+
+
 def _operator_settings(view: Body) -> Body:
     """Return the settings that only operators set, without those that have their default."""
     return {name: view[name] for name in _OPERATOR_SETTINGS if view.get(name) not in (None, _DEFAULTS.get(name))}
@@ -199,10 +290,10 @@ def _operator_settings(view: Body) -> Body:
 
 def _item(put: InstancePut) -> bulk.Item:
     body = {name: value for name, value in put.body.items() if value is not None} | {"lease": put.lease}
-    return bulk.Item((*put.key, put.id), body, put.lease, put.revision)
+    return bulk.Item((*put.key, put.id), body, None if put.moves else put.lease, put.revision)
 
 
-def _put_result(put: InstancePut, response: Response) -> PutResult:
+def _put_result(put: InstancePut, response: Response) -> WriteResult:
     if response.ok:
         return int(response.json()["revision"])
     if response.status == 404:
@@ -212,7 +303,7 @@ def _put_result(put: InstancePut, response: Response) -> PutResult:
 
 def _error(method: str, path: str, response: Response) -> TemporaryError | PermanentError | ConcurrentWrite:
     text = f"{method} {path.partition('?')[0]}: {response.status} {_detail(response)}"
-    if response.status >= 500 or response.status in _RETRYABLE_STATUSES:
+    if _is_temporary(response):
         return TemporaryError(text)
     return ConcurrentWrite(text) if response.status == 412 else PermanentError(text)
 

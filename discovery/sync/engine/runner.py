@@ -4,21 +4,32 @@ from __future__ import annotations
 
 import contextlib
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
+import msgspec
+
 from discovery.client.http import Client
 from discovery.sync.engine import health
-from discovery.sync.engine.model import Owner, Source
-from discovery.sync.engine.reconciler import Reconciler
+from discovery.sync.engine.model import Key, Owner, Source
+from discovery.sync.engine.plan import DeleteInstance, PutInstance, Write
+from discovery.sync.engine.reconciler import WRITE_LABELS, Reconciler
+from discovery.sync.engine.records import AdapterSource
+from discovery.sync.engine.registry import PermanentError, TemporaryError
+from discovery.sync.engine.request_pool import RequestPool
 from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.tasks import Task, TaskContext
 from discovery.sync.engine.telemetry import Telemetry
 from discovery.sync.engine.work_queue import WorkQueue
 
 TASK_STOP_S: Final = 5.0  # how long tasks may take to clean up after a signal
+PATIENCE_S: Final = 5.0  # how long --once waits for a failure to end
+PROBLEMS_SHOWN_MAX: Final = 20
+_TICK_S: Final = 0.05
+_INTERRUPTED: Final = "interrupted by a signal"
 
 
 class SyncError(Exception):
@@ -26,7 +37,7 @@ class SyncError(Exception):
 
 
 def run(
-    owner: Owner, source: Source | None, queue: WorkQueue, tasks: Sequence[Task], settings: Settings, *,
+    owner: Owner, source: Source | AdapterSource | None, queue: WorkQueue, tasks: Sequence[Task], settings: Settings, *,
     connect: Callable[[], Client], listen: str = "",
 ) -> None:  # fmt: skip
     """Run until a signal arrives or, with ``settings.once``, until the work is done. Raises SyncError.
@@ -36,38 +47,156 @@ def run(
     """
     stopped = threading.Event()
     with contextlib.ExitStack() as stack:
-        client = stack.enter_context(connect())
-        reconciler = None if source is None else Reconciler(client, source, queue, owner, settings.ttl_s)
-        telemetry = Telemetry(time.monotonic) if reconciler is None else reconciler.telemetry
+        replica = None if source is None else _Replica(owner, source, queue, settings, connect, stack, stopped)
+        telemetry = Telemetry(time.monotonic) if replica is None else replica.reconciler.telemetry
         contexts = [TaskContext(task, owner.sync, settings, connect(), telemetry) for task in tasks]
 
-        def problems() -> list[str]:
-            return [*(reconciler.problems() if reconciler else ()), *(p for task in contexts for p in task.problems())]
+        def task_problems() -> list[str]:
+            return [problem for context in contexts for problem in context.problems()]
 
-        def reconnect() -> None:  # resolve the names again, since one may have led to the wrong host
-            client.close()
-            client.rotate()
+        def readiness() -> list[str]:
+            return [*(replica.reconciler.problems() if replica else ()), *task_problems()]
 
         try:
             if listen:
-                stack.enter_context(health.serve(listen, telemetry, problems))
+                stack.enter_context(health.serve(listen, telemetry, readiness))
         except OSError as error:
             raise SyncError(f"cannot listen on {listen}: {error.strerror}; change --listen") from error
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: stopped.set())
-        if source is not None and reconciler is not None:
-            if settings.once:
-                raise SyncError("--once and --dry-run are not available yet")
-            telemetry.metrics.register(source)
-            source.start()
-            stack.callback(source.stop)
         threads = [context.start() for context in contexts]
-        if reconciler is not None:
-            reconciler.run(stopped.is_set, reconnect)
-        while any(thread.is_alive() for thread in threads) and not stopped.wait(0.1):
+
+        def has_tasks() -> bool:
+            return any(thread.is_alive() for thread in threads)
+
+        try:
+            problems = replica.run(has_tasks) if replica else []
+            while settings.once or replica is None:
+                telemetry.progress()
+                if not has_tasks() or stopped.wait(_TICK_S):
+                    break
+        finally:
+            _stop_tasks(contexts, threads)
+        if settings.once:
+            _conclude([*problems, *task_problems()], telemetry, settings, replica)
+
+
+def _stop_tasks(contexts: Sequence[TaskContext], threads: Sequence[threading.Thread]) -> None:
+    for context in contexts:
+        context.stopped.set()
+    deadline = time.monotonic() + TASK_STOP_S
+    for thread in threads:
+        thread.join(max(0.0, deadline - time.monotonic()))
+
+
+def _conclude(problems: Sequence[str], telemetry: Telemetry, settings: Settings, replica: _Replica | None) -> None:
+    """Report the result of ``--once`` on stderr, or raise SyncError."""
+    if problems:
+        more = len(problems) - PROBLEMS_SHOWN_MAX
+        lines = [*problems[:PROBLEMS_SHOWN_MAX], *([f"and {more} more"] if more > 0 else [])]
+        heading = "the plan is incomplete" if settings.dry_run else "the sync has not converged"
+        raise SyncError("\n  ".join([f"{heading}:", *lines]))
+    if settings.dry_run:
+        sentences = [f"Planned writes: {telemetry.planned_count}. Nothing was changed."]
+    else:
+        sentences = ["In sync."]
+        if replica is not None:
+            sentences.append(f"The mirrored services expire in {replica.lasts_s:g} s, unless a sync runs before then.")
+    if replica is not None and (skipped := replica.skipped_count()):
+        sentences.append(f"Skipped records: {skipped}.")
+    sys.stderr.write(" ".join(sentences) + "\n")
+
+
+class _Replica:
+    """The reconciler with its source and its connections, which ``stack`` closes.
+
+    Attributes:
+        lasts_s: for how long the data outlives the process, once it has run.
+    """
+
+    def __init__(
+        self, owner: Owner, source: Source | AdapterSource, queue: WorkQueue, settings: Settings,
+        connect: Callable[[], Client], stack: contextlib.ExitStack, stopped: threading.Event,
+    ) -> None:  # fmt: skip
+        self.lasts_s = settings.ttl_s
+        self._source = source
+        self._settings = settings
+        self._stopped = stopped
+        self._client = stack.enter_context(connect())
+        self._pool = stack.enter_context(contextlib.closing(RequestPool(connect)))
+        self._failing_since: float | None = None
+        self.reconciler: Final = Reconciler(self._client, source, queue, owner, settings, pool=self._pool)
+        self.reconciler.telemetry.metrics.register(source)
+        stack.callback(source.stop)
+
+    def run(self, has_tasks: Callable[[], bool]) -> list[str]:
+        """Do the work that the settings ask for, and return why the registry does not match the source."""
+        self._source.start()
+        if self._settings.dry_run:
+            return self._preview()
+        once = self._settings.once
+        self.reconciler.run(lambda: self._stopped.is_set() or (once and self._is_done(has_tasks)), self._reconnect)
+        problems = [_INTERRUPTED] if self._stopped.is_set() else self._problems()
+        if not self.reconciler.telemetry.registry_problem:  # otherwise the requests would delay the exit
+            try:
+                self.lasts_s = self.reconciler.leave()
+            except (TemporaryError, PermanentError) as error:
+                problems.append(f"registry: {error}")
+        return problems
+
+    def skipped_count(self) -> int:
+        """Return the number of records that an adapter's source skips."""
+        return self._source.skipped_count() if isinstance(self._source, AdapterSource) else 0
+
+    def _reconnect(self) -> None:
+        """Resolve the names again, since one may have led to the wrong host."""
+        self._client.close()
+        self._client.rotate()
+        self._pool.disconnect()
+
+    def _problems(self) -> list[str]:
+        return [*self.reconciler.problems(), *self.reconciler.telemetry.service_problems()]
+
+    def _is_done(self, has_tasks: Callable[[], bool]) -> bool:
+        """Return whether ``--once`` has converged or given up. Until the tasks end, the leases need renewals."""
+        is_idle = self.reconciler.is_idle()
+        if is_idle and not self._problems():
+            return not has_tasks()
+        is_failing = is_idle or bool(self._source.health().outage or self.reconciler.telemetry.registry_problem)
+        return self._is_out_of_patience(is_failing)
+
+    def _is_out_of_patience(self, is_failing: bool) -> bool:
+        now = time.monotonic()
+        self._failing_since = (self._failing_since or now) if is_failing else None
+        return self._failing_since is not None and now - self._failing_since >= PATIENCE_S
+
+    def _preview(self) -> list[str]:
+        """Print the writes that would be sent."""
+        telemetry = self.reconciler.telemetry
+        while problems := list(self._source.problems()):
+            state = self._source.health()
+            if self._stopped.wait(_TICK_S) or self._is_out_of_patience(bool(state.outage) or state.connected):
+                return problems
             telemetry.progress()
-        for context, thread in zip(contexts, threads, strict=True):
-            context.stopped.set()
-            thread.join(TASK_STOP_S)
-        if settings.once and (remaining := problems()):
-            raise SyncError(f"the sync has not converged: {'; '.join(remaining)}")
+        try:
+            for key, plan, texts in self.reconciler.preview():
+                if self._stopped.is_set():
+                    return [_INTERRUPTED]
+                telemetry.progress()
+                problems += [f"{'/'.join(key)}: {text}" for text in texts]
+                for write in plan.writes:
+                    telemetry.planned(WRITE_LABELS[type(write)], _describe(key, write))
+        except (TemporaryError, PermanentError) as error:
+            problems.append(f"registry: {error}")
+        return problems
+
+
+def _describe(key: Key, write: Write) -> str:
+    """Return the target of a write and its main data."""
+    service = "/".join(key)
+    if isinstance(write, DeleteInstance):
+        return f"{service}/{write.id}"
+    if isinstance(write, PutInstance):
+        ports = ",".join(str(port["port"]) for port in write.body.get("ports", ())) or "-"
+        return f"{service}/{write.id} {','.join(write.body['addresses'])} {ports} {write.body['status']}"
+    return f"{service} {msgspec.json.encode(write.settings).decode()}"

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
+import msgspec
 from prometheus_client import CollectorRegistry, Counter, Gauge
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from discovery.sync.engine.model import Key, printable
 
@@ -16,16 +18,50 @@ logger: Final = logging.getLogger(__name__)
 STALL_S_MAX: Final = 120.0  # far longer than one request to every server
 
 
+class WatchStatus(msgspec.Struct):
+    """The state of one part of a source. ``last_success`` is a Unix time, and the fields after it are counters."""
+
+    resource: str
+    namespace: str = ""
+    connected: bool = False
+    last_success: float | None = None
+    errors: int = 0
+    lists: int = 0
+    skipped: int = 0
+
+
+def watch_metrics(statuses: Iterable[WatchStatus]) -> Iterator[Metric]:
+    """Yield the metrics of the parts of a source."""
+    labels = ("resource", "namespace")
+    up = GaugeMetricFamily("discovery_sync_watch_up", "Whether the resource is listed and watched", labels=labels)
+    last_success = GaugeMetricFamily(
+        "discovery_sync_watch_last_success_timestamp_seconds", "Time of the last list or event", labels=labels
+    )
+    errors = CounterMetricFamily("discovery_sync_watch_errors", "Failed lists and watches", labels=labels)
+    lists = CounterMetricFamily("discovery_sync_lists", "Complete lists", labels=labels)
+    skipped = CounterMetricFamily("discovery_sync_skipped_objects", "Undecodable objects", labels=labels)
+    for status in statuses:
+        values = (status.resource, status.namespace)
+        up.add_metric(values, status.connected)
+        last_success.add_metric(values, status.last_success or 0)
+        errors.add_metric(values, status.errors)
+        lists.add_metric(values, status.lists)
+        skipped.add_metric(values, status.skipped)
+    yield from (up, last_success, errors, lists, skipped)
+
+
 class Telemetry:
     """The state that a reconciler reports. Other threads may call :meth:`stalled` and read the attributes.
 
     Attributes:
         registry_problem: why the registry cannot be used, or empty.
+        planned_count: the number of writes that ``--dry-run`` has printed.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.metrics = metrics = CollectorRegistry()
         self.registry_problem = "no response yet"
+        self.planned_count = 0
         self._clock = clock
         self._progress_at = clock()
         self._problems: dict[Key, Sequence[str]] = {}
@@ -38,6 +74,9 @@ class Telemetry:
         self.queued = Gauge("discovery_sync_queued", "Services waiting to be reconciled", registry=metrics)
         self.registered = Gauge("discovery_sync_registered", "Instances known to be registered", registry=metrics)
         self.replicas = Gauge("discovery_sync_replicas", "Replicas whose leases have not expired", registry=metrics)
+        self.source_up = Gauge("discovery_sync_source_up", "Whether this replica follows the source", registry=metrics)
+        self.stale = Gauge("discovery_sync_stale", "Whether no replica reaches the source", registry=metrics)
+        self.stale_s = Gauge("discovery_sync_stale_seconds", "Time since the sync became stale", registry=metrics)
         self._failures = Counter("discovery_sync_registry_failures", "Failed registry requests", registry=metrics)
         up = Gauge("discovery_sync_registry_up", "Whether the registry accepts requests", registry=metrics)
         up.set_function(lambda: not self.registry_problem)
@@ -46,6 +85,7 @@ class Telemetry:
 
     def planned(self, action: str, target: str) -> None:
         """Print a write that ``--dry-run`` does not send."""
+        self.planned_count += 1
         sys.stdout.write(f"{action} {printable(target)}\n")
 
     def progress(self) -> None:
@@ -73,6 +113,10 @@ class Telemetry:
         """Record why a service is not fully synced. Each reason is logged once."""
         for text in _replace(self._problems, key, problems):
             logger.warning("service is not fully synced: %s/%s: %s", *key, text)
+
+    def service_problems(self) -> list[str]:
+        """Return the first problem of each service that is not fully synced."""
+        return [f"{'/'.join(key)}: {texts[0]}" for key, texts in sorted(self._problems.items())]
 
     def set_warnings(self, key: Key, warnings: Sequence[str]) -> None:
         """Record which data of a service could not be converted. Each message is logged once."""

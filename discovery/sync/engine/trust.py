@@ -21,7 +21,6 @@ REPAIRS_MAX: Final = 3  # identical repairs of one service, after which the othe
 REPAIR_GAP_S: Final = 5.0  # repairs that are further apart are unrelated
 CONTEST_S: Final = 30.0  # how long the other writer is then left alone
 LATE_WRITE_S: Final = 300.0  # how long the settings write of a paused replica is expected
-_EMPTY: Final = ActualState().version
 
 
 class _Repairs(msgspec.Struct, frozen=True):
@@ -36,7 +35,8 @@ class Trust:
     """One replica's record of where its cache matches the registry."""
 
     def __init__(self) -> None:
-        self._versions: dict[Key, Version] = {}
+        self._revisions: dict[Key, dict[str, int]] = {}
+        self._claims: dict[Key, int] = {}
         self._stale: set[Key] = set()
         self._lost: set[Key] = set()
         self._repairs: dict[Key, _Repairs] = {}
@@ -45,11 +45,33 @@ class Trust:
 
     def instance_count(self) -> int:
         """Return the number of instances that were registered when their services were last reconciled."""
-        return sum(len(instances) for instances, _ in list(self._versions.values()))
+        return sum(map(len, list(self._revisions.values())))
 
     def written_by_others(self, key: Key, version: Version) -> bool:
         """Return whether the service differs from what this replica last saw or wrote."""
-        return self._versions.get(key, _EMPTY) != version
+        known = self._revisions.get(key, {})
+        if version.ids is not None:
+            known = {id: known[id] for id in version.ids if id in known}
+        return (known, self._claims.get(key, 0)) != (version.instances, version.claim)
+
+    def services(self) -> Collection[Key]:
+        """Return the services in which the owner had instances when they were last reconciled."""
+        return self._revisions.keys()
+
+    def ids(self, key: Key) -> Collection[str]:
+        """Return the IDs that this replica last saw or wrote in a service."""
+        return self._revisions.get(key, {}).keys()
+
+    def revision(self, key: Key, id: str) -> int:
+        """Return the revision of an instance that this replica last saw or wrote, or 0."""
+        return self._revisions.get(key, {}).get(id, 0)
+
+    def accept(self, key: Key, id: str, revision: int) -> None:
+        """Record that the cache may overwrite this revision of an instance. 0 stands for its absence."""
+        if revision:
+            self._revisions.setdefault(key, {})[id] = revision
+        elif (known := self._revisions.get(key)) and known.pop(id, 0) and not known:
+            del self._revisions[key]
 
     def is_stale(self, key: Key) -> bool:
         """Return whether the cache differed from the last direct read of the service, and has not caught up since."""
@@ -62,9 +84,11 @@ class Trust:
     def record(self, key: Key, version: Version, *, stale: bool = False) -> None:
         """Record the version of a service after reconciling it, and whether the cache differs from it."""
         self._lost.discard(key)
-        self._versions[key] = version
-        if version == _EMPTY:
-            del self._versions[key]
+        for id in {*self.ids(key), *version.instances} if version.ids is None else version.ids:
+            self.accept(key, id, version.instances.get(id, 0))
+        self._claims.pop(key, None)
+        if version.claim:
+            self._claims[key] = version.claim
         if stale:
             self._stale.add(key)
         else:
@@ -80,8 +104,9 @@ class Trust:
 
     def lease_lost(self, held: Callable[[Key], bool]) -> None:
         """Record that the services for which ``held`` is true have lost their lease."""
-        for key in list(filter(held, self._versions)):
-            del self._versions[key]
+        for key in filter(held, {*self._revisions, *self._claims}):
+            self._revisions.pop(key, None)
+            self._claims.pop(key, None)
             self._repairs.pop(key, None)
             self._lost.add(key)
 
@@ -91,7 +116,9 @@ class Trust:
         That is so if the service has lost its lease, or has none of the owner's instances, unless there is a sign that
         it was emptied on purpose. This lasts until :meth:`end_restore`, so that an interrupted restore resumes.
         """
-        if not (actual.instances or self.is_stale(key) or self.written_by_others(key, actual.version)):
+        if not (
+            actual.instances or actual.has_more or self.is_stale(key) or self.written_by_others(key, actual.version)
+        ):
             self._lost.add(key)
         return key in self._lost
 

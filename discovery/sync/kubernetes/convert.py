@@ -21,13 +21,12 @@ from typing import Final, Literal
 
 from discovery import limits, model
 from discovery.core import validation
-from discovery.sync.engine.model import REGION_META_KEY, Body, DesiredState
+from discovery.sync.engine.model import CLUSTER_META_KEY, REGION_META_KEY, Body, DesiredState
 from discovery.sync.kubernetes.objects import Endpoint, EndpointPort, EndpointSlice, Ingress, Service
 
 AnswerMode = Literal["endpoints", "cluster-ip", "load-balancer"]
 ANSWER_MODES: Final[tuple[AnswerMode, ...]] = ("endpoints", "cluster-ip", "load-balancer")
 
-CLUSTER_META_KEY: Final = "kubernetes-cluster"
 """The ``meta`` key that identifies the instances synced from a cluster."""
 _NODE_META_KEY: Final = "kubernetes-node"
 _ZONE_META_KEY: Final = "kubernetes-zone"

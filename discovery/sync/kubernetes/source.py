@@ -10,11 +10,13 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from http import HTTPStatus
 from typing import Final
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+import msgspec
+from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from discovery.core import feature_levels
-from discovery.sync.engine.model import Coverage, DesiredState, Key, SourceUnavailable
+from discovery.sync.engine.model import Coverage, DesiredState, Key, SourceHealth, SourceUnavailable
+from discovery.sync.engine.telemetry import WatchStatus, watch_metrics
 from discovery.sync.kubernetes.cache import RESOURCES, ObjectCache
 from discovery.sync.kubernetes.convert import AnswerMode, desired_state, located
 from discovery.sync.kubernetes.objects import EndpointSlice, ReflectorStatus, Service
@@ -80,6 +82,7 @@ class KubernetesSource(Collector):
         self._clock = clock
         self._forbidden_since: dict[str, float] = {}
         self._given_up: set[str] = set()
+        self._withdrawn: tuple[str, ...] = ()
         self._reader: threading.Thread | None = None
 
     def start(self) -> None:
@@ -112,6 +115,8 @@ class KubernetesSource(Collector):
 
     def cached(self, key: Key, level: int) -> DesiredState | None:
         """Return the desired state according to the cache, or ``None`` until its namespace is listed."""
+        if "" in self._withdrawn or key[0] in self._withdrawn:
+            return DesiredState(withdrawn=True)
         return self._convert(self._cache.get(key), level) if self._cache.is_listed(key[0]) else None
 
     def fetch(self, key: Key, level: int, timeout_s: float) -> DesiredState:
@@ -146,6 +151,16 @@ class KubernetesSource(Collector):
         desired = desired_state(self._name, self._answer_mode, service, slices, level >= feature_levels.NAMES)
         return located(desired, self._region) if level >= feature_levels.POLICIES else desired
 
+    def health(self) -> SourceHealth:
+        """Return the state of the watches. A forbidden namespace is no outage, since it may have been deleted."""
+        down = [s for s in self._cluster.statuses() if not s.connected and not (s.forbidden and s.namespace)]
+        return SourceHealth(not down, next((status.error for status in down if status.error), ""))
+
+    def withdraw(self, expired: bool) -> tuple[str, ...]:
+        """Treat the namespaces that are not watched as empty, or end that. Return them."""
+        self._withdrawn = tuple(sorted({s.namespace for s in self._cluster.statuses() if expired and not s.connected}))
+        return self._withdrawn
+
     def problems(self) -> Collection[str]:
         """Return a line for each watch that is not running."""
         return [
@@ -156,20 +171,7 @@ class KubernetesSource(Collector):
         ]
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the metrics of the watches."""
-        labels = ("resource", "namespace")
-        up = GaugeMetricFamily("discovery_sync_watch_up", "Whether the resource is listed and watched", labels=labels)
-        last_success = GaugeMetricFamily(
-            "discovery_sync_watch_last_success_timestamp_seconds", "Time of the last list or event", labels=labels
+        """Return the metrics of the watches."""
+        return watch_metrics(
+            msgspec.convert(status, WatchStatus, from_attributes=True) for status in self._cluster.statuses()
         )
-        errors = CounterMetricFamily("discovery_sync_watch_errors", "Failed lists and watches", labels=labels)
-        lists = CounterMetricFamily("discovery_sync_lists", "Complete lists", labels=labels)
-        skipped = CounterMetricFamily("discovery_sync_skipped_objects", "Undecodable objects", labels=labels)
-        for status in self._cluster.statuses():
-            values = (status.resource, status.namespace)
-            up.add_metric(values, status.connected)
-            last_success.add_metric(values, status.last_success or 0)
-            errors.add_metric(values, status.errors)
-            lists.add_metric(values, status.lists)
-            skipped.add_metric(values, status.skipped)
-        yield from (up, last_success, errors, lists, skipped)

@@ -24,13 +24,14 @@ from discovery.client.protocol import Response
 from discovery.core import feature_levels
 from discovery.node.sync_reaper import SyncReaper
 from discovery.store import Store
-from discovery.sync.engine.model import DesiredState, Key, Owner, SourceUnavailable
+from discovery.sync.engine.model import CLUSTER_META_KEY, DesiredState, Key, Owner, SourceUnavailable
 from discovery.sync.engine.reconciler import Reconciler
 from discovery.sync.engine.registry import PermanentError, TemporaryError
+from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.trust import SUSPECT_S
 from discovery.sync.engine.work_queue import WorkQueue
 from discovery.sync.kubernetes.cache import RESOURCES, ObjectCache
-from discovery.sync.kubernetes.convert import CLUSTER_META_KEY, AnswerMode
+from discovery.sync.kubernetes.convert import AnswerMode
 from discovery.sync.kubernetes.objects import SERVICE_NAME_LABEL, EndpointSlice, ReflectorStatus, Service
 from discovery.sync.kubernetes.reflector import ApiServerError
 from discovery.sync.kubernetes.source import KubernetesSource
@@ -100,7 +101,7 @@ class Registry:
         parts = urlsplit(path.removeprefix("/api/v1/"))
         kind, _, name = unquote(parts.path).partition("/")
         if kind == "namespaces":
-            kind = {3: "service", 4: "instances", 5: "instance"}[len(name.split("/"))]
+            kind = {1: kind, 2: "services", 3: "service", 4: "instances", 5: "instance"}[len(name.split("/"))]
         headers = {"x-registry-history": self.store.history}
         request = f"{method} {unquote(parts.path)}?"
         status = next((status for prefix, status in self.failures.items() if request.startswith(prefix)), 200)
@@ -153,6 +154,14 @@ class Registry:
 
     def delete_kv(self, name: str, query: Any, body: Any, headers: Any) -> Any:
         self.apply(command.Delete(name, if_revision=_condition(query)))
+
+    def get_namespaces(self, name: str, query: Any, body: Any, headers: Any) -> Any:
+        return self._page("namespaces", {namespace: namespace for namespace in self.store.namespaces()}, query)
+
+    def get_services(self, name: str, query: Any, body: Any, headers: Any) -> Any:
+        namespace = name.split("/")[0]
+        counts = {service: self.store.counts(namespace, service)[0] for service in self.store.services(namespace)}
+        return self._page("services", {key: {"name": key, "instances": count} for key, count in counts.items()}, query)
 
     def get_service(self, name: str, query: Any, body: Any, headers: Any) -> Any:
         names = name.split("/")[::2]
@@ -261,7 +270,7 @@ class Replica:
         self.source = KubernetesSource(self, self._cache, cluster.name, answer, ttl_s, clock=lambda: registry.now)
         self._fetch, self.source.fetch = self.source.fetch, self.fetch
         owner = Owner(cluster.name, CLUSTER_META_KEY)
-        self.reconciler = Reconciler(self, self.source, queue, owner, ttl_s, clock=lambda: registry.now)
+        self.reconciler = Reconciler(self, self.source, queue, owner, Settings(ttl_s), clock=lambda: registry.now)
 
     def send(self, method: str, path: str, body: Any = None, headers: Any = None, *, timeout_s: Any = None) -> Response:
         self.before_request(f"{method} {path}")

@@ -1,0 +1,231 @@
+"""Find the instances of a service in which an adapter's records and the registry may differ.
+
+The reconciler sees only those, so a change costs the same in a service of any size. An ID enters the backlog when it
+changes on either side, and leaves it when both are equal.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import sys
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from typing import Final
+
+import msgspec
+
+from discovery.client import bulk
+from discovery.sync.engine import takeover
+from discovery.sync.engine.leases import Leases
+from discovery.sync.engine.model import ActualState, DesiredState, InstanceEvent, Key, pack, printable, unpack
+from discovery.sync.engine.records import AdapterSource
+from discovery.sync.engine.registry import InstanceDelete, InstancePut, PermanentError, Registry, WriteResult
+from discovery.sync.engine.registry_copy import Own, RegistryCopy, ServiceCopy
+from discovery.sync.engine.trust import Trust
+from discovery.sync.engine.work_queue import WorkQueue
+
+logger: Final = logging.getLogger(__name__)
+
+SELECTED_MAX: Final = bulk.ITEMS_MAX  # instances per turn, so that a large service does not hold back the others
+SCANNED_MAX: Final = 10_000  # IDs compared per turn
+SEARCHED_MARKS_MAX: Final = 16  # with more changed marks, comparing all records is faster than searching them
+
+
+class _Pending(msgspec.Struct):
+    """The IDs of one service, as ordered sets.
+
+    Args:
+        new: changed since they were last selected.
+        postponed: written by another process. They wait for the next poll, since the cache usually catches up.
+        attempted: selected before, and not yet found to be equal.
+        everything: any ID may differ.
+    """
+
+    new: dict[str, None] = {}
+    postponed: dict[str, None] = {}
+    attempted: dict[str, None] = {}
+    everything: bool = False
+
+
+class Backlog:
+    """The differences between an adapter's records and a copy of the registry."""
+
+    def __init__(
+        self, source: AdapterSource, registry: Registry, queue: WorkQueue, trust: Trust, leases: Leases,
+        keep_alive: Callable[[], None],
+    ) -> None:  # fmt: skip
+        self._source = source
+        self._copy = RegistryCopy(registry, keep_alive)
+        self._queue = queue
+        self._trust = trust
+        self._leases = leases
+        self._pending: dict[Key, _Pending] = {}
+        self._postponed: set[Key] = set()
+
+    def reload(self, existing: Iterable[Key]) -> None:
+        """Read and compare every service again, given those that the registry has now."""
+        self._copy.invalidate(existing)
+        self.compare_all()
+
+    def compare_all(self) -> None:
+        """Compare every service with the copy again."""
+        keys = sorted({*self._copy.services, *self._source.services()})
+        for key in keys:
+            self._pending.setdefault(key, _Pending()).everything = True
+        self._queue.add(keys, background=True)
+
+    def poll(self, events: Iterable[InstanceEvent]) -> None:
+        """Release the postponed IDs, and queue the services that other processes have written."""
+        for key in self._postponed & self._pending.keys():
+            pending = self._pending[key]
+            pending.attempted, pending.postponed = pending.postponed | pending.attempted, {}
+        self._queue.add(sorted(self._postponed))
+        self._postponed = set()
+        self._queue.add([event.key for event in events if self._copy.apply(event)])
+
+    def is_waiting(self) -> bool:
+        """Return whether any ID is postponed."""
+        return bool(self._postponed)
+
+    def is_settled(self, key: Key) -> bool:
+        """Return whether the last selection has left no ID of a service in the backlog."""
+        return key not in self._pending
+
+    def skip(self, key: Key) -> None:
+        """Drop the changes of a service. :meth:`reload` must follow before it is reconciled again."""
+        self._source.take_changes(key)
+        self._pending.pop(key, None)
+
+    def has_lease(self, key: Key, lease: str) -> bool:
+        """Return whether a lease holds an instance of a service."""
+        service = self._copy.services.get(key)
+        return service is not None and any(own.lease == lease for own in service.own.values())
+
+    def select(self, key: Key, *, everything: bool = False) -> tuple[DesiredState, ActualState]:
+        """Return both states of a service, restricted to the next instances that differ, or to all of them."""
+        service = self._copy.refresh(key)
+        pending = self._collect(key, service)
+        selected: dict[str, bytes | None] = {}
+        withdrawn: set[str] = set()
+        scanned_max, selected_max = (sys.maxsize, sys.maxsize) if everything else (SCANNED_MAX, SELECTED_MAX)
+        for id, is_new in itertools.islice(_drain(pending), scanned_max):
+            body = self._wanted(key, service, id)
+            if id in selected or id in pending.postponed or self._settle(key, service, id, body):
+                continue
+            own = service.own.get(id)
+            if own and body is None and (self._is_replaced(service, id, own.body) or self._source.has_withdrawn):
+                withdrawn.add(id)
+                self._trust.accept(key, id, own.revision)
+            elif is_new and not everything and self._trust.revision(key, id) != (own.revision if own else 0):
+                pending.postponed[id] = None
+                self._postponed.add(key)
+                continue
+            selected[id] = body
+            if len(selected) == selected_max:
+                break
+        if pending.new or (pending.attempted and len(selected) < selected_max):
+            self._queue.add([key], background=True)
+        pending.attempted.update(dict.fromkeys(selected))
+        if not (pending.new or pending.postponed or pending.attempted):
+            del self._pending[key]
+            self._copy.discard_if_empty(key)
+        return _desired(selected), self._actual(service, selected.keys(), withdrawn)
+
+    def cached(self, key: Key, actual: ActualState) -> DesiredState:
+        """Return the desired state of the selected instances according to the cache."""
+        service = self._copy.service(key)
+        return _desired({id: self._wanted(key, service, id) for id in actual.ids or ()})
+
+    def fetch(self, key: Key, actual: ActualState, timeout_s: float) -> DesiredState:
+        """Return the desired state of the selected instances according to the source. Raises SourceUnavailable."""
+        service = self._copy.service(key)
+        bodies = self._source.read(key, frozenset(actual.ids or ()) - actual.withdrawn, timeout_s)
+        return _desired({id: body for id, body in bodies.items() if not self._is_replaced(service, id, body)})
+
+    def lease_of(self, key: Key, id: str) -> str | None:
+        """Return the lease of one of the owner's instances: empty if it has none, and ``None`` if it does not exist."""
+        own = self._copy.service(key).own.get(id)
+        return own.lease if own else None
+
+    def wrote(self, write: InstancePut | InstanceDelete, result: WriteResult) -> None:
+        """Record the result of a write in the copy."""
+        service = self._copy.service(write.key)
+        if not isinstance(result, int):
+            if not isinstance(result, PermanentError):
+                service.outdated.add(write.id)
+            return
+        if isinstance(write, InstancePut):
+            service.own[write.id] = Own(result, write.lease, pack(write.body))
+        else:
+            service.own.pop(write.id, None)
+        self._queue.add([write.key], background=True)  # to settle it, and to continue with the next instances
+
+    def _collect(self, key: Key, service: ServiceCopy) -> _Pending:
+        """Add the IDs that have changed on either side to a service's backlog."""
+        pending = self._pending.setdefault(key, _Pending())
+        pending.new.update(self._source.take_changes(key))
+        texts = {text for text, _ in service.changed_marks}
+        if pending.everything or len(texts) > SEARCHED_MARKS_MAX:
+            pending.new.update(dict.fromkeys([*self._source.ids(key), *service.own, *self._trust.ids(key)]))
+        elif texts:
+            bodies = itertools.chain(self._source.bodies(key), ((id, own.body) for id, own in service.own.items()))
+            pending.new.update({id: None for id, body in bodies if any(map(body.lower().__contains__, texts))})
+        pending.new.update(dict.fromkeys(service.changed_ids))
+        pending.everything, service.changed_ids, service.changed_marks = False, set(), set()
+        return pending
+
+    def _wanted(self, key: Key, service: ServiceCopy, id: str) -> bytes | None:
+        body = self._source.body(key, id)
+        return None if body is None or self._is_replaced(service, id, body) else body
+
+    def _is_replaced(self, service: ServiceCopy, id: str, body: bytes) -> bool:
+        """Return whether a mirrored instance must give way to one that the sync does not own."""
+        if id in service.foreign:
+            return True
+        return bool(service.marks) and any(mark in service.marks for mark in takeover.mirrored_marks(id, unpack(body)))
+
+    def _settle(self, key: Key, service: ServiceCopy, id: str, body: bytes | None) -> bool:
+        """Return whether an instance needs no write. If it matches the cache, the cache may overwrite it later."""
+        own = service.own.get(id)
+        if own is None:
+            if body is None:
+                self._trust.accept(key, id, 0)
+                if (other := service.foreign.get(id)) and other.sync and self._source.body(key, id):
+                    logger.warning("skipping %s/%s/%s: the sync %s has that instance", *key, id, printable(other.sync))
+            return body is None
+        if body is None:  # an instance that the cache has never had may be in a scope that is not loaded
+            is_unknown = not (self._source.is_complete or self._trust.revision(key, id))
+            return is_unknown and not self._is_replaced(service, id, own.body)
+        if own.body != body or not self._leases.is_shared(own.lease):
+            return False
+        own.body = body
+        self._trust.accept(key, id, own.revision)
+        return True
+
+    def _actual(self, service: ServiceCopy, ids: Collection[str], withdrawn: set[str]) -> ActualState:
+        """Return the selected instances. One that lacks a shared lease gets an empty body, so that it is rewritten."""
+        found = {id: service.own[id] for id in ids if id in service.own}
+        return ActualState(
+            {id: unpack(own.body) if self._leases.is_shared(own.lease) else {} for id, own in found.items()},
+            {id: own.revision for id, own in found.items()},
+            ids=frozenset(ids),
+            has_more=len(service.own) > len(found),
+            withdrawn=frozenset(withdrawn),
+        )
+
+
+def _desired(bodies: Mapping[str, bytes | None]) -> DesiredState:
+    return DesiredState(instances={id: unpack(body) for id, body in bodies.items() if body is not None})
+
+
+def _drain(pending: _Pending) -> Iterator[tuple[str, bool]]:
+    """Remove and yield the IDs one at a time, each with whether it is new."""
+    while pending.new:
+        for id in list(itertools.islice(pending.new, SELECTED_MAX)):
+            del pending.new[id]
+            pending.attempted.pop(id, None)
+            yield id, True
+    while pending.attempted:
+        for id in list(itertools.islice(pending.attempted, SELECTED_MAX)):
+            del pending.attempted[id]
+            yield id, False

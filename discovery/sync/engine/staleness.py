@@ -1,0 +1,126 @@
+"""Mark a sync as stale while none of its replicas reaches the source, and decide when its data has expired.
+
+A replica that follows its source holds a ``connected`` key with a short lease. One that is cut off and finds no such
+key creates the stale key, and only a connected replica deletes it. The stale key has a shared lease, so it survives a
+restart and ends with the data.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from http import HTTPStatus
+from typing import Final
+
+import msgspec
+
+from discovery.client.protocol import HEARTBEATS_PER_TTL
+from discovery.core import sync_keys
+from discovery.sync.engine.leases import ANNOUNCE_RETRY_S, Leases
+from discovery.sync.engine.model import SourceHealth
+from discovery.sync.engine.observer import Observer
+from discovery.sync.engine.registry import Registry
+from discovery.sync.engine.settings import Settings
+
+logger: Final = logging.getLogger(__name__)
+
+CONNECTED_TTL_S: Final = 10.0  # how long a replica that has died still counts as connected
+GRACE_S: Final = 1.0  # a shorter outage, such as a move to another server of the source, is not marked
+
+
+class Staleness:
+    """One replica's part in the stale mark.
+
+    Attributes:
+        since: the Unix time from which the sync is stale, or ``None``.
+        expired: the sync has been stale for longer than ``--keep-stale``.
+        standing_by: this replica is cut off, and another is connected.
+    """
+
+    def __init__(
+        self, registry: Registry, observer: Observer, leases: Leases, settings: Settings, clock: Callable[[], float],
+        wall_clock: Callable[[], float],
+    ) -> None:  # fmt: skip
+        self.since: float | None = None
+        self.expired = self.standing_by = False
+        self._registry = registry
+        self._observer = observer
+        self._leases = leases
+        self._keep_s = settings.keep_stale_s
+        self._ttl_s = min(settings.ttl_s, CONNECTED_TTL_S)
+        self._clock = clock
+        self._wall_clock = wall_clock
+        self._path = f"kv/{sync_keys.stale_key(registry.owner.sync)}"
+        self._lease = ""
+        self._renew_at = self._retry_at = clock()
+        self._alone_at: float | None = None  # when this replica found that none is connected
+
+    def update(self, health: SourceHealth) -> None:
+        """Publish this replica's state, given the observer's copy of the keys. Raises the errors of the registry."""
+        others = self._observer.connected - {self._lease}
+        self.standing_by = bool(health.outage and others)
+        if health.connected:
+            self._connect()
+        elif health.outage:
+            self.disconnect()
+        if health.connected or others:
+            self._alone_at = self.since = None
+        elif self._observer.stale is not None:
+            self.since = self._observer.stale.since
+        elif health.outage:
+            self._mark(health.outage)
+        was_expired = self.expired
+        self.expired = bool(health.outage) and self.since is not None and self.age_s() >= self._keep_s
+        if self.expired and not was_expired:
+            logger.warning("the source has been unreachable for longer than --keep-stale; removing its services")
+
+    def age_s(self) -> float:
+        """Return for how long the sync has been stale. Any thread may call this."""
+        since = self.since
+        return 0.0 if since is None else max(0.0, self._wall_clock() - since)
+
+    def renew_if_due(self) -> None:
+        """Renew the lease of the ``connected`` key."""
+        if self._lease and self._clock() >= self._renew_at:
+            self._renew_at = self._clock() + self._ttl_s / HEARTBEATS_PER_TTL
+            if not self._registry.request("PUT", f"leases/{self._lease}", allow=(403, 404)).ok:
+                self._lease = ""
+
+    def disconnect(self) -> None:
+        """Delete the ``connected`` key."""
+        if self._lease:
+            self._registry.request("DELETE", f"leases/{self._lease}", allow=(403, 404))
+            self._observer.connected.discard(self._lease)
+            self._lease = ""
+
+    def _connect(self) -> None:
+        if self._clock() < self._retry_at:
+            return
+        if self._lease not in self._observer.connected:
+            if not self._lease:
+                self._lease = str(self._registry.request("POST", "leases", {"ttl": self._ttl_s}).json()["id"])
+                self._renew_at = self._clock() + self._ttl_s / HEARTBEATS_PER_TTL
+            path = f"kv/{self._registry.owner.prefix}{sync_keys.CONNECTED}/{self._lease}?lease={self._lease}"
+            if not self._write("PUT", path, b""):
+                self._lease = ""
+        if self._observer.stale is not None and self._write("DELETE", self._path):
+            logger.info("the sync is no longer stale")
+            self._observer.stale = None
+
+    def _mark(self, reason: str) -> None:
+        now = self._clock()
+        self._alone_at = now if self._alone_at is None else self._alone_at
+        if now - self._alone_at < GRACE_S or now < self._retry_at:
+            return
+        since = self._wall_clock() - (now - self._alone_at) if self.since is None else self.since
+        mark = sync_keys.Stale(round(since, 3), reason)
+        if self._write("PUT", f"{self._path}?lease={self._leases.any()}&if_revision=0", msgspec.json.encode(mark)):
+            logger.warning("no replica reaches the source; keeping its last state, marked as stale")
+            self.since, self._observer.stale = mark.since, mark
+
+    def _write(self, method: str, path: str, body: bytes | None = None) -> bool:
+        """Write a key. A token of an earlier release may not permit that, which :mod:`.leases` reports."""
+        response = self._registry.request(method, path, body, allow=(403, 404, 412))
+        if response.status == HTTPStatus.FORBIDDEN:
+            self._retry_at = self._clock() + ANNOUNCE_RETRY_S
+        return response.ok
