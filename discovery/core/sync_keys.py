@@ -21,11 +21,14 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from discovery import limits, model
+from discovery.core import sites
 
 ALL: Final = "sync/"
 KUBERNETES: Final = "kubernetes"
 CLUSTER: Final = "cluster"
 ROOT: Final = f"{ALL}{KUBERNETES}/"
+SITE_ROOT: Final = f"{ALL}{CLUSTER}/"
+"""The prefix of the keys of the syncs that mirror sites."""
 LEASE: Final = "lease"
 REPLICA: Final = "replica"
 CONNECTED: Final = "connected"
@@ -97,6 +100,14 @@ def decode_stale(value: bytes) -> Stale | None:
 def site_sync(site: str) -> str:
     """Return the name of the sync that mirrors a site."""
     return f"{CLUSTER}/{site}"
+
+
+def stale_site(key: str) -> str:
+    """Return the site that a key marks as stale, or an empty string if it is another key."""
+    if not key.startswith(SITE_ROOT):
+        return ""
+    site = key.removeprefix(SITE_ROOT).partition("/")[0]
+    return site if key == stale_key(site_sync(site)) and sites.NAME.fullmatch(site) else ""
 
 
 def prefix(owner: str, kind: str = KUBERNETES) -> str:

@@ -5,6 +5,7 @@ The engine is imported late, so that other commands start without it.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import math
@@ -22,6 +23,7 @@ from discovery.cli.common import options
 from discovery.cli.common.command import CONNECTION_SECTION, Sections
 from discovery.client.http import Client
 from discovery.core import inputs, validation
+from discovery.security.pem_files import normalized
 from discovery.sync.engine.model import Owner, Source, SourceUnavailable
 from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.work_queue import WorkQueue
@@ -82,12 +84,16 @@ class SourceOptions:
         """Read the certificate files, and return a context that verifies the source. Raises SourceUnavailable."""
         flag = f"--source-ca {self.ca}"
         try:
-            context = ssl.create_default_context(cafile=self.ca)
+            with normalized(self.ca) if self.ca else contextlib.nullcontext() as ca:
+                context = ssl.create_default_context(cafile=ca)
             if self.cert is not None:
                 flag = f"--source-cert {self.cert} with its key"
-                context.load_cert_chain(self.cert, self.key, password="")  # never prompt
+                with normalized(self.cert) as cert, normalized(self.key or self.cert) as key:
+                    context.load_cert_chain(cert, key, password="")  # never prompt
         except OSError as error:
-            raise SourceUnavailable(f"cannot load {flag}: {error.strerror}; it must be unencrypted PEM") from None
+            raise SourceUnavailable(f"cannot load {flag}: {error.strerror or error}; use unencrypted PEM") from None
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # set from Python 3.13; rejects CAs without key identifiers
         return context
 
 
