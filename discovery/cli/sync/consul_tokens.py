@@ -82,7 +82,7 @@ def _import(
 ) -> Outcome:
     """Import one token, or only plan that if there is no ``node``."""
     rules = list(dict.fromkeys([*token.translation.rules, *allow]))
-    ttl_s = token.expires and math.floor(token.expires.timestamp() - time.time())
+    ttl_s = math.floor(token.expires.timestamp() - time.time()) if token.expires else None
 
     def outcome(result: str, *notes: str) -> Outcome:
         every = [*notes, *token.translation.losses]
