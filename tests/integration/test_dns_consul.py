@@ -77,23 +77,23 @@ def test_cluster_setting_switches_zone(node: Node) -> None:
 
 
 def test_other_sites_reach_workers_without_changing_the_serial(node: Node) -> None:
-    names = ("shop.default.svc.cluster.local.", "shop.service.consul.", "shop.query.consul.")
+    names = ("cart.default.svc.cluster.local.", "cart.service.consul.", "cart.query.consul.")
 
     def answers() -> set[tuple[str, ...]]:
         resolved = [node.request("GET", f"resolve?name={name}&type=A").json()["answers"] for name in names]
         by_workers = {node.query(name).answers for name in names * 3}
         return by_workers | {tuple(record["data"] for record in records) for records in resolved}
 
-    assert node.request("PUT", "namespaces/default/services/shop", {"failover": ["east", "*"]}).status == 201
-    send(node, "query", {"Name": "shop", "Service": {"Service": "shop", "Failover": {"NearestN": 2}}}, "POST")
+    assert node.request("PUT", "namespaces/default/services/cart", {"failover": ["east", "*"]}).status == 201
+    send(node, "query", {"Name": "cart", "Service": {"Service": "cart", "Failover": {"NearestN": 2}}}, "POST")
     serial = node.serial()
     for site, address in (("west", "10.0.2.1"), ("east", "10.0.1.1")):
-        assert node.register("shop", "a", address, f"default@{site}", ttl=None).status == 201
+        assert node.register("cart", "a", address, f"default@{site}", ttl=None).status == 201
         assert answers() == {(address,)}
     assert node.serial() == serial
-    assert data(node, "shop.service.west") == ["10.0.2.1"]
+    assert data(node, "cart.service.west") == ["10.0.2.1"]
     assert node.request("PUT", "kv/sync/cluster/east/stale", b'{"since": 1}').status in (200, 201)
     eventually(lambda: answers() == {("10.0.2.1",)}, what="the stale mark")
-    assert node.register("shop", "a", "10.0.0.1", ttl=None).status == 201
+    assert node.register("cart", "a", "10.0.0.1", ttl=None).status == 201
     assert answers() == {("10.0.0.1",)}
-    assert node.query("shop.default.svc.clusterset.local.").addresses == ["10.0.0.1", "10.0.1.1", "10.0.2.1"]
+    assert node.query("cart.default.svc.clusterset.local.").addresses == ["10.0.0.1", "10.0.1.1", "10.0.2.1"]
