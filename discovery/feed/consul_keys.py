@@ -11,17 +11,16 @@ from typing import Final
 import msgspec
 
 from discovery import model
-from discovery.core import consul_names, sync_keys, validation
+from discovery.core import consul_names, validation
 from discovery.core.agents import read_settings
 from discovery.core.consul_names import NODES, QUERIES, SETTINGS, ZONE
+from discovery.core.sync_keys import SITE_ROOT, stale_site
 
-SITE_SYNCS: Final = f"sync/{sync_keys.site_sync('')}"
-"""The prefix of the keys of the syncs that mirror sites. Workers need only their stale marks."""
 DNS_LOCATIONS: Final = {
     NODES: ("", "node"),
     QUERIES: ("", "query"),
     SETTINGS: ("", "settings"),
-    SITE_SYNCS: ("", "stale"),
+    SITE_ROOT: ("", "stale"),
 }
 """The namespace and service under which DNS workers store the keys of each prefix, as pseudo-instances.
 
@@ -70,23 +69,15 @@ _node_decoder: Final = msgspec.json.Decoder(_Node)
 
 def dns_location(key: str) -> tuple[str, str] | None:
     """Return the namespace and service under which DNS workers store a key, or ``None`` if they do not need it."""
-    if not key.startswith((NODES, QUERIES, SETTINGS, SITE_SYNCS)) or (
-        key.startswith(SITE_SYNCS) and not stale_site(key)
-    ):
+    if not key.startswith((NODES, QUERIES, SETTINGS, SITE_ROOT)) or (key.startswith(SITE_ROOT) and not stale_site(key)):
         return None
     return next(names for prefix, names in DNS_LOCATIONS.items() if key.startswith(prefix))
 
 
-def stale_site(key: str) -> str:
-    """Return the site that a key marks as stale, or an empty string for any other key."""
-    site = key.removeprefix(SITE_SYNCS).partition("/")[0]
-    return site if key == sync_keys.stale_key(sync_keys.site_sync(site)) else ""
-
-
 def dns_instance(key: str, value: bytes) -> model.Instance | None:
     """Convert a key of :data:`DNS_LOCATIONS` to a pseudo-instance; ``None`` if it is invalid or has no effect."""
-    if key.startswith(SITE_SYNCS):
-        return model.Instance(*DNS_LOCATIONS[SITE_SYNCS], key, (), hostname="stale") if stale_site(key) else None
+    if key.startswith(SITE_ROOT):
+        return model.Instance(*DNS_LOCATIONS[SITE_ROOT], key, (), hostname="stale") if stale_site(key) else None
     try:
         if key.startswith(SETTINGS):
             return _zone_switch(key, value)

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Generic, TypeVar
 
 from discovery.core import sites
+from discovery.core.sync_keys import stale_site
 from discovery.model import Change
 from discovery.store import Store
-from discovery.store.tables.keyspace import stale_site
 
 Topic = tuple[str, ...]
 """A kind followed by the names that identify the topic."""

@@ -19,7 +19,7 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.core import consul_names, sites, static_records
+from discovery.core import consul_names, sites, static_records, sync_keys
 from discovery.core.selection import Position
 from discovery.core.static_records import StaticRecords
 from discovery.core.zones import Zones, ancestors, forward_zones, is_reverse, is_within
@@ -58,7 +58,7 @@ ADDRESS_SIZES: Final = {codes.A: 2 + 4, codes.AAAA: 2 + 16}  # RDATA with its le
 HINFO_RFC8482: Final = rdata(b"\x07RFC8482\x00")
 CONSUL_SWITCH: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[consul_names.SETTINGS])
 """The pseudo-service that exists while the cluster settings enable the Consul zone."""
-STALE_SITES: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[consul_keys.SITE_SYNCS])
+STALE_SITES: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[sync_keys.SITE_ROOT])
 """The pseudo-service that has an instance for each stale site."""
 CONSUL_LABELS: Final = (b"service", b"node", b"addr", b"query", b"dc", *name.CONSUL_NS_LABELS)
 """The labels directly below the apex of the Consul zone, besides the datacenter and those of ``_SERVICE._TAG``."""
@@ -522,7 +522,7 @@ class Zone:
             self._has_consul_zone = view.exists()
             self._choose_origin()
         elif (view.namespace, view.name) == STALE_SITES:
-            stale = frozenset(filter(None, map(consul_keys.stale_site, view.published)))
+            stale = frozenset(filter(None, map(sync_keys.stale_site, view.published)))
             if stale != self.mirrors.stale:
                 self.mirrors.stale = stale
                 for service in self._with_failover:
