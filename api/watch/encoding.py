@@ -16,10 +16,10 @@ import msgspec
 from discovery.api.schema import codec, views
 from discovery.checks.redaction import public_value
 from discovery.core import sites
+from discovery.core.sync_keys import stale_site
 from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord, Lease, ServiceRecord, lease_text
 from discovery.registry.topics import Topic
 from discovery.store.tables.agent_records import hides_own_records, is_own_record
-from discovery.store.tables.keyspace import stale_site
 
 CHUNK_BYTES: Final = 32 * 1024
 STEP: Final = 100  # lines encoded before yielding to the event loop: about a millisecond
