@@ -28,8 +28,8 @@ _HEADERS: Final = {
 _REMEDIES: Final = {
     "user name is empty": "give --source-user",
     "permission denied": "give the user a role that can read the prefix",
-    "CommonName of client": "with authentication, etcd's gateway needs a client certificate without a common name",
-    "Not Found": "the address must be a client URL of etcd 3.4 or later, with --enable-grpc-gateway",
+    "commonname of client": "with authentication, etcd's gateway needs a client certificate without a common name",
+    "not found": "the address must be a client URL of etcd 3.4 or later, with --enable-grpc-gateway",
 }
 
 _T = TypeVar("_T")
@@ -240,7 +240,7 @@ class Member:
     def _describe(self, text: str) -> str:
         """Return a message as one short line, without the token, and with a remedy if one is known."""
         text = " ".join((text.replace(self._token, "[redacted]") if self._token else text).split())
-        remedy = next((f"; {remedy}" for sign, remedy in _REMEDIES.items() if sign in text), "")
+        remedy = next((f"; {remedy}" for sign, remedy in _REMEDIES.items() if sign in text.lower()), "")
         return printable(text[:_ERROR_CHARS_MAX]) + remedy
 
 
