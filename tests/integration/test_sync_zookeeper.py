@@ -1,0 +1,228 @@
+"""``discovery sync zookeeper`` and its adapter against a real ZooKeeper."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import ssl
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from kazoo.client import KazooClient
+from kazoo.security import make_digest_acl
+
+from discovery.sync.engine.adapter import Malformed
+from discovery.sync.zookeeper import session
+from discovery.sync.zookeeper.adapter import ZooKeeperAdapter
+from discovery.sync.zookeeper.session import Ensemble
+from harness.cluster.link import Link
+from harness.cluster.mirrors import instances
+from harness.cluster.nodes import HOST, Node, eventually, free_port, request
+from harness.kubernetes.pki import ClusterCa
+from harness.kubernetes.sync import wait_for_dns
+from harness.sources.following import following, run_sync, running_sync, wait_for_stale
+from harness.sources.zookeeper import ZooKeeper
+
+pytestmark = pytest.mark.system
+
+A, B, C = "10.0.0.1", "10.0.0.2", "10.0.0.3"
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ZooKeeper]:
+    server = ZooKeeper(tmp_path_factory.mktemp("zookeeper"))
+    try:
+        server.start()
+        yield server
+    finally:
+        server.stop()
+
+
+@pytest.fixture
+def zk(server: ZooKeeper) -> Iterator[KazooClient]:
+    with server.session() as client:
+        yield client
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    with contextlib.closing(Node("n1", tmp_path_factory.mktemp("node"))) as node:
+        yield node.start().wait_ready()
+
+
+def curator(address: str, **fields: object) -> bytes:
+    return json.dumps({"name": "web", "address": address, "port": 80, "sslPort": None, **fields}).encode()
+
+
+def announce(client: KazooClient, path: str, address: str, **options: object) -> None:
+    client.create(path, curator(address), ephemeral=True, makepath=True, **options)
+
+
+def new_adapter(server: ZooKeeper, *roots: str) -> ZooKeeperAdapter:
+    return ZooKeeperAdapter(Ensemble([server.address]), "default", roots)
+
+
+def test_watches_report_every_kind_of_change(server: ZooKeeper, zk: KazooClient) -> None:
+    zk.create("/watched/empty", b"127.0.0.1", makepath=True)
+    with following(new_adapter(server, "/watched")) as sink:
+        sink.wait_for()
+        announce(zk, "/watched/web/a", A)
+        with server.session() as other:
+            announce(other, "/watched/empty/deeper/b", B)
+            sink.wait_for(A, B)
+        sink.wait_for(A)
+        zk.set("/watched/web/a", b"garbage")
+        sink.wait_for()
+        assert sink.entries == {"/watched/web/a": Malformed("/watched/web/a", "the value is not valid JSON")}
+        zk.set("/watched/web/a", curator(C))
+        sink.wait_for(C)
+    assert (sink.listings, sink.failures) == (1, [])
+
+
+def test_read_sees_every_earlier_write(server: ZooKeeper, zk: KazooClient) -> None:
+    announce(zk, "/read/web/a", A)
+    source = new_adapter(server, "/read")
+    with following(source) as sink:
+        sink.wait_for(A)
+        for number in range(1, 40):
+            zk.delete("/read/web" if number % 2 else "/read/web/a", recursive=True)
+            announce(zk, "/read/web/a", f"10.2.0.{number}")
+            assert [record.body["addresses"] for record in source.read(("default", "web"), 60)] == [
+                [f"10.2.0.{number}"]
+            ]
+
+
+def test_many_children_over_tls(server: ZooKeeper, zk: KazooClient, tmp_path: Path) -> None:
+    addresses = [f"10.1.{number // 250}.{number % 250}" for number in range(2000)]
+    zk.ensure_path("/many/web")
+    transaction = zk.transaction()
+    for address in addresses:
+        transaction.create(f"/many/web/{address}", curator(address), ephemeral=True)
+    transaction.commit()
+
+    def trusting(ca: Path) -> ZooKeeperAdapter:
+        context = ssl.create_default_context(cafile=ca)
+        context.load_cert_chain(*server.ca.client("sync"))
+        return ZooKeeperAdapter(Ensemble([f"{HOST}:{server.tls_port}"], tls=lambda: context), "default", ["/many"])
+
+    with following(trusting(server.ca.cert)) as sink:
+        sink.wait_for(*addresses)
+        zk.delete(f"/many/web/{addresses[0]}")
+        sink.wait_for(*addresses[1:])
+    with following(trusting(ClusterCa(tmp_path).cert)) as sink:
+        sink.wait_for_failure("certificate verify failed")
+
+
+def test_missing_path_is_empty_only_if_it_was_seen_deleted(server: ZooKeeper, zk: KazooClient) -> None:
+    source = new_adapter(server, "/late")
+    with following(source) as sink:
+        sink.wait_for_failure("/late does not exist")
+        assert sink.listings == 0
+        announce(zk, "/late/web/a", A)
+        sink.wait_for(A)
+        zk.delete("/late", recursive=True)
+        sink.wait_for()
+        assert source.read(("default", "web"), 60) == []
+    with following(source) as sink:  # a new session
+        sink.wait_for()
+        announce(zk, "/late/web/b", B)
+        sink.wait_for(B)
+    zk.delete("/late", recursive=True)
+    with following(source) as sink:
+        sink.wait_for_failure("/late does not exist")
+    assert sink.listings == 0
+
+
+def test_unreadable_path_is_not_empty(server: ZooKeeper, zk: KazooClient) -> None:
+    announce(zk, "/mixed/web/a", A)
+    zk.create("/mixed/secret", acl=[make_digest_acl("someone", "else", all=True)])
+    with following(new_adapter(server, "/mixed")) as sink:
+        sink.wait_for_failure("permission denied for /mixed/secret")
+    assert sink.listings == 0
+    with following(ZooKeeperAdapter(Ensemble([server.address]), "default", ["/mixed"], ["/mixed/secret"])) as sink:
+        sink.wait_for(A)
+
+
+def test_expired_session_is_replaced(server: ZooKeeper, zk: KazooClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    clients = []
+    monkeypatch.setattr(session, "KazooClient", lambda *a, **k: clients.append(KazooClient(*a, **k)) or clients[-1])
+    announce(zk, "/expired/web/a", A)
+    with following(new_adapter(server, "/expired")) as sink:
+        sink.wait_for(A)
+        with server.session(client_id=clients[-1].client_id):
+            pass  # closing the adapter's session ends it on the server, with all its watches
+        announce(zk, "/expired/web/b", B)
+        sink.wait_for(A, B)
+        zk.set("/expired/web/a", curator(C))
+        sink.wait_for(B, C)
+    assert sink.listings > 1
+
+
+def test_silent_connection_is_noticed(server: ZooKeeper, zk: KazooClient) -> None:
+    announce(zk, "/silent/web/a", A)
+    with contextlib.closing(Link(server.port)) as link:
+        hosts = [f"{HOST}:{free_port()}", link.url.removeprefix("http://")]
+        with following(ZooKeeperAdapter(Ensemble(hosts), "default", ["/silent"])) as sink:
+            sink.wait_for(A)
+            link.cut()
+            link.heal()
+            announce(zk, "/silent/web/b", B)
+            sink.wait_for(A, B)
+    assert "the connection to ZooKeeper was lost" in sink.failures
+
+
+def test_serverset_with_chroot_and_login(server: ZooKeeper, zk: KazooClient, node: Node, tmp_path: Path) -> None:
+    endpoints = {
+        "serviceEndpoint": {"host": A, "port": 31000},
+        "additionalEndpoints": {"http": {"host": A, "port": 80}},
+    }
+    for shard, status in enumerate(("ALIVE", "STARTING")):
+        zk.ensure_path("/root/aurora/www/prod/hello")
+        data = json.dumps({**endpoints, "status": status, "shard": shard}).encode()
+        acl = [make_digest_acl("reader", "pass:s3cret", read=True)]
+        zk.create("/root/aurora/www/prod/hello/member_", data, acl, ephemeral=True, sequence=True)
+    (tmp_path / "password").write_text("pass:s3cret\n")
+    options = ["--source", f"{server.address}/root", "--path", "aurora/www/", "--server", node.url, "--name", "aurora"]
+    refused = run_sync(tmp_path, "zookeeper", *options, "--once")
+    assert (refused.returncode, "permission denied" in refused.stderr) == (1, True), refused.stderr
+    options += ["--source-user", "reader", "--source-password-file", str(tmp_path / "password"), "--log-level=debug"]
+    planned = run_sync(tmp_path, "zookeeper", *options, "--dry-run")
+    assert (planned.returncode, "member_0000000001" in planned.stdout) == (0, True), planned.stderr
+    assert node.query("prod-hello.default").rcode == "NXDOMAIN"
+    result = run_sync(tmp_path, "zookeeper", *options, "--once")
+    assert (result.returncode, "s3cret" in result.stderr) == (0, False), result.stderr
+    [answer] = node.query("_service._tcp.prod-hello.default", "SRV").answers
+    assert answer.endswith("31000 shard-0.prod-hello.default.svc.cluster.local.")
+
+
+def test_sync_survives_kill_and_source_restart(server: ZooKeeper, zk: KazooClient, node: Node, tmp_path: Path) -> None:
+    announce(zk, "/services/web/a", A)
+    announce(zk, "/services/web/b", B)
+    zk.create("/services/web/bad", curator(C, port="eighty"))
+    assert node.register("web", "own", "10.0.0.9", "shop", ttl=None).status == 201
+    listen = f"{HOST}:{free_port()}"
+    options = "--source", server.address, "--server", node.url, "--listen", listen, "-n", "shop"
+    with running_sync(tmp_path / "sync.log", "zookeeper", *options) as sync:
+        wait_for_dns(node, "web.shop", A, B, "10.0.0.9")
+        sync.wait_for_log("port must be a whole number")
+        assert b"discovery_sync_skipped_records 1.0" in request(f"http://{listen}", "GET", "/metrics").body
+        before = instances(node, "shop")["a"]
+        server.stop()
+        try:
+            wait_for_stale(node, "zookeeper/zookeeper")
+            assert sorted(node.query("web.shop").addresses) == [A, B, "10.0.0.9"]
+        finally:
+            server.start()
+        eventually(lambda: zk.connected, 60, "the session of the services")
+        zk.set("/services/web/b", curator(B, enabled=False))
+        wait_for_dns(node, "web.shop", A, "10.0.0.9")
+        wait_for_stale(node, "zookeeper/zookeeper", stale=False)
+        sync.kill()
+        zk.delete("/services/web/b")
+        announce(zk, "/services/web/c", C)
+        sync.start()
+        wait_for_dns(node, "web.shop", A, C, "10.0.0.9")
+        eventually(lambda: sorted(instances(node, "shop")) == ["a", "c", "own"], 60, "the removal of b")
+    after = instances(node, "shop")["a"]
+    assert (after["revision"], after["mirror"]) == (before["revision"], {"sync": "zookeeper/zookeeper"})
