@@ -9,6 +9,7 @@ import pytest
 
 from discovery.sync.engine.adapter import Malformed, Record
 from discovery.sync.engine.bodies import normalize
+from discovery.sync.engine.model import Owner
 from discovery.sync.etcd.convert import Keyspace, Layout, convert, path_of, root_of
 from harness.sources.fuzz import mutated
 
@@ -83,7 +84,7 @@ def test_any_keys_and_values_give_valid_distinct_instances_or_malformed():
         result = convert(layout, path_of(key), mutated(rng, sample))
         kinds.add(type(result))
         if isinstance(result, Record):
-            assert isinstance(normalize(result, "etcd/etcd"), Record), result
+            assert not isinstance(normalize(result, Owner("etcd", kind="etcd")), Malformed), result
             if layout.split(result.path)[1]:
                 assert paths.setdefault((result.key, result.id), key) == key
     assert kinds == {Record, Malformed}

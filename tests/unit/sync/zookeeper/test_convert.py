@@ -10,9 +10,11 @@ import pytest
 from discovery.core import consul_names
 from discovery.sync.engine.adapter import Malformed, Record
 from discovery.sync.engine.bodies import normalize
+from discovery.sync.engine.model import Owner
 from discovery.sync.zookeeper.convert import convert, is_record, service_name
 from harness.sources.fuzz import mutated
 
+OWNER = Owner("a", kind="zookeeper")
 # The output of Curator 5.4's JsonInstanceSerializer, for a payload with the fields of Spring Cloud's.
 CURATOR = json.loads(
     '{"name":"web","id":"170b8247-80ca-424b-b5cd-5652001a00cc","address":"10.0.0.1","port":80,"sslPort":443,'
@@ -125,5 +127,5 @@ def test_any_paths_and_values_give_valid_instances_or_malformed():
         path = "/s/" + "/".join(rng.choices(names, k=rng.randrange(1, 4)))
         result = convert("default", rng.choice(("/", "/s")), path, mutated(rng, rng.choice((CURATOR, MEMBER))))
         kinds.add(type(result))
-        assert isinstance(result, Malformed) or isinstance(normalize(result, "zookeeper/a"), Record), result
+        assert isinstance(result, Malformed) or not isinstance(normalize(result, OWNER), Malformed), result
     assert kinds == {Record, Malformed}
