@@ -4,21 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from discovery.core import consul_names, sites, sync_keys
+from discovery.core import consul_names, sync_keys
 from discovery.model import Change, KeyRecord
 from discovery.store.tables.agent_records import is_own_key
 from discovery.store.tables.ledger import CONSUL_RECORDS, KEYS, Scope
 from discovery.store.tables.sorted_index import SortedIndex
-
-_STALE_START, _STALE_END = sync_keys.stale_key(sync_keys.site_sync(sites.ANY)).split(sites.ANY)
-
-
-def stale_site(key: str) -> str:
-    """Return the site that a key marks as stale, or an empty string if it is another key."""
-    if not key.startswith(_STALE_START):
-        return ""
-    site, end, rest = key.removeprefix(_STALE_START).partition(_STALE_END)
-    return site if end and not rest and sites.NAME.fullmatch(site) else ""
 
 
 def key_scope(key: str) -> Scope:
@@ -70,7 +60,7 @@ class Keyspace:
         self._track_stale(key, record.mod_revision)
 
     def _track_stale(self, key: str, revision: int) -> None:
-        if site := stale_site(key):
+        if site := sync_keys.stale_site(key):
             self.stale_sites = self.stale_sites | {site} if key in self.records else self.stale_sites - {site}
             self.stale_changed = max(self.stale_changed, revision)
 
