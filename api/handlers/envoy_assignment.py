@@ -3,6 +3,9 @@
 A large service keeps its encoded endpoints in a cache. Each use first brings them up to the store's revision, so the
 cache needs no invalidation. Only the instances that changed, and those that share an address and port with them, are
 encoded again. The result depends on the agent's position but not on the client, which the caller must authorize.
+
+A service that has failed over gets only the endpoints of the chosen site. They are never sent as a lower priority,
+because Envoy and gRPC would use them whenever a local instance is ready but cannot be reached.
 """
 
 from __future__ import annotations
@@ -25,6 +28,7 @@ from discovery.api.handlers.envoy_policy import PolicyLayout
 from discovery.api.handlers.envoy_priorities import PriorityLayout
 from discovery.api.http import read_budget
 from discovery.api.request.pagination import in_slices
+from discovery.core import selection, sites
 from discovery.core.selection import Position
 from discovery.model import InstanceRecord, Service
 from discovery.store import Store
@@ -35,11 +39,16 @@ _ITEM_BYTES: Final = 250  # memory per instance and per socket, besides IDs and 
 
 
 class EncodedAssignment(msgspec.Struct, frozen=True, gc=False):
-    """An assignment encoded as an item of a response, with its size in bytes and a digest of its content."""
+    """An assignment encoded as an item of a response, with its size in bytes and a digest of its content.
+
+    Args:
+        fails_over: the service has ``failover``, and the assignment has no endpoint that may get traffic.
+    """
 
     chunks: Chunks
     size: int
     digest: int
+    fails_over: bool = False
 
 
 class _Member(Protocol):
@@ -76,15 +85,22 @@ class _Layout(Protocol[_M]):
 
 
 class _Assignment:
-    """The encoded endpoints of one resource, for one history and one version of the service's settings."""
+    """The encoded endpoints of one resource, for one history and one version of the service's settings.
 
-    def __init__(self, store: Store, name: str, query: ResourceName, encoding: Encoding, position: Position) -> None:
+    Args:
+        namespace: the namespace of the instances. The settings are those of the local service even if it is a mirror.
+    """
+
+    def __init__(
+        self, store: Store, name: str, query: ResourceName, encoding: Encoding, position: Position, namespace: str
+    ) -> None:
         self._name: Final = name
-        self._service: Final = query.namespace, query.service
+        self._query: Final = query
+        self._service: Final = namespace, query.service
         self._encoding: Final = encoding
         self._history: Final = store.history
-        self._settings = _settings(store, self._service)
-        self._selector: Final = Selector(query, self._settings)
+        self._settings = _settings(store, query)
+        self._selector: Final = Selector(query, self._settings, is_mirror=sites.is_mirror(namespace))
         self._layout: Final[_Layout[Any]] = (
             PolicyLayout(self._selector, encoding, position)
             if self._selector.policy is not None or query.proxyless
@@ -101,7 +117,7 @@ class _Assignment:
 
     def adopt_settings(self, store: Store) -> bool:
         """Adopt the store's settings if at most the shares of a split have changed. Else the object is obsolete."""
-        settings = _settings(store, self._service)
+        settings = _settings(store, self._query)
         if store.history != self._history or _without_shares(settings) != _without_shares(self._settings):
             return False
         if settings and settings != self._settings and isinstance(self._layout, PolicyLayout) and self._layout.policy:
@@ -191,10 +207,11 @@ class _Assignment:
     async def _encode(self) -> EncodedAssignment:
         groups, digests = await self._layout.encode()
         chunks = self._encoding.assignment(self._name, groups)
-        return EncodedAssignment(chunks, sum(map(len, chunks)), digest(f"{self._name} {digests}".encode()))
+        fails_over = isinstance(self._layout, PolicyLayout) and self._layout.fails_over
+        return EncodedAssignment(chunks, sum(map(len, chunks)), digest(f"{self._name} {digests}".encode()), fails_over)
 
 
-_Key = tuple[str, ResourceName, Encoding, Position]
+_Key = tuple[str, ResourceName, Encoding, Position, str]
 
 
 class _Entry:
@@ -221,8 +238,19 @@ class AssignmentCache:
         self, store: Store, name: str, query: ResourceName, encoding: Encoding, position: Position
     ) -> EncodedAssignment:
         """Return an assignment that reflects one revision, which is not older than the call."""
-        key = name, query, encoding, position
-        if len(store.instances(query.namespace, query.service)) < CACHED_INSTANCES_MIN:
+        local = await self._encode(store, (name, query, encoding, position, query.namespace))
+        if local.fails_over and (settings := _settings(store, query)) is not None and settings.type != "external":
+            mirrored = store.service_sites(query.namespace, query.service)
+            for site in selection.failover_order(settings.failover, mirrored, store.stale_sites):
+                namespace = sites.mirror_namespace(query.namespace, site)
+                remote = await self._encode(store, (name, query, encoding, position, namespace))
+                if not remote.fails_over:
+                    return remote
+        return local
+
+    async def _encode(self, store: Store, key: _Key) -> EncodedAssignment:
+        _, query, _, _, namespace = key
+        if len(store.instances(namespace, query.service)) < CACHED_INSTANCES_MIN:
             self._drop(key)
             return await _Assignment(store, *key).update(store)
         entry = self._entries[key] = self._entries.pop(key, _Entry())
@@ -254,8 +282,8 @@ class AssignmentCache:
             self.bytes -= entry.size
 
 
-def _settings(store: Store, service: tuple[str, str]) -> Service | None:
-    record = store.service(*service)
+def _settings(store: Store, query: ResourceName) -> Service | None:
+    record = store.service(query.namespace, query.service)
     return None if record is None else record.spec
 
 

@@ -96,6 +96,9 @@ def parse(field: str, name: str, zone: str) -> ResourceName:
 class Selector:
     """The rules that turn a service with these settings into the endpoints of a resource.
 
+    Args:
+        is_mirror: the instances are those of another site, to which ``publish_not_ready`` does not apply.
+
     Attributes:
         is_virtual: the endpoints are the virtual IPs. As in DNS, they do not depend on the instances.
         is_proxyless: the client is gRPC.
@@ -103,10 +106,11 @@ class Selector:
         policy: the selection policy, unless the endpoints are the virtual IPs.
     """
 
-    def __init__(self, resource: ResourceName, settings: Service | None) -> None:
+    def __init__(self, resource: ResourceName, settings: Service | None, *, is_mirror: bool = False) -> None:
         self._resource: Final = resource
         self._settings: Final = settings
-        self._health: Final = _HEALTH | {"not_ready": "HEALTHY"} if settings and settings.publish_not_ready else _HEALTH
+        is_lenient = settings is not None and settings.publish_not_ready and not is_mirror
+        self._health: Final = _HEALTH | {"not_ready": "HEALTHY"} if is_lenient else _HEALTH
         # Virtual IPs without any port cannot be endpoints. An external service has neither ports nor instances.
         self.is_virtual: Final = bool(
             settings and settings.type == "virtual" and settings.ports and not resource.instances

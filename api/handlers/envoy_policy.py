@@ -115,6 +115,11 @@ class PolicyLayout:
         """The estimated memory in bytes, besides the encodings."""
         return len(self._cells) * _KIND_BYTES + self._key_count * _KEY_BYTES
 
+    @property
+    def fails_over(self) -> bool:
+        """Whether the policy has ``failover`` and there is no candidate."""
+        return self.policy is not None and bool(self.policy.failover) and not self._candidates
+
     def claim(self, record: InstanceRecord) -> None:
         """Note the role of an instance, for whichever instance represents its addresses."""
         if (role := self._role(record)) is not None:

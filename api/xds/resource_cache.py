@@ -21,13 +21,15 @@ from discovery.api.xds import messages
 from discovery.api.xds.clusters import ClusterOptions, encode_cluster
 from discovery.api.xds.host_names import Service
 from discovery.api.xds.messages import EncodedResource
-from discovery.api.xds.route_cache import RouteCache, all_services, has_cluster
+from discovery.api.xds.route_cache import RouteCache, all_services, has_cluster, has_failover
 from discovery.api.xds.routes import RouteTable, grpc_cluster_name
+from discovery.core import sites
 from discovery.core.selection import Position
 from discovery.errors import Overloaded
 from discovery.model import Group
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
+from discovery.store.tables.keyspace import stale_site
 
 SERVICES_PER_TURN: Final = 200  # services invalidated per event loop iteration
 
@@ -261,9 +263,21 @@ class ResourceCache:
         if self.alias_subscribers and any(change.resource == "service" for change in group.changes):
             self._settings_changed = True
         if self._resources or self._clusters or self._routes is not None or self._settings_changed:
-            self._queue_changes(
-                {(change.namespace, change.service): None for change in group.changes if change.resource != "key"}
-            )
+            self._queue_changes(self._affected_services(group))
+
+    def _affected_services(self, group: Group) -> dict[Service, None]:
+        """Return the local services that have changed, and those whose failover sites may have."""
+        changed: dict[Service, None] = {}
+        indirect: dict[Service, None] = {}
+        for change in group.changes:
+            if change.resource == "key":
+                if stale_site(change.name):
+                    indirect.update(dict.fromkeys(self._by_service))
+            elif sites.SEPARATOR in change.namespace:
+                indirect[sites.split(change.namespace)[0], change.service] = None
+            else:
+                changed[change.namespace, change.service] = None
+        return changed | {service: None for service in indirect if has_failover(self.store, service)}
 
     def replaced(self) -> None:
         """Invalidate everything after the store was replaced."""

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from discovery.api.request.pagination import in_slices
 from discovery.api.xds.host_names import Service
 from discovery.api.xds.routes import Destination, RouteTable, has_grpc_port
+from discovery.core import selection, sites
 from discovery.model import OWN_SERVICE, Group, InstanceRecord
 from discovery.store import Store
 
@@ -25,8 +27,21 @@ def has_cluster(store: Store, service: Service) -> bool:
 
 
 def all_services(store: Store) -> list[Service]:
-    """Return the services that have settings or instances."""
-    return [(namespace, name) for namespace in store.namespaces() for name in store.services(namespace)]
+    """Return the local services that have settings or instances."""
+    namespaces = [namespace for namespace in store.namespaces() if not sites.is_mirror(namespace)]
+    return [(namespace, name) for namespace in namespaces for name in store.services(namespace)]
+
+
+def has_failover(store: Store, service: Service) -> bool:
+    """Return whether the service may use the instances of other sites."""
+    settings = store.service(*service)
+    return settings is not None and bool(settings.spec.failover)
+
+
+def _with_failover_sites(store: Store, service: Service, failover: Sequence[str]) -> list[Service]:
+    """Return a local service and the mirrors that it may fail over to."""
+    order = selection.failover_order(failover, store.service_sites(*service), ())
+    return [service, *((sites.mirror_namespace(service[0], site), service[1]) for site in order)]
 
 
 class RouteCache:
@@ -44,11 +59,19 @@ class RouteCache:
 
     async def fill(self) -> None:
         """Add every service. The store may change meanwhile, if :meth:`applied` and :meth:`update` are called."""
-        async for service in in_slices(all_services(self._store)):
-            async for id in in_slices(list(self._store.instances(*service))):
-                self._track(service, id, self._store.instance(*service, id))
+        store = self._store
+        async for service in in_slices(all_services(store)):
+            await self._track_all(service)
             self.update(service)
+        for namespace in filter(sites.is_mirror, store.namespaces()):  # any service may opt in to failover later
+            async for name in in_slices(list(store.services(namespace))):
+                await self._track_all((namespace, name))
+                self.update((sites.split(namespace)[0], name))
         self.complete = True
+
+    async def _track_all(self, service: Service) -> None:
+        async for id in in_slices(list(self._store.instances(*service))):
+            self._track(service, id, self._store.instance(*service, id))
 
     def applied(self, group: Group) -> None:
         """Note which of the changed instances have a port for gRPC."""
@@ -75,6 +98,10 @@ class RouteCache:
         aliases, has_port = tuple[str, ...](), service in self._grpc_instances
         if (record := self._store.service(*service)) is not None:
             aliases = record.spec.aliases
+            if failover := record.spec.failover:
+                has_port = any(
+                    map(self._grpc_instances.__contains__, _with_failover_sites(self._store, service, failover))
+                )
             if record.spec.type == "virtual" and record.spec.ports:
                 has_port = has_grpc_port(record.spec.ports)
         is_routed = service != OWN_SERVICE and has_cluster(self._store, service)
