@@ -27,7 +27,7 @@ from discovery.client.errors import (
     Unavailable,
     UnexpectedResponse,
 )
-from discovery.client.instance import Instance, Status
+from discovery.client.instance import Instance, Mirror, Status
 from discovery.client.operations import KeyValue
 from discovery.client.service_state import Selection, SelectionGroup
 from discovery.client.sync_client import KV, Client, InstanceCache, Lock, RegistrationGroup, ServiceRegistration
@@ -53,7 +53,7 @@ __all__ = [
     "KV", "AsyncClient", "AsyncInstanceCache", "AsyncKV", "AsyncLock", "AsyncRegistrationGroup",
     "AsyncServiceRegistration", "Client", "ClientClosed", "Conflict", "DiscoveryError", "Forbidden", "Instance",
     "InstanceCache", "InstanceSpec", "InvalidArgument", "InvalidRequest", "KeyValue", "Lock", "LockLost", "LockTimeout",
-    "NoInstances", "NotFound", "OutcomeUnknown", "RegisterOptions", "RegistrationGroup", "RequestRejected",
+    "Mirror", "NoInstances", "NotFound", "OutcomeUnknown", "RegisterOptions", "RegistrationGroup", "RequestRejected",
     "RevisionMismatch", "Selection", "SelectionGroup", "ServiceRegistration", "Status", "Unauthorized", "Unavailable",
     "UnexpectedResponse",
 ]  # fmt: skip

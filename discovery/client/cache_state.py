@@ -3,20 +3,24 @@
 A watch does not report that its node has lost the leader, but the headers of a new watch do. The cache therefore
 resumes a quiet watch every few seconds. That also detects a server that hangs. If the position matters, it also
 resumes a busy watch, so that it can return to the first server.
+
+If the service has ``failover``, the cache replaces its watch with one that includes the other sites. It can then fail
+over and back without a request.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Any, Final
 
 from discovery.client import errors, failback
 from discovery.client.instance import Instance
 from discovery.client.operations import NODE_STALENESS_S_MAX, SERVER_TIMEOUT_S, Operations, node_staleness_s
 from discovery.client.protocol import Operation, Response, Sleep, Stream, Unreachable, retry_delay_s
-from discovery.client.service_state import ServiceState, Settings, parse_position
+from discovery.client.service_state import ServiceState, Settings, Sites, parse_position
 from discovery.client.watch_cursor import Group, WatchCursor
+from discovery.core import sites
 from discovery.core.selection import Position
 
 QUIET_S: Final = 10.0
@@ -50,13 +54,18 @@ class CacheState:
         self._failback = failback.Failback(operations.home, operations.clock)
         self._opened_at = -math.inf
         self._synced = False  # the current stream has caught up
+        self._with_sites = False
+        self._is_local = not sites.is_mirror(namespace)
         self._restart()
 
     def _restart(self) -> None:
         """Load the state from the start. ``current`` is kept until the new state is complete."""
-        self._by_id: dict[str, Instance] = {}
+        self._by_site: dict[str, dict[str, Instance]] = {}  # the watched namespace is the site ""
+        self._sorted: dict[str, tuple[Instance, ...]] = {}  # lacks the sites that have changed
+        self._stale: set[str] = set()
         self._settings = Settings()
-        self._cursor = WatchCursor(self._query, None, self._on_group)
+        query = {**self._query, "sites": "true" if self._with_sites else None}
+        self._cursor = WatchCursor(query, None, self._on_group)
 
     @property
     def staleness_s(self) -> float:
@@ -102,6 +111,9 @@ class CacheState:
         rejection = errors.rejection(response, self._operations.token_note)
         if response.status == 410:  # compacted, or a restore has started a new history
             self._restart()
+        elif response.status == 400 and self._with_sites:  # a server of an earlier release
+            self._with_sites = False
+            self._restart()
         elif not errors.is_temporary(response):
             return rejection
         return errors.Unavailable(str(rejection))
@@ -114,8 +126,9 @@ class CacheState:
         return self._node_is_current or not self.loaded  # an old state is better than none
 
     def _on_line(self, line: bytes) -> bool:
+        cursor = self._cursor
         try:
-            return self._cursor.feed(line) and not (self._synced and self._should_resume())
+            return cursor.feed(line) and cursor is self._cursor and not (self._synced and self._should_resume())
         except (ValueError, LookupError, TypeError, AttributeError):  # the cursor may have passed a change
             self._synced = False
             self._restart()
@@ -131,16 +144,43 @@ class CacheState:
         for _, message in group:
             if message["kind"] == "synced":
                 self._synced = True
-            elif message.get("resource") == "instance" and message["kind"] == "put":
-                self._by_id[message["id"]] = Instance.from_json(message["instance"])
             elif message.get("resource") == "instance":
-                self._by_id.pop(message["id"], None)
-            elif message.get("resource") == "service":
+                self._on_instance(message)
+            elif message.get("resource") == "site" and message["stale"]:
+                self._stale.add(message["site"])
+            elif message.get("resource") == "site":
+                self._stale.discard(message["site"])
+            elif message.get("resource") == "service" and not self._site_of(message):
                 self._settings = Settings.from_json(message.get("settings", {}))
         if not self._synced or group[-1][1]["kind"] == "progress":
             return
-        instances = [self._by_id[id] for id in sorted(self._by_id)]
-        self.current = ServiceState(self.service, instances, self._settings, self._position)
+        needs_sites = self._is_local and bool(self._settings.failover)
+        if self.loaded or needs_sites == self._with_sites:
+            self._publish()
+        if needs_sites != self._with_sites:
+            self._with_sites = needs_sites
+            self._restart()
+
+    def _site_of(self, message: Mapping[str, Any]) -> str:
+        return sites.split(message["namespace"])[1] if self._with_sites else ""
+
+    def _on_instance(self, message: Mapping[str, Any]) -> None:
+        site = self._site_of(message)
+        self._sorted.pop(site, None)
+        by_id = self._by_site.setdefault(site, {})
+        if message["kind"] == "put":
+            by_id[message["id"]] = Instance.from_json(message["instance"])
+        else:
+            by_id.pop(message["id"], None)
+        if not by_id:
+            del self._by_site[site]
+
+    def _publish(self) -> None:
+        for site, by_id in self._by_site.items():
+            if site not in self._sorted:
+                self._sorted[site] = tuple([by_id[id] for id in sorted(by_id)])
+        others = Sites({site: items for site, items in self._sorted.items() if site}, frozenset(self._stale))
+        self.current = ServiceState(self.service, self._sorted.get("", ()), self._settings, self._position, others)
         self._confirmed_at = max(self._confirmed_at, self._operations.clock() - self._node_staleness_s)
         if self._node_is_current:
             self.connected, self.error = True, None

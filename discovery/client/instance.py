@@ -11,8 +11,30 @@ from typing import Any, Literal, Self, TypeAlias
 
 from discovery import limits
 from discovery.client.errors import InvalidArgument
+from discovery.core import sites
 
 Status: TypeAlias = Literal["ready", "not_ready", "draining", "maintenance"]
+
+
+@dataclass(frozen=True)
+class Mirror:
+    """The origin of an instance that a sync has copied from another site or registry.
+
+    Attributes:
+        sync: the sync that owns the instance, as ``KIND/NAME``.
+        node, node_address, id, name: its Consul node, service ID and service name in the source, or empty strings.
+    """
+
+    sync: str
+    node: str = ""
+    node_address: str = ""
+    id: str = ""
+    name: str = ""
+
+    @classmethod
+    def from_json(cls, view: Mapping[str, Any]) -> Self:
+        """Convert the ``mirror`` field of an instance."""
+        return cls(view["sync"], *(view.get(name, "") for name in ("node", "node_address", "id", "name")))
 
 
 @dataclass(frozen=True)
@@ -24,6 +46,7 @@ class Instance:
         ports: the named ports.
         host: the name of the agent on its host, or an empty string.
         locality: ``REGION/ZONE``, ``REGION`` or an empty string.
+        mirror: its origin, or ``None`` if it was registered at this site.
     """
 
     namespace: str
@@ -39,6 +62,7 @@ class Instance:
     priority: int = 0
     host: str = ""
     locality: str = ""
+    mirror: Mirror | None = None
 
     @classmethod
     def from_json(cls, view: Mapping[str, Any]) -> Self:
@@ -58,7 +82,13 @@ class Instance:
             priority=view["priority"],
             host=view.get("host", ""),
             locality=view.get("locality", ""),
+            mirror=Mirror.from_json(view["mirror"]) if view.get("mirror") else None,
         )
+
+    @property
+    def site(self) -> str:
+        """The site that it was mirrored from, or an empty string if it belongs to this site."""
+        return sites.split(self.namespace)[1]
 
     @property
     def agent(self) -> str:
@@ -79,11 +109,16 @@ class Instance:
         return f"[{self.address}]:{port}" if ":" in self.address else f"{self.address}:{port}"
 
 
+def tag_set(tags: str | Iterable[str]) -> frozenset[str]:
+    """Return the tags of a filter, which may be one string or an iterator."""
+    return frozenset([tags] if isinstance(tags, str) else tags)
+
+
 def select(
     instances: Iterable[Instance], status: Status | None, tags: str | Iterable[str], meta: Mapping[str, str] | None
 ) -> list[Instance]:
     """Return the instances that have the status (any if ``None``), all the tags and all the metadata pairs."""
-    required = {tags} if isinstance(tags, str) else set(tags)
+    required = tag_set(tags)
     pairs = (meta or {}).items()
     return [
         instance

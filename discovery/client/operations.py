@@ -27,7 +27,8 @@ from discovery.client.protocol import (
     retry_delay_s,
     with_query,
 )
-from discovery.client.service_state import ServiceState, Settings, parse_position
+from discovery.client.service_state import ServiceState, Settings, Sites, parse_position
+from discovery.core import selection, sites
 
 SERVER_TIMEOUT_S: Final = 3.0  # with several servers, the next one is tried after this time
 RETRY_S_MAX: Final = 0.5  # a caller is waiting, and an election takes less than a second
@@ -149,6 +150,26 @@ class Operations:
         state = ServiceState(service, instances, settings, parse_position(response.headers))
         is_current = node_staleness_s(response.headers) <= NODE_STALENESS_S_MAX
         self._failback.record(response.server, is_current=is_current, is_needed=state.depends_on_position)
+        return state
+
+    def service_with_failover(
+        self, namespace: str, service: str, tags: frozenset[str], meta: Mapping[str, str] | None, strong: bool = False
+    ) -> Operation[ServiceState]:
+        """List the instances of a service. If none passes the filter, add those of the site that it fails over to."""
+        state = yield from self.service(namespace, service, strong)
+        if not state.settings.failover or state.select(tags, meta).groups:
+            return state
+        target = with_query(path("namespaces", namespace, "services", service, "sites"), _consistency(strong))
+        response = yield from self.call("GET", target, allow=(404,))  # the next server may be of an earlier release
+        with errors.parsing(response):
+            entries = response.json()["sites"] if response.ok else []
+            mirrored, stale = {each["site"] for each in entries}, {each["site"] for each in entries if each["stale"]}
+        for site in selection.failover_order(state.settings.failover, mirrored, stale):
+            target = path("namespaces", sites.mirror_namespace(namespace, site), "services", service, "instances")
+            listing = yield from self._pages(target, _consistency(strong), "instances", Instance.from_json)
+            state = state.with_sites(Sites({site: listing.items}, stale))
+            if state.select(tags, meta).groups:
+                break
         return state
 
     def get(self, key: str, strong: bool) -> Operation[KeyValue | None]:

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import bisect
 import itertools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Self
 
 from discovery import limits
 from discovery.client.errors import NoInstances
-from discovery.client.instance import Instance, select
+from discovery.client.instance import Instance, select, tag_set
 from discovery.core import selection
 from discovery.core.selection import Position, Step
 
@@ -44,12 +44,16 @@ class Selection:
         groups: empty if no instance matches.
         steps: the effect of each rule, with the attributes ``rule`` and ``detail``.
         host, locality: the position at which the policy was applied. Empty if the service has no policy.
+        site: the site that the service has failed over to, or an empty string.
+        stale: that site is unreachable, so its instances may be out of date.
     """
 
     groups: tuple[SelectionGroup, ...]
     steps: tuple[Step, ...]
     host: str
     locality: str
+    site: str = ""
+    stale: bool = False
 
 
 class Policy(NamedTuple):
@@ -60,6 +64,7 @@ class Policy(NamedTuple):
     use_priority: bool = False
     use_weight: bool = False
     split: tuple[tuple[str, int], ...] = ()
+    failover: tuple[str, ...] = ()
 
 
 class Settings(NamedTuple):
@@ -67,6 +72,11 @@ class Settings(NamedTuple):
 
     policy: Policy | None = None
     publish_not_ready: bool = False
+
+    @property
+    def failover(self) -> tuple[str, ...]:
+        """The sites that the service fails over to."""
+        return () if self.policy is None else self.policy.failover
 
     @classmethod
     def from_json(cls, view: Mapping[str, Any]) -> Self:
@@ -78,6 +88,7 @@ class Settings(NamedTuple):
             use_priority=view.get("use_priority", False),
             use_weight=view.get("use_weight", False),
             split=tuple(sorted(shares)),
+            failover=tuple(view.get("failover", ())),
         )
         return cls(None if policy == Policy() else policy, view.get("publish_not_ready", False))
 
@@ -86,6 +97,16 @@ def parse_position(headers: Mapping[str, str]) -> Position:
     """Return the position of the agent that sent a response. It is empty if the agent does not report one."""
     agent, _, locality = headers.get("x-registry-position", "").partition(" ")
     return Position(agent, locality)
+
+
+class Sites(NamedTuple):
+    """The instances of a service at other sites, by site, and the sites that are unreachable."""
+
+    instances: Mapping[str, Sequence[Instance]]
+    stale: Collection[str]
+
+
+NO_SITES: Final = Sites({}, ())
 
 
 class _Result(NamedTuple):
@@ -100,11 +121,15 @@ class ServiceState:
     """The instances and settings of a service at one time, and the client's position. Any thread may use it.
 
     Attributes:
-        instances: sorted by id.
+        instances: those of this site, sorted by id.
     """
 
-    def __init__(self, name: str, instances: Iterable[Instance], settings: Settings, position: Position) -> None:
+    def __init__(
+        self, name: str, instances: Iterable[Instance], settings: Settings, position: Position, sites: Sites = NO_SITES
+    ) -> None:
         self.instances: Final = tuple(instances)
+        self.settings: Final = settings
+        self._sites: Final = sites
         self._name: Final = name
         self._policy: Final = settings.policy
         self._position: Final = Position() if settings.policy is None else position
@@ -118,8 +143,14 @@ class ServiceState:
         """Whether another agent may select other instances."""
         return self._policy is not None and bool(self._policy.prefer)
 
-    def candidates(self) -> list[Instance]:
-        """Return the instances whose status allows them to be picked."""
+    def with_sites(self, sites: Sites) -> ServiceState:
+        """Return this state with the instances of other sites."""
+        return ServiceState(self._name, self.instances, self.settings, self._position, sites)
+
+    def candidates(self, site: str = "") -> list[Instance]:
+        """Return the instances of this site, or of another, whose status allows them to be picked."""
+        if site:  # publish_not_ready applies only to this site
+            return [instance for instance in self._sites.instances[site] if instance.status == "ready"]
         return [instance for instance in self.instances if instance.status in self._statuses]
 
     def select(self, tags: str | Iterable[str], meta: Mapping[str, str] | None) -> Selection:
@@ -142,15 +173,24 @@ class ServiceState:
         return choices[bisect.bisect(bounds, fraction * bounds[-1], hi=len(bounds) - 1)]
 
     def _result(self, tags: str | Iterable[str], meta: Mapping[str, str] | None) -> _Result:
-        key = frozenset([tags] if isinstance(tags, str) else tags), frozenset((meta or {}).items())
+        key = tag_set(tags), frozenset((meta or {}).items())
         result = self._results.get(key)
         if result is None:
             if len(self._results) >= FILTERS_MAX:
                 self._results.clear()
-            result = self._results[key] = self._evaluate(select(self.candidates(), None, key[0], meta))
+            result = self._results[key] = self._evaluate(key[0], meta)
         return result
 
-    def _evaluate(self, candidates: Iterable[Instance]) -> _Result:
+    def _evaluate(self, tags: frozenset[str], meta: Mapping[str, str] | None) -> _Result:
+        def matching(site: str) -> list[Instance]:
+            return select(self.candidates(site), None, tags, meta)
+
+        candidates, site, stale = matching(""), "", False
+        steps: tuple[Step, ...] = ()
+        if not candidates and self.settings.failover:
+            site = selection.failover_site(self.settings.failover, *self._sites, lambda name: bool(matching(name)))
+            candidates, stale = matching(site), site in self._sites.stale
+            steps = (selection.failover_step(site, stale=stale),)
         decision, members = selection.select(candidates, self._policy, self._position)
         total = sum(group.weight for group in decision.groups)
         groups: list[SelectionGroup] = []
@@ -160,7 +200,7 @@ class ServiceState:
             groups.append(SelectionGroup(group.tag or None, percent, group.tier or None, instances))
             odds += _divide(group.weight / total, instances)
         return _Result(
-            Selection(tuple(groups), decision.steps, *self._position),
+            Selection(tuple(groups), steps + decision.steps, *self._position, site, stale),
             [instance for instance, _ in odds],
             list(itertools.accumulate([probability for _, probability in odds])),
         )

@@ -13,7 +13,7 @@ from discovery.client import base, errors, http
 from discovery.client.base import Duration, InstanceSpec, RegisterOptions
 from discovery.client.cache_state import CacheState
 from discovery.client.group_state import GroupState
-from discovery.client.instance import Instance, Status
+from discovery.client.instance import Instance, Status, tag_set
 from discovery.client.lock_state import LockState
 from discovery.client.operations import Fence, KeyValue, Operations
 from discovery.client.protocol import Operation, T
@@ -69,7 +69,7 @@ class Client(base.BaseClient):
         self, service: str, *, namespace: str | None = None, status: Status | None = "ready",
         tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None, strong: bool = False,
     ) -> list[Instance]:  # fmt: skip
-        """Return the instances that have the status (any if ``None``), the tags and the metadata."""
+        """Return this site's instances that have the status (any if ``None``), the tags and the metadata."""
         operation = self._operations.service(namespace or self.namespace, base.valid_name("service", service), strong)
         return base.matching(self._run(operation).instances, status, tags, meta)
 
@@ -78,7 +78,8 @@ class Client(base.BaseClient):
         meta: Mapping[str, str] | None = None,
     ) -> Instance:  # fmt: skip
         """Choose a ready instance by the service's policy, priority and weight. Raises :class:`NoInstances`."""
-        operation = self._operations.service(namespace or self.namespace, base.valid_name("service", service))
+        name, tags = base.valid_name("service", service), tag_set(tags)
+        operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta)
         return base.pick(self._run(operation), tags, meta)
 
     def select(
@@ -86,7 +87,8 @@ class Client(base.BaseClient):
         meta: Mapping[str, str] | None = None, strong: bool = False,
     ) -> Selection:  # fmt: skip
         """Return the groups that :meth:`pick` chooses from, and the effect of each rule of the policy."""
-        operation = self._operations.service(namespace or self.namespace, base.valid_name("service", service), strong)
+        name, tags = base.valid_name("service", service), tag_set(tags)
+        operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta, strong)
         return self._run(operation).select(tags, meta)
 
     def watch(self, service: str, *, namespace: str | None = None, wait: bool = True) -> InstanceCache:

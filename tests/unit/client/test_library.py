@@ -305,6 +305,7 @@ def test_client_needs_no_unix_or_server_module_and_deregisters_at_exit(server: A
             "core",
             "core.inputs",
             "core.selection",
+            "core.sites",
             "limits",
             "security",
             "security.client_tls",
