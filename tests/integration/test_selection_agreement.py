@@ -1,7 +1,8 @@
 """DNS, HTTP, the Python client and xDS select the same instances with the same shares, after every random change.
 
 A node and an edge at different positions serve one service. Each interface is compared with the result of the pure
-rules for the instances that the test has registered, so caches and incremental updates are covered too.
+rules for the instances that the test has registered, so caches and incremental updates are covered too. The
+instances of other sites are registered directly in mirror namespaces.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from msgspec.structs import replace
 
 from discovery.api.handlers.envoy_assignment import CACHED_INSTANCES_MIN
 from discovery.client import Client
-from discovery.core import selection
+from discovery.core import selection, sites, sync_keys
 from discovery.core.selection import TIERS, Position
 from discovery.model import Instance, Policy, Port
 from harness.checkers import assignments
@@ -31,6 +32,9 @@ from harness.cluster.nodes import HOST, Node, eventually, free_port, running_clu
 from harness.cluster.xds_client import EndpointStream
 
 WEB = "namespaces/default/services/web"
+SITES = {"": 0, "east": 20, "west": 40}
+"""The sites, and the number after which their instances are numbered."""
+FAILOVERS = (("east",), ("west", "east"), ("*",), ("west", "*"), ("north",), ())
 NAME = "web.default.svc.cluster.local."
 HOSTS = ("n1", "e1", "other", "")
 LOCALITIES = ("eu/a", "eu/a", "eu/b", "eu", "us/a", "")
@@ -47,9 +51,9 @@ Shares = dict[frozenset[str], float]
 """The share of each distinct set of addresses."""
 
 
-def random_instance(rng: random.Random, number: int) -> Instance:
+def random_instance(rng: random.Random, number: int, namespace: str = "default") -> Instance:
     return Instance(
-        "default", "web", f"i{number}", (f"10.0.0.{number}",), (Port("http", 80),) if rng.random() < 0.9 else (),
+        namespace, "web", f"i{number}", (f"10.0.0.{number}",), (Port("http", 80),) if rng.random() < 0.9 else (),
         tags=tuple(rng.sample(TAGS, rng.choice((0, 1, 1, 1, 2)))), status=rng.choice(STATUSES),
         priority=rng.choice((0, 0, 0, 1, 2)), weight=rng.choice((0, 1, 1, 7, 65_535)), host=rng.choice(HOSTS),
         locality=rng.choice(LOCALITIES),
@@ -73,21 +77,25 @@ class Web:
     instances: dict[str, Instance] = field(default_factory=dict)
     policy: Policy = field(default_factory=Policy)
     publish_not_ready: bool = False
+    stale: set[str] = field(default_factory=set)
 
-    def write(self, method: str, path: str, body: object = None) -> None:
-        response = self.edge.request(method, WEB + path, body)
+    def write(self, method: str, path: str, body: object = None, namespace: str = "default") -> None:
+        response = self.edge.request(method, f"namespaces/{namespace}/services/web{path}", body)
         assert response.status < 300, response.body
 
     def register(self, spec: Instance) -> None:
-        self.instances[spec.id] = replace(spec, locality=spec.locality or self.agent_localities.get(spec.host, ""))
+        inherited = "" if spec.is_mirrored else self.agent_localities.get(spec.host, "")
+        self.instances[spec.id] = replace(spec, locality=spec.locality or inherited)
         body = {name: getattr(spec, name) for name in ("tags", "status", "priority", "weight", "host", "locality")}
         ports = {port.name: port.port for port in spec.ports}
-        self.write("PUT", f"/instances/{spec.id}", {**body, "address": spec.addresses[0], "ports": ports, "ttl": None})
+        body |= {"address": spec.addresses[0], "ports": ports, "ttl": None}
+        self.write("PUT", f"/instances/{spec.id}", body, spec.namespace)
 
     def set_policy(self, policy: Policy, publish_not_ready: bool) -> None:
         # Without a policy, the client picks only ready instances, as it always has.
         self.policy, self.publish_not_ready = policy, publish_not_ready and policy != Policy()
-        body = {name: getattr(policy, name) for name in ("prefer", "prefer_min", "use_priority", "use_weight")}
+        names = ("prefer", "prefer_min", "use_priority", "use_weight", "failover")
+        body = {name: getattr(policy, name) for name in names}
         split = {tag: share / 100 for tag, share in policy.split}
         self.write("PUT", "", {**body, "split": split, "publish_not_ready": self.publish_not_ready})
 
@@ -103,14 +111,43 @@ class Web:
         else:
             self.register(random_instance(rng, number))
 
-    def select(self, position: Position, tag: str = "", port: bool = False) -> Groups:
-        statuses = ("ready", "not_ready") if self.publish_not_ready else ("ready",)
-        candidates = [
+    def change_sites(self, rng: random.Random) -> None:
+        """Change the failover list, a stale mark or an instance. The local site has few, so it often has none ready."""
+        kind, site = rng.random(), rng.choice(list(SITES))
+        number = SITES[site] + rng.randint(1, 4 if site else 2)
+        if kind < 0.15:
+            policy = random_policy(rng) if rng.random() < 0.6 else Policy()
+            self.set_policy(replace(policy, failover=rng.choice(FAILOVERS)), rng.random() < 0.3)
+        elif kind < 0.4 and site:
+            self.stale ^= {site}
+            path = f"kv/{sync_keys.stale_key(sync_keys.site_sync(site))}"
+            arguments = ("PUT", path, {"since": 0, "reason": "test"}) if site in self.stale else ("DELETE", path)
+            assert self.edge.request(*arguments).status < 300
+        elif kind < (0.5 if site else 0.7) and (spec := self.instances.pop(f"i{number}", None)):
+            self.write("DELETE", f"/instances/{spec.id}", namespace=spec.namespace)
+        else:
+            self.register(random_instance(rng, number, sites.mirror_namespace("default", site) if site else "default"))
+
+    def candidates(self, site: str, tag: str, port: bool) -> list[Instance]:
+        statuses = ("ready", "not_ready") if self.publish_not_ready and not site else ("ready",)
+        return [
             spec
             for spec in self.instances.values()
-            if spec.status in statuses and (not tag or tag in spec.tags) and (spec.ports or not port)
+            if sites.split(spec.namespace)[1] == site
+            and spec.status in statuses
+            and (not tag or tag in spec.tags)
+            and (spec.ports or not port)
         ]
-        decision, members = selection.select(candidates, self.policy, position)
+
+    def site(self, tag: str = "", port: bool = False) -> str:
+        if self.candidates("", tag, port):
+            return ""
+        return selection.failover_site(
+            self.policy.failover, ("east", "west"), self.stale, lambda site: bool(self.candidates(site, tag, port))
+        )
+
+    def select(self, position: Position, tag: str = "", port: bool = False) -> Groups:
+        decision, members = selection.select(self.candidates(self.site(tag, port), tag, port), self.policy, position)
         total = sum(group.weight for group in decision.groups)
         return [(group.weight / total, list(specs)) for group, specs in zip(decision.groups, members, strict=True)]
 
@@ -141,7 +178,8 @@ class Agent:
 
     def __init__(self, node: Node, xds_port: int, position: Position, stack: contextlib.ExitStack) -> None:
         self.node, self.position = node, position
-        self.cache = stack.enter_context(stack.enter_context(Client(node.url)).watch("web"))
+        self.client = stack.enter_context(Client(node.url))
+        self.cache = stack.enter_context(self.client.watch("web"))
         self.stream = stack.enter_context(
             contextlib.closing(EndpointStream(xds_port, "_proxyless.web.default", WAIT_S))
         )
@@ -162,6 +200,17 @@ class Agent:
         self.check_client(everything, ())
         self.check_client(tagged, (tag,))
         self.check_xds(groups, web.policy)
+
+    def check_site(self, web: Web, tag: str) -> None:
+        """Check that the interfaces that explain their choice name the same site and give the same reasons."""
+        body, site = self.node.request("GET", f"{WEB}/selection?tag={tag}").json(), web.site(tag)
+        assert (body["site"], body["stale"]) == (site or None, site in web.stale)
+        result = self.client.select("web", tags=iter([tag]))
+        assert (result.site, result.stale) == (site, site in web.stale)
+        assert [step._asdict() for step in result.steps] == body["steps"]
+        eventually(lambda: self.cache.select(tags=tag) == result, WAIT_S, f"the cache to select {result}")
+        local = sorted(id for id, spec in web.instances.items() if spec.namespace == "default")
+        eventually(lambda: [each.id for each in self.cache.instances(status=None)] == local, WAIT_S, "local instances")
 
     def http(self, query: str) -> Shares:
         groups = self.node.request("GET", f"{WEB}/selection{query}").json()["groups"]
@@ -247,3 +296,24 @@ def test_all_interfaces_select_the_same_instances(tmp_path: Path, seed: int, ste
             near, far = (by_addresses(web.select(agent.position)) for agent in agents)
             seen.add((len(near) > 1, near == far))
     assert len(seen) == 4, "the seed must produce states with and without a split, at equal and different positions"
+
+
+@pytest.mark.parametrize(("seed", "steps"), [(1, 50), pytest.param(2, 400, marks=pytest.mark.long)])
+def test_all_interfaces_fail_over_to_the_same_site(tmp_path: Path, seed: int, steps: int) -> None:
+    rng, seen = random.Random(seed), set()
+    with running_agents(tmp_path, "eu/b") as agents:
+        web = Web(agents[1].node, dict(agent.position for agent in agents))
+        web.set_policy(Policy(failover=("*",)), False)
+        for step in range(steps):
+            if step == steps // 2:  # from here on, xDS updates the cached endpoints of this site
+                for number in range(100, 100 + CACHED_INSTANCES_MIN):
+                    web.register(replace(random_instance(rng, number, "default@east"), status="maintenance"))
+            for _ in range(rng.choice((1, 1, 4))):
+                web.change_sites(rng)
+            for agent in agents:
+                tag = rng.choice(TAGS)
+                agent.check(web, tag)
+                agent.check_site(web, tag)
+            seen.add((web.site(), web.site() in web.stale))
+    assert {site for site, _ in seen} == set(SITES), "the seed must select each site"
+    assert any(stale for _, stale in seen), "the seed must select a stale site"

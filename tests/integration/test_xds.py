@@ -270,6 +270,24 @@ def test_clients_use_their_zone_and_fail_over(mesh: Mesh) -> None:
         mesh.expect(name, "v1-b", on="edge")
 
 
+def test_clients_fail_over_to_another_site_and_back(mesh: Mesh) -> None:
+    name = "roaming.default"
+    mesh.write("PUT", "roaming", {"failover": ["east", "west"]})
+    mesh.register("roaming", "v1-a")
+    for site, backend in {"east": "v2-a", "west": "v3-a"}.items():  # the IDs are those of the local instance
+        body = {"address": HOST, "ports": mesh.ports[backend], "ttl": None}
+        assert (
+            mesh.node.request("PUT", f"namespaces/default@{site}/services/roaming/instances/v1-a", body).status == 201
+        )
+    mesh.expect(name, "v1-a")
+    mesh.write("PUT", "roaming/instances/v1-a/status", {"status": "not_ready"})
+    mesh.expect(name, "v2-a")
+    assert mesh.node.request("PUT", "kv/sync/cluster/east/stale", {"since": 0, "reason": "test"}).status < 300
+    mesh.expect(name, "v3-a")
+    mesh.write("PUT", "roaming/instances/v1-a/status", {"status": "ready"})
+    mesh.expect(name, "v1-a")
+
+
 def test_service_is_reached_by_each_of_its_names(mesh: Mesh) -> None:
     mesh.register("shop", "v1-a")
     mesh.write("PUT", "shop", {"aliases": ["store.corp.internal", "*.shop.cluster.local"]})
