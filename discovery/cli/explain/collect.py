@@ -9,17 +9,19 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from discovery import limits
-from discovery.cli.explain import instances, policy, target
+from discovery.cli.common import syncs
+from discovery.cli.explain import instances, mirrors, policy, target
 from discovery.cli.explain.facts import Facts, Gap, Json
 from discovery.cli.explain.target import Target
 from discovery.client import http
-from discovery.core import consul_names, inputs
+from discovery.core import consul_names, inputs, sites
 from discovery.core.selection import Position
 from discovery.model import OWN_SERVICE, STATUSES, is_instance_id, is_name
 
 INSTANCES_MAX: Final = 1_000
 EVENTS_MAX: Final = 200
 NAMESPACES_SEARCHED_MAX: Final = 20
+SITES_READ_MAX: Final = 20
 _DETAIL_CHARS_MAX: Final = 300
 _STATIC_TYPES: Final = ("SRV", "TXT", "MX", "PTR")
 _CONSUL_TYPES: Final = {
@@ -98,9 +100,10 @@ class Collector:
     def _zone(self, text: str) -> str:
         """Return the main zone. No route states it, but every instance has a name in it."""
         known = self._facts.nodes or self._list(http.path("instances"), "instances", limit=1)
-        if known:
+        if known and known[0]["dns"]:
             return str(known[0]["dns"][0]).split(".", 3)[3]
-        return inputs.name(text).partition(".svc.")[2] or target.DEFAULT_ZONE
+        zone = inputs.name(text).partition(".svc.")[2]
+        return target.DEFAULT_ZONE if zone in ("", sites.CLUSTERSET_ZONE) else zone
 
     def _consul_zone(self, text: str) -> str:
         """Return the zone of a Consul name: the ancestor for which the server has an SOA record."""
@@ -185,15 +188,19 @@ class Collector:
         self._find_service()
         found = facts.target
         if facts.service is not None:
-            self._instances()
+            for site in facts.named_sites[: SITES_READ_MAX + 1]:
+                self._instances(site)
+            facts.instances_complete &= len(facts.named_sites) <= SITES_READ_MAX + 1
             if facts.policy_applies:
                 self._selection()
-            self._results([instance["id"] for instance in instances.listed(facts)])
-        if is_name(found.namespace) and is_name(found.service):
+            self._results([instance["id"] for instance in instances.listed(facts) if not instance.get("site")])
+        if any(site["stale"] for site in facts.sites.values()) or any("mirror" in each for each in facts.instances):
+            facts.stale_syncs = syncs.stale(self._get(syncs.PATH))
+        if is_name(found.namespace) and is_name(found.service) and not facts.other_site:
             query = {"namespace": found.namespace, "service": found.service, "limit": EVENTS_MAX}
             facts.events = self._list(http.path("events"), "events", **query)
         if found.instance:
-            names = [instance["dns"][1] for instance in facts.instances if instance["id"] == found.instance]
+            names = [instance["dns"][1] for instance in facts.instances if instances.is_named(facts, instance)]
             facts.target = replace(found, name=names[0] if names else f"{found.instance.lower()}.{found.name}")
 
     def _find_service(self) -> None:
@@ -208,6 +215,7 @@ class Collector:
         for name in names:
             if is_name(typed.namespace) and is_name(name):
                 facts.service = self._get(_service_path(typed.namespace, name), f"the service {typed.namespace}/{name}")
+                self._sites(name)
             if facts.service is not None:
                 found = name
                 break
@@ -221,21 +229,36 @@ class Collector:
             name = typed.name.removesuffix(typed.service + suffix) + found + suffix
             facts.target = replace(facts.target, name=name, typed="")
 
-    def _instances(self) -> None:
-        """Read all instances, or of a huge service the first ones and those most likely to matter."""
+    def _sites(self, name: str) -> None:
+        """Read the other sites of a service. If the name covers any, count their instances in the service."""
+        facts, namespace = self._facts, self._facts.target.namespace
+        entries = self._list(_service_path(namespace, name, "sites"), "sites")
+        facts.sites = {entry["site"]: entry for entry in entries} or facts.sites
+        named = [entry for entry in entries if entry["site"] in facts.named_sites]
+        if not named:
+            return
+        counted = [*named, facts.service] if facts.service and "" in facts.named_sites else named
+        service = facts.service or self._get(_service_path(sites.mirror_namespace(namespace, named[0]["site"]), name))
+        if service is not None:
+            counts = {key: sum(entry[key] for entry in counted) for key in ("instances", "ready")}
+            facts.service = service | counts | {"namespace": namespace, "type": "headless"}
+
+    def _instances(self, site: str) -> None:
+        """Read all instances at a site, or of a huge service the first ones and those most likely to matter."""
         facts, found = self._facts, self._facts.target
-        path = _service_path(found.namespace, found.service, "instances")
+        namespace = sites.mirror_namespace(found.namespace, site) if site else found.namespace
+        path = _service_path(namespace, found.service, "instances")
         page = self._get(path, "the instances", limit=INSTANCES_MAX)
-        facts.instances_complete = page is not None and "next" not in page
+        facts.instances_complete &= page is not None and "next" not in page
         sample = list(page["instances"]) if page else []
-        if page and not facts.instances_complete:
+        if page and "next" in page:
             filters = [{"status": status} for status in STATUSES] + [{"tag": tag} for tag in found.tags[:1]]
             for query in filters:
                 sample += self._list(path, "instances", limit=instances.LISTED_MAX, **query)
             id = found.instance or found.host
             if is_instance_id(id) and (instance := self._get(f"{path}/{id}")):
                 sample.append(instance)
-        facts.instances = list({instance["id"]: instance for instance in sample}.values())
+        facts.instances += {instance["id"]: mirrors.qualified(instance) for instance in sample}.values()
 
     def _selection(self) -> None:
         """Read the instances that the policy selects, and then its effect on those that are listed."""
@@ -244,13 +267,19 @@ class Collector:
             return
         if facts.position is not None:
             query |= {"host": facts.position.agent, "locality": self._locality(facts.position)}
+        query["site"] = facts.other_site or None
         path = _service_path(facts.target.namespace, facts.target.service, "selection")
         facts.selection = self._get(path, "the selection", limit=INSTANCES_MAX, **query)
+        if facts.selection is None:
+            return
+        for group in facts.selection["groups"]:
+            group["instances"] = list(map(mirrors.qualified, group["instances"]))
         facts.instances = list({instance["id"]: instance for instance in facts.instances + facts.selected}.values())
-        ids = ",".join(instance["id"] for instance in instances.listed(facts))
-        if facts.selection is not None and ids:
-            body = self._get(path, "the selection", limit=1, id=ids, **query) or {}
-            facts.outcomes = {outcome["id"]: outcome for outcome in body.get("outcomes", ())}
+        site = facts.selection.get("site")
+        ids = {instances.stored_id(each): each["id"] for each in instances.listed(facts) if each.get("site") == site}
+        if ids:
+            body = self._get(path, "the selection", limit=1, id=",".join(ids), **query) or {}
+            facts.outcomes = {ids[outcome["id"]]: outcome for outcome in body.get("outcomes", ())}
 
     def _locality(self, position: Position) -> str:
         """Return the locality of a position, which defaults to that of its agent."""
@@ -292,7 +321,8 @@ class Collector:
         likely = [
             name for name in (own, *target.similar(own, namespaces), consul_names.NAMESPACE) if name in namespaces
         ]
-        for namespace in list(dict.fromkeys([*likely, *namespaces]))[:NAMESPACES_SEARCHED_MAX]:
+        local = [name for name in dict.fromkeys([*likely, *namespaces]) if not sites.is_mirror(name)]
+        for namespace in local[:NAMESPACES_SEARCHED_MAX]:
             limit = limits.LIST_LIMIT_MAX if namespace == own else limits.LIST_LIMIT_DEFAULT
             services = self._list(http.path("namespaces", namespace, "services"), "services", limit=limit)
             self._facts.known_names += [f"{namespace}/{service['name']}" for service in services]

@@ -9,13 +9,13 @@ from http import HTTPStatus
 from typing import Final
 
 from discovery import limits
-from discovery.cli.explain import host_diagnosis, instances, policy
+from discovery.cli.explain import host_diagnosis, instances, mirrors, policy
 from discovery.cli.explain.facts import Facts, Finding, Host, Json
 from discovery.cli.explain.host_diagnosis import brief
 from discovery.cli.explain.instances import InstanceReport
 from discovery.cli.explain.policy import SelectionReport
 from discovery.cli.explain.target import SIMILAR_MAX, similar
-from discovery.core import consul_names
+from discovery.core import consul_names, sites
 
 REMOVALS_MAX: Final = 5
 _SEVERITIES: Final = ("error", "warning", "note")
@@ -33,6 +33,7 @@ _CAUSES: Final = {
     ),
     "not_ready": ("set to not_ready", "Register it with the status ready, or look at the program that set the status."),
     "failing_but_ready": ("failing a check, but still ready", "Fix the service before min_healthy lets it go."),
+    "source_status": ("not ready at their source", "Fix it at the source. The sync copies its status from there."),
     "query_filter": ("excluded by the query's filters", "Change the query or the instances."),
 }
 """The phrase and the remedy for each cause of an instance's status."""
@@ -48,6 +49,8 @@ class Explanation:
         removals: the events of recently removed instances, newest first.
         source: the alias or static record that answers for the name.
         selection: the result of the service's policy, if one applies to the name.
+        sites: the other sites that have instances of the service.
+        failover_site: the site that the name has failed over to.
     """
 
     name: str
@@ -65,6 +68,8 @@ class Explanation:
     resolver: Host | None
     source: Json | None
     selection: SelectionReport | None
+    sites: list[Json]
+    failover_site: str | None
 
 
 def diagnose(facts: Facts) -> Explanation:
@@ -74,7 +79,7 @@ def diagnose(facts: Facts) -> Explanation:
     resolves, names = _resolves(facts), _similar(facts)
     findings = [*_about_server(facts), *_about_name(facts, resolves, names), *_about_source(facts)]
     findings += [*_about_settings(facts), *_about_instances(facts, reports, resolves)]
-    findings += [*policy.diagnose(facts), *host_diagnosis.diagnose(facts)]
+    findings += [*policy.diagnose(facts), *mirrors.diagnose(facts, resolves), *host_diagnosis.diagnose(facts)]
     if resolves is False and not any(finding.severity == "error" for finding in findings):
         findings.append(_no_record(facts))
     findings.sort(key=lambda finding: _SEVERITIES.index(finding.severity))
@@ -94,6 +99,8 @@ def diagnose(facts: Facts) -> Explanation:
         resolver=facts.host,
         source=facts.source,
         selection=policy.report(facts),
+        sites=list(facts.sites.values()),
+        failover_site=facts.failover_site or None,
     )
 
 
@@ -117,6 +124,8 @@ def _verdict(facts: Facts, resolves: bool | None, findings: list[Finding]) -> st
         return f"{name} resolves. The policy selects {ids} for {policy.describe_position(facts.selection['position'])}."
     codes = {finding.code for finding in findings if finding.severity == "warning"}
     verdict = f"{name} resolves to {brief(record['data'] for record in facts.answers)}"
+    if facts.failover_site:
+        verdict += f" (failed over to the site {facts.failover_site})"
     if len((facts.selection or {}).get("groups", ())) > 1:
         verdict += " (each answer has one group of the split)"
     if any(code.startswith("resolver_") for code in codes):
@@ -176,6 +185,10 @@ def _about_name(facts: Facts, resolves: bool | None, names: list[str]) -> Iterat
         main = f", or use {target.service}.{target.namespace}.svc.{facts.zone}" if facts.service else ""
         remedy = f"Start the node or edge with --dns-consul-zone {target.consul_zone}{main}."
         yield Finding("error", "consul_zone_off", f"The server does not serve the zone {target.consul_zone}.", remedy)
+    elif facts.other_site:
+        if facts.other_site not in facts.sites and not facts.gaps:
+            yield _no_site(facts)
+            return
     elif facts.datacenter and target.datacenter != facts.datacenter.lower():
         message = f"The datacenter is {facts.datacenter}, not {target.datacenter}."
         yield Finding("error", "datacenter", message, "Leave the datacenter out of the name, or correct it.")
@@ -192,6 +205,13 @@ def _about_name(facts: Facts, resolves: bool | None, names: list[str]) -> Iterat
         yield _no_instances(facts, guess)
     elif facts.service and facts.instances_complete and _is_headless(facts):
         yield from _no_match(facts)
+
+
+def _no_site(facts: Facts) -> Finding:
+    site, own = facts.other_site, (facts.cluster or {})["datacenter"]
+    message = f"The datacenter is {own}, and no instance of {facts.target.path} is mirrored from {site}."
+    known = f"It is mirrored from {brief(facts.sites)}. " if facts.sites else ""
+    return Finding("error", "datacenter", message, f"{known}Correct the name, or run: discovery sync status")
 
 
 def _is_headless(facts: Facts) -> bool:
@@ -297,7 +317,7 @@ def _about_settings(facts: Facts) -> Iterator[Finding]:
         message = f"The answer depends on the client's network ({brief(networks)})."
         yield Finding("note", "networks", message, "Use --from IP to see the answer for another client.")
     labels = {result["consul"]["service"] for result in facts.results.values() if result.get("consul")}
-    if renamed := sorted(name for name in labels if name.lower() != service["name"]):
+    if service["dns"] and (renamed := sorted(name for name in labels if name.lower() != service["name"])):
         message = f"The Consul service {brief(renamed)} is {service['dns'][0]} in the main zone."
         yield Finding("note", "consul_label", message)
     if node_meta := (facts.subject or {}).get("Service", {}).get("NodeMeta"):
@@ -323,7 +343,14 @@ def _no_record(facts: Facts) -> Finding:
     message = f"The server answers {facts.rcode} and has no {' or '.join(target.types)} record for it."
     if target.types == ("PTR",):
         return Finding("error", "no_record", message, "Only instances that are in DNS have PTR records.")
-    if target.kind == "static":
+    if target.name.endswith(f".{sites.CLUSTERSET_ZONE}"):
+        remedy = (
+            f"The zone has the names [HOST.SITE.]SERVICE.NAMESPACE.svc.{sites.CLUSTERSET_ZONE}. "
+            "It is served only while a site is mirrored or a service has failover."
+        )
+    elif target.site:
+        remedy = f"A _site name exists only for a site in the failover list. Run: discovery service show {target.path}"
+    elif target.kind == "static":
         remedy = f"It may have records of another type. Run: discovery resolve {target.name} TYPE"
     elif target.kind == "other" and target.zone:
         remedy = f"Names in {target.zone} are aliases or static records. Add it to the aliases of a service."

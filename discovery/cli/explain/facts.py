@@ -10,7 +10,7 @@ from discovery.core.selection import Position
 
 Json = dict[str, Any]
 """An object as the HTTP API returns it."""
-_RULES: Final = ("split", "use_priority", "prefer", "use_weight")
+_RULES: Final = ("split", "use_priority", "prefer", "use_weight", "failover")
 
 
 @dataclass(frozen=True)
@@ -80,6 +80,8 @@ class Facts:
         source: the alias or static record that answers for the name.
         position: the position that the user gave. ``unknown_host`` is its host if no such agent exists.
         selection: the result of the service's policy. ``outcomes`` has its effect on the listed instances, by ID.
+        sites: the instance counts and the stale mark of each other site that has instances of the service.
+        stale_syncs: the syncs that cannot reach their source, with the reason.
     """
 
     target: Target
@@ -107,20 +109,52 @@ class Facts:
     unknown_host: str = ""
     selection: Json | None = None
     outcomes: dict[str, Json] = field(default_factory=dict)
+    sites: dict[str, Json] = field(default_factory=dict)
+    stale_syncs: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def other_site(self) -> str:
+        """The site that the name of a service or instance selects, unless it is the server's own."""
+        own = (self.cluster or {}).get("datacenter")  # a server before version 0.7 knows no other sites
+        site = self.target.site or self.target.datacenter
+        return site if own and self.target.kind == "service" and site != own.lower() else ""
+
+    @property
+    def named_sites(self) -> list[str]:
+        """The sites whose instances the name covers without a failover. The local one is an empty string."""
+        return ["", *self.sites] if self.target.in_clusterset and not self.target.site else [self.other_site]
+
+    @property
+    def may_fail_over(self) -> bool:
+        """Whether a failover list applies to the name, or would if the service had one."""
+        return self._is_selected and not self.other_site and (self.service or {}).get("type") != "external"
+
+    @property
+    def failover_site(self) -> str:
+        """The site that the name has failed over to, or an empty string."""
+        return "" if self.other_site else (self.selection or {}).get("site") or ""
 
     @property
     def policy(self) -> Json:
         """The policy settings of the service. They are empty if it has no rule, as on a server before version 0.6."""
         service = self.service or {}
-        return {key: service[key] for key in (*_RULES, "prefer_min")} if any(map(service.get, _RULES)) else {}
+        keys = (*_RULES, "prefer_min") if any(map(service.get, _RULES)) else ()
+        return {key: service[key] for key in keys if key in service}
 
     @property
     def policy_applies(self) -> bool:
-        """Whether a policy chooses the answer. It does not for one instance, a prepared query or virtual IPs."""
+        """Whether a policy chooses the answer."""
+        return bool(self.policy) and self._is_selected
+
+    @property
+    def _is_selected(self) -> bool:
+        """False for one instance, a prepared query, virtual IPs, the cluster set and another Consul datacenter."""
         target = self.target
+        if target.in_clusterset or (target.consul_zone and self.other_site):
+            return False
         lists_instances = target.tags or (target.consul_zone and target.types == ("SRV",))
         is_virtual = (self.service or {}).get("type") == "virtual" and not lists_instances
-        return bool(self.policy) and target.kind == "service" and not (target.host or target.instance or is_virtual)
+        return target.kind == "service" and not (target.host or target.instance or is_virtual)
 
     @property
     def selected(self) -> list[Json]:

@@ -10,6 +10,7 @@ from typing import Final
 
 from discovery.cli.explain.facts import Facts, Json
 from discovery.cli.explain.target import Target
+from discovery.core import sites
 from discovery.dns.protocol import name as dns_name
 
 LISTED_MAX: Final = 20
@@ -26,6 +27,8 @@ class InstanceReport:
         in_dns: the name's answer can include it.
         cause: a stable name for ``reason``; empty for an instance that is simply ready.
         last_heartbeat_s, remaining_s: the time since its lease was renewed, and until it expires.
+        site: the other site that it belongs to, in which case ``id`` is ``ID@SITE``.
+        mirror: its origin, if a sync has copied it.
     """
 
     id: str
@@ -42,6 +45,13 @@ class InstanceReport:
     remaining_s: float | None
     has_lease: bool
     checks: list[Json]
+    site: str | None
+    mirror: Json | None
+
+
+def stored_id(instance: Json) -> str:
+    """Return the ID of an instance without the site that :func:`.mirrors.qualified` has appended."""
+    return str(instance["id"].rpartition(sites.SEPARATOR)[0] if instance.get("site") else instance["id"])
 
 
 def label(instance: Json) -> str:
@@ -51,9 +61,9 @@ def label(instance: Json) -> str:
 
 def is_named(facts: Facts, instance: Json) -> bool:
     """Return whether the name is that of this instance or of its whole service."""
-    target = facts.target
-    unique_label = f"i-{hashlib.sha256(instance['id'].encode()).hexdigest()[:8]}"
-    return target.instance in ("", instance["id"]) and target.host in ("", label(instance), unique_label)
+    target, id = facts.target, stored_id(instance)
+    unique_label = f"i-{hashlib.sha256(id.encode()).hexdigest()[:8]}"
+    return target.instance in ("", id) and target.host in ("", label(instance), unique_label)
 
 
 def mismatch(facts: Facts, instance: Json) -> tuple[str, str] | None:
@@ -90,7 +100,7 @@ def missing_tags(target: Target, tags: Iterable[str]) -> list[str]:
 
 def is_published(facts: Facts, instance: Json) -> bool:
     """Return whether the status of an instance lets it appear in DNS."""
-    publishes_not_ready = bool(facts.service and facts.service["publish_not_ready"])
+    publishes_not_ready = bool(facts.service and facts.service["publish_not_ready"] and not instance.get("site"))
     return bool(instance["status"] == "ready" or (instance["status"] == "not_ready" and publishes_not_ready))
 
 
@@ -146,12 +156,16 @@ def report(facts: Facts, instance: Json) -> InstanceReport:
         remaining_s=remaining_s,
         has_lease=bool(lease),
         checks=result.get("checks", []),
+        site=instance.get("site"),
+        mirror=instance.get("mirror"),
     )
 
 
 def _health(facts: Facts, instance: Json, result: Json) -> tuple[str, str]:
     status, checks = instance["status"], result.get("checks", [])
     failing = [check for check in checks if check["status"] == "critical"]
+    if status != "ready" and (instance.get("mirror") or instance.get("site")):
+        return _why_in_source(instance)
     if status == "draining":
         return "draining", "is draining"
     if status == "maintenance":
@@ -166,6 +180,12 @@ def _health(facts: Facts, instance: Json, result: Json) -> tuple[str, str]:
         warning = next((_describe(check) for check in checks if check["status"] == "warning"), "")
         return "check_warning", f"has a warning: {warning}" if warning else "has a warning"
     return "", ""
+
+
+def _why_in_source(instance: Json) -> tuple[str, str]:
+    checks = instance.get("mirror", {}).get("checks", ())
+    failing = ", ".join(check.get("name") or check["id"] for check in checks if check["status"] == "critical")
+    return "source_status", f"has the status {instance['status']} at its source" + (failing and f"; failing: {failing}")
 
 
 def _why_in_maintenance(checks: list[Json]) -> tuple[str, str]:

@@ -123,7 +123,8 @@ def _about_position(facts: Facts, position: Json) -> Iterator[Finding]:
 def _about_locations(facts: Facts) -> Iterator[Finding]:
     """Yield a finding for instances that can never be in a preferred tier."""
     prefer = facts.policy.get("prefer", ())
-    published = [instance for instance in facts.instances if instances.is_published(facts, instance)]
+    local = [instance for instance in facts.instances if not instance.get("site")]
+    published = [instance for instance in local if instances.is_published(facts, instance)]
     if "zone" in prefer or "region" in prefer:
         part = "locality" if "region" in prefer else "zone"
         localities = {instance["id"]: instance.get("locality", "") for instance in published}

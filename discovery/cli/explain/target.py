@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
-from discovery.core import consul_names, inputs
+from discovery.core import consul_names, inputs, sites
 from discovery.dns.protocol import name as dns_name
 from discovery.model import OWN_SERVICE
 
@@ -23,6 +23,8 @@ SIMILAR_MAX: Final = 5
 _HOST: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://(?:[^/@]*@)?([^/:?#]+).*|([^/:]+):[0-9]+")
 _CONSUL_KINDS: Final = ("service", "node", "query", "addr")
 _PROTOCOLS: Final = ("_tcp", "_udp", "_sctp")
+_CLUSTERSET_SUFFIX: Final = f".svc.{sites.CLUSTERSET_ZONE}"
+_SITE: Final = "_site"
 _TAG: Final = dns_name.TAG_LABEL.decode()
 
 
@@ -37,7 +39,8 @@ class Target:
         host: the DNS label of one instance.
         instance: the ID of one instance.
         consul_zone, datacenter: the zone of a Consul name, and the datacenter that it names, if any.
-        zone: the extra zone that contains the name, if any.
+        zone: the extra zone or the cluster set's zone that contains the name, if any.
+        site: the site in a ``_site`` name, or that of one instance in the cluster set.
     """
 
     kind: Kind
@@ -55,6 +58,12 @@ class Target:
     consul_zone: str = ""
     datacenter: str = ""
     zone: str = ""
+    site: str = ""
+
+    @property
+    def in_clusterset(self) -> bool:
+        """Whether the name is that of a service at all sites, or of one of its instances."""
+        return self.kind == "service" and self.name.endswith(_CLUSTERSET_SUFFIX)
 
     @property
     def path(self) -> str:
@@ -90,12 +99,19 @@ def parse(text: str, *, namespace: str, zone: str, namespaces: Collection[str], 
         return Target("other", ipaddress.ip_address(text).reverse_pointer, ("PTR",))
     if "/" in text:
         space, service, instance = (*text.split("/", 2), "")[:3]
-        return replace(_in_main_zone([inputs.name(service), inputs.name(space)], zone), instance=instance)
+        space, site = sites.split(inputs.name(space))
+        if site:  # a mirror namespace has no name of its own
+            return replace(_in_clusterset([inputs.name(service), space]), instance=instance, site=instance and site)
+        return replace(_in_main_zone([inputs.name(service), space], zone), instance=instance)
     name = inputs.name(text)
+    if sites.is_mirror(namespace) and "." not in name:
+        return _in_clusterset([name, sites.split(namespace)[0]])
     if name.endswith((".in-addr.arpa", ".ip6.arpa")):
         return Target("other", name, ("PTR",))
     if name.endswith(f".svc.{zone}"):
         return _in_main_zone(name.removesuffix(f".svc.{zone}").split("."), zone)
+    if name.endswith(_CLUSTERSET_SUFFIX):
+        return _in_clusterset(name.removesuffix(_CLUSTERSET_SUFFIX).split("."))
     if name == zone or name.endswith(f".{zone}"):
         return Target("other", name, ("A", "AAAA", "SOA", "TXT"))
     if name.endswith(f".{consul_zone}"):
@@ -121,12 +137,17 @@ def _complete(labels: list[str], namespace: str, namespaces: Collection[str]) ->
 
 
 def _in_main_zone(labels: list[str], zone: str) -> Target:
-    """Interpret ``SERVICE.NAMESPACE`` after ``[HOST.][_PORT._PROTOCOL.]`` or ``[_PORT._PROTOCOL.]TAGS._tag.``."""
+    """Interpret ``SERVICE.NAMESPACE`` after ``[HOST.][_PORT._PROTOCOL.]`` or ``[_PORT._PROTOCOL.]TAGS._tag.``.
+
+    The prefix of another site is ``[HOST.]SITE._site.``.
+    """
     name = ".".join([*labels, "svc", zone])
     if len(labels) < 2 or labels[-2] in _PROTOCOLS:
         return Target("other", name, ("PTR",) if len(labels) > 1 else ("A", "AAAA"))
     *prefix, service, namespace = labels
     target = Target("service", name, namespace=namespace, service=service)
+    if len(prefix) > 1 and prefix[-1] == _SITE:
+        return replace(target, host=".".join(prefix[:-2]), site=prefix[-2])
     parsed = dns_name.parse(tuple(label.encode() for label in (*labels, "svc")))
     if parsed.kind in (dns_name.Kind.TAGGED_SERVICE, dns_name.Kind.TAGGED_PORT):
         target = replace(target, tags=tuple(tag.decode() for tag in parsed.tags))
@@ -135,6 +156,15 @@ def _in_main_zone(labels: list[str], zone: str) -> Target:
         return Target("other", name)
     target = _with_port(target, prefix[-2:])
     return replace(target, host=".".join(prefix[:-2] if target.port else prefix))
+
+
+def _in_clusterset(labels: list[str]) -> Target:
+    """Interpret a name as in the main zone, except that an instance is ``HOST.SITE``."""
+    target = _in_main_zone(labels, sites.CLUSTERSET_ZONE)
+    host, dot, site = target.host.rpartition(".")
+    if target.kind != "service" or target.tags or target.site or (target.host and not dot):
+        return Target("other", target.name)
+    return replace(target, host=host, site=site, zone=sites.CLUSTERSET_ZONE)
 
 
 def _with_port(target: Target, labels: list[str]) -> Target:
@@ -147,7 +177,7 @@ def _with_port(target: Target, labels: list[str]) -> Target:
 def may_be_free_form(text: str, parsed: Target, zone: str) -> bool:
     """Return whether the name as typed could be an alias, have static records or be in an extra zone."""
     name = inputs.name(text)
-    is_reserved = name.endswith(f".svc.{zone}") or (parsed.consul_zone and not parsed.typed)
+    is_reserved = name.endswith(f".svc.{zone}") or parsed.in_clusterset or (parsed.consul_zone and not parsed.typed)
     return not ("/" in text or is_reserved)
 
 

@@ -24,6 +24,7 @@ def render(explanation: Explanation) -> str:
         f"DNS answer of {explanation.server}": _answers(explanation),
         _selection_heading(explanation): _selection(explanation),
         _instances_heading(explanation): _instances(explanation),
+        "Other sites": _sites(explanation),
         "Recently removed": _removals(explanation),
         "Similar names": iter(explanation.similar),
         "This host": _host(explanation.resolver),
@@ -107,6 +108,11 @@ def _instances(explanation: Explanation) -> Iterator[str]:
             if not text or text not in report.reason:
                 text = text if text.startswith(check["name"]) else f"{check['name']}: {text}".removesuffix(": ")
                 yield f"  check {check['status']}: {text}"
+
+
+def _sites(explanation: Explanation) -> Iterator[str]:
+    for site in explanation.sites:
+        yield f"{site['site']}: {site['ready']} of {site['instances']} ready{', stale' if site['stale'] else ''}"
 
 
 def _lease(report: InstanceReport) -> str:

@@ -5,19 +5,50 @@ from __future__ import annotations
 import contextlib
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from http import HTTPStatus
-from typing import Any
+from typing import Any, Final
 
 import click
 
-from discovery.cli.common import options, output, targets
+from discovery.cli.common import options, output, syncs, targets
 from discovery.cli.common.command import Command
 from discovery.client import http
 from discovery.client.problem import printable
-from discovery.core import inputs
+from discovery.core import inputs, sites
 from discovery.model import STATUSES
+
+
+def _parse_site(ctx: click.Context, param: click.Parameter, value: str | None) -> str:
+    site = inputs.name(value or "")
+    if value is not None and not sites.NAME.fullmatch(site):
+        raise click.BadParameter(f"{value!r} is not the name of a site, such as east")
+    return site
+
+
+_site: Final = click.option(
+    "--site", metavar="SITE", callback=_parse_site, help="List what is mirrored from this site (NAMESPACE@SITE)"
+)
+
+
+def _at_site(client: http.Client, namespace: str, site: str) -> str:
+    """Return the namespace that holds a site's instances of ``namespace``. The site may be the server's own."""
+    name, named = sites.split(namespace.lower())
+    if not site or site == named:
+        return namespace
+    if named:
+        raise click.UsageError(f"the namespace {namespace!r} is that of the site {named!r}, but --site is {site!r}")
+    response = options.send(client, "GET", http.path("cluster"))
+    cluster = output.require_success(response).json()
+    if "datacenter" not in cluster:
+        output.fail(f"{response.server} does not support sites", hint="upgrade that server")
+    return name if site == cluster["datacenter"].lower() else sites.mirror_namespace(name, site)
+
+
+def _warn_if_stale(response: http.Response, namespace: str) -> None:
+    if response.headers.get("x-registry-site-stale") == "true":
+        output.warn(f"the site {sites.split(namespace)[1]} is unreachable, so this list may be out of date")
 
 
 def _print_next_page_hint(body: Mapping[str, Any]) -> None:
@@ -28,20 +59,24 @@ def _print_next_page_hint(body: Mapping[str, Any]) -> None:
 
 @click.command(cls=Command)
 @options.namespace
+@_site
 @options.limit
 @options.after
 @options.strong
 @options.client
 def services(
-    namespace: str, limit: int | None, after: str | None, strong: bool, as_json: bool, **connection: Any
+    namespace: str, site: str, limit: int | None, after: str | None, strong: bool, as_json: bool, **connection: Any
 ) -> None:
     """List the services in a namespace.
 
     HELD BACK counts expired instances that the service's eviction brake (min_healthy) keeps registered.
     """
     query = {"limit": limit, "after": after, "consistency": "strong" if strong else None}
-    path = http.with_query(http.path("namespaces", namespace, "services"), query)
-    body = options.request("GET", path, **connection).json()
+    with http.Client(**connection) as client:
+        namespace = _at_site(client, namespace, site)
+        path = http.with_query(http.path("namespaces", namespace, "services"), query)
+        response = output.require_success(options.send(client, "GET", path))
+    body = response.json()
     if as_json:
         output.print_json(body)
         return
@@ -50,6 +85,7 @@ def services(
         (service["name"], service["instances"], service["ready"], service.get("braked") or None) for service in entries
     ]
     click.echo(output.table(("SERVICE", "INSTANCES", "READY", "HELD BACK"), rows))
+    _warn_if_stale(response, namespace)
     _print_next_page_hint(body)
 
 
@@ -58,10 +94,12 @@ def services(
     epilog="""\b
 Examples:
   discovery instances web --status ready --tag v2
+  discovery instances web --site east
   discovery instances     # all services in all namespaces""",
 )
 @click.argument("service", required=False)
 @options.namespace
+@_site
 @click.option("--status", type=options.Choice(STATUSES), help="List only instances with this status")
 @click.option("--tag", metavar="TAG", help="List only instances with this tag")
 @options.limit
@@ -69,22 +107,59 @@ Examples:
 @options.strong
 @options.client
 def instances(
-    service: str | None, namespace: str, status: str | None, tag: str | None, limit: int | None, after: str | None,
-    strong: bool, as_json: bool, **connection: Any,
+    service: str | None, namespace: str, site: str, status: str | None, tag: str | None, limit: int | None,
+    after: str | None, strong: bool, as_json: bool, **connection: Any,
 ) -> None:  # fmt: skip
-    """List the instances of one service or of all services."""
+    """List the instances of one service or of all services.
+
+    ORIGIN is the sync that has mirrored an instance, marked as stale while it cannot reach its source.
+    """
     query = {"status": status, "tag": tag, "limit": limit, "after": after}
     query["consistency"] = "strong" if strong else None
-    path = targets.service(service, namespace).path("instances") if service else http.API + "instances"
-    body = options.request("GET", http.with_query(path, query), **connection).json()
-    if as_json:
-        output.print_json(body)
-        return
-    entries = body["instances"]
-    extra = ("host", "locality") if any(instance.get("locality") for instance in entries) else ()
+    with http.Client(**connection) as client:
+        if service:
+            target = targets.service(service, namespace)
+            path = target._replace(namespace=_at_site(client, target.namespace, site)).path("instances")
+            body = _get(client, path, query)
+        elif site:
+            body = _instances_of_site(client, site, query)
+        else:
+            body = _get(client, http.path("instances"), query)
+        if as_json:
+            output.print_json(body)
+            return
+        entries = _with_origins(client, body["instances"])
+    extra = ["host", "locality"] if any(instance.get("locality") for instance in entries) else []
+    extra += ["origin"] if any("origin" in instance for instance in entries) else []
     headings = ("INSTANCE", "ADDRESSES", "PORTS", "STATUS", "LEASE", "LEFT", *map(str.upper, extra))
     click.echo(output.table(headings, [(*_row(instance), *map(instance.get, extra)) for instance in entries]))
     _print_next_page_hint(body)
+
+
+def _get(client: http.Client, path: str, query: Mapping[str, object]) -> Any:
+    return output.require_success(options.send(client, "GET", http.with_query(path, query))).json()
+
+
+def _instances_of_site(client: http.Client, site: str, query: Mapping[str, object]) -> Any:
+    """Return the next page of all instances that has any of a site, without those of the other sites."""
+    site = sites.split(_at_site(client, "default", site))[1]
+    while True:
+        body = _get(client, http.path("instances"), query)
+        body["instances"] = [each for each in body["instances"] if sites.split(each["namespace"])[1] == site]
+        if body["instances"] or "next" not in body:
+            return body
+        query = {**query, "after": body["next"]}
+
+
+def _with_origins(client: http.Client, entries: Sequence[dict[str, Any]]) -> Sequence[dict[str, Any]]:
+    """Add ``origin`` to the mirrored instances. If the client may not list the syncs, none is marked as stale."""
+    if mirrored := [instance for instance in entries if "mirror" in instance]:
+        response = options.send(client, "GET", syncs.PATH)
+        stale = syncs.stale(response.json() if response.ok else None)
+        for instance in mirrored:
+            sync = instance["mirror"]["sync"]
+            instance["origin"] = f"{sync} (stale)" if sync in stale else sync
+    return entries
 
 
 def _row(instance: Mapping[str, Any]) -> tuple[object, ...]:
@@ -161,7 +236,10 @@ def _dns_name_of(client: http.Client, text: str, namespace: str) -> str:
     """Return the DNS name of ``NAMESPACE/SERVICE`` or ``NAMESPACE/SERVICE/ID``."""
     service, instance_id = targets.instance_or_service(text, None, namespace)
     path = service.path("instances", instance_id) if instance_id else service.path()
-    return str(output.require_success(options.send(client, "GET", path)).json()["dns"][1 if instance_id else 0])
+    if not (names := _get(client, path, {})["dns"]):
+        name = f"{service.name}.{sites.split(service.namespace)[0]}.svc.{sites.CLUSTERSET_ZONE}"
+        output.fail(f"the mirror namespace {service.namespace} has no DNS names", hint=f"{name} covers all sites")
+    return str(names[1 if instance_id else 0])
 
 
 def _complete_name(client: http.Client, name: str, namespace: str) -> str | None:
@@ -172,7 +250,7 @@ def _complete_name(client: http.Client, name: str, namespace: str) -> str | None
     for parts in (labels, [*labels, namespace]):
         if len(parts) >= 2:
             response = options.send(client, "GET", targets.Service(parts[-1], parts[-2]).path())
-            if response.ok:
+            if response.ok and response.json()["dns"]:
                 return ".".join([*parts[:-2], response.json()["dns"][0]])
     return None
 
