@@ -4,6 +4,7 @@ import { ApiError, fetchJson } from "./api.js";
 import { drawChecks } from "./checks.js";
 import { $, button, confirmAction, drawFacts, redraw, showToast } from "./controls.js";
 import { nameOf } from "./list.js";
+import { siteOf } from "./syncs.js";
 import { matching, Table } from "./table.js";
 import { count, element, many, printable, setText, span } from "./text.js";
 
@@ -35,6 +36,7 @@ function factsOf(agent) {
 
 /** An instance that names no host is on the host that has its address. Several nodes may share one address. */
 function isOnHost(instance, agent) {
+  if (siteOf(instance.namespace)) return false; // another site may use the same names and addresses
   if (instance.namespace === "system" && instance.service === "discovery") return instance.id === agent.name;
   return instance.host ? instance.host === agent.name : instance.addresses.includes(agent.address);
 }

@@ -6,6 +6,7 @@ import { $, button, confirmAction, drawFacts, redraw, showToast } from "./contro
 import { labelOf, reasonOf } from "./events.js";
 import { nameOf, remaining } from "./list.js";
 import { outcomeOf } from "./selection.js";
+import { isMirrored, originOf } from "./syncs.js";
 import { clock, element, setText, printable, span } from "./text.js";
 
 const EVENTS = 8;
@@ -99,7 +100,7 @@ export class InstanceDialog {
     const events = this.#events.of(item.namespace, item.service, item.id, EVENTS)
       .map((event) => [clock(Date.parse(event.time), now()), [labelOf(event), printable(reasonOf(event))].filter(Boolean).join(": ")]);
     redraw($("instance-events"), events, () => events.map(([time, text]) => element("li", element("time", time), ` ${text}`)));
-    const actions = gone ? [] : Object.values(ACTIONS).filter((action) => action.when(item));
+    const actions = gone || isMirrored(item) ? [] : Object.values(ACTIONS).filter((action) => action.when(item));
     redraw($("instance-actions"), actions.map((action) => action.label), () =>
       actions.map((action) => button(`${action.label}…`, () => this.#confirm(action), action.danger)));
   }
@@ -136,6 +137,8 @@ function factsOf(item, outcome) {
   const network = (place) => (item.networks?.[place] ? ` on ${item.networks[place]}` : "");
   const consul = item.results?.consul;
   return [
+    ["Origin", isMirrored(item) ? [`It is ${originOf(item)}, and can be changed only at its source.`] : []],
+    ["Source node", item.mirror?.node ? [item.mirror.node] : []],
     ["Consul name", consul ? [consul.service] : []],
     ["Consul ID", consul ? [consul.id] : []],
     ["DNS", item.dns],

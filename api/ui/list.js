@@ -4,6 +4,7 @@ import { now } from "./api.js";
 import { problemOf } from "./checks.js";
 import { labelOf, reasonOf } from "./events.js";
 import { outcomeOf } from "./selection.js";
+import { originOf } from "./syncs.js";
 import { count, element, setText, printable, span } from "./text.js";
 
 const LATE_FRACTION = 0.5; // of the TTL remains; a healthy client has sent two heartbeats by then
@@ -60,7 +61,7 @@ function fillInstance(target, instance, service) {
   const state = instance.warning && instance.status === "ready" ? "warning" : instance.status;
   setText(status, nameOf(state));
   const problem = state === "ready" ? "" : printable(problemOf(instance));
-  setText(about, problem || printable(instance.tags.join(" · "), 120));
+  setText(about, problem || printable([originOf(instance), ...instance.tags].filter(Boolean).join(" · "), 120));
   about.title = problem;
   target.classList.toggle("explained", Boolean(problem));
   target.dataset.status = state;
@@ -105,7 +106,7 @@ function fillService(target, service) {
 function dnsOf(service) {
   const [first] = service.live.values();
   if (service.settings?.type === "external") return `→ ${service.settings.external_name}`;
-  return first ? first.dns[0] : "";
+  return first?.dns[0] ?? "";
 }
 
 /** Summarize the health of a service. */

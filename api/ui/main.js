@@ -15,6 +15,7 @@ import { Rows } from "./rows.js";
 import { drawPolicy, loadSelection } from "./selection.js";
 import * as services from "./services.js";
 import * as status from "./status.js";
+import { loadSites, loadSyncs } from "./syncs.js";
 import { element } from "./text.js";
 import { Tokens } from "./tokens.js";
 
@@ -149,6 +150,7 @@ const loadCluster = serialized(async () => {
     cluster.draw(await fetchJson("api/v1/cluster"));
     [link.unreachable, link.at] = [false, now()];
     if (since !== null && node.revision > since) loadEvents();
+    await loadSyncs();
   } catch (error) {
     link.unreachable = !(error instanceof ApiError);
   }
@@ -171,6 +173,7 @@ const loadChecks = serialized(async () => {
 const loadSelections = serialized(async () => {
   if (!link.live) return;
   const selected = atServices() && registry.services.get(view.selected);
+  if (selected && await loadSites(selected).catch(() => false)) drawPolicy(registry.services.get(view.selected));
   const wanted = new Map(selected ? [[selected, []]] : []);
   for (const instance of new Set([dialog.instance, ...(selected ? table.seen.map((row) => row.instance) : [])])) {
     const service = instance && serviceOf(instance);

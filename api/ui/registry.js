@@ -15,6 +15,8 @@ class Service {
   ready = 0;
   changes = 0; // counts the lines of the watch
   selection = null; // the last result of its policy
+  sites = []; // its instance counts at other sites
+  sitesAt = -Infinity;
   consulName; // the original name if it differs from the label, or ""; undefined until it is loaded
   #order = null;
 
@@ -154,7 +156,7 @@ export class Registry {
 export function words(item) {
   return (item.words ??= [
     item.namespace, item.service, item.id, item.status ?? "", item.hostname ?? "", item.detail ?? "", item.node ?? "",
-    item.host ?? "", item.locality ?? "",
+    item.host ?? "", item.locality ?? "", item.mirror?.sync ?? "",
     ...(item.addresses ?? []), ...(item.ports ?? []).map((port) => `${port.name ?? ""}:${port.port}`), ...(item.tags ?? []),
     ...Object.entries(item.meta ?? {}).map(([name, value]) => `${name}=${value.slice(0, VALUE_CHARS)}`),
   ].join(" ").toLowerCase());

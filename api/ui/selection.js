@@ -2,6 +2,7 @@
 
 import { ApiError, fetchJson, servicePathOf } from "./api.js";
 import { $, drawFacts } from "./controls.js";
+import { sitesOf } from "./syncs.js";
 import { count, printable, setText } from "./text.js";
 
 const REUSE_MS = 15_000; // an agent may restart with another locality, which the watch does not report
@@ -14,13 +15,14 @@ const percent = (value) => (value > 0 && value < 0.01 ? "<0.01%" : `${Number(val
 
 /** Describe each rule in the settings of a service. The list is empty if it has no policy. */
 export function rulesOf(service) {
-  const { prefer = [], prefer_min: minimum = 1, use_priority: byPriority, use_weight: byWeight, split = {} } = service?.settings ?? {};
+  const { prefer = [], prefer_min: minimum = 1, use_priority: byPriority, use_weight: byWeight, split = {}, failover = [] } = service?.settings ?? {};
   const shares = Object.entries(split).map(([tag, share]) => `${printable(tag)} ${percent(share)}`);
   return [
     shares.length && `split ${shares.join(", ")}`,
     byPriority && "use priority",
     prefer.length && `prefer ${prefer.join(", ")}${minimum > 1 ? ` (at least ${count(minimum)} ready)` : ""}`,
     byWeight && "use weight",
+    failover.length && `fail over to ${failover.map((site) => (site === "*" ? "any other site" : site)).join(", then ")}`,
   ].filter(Boolean);
 }
 
@@ -51,9 +53,10 @@ export async function loadSelection(service, ids) {
   try {
     for (const batch of batchesOf(ids)) {
       const query = batch.length ? `limit=1&id=${batch.join()}` : "limit=1";
-      const { position, steps, outcomes = [] } = await fetchJson(`${servicePathOf(service.namespace, service.name)}/selection?${query}`);
-      Object.assign(selection, { position, steps });
-      for (const outcome of outcomes) selection.outcomes.set(outcome.id, outcome);
+      const { position, steps, site, outcomes = [] } = await fetchJson(`${servicePathOf(service.namespace, service.name)}/selection?${query}`);
+      Object.assign(selection, { position, steps, site });
+      // After a failover, the outcomes are those of the other site's instances, which may have the same IDs.
+      for (const outcome of site ? [] : outcomes) selection.outcomes.set(outcome.id, outcome);
     }
   } catch (error) {
     if (!(error instanceof ApiError)) throw error;
@@ -73,18 +76,19 @@ export function outcomeOf(service, instance) {
   return { state: "selected", label: tags ? `${share} · ${tags}` : share, text: `Selected${tags && ` for ${tags}`}, with ${share} of the traffic.` };
 }
 
-/** Display the policy and aliases of the selected service, if it has any, and the columns that go with a policy. */
+/** Display the policy, aliases and other sites of the selected service, if it has any, and the columns that go with a policy. */
 export function drawPolicy(service) {
-  const [rules, aliases] = [rulesOf(service), service?.settings?.aliases ?? []];
+  const [rules, aliases, sites] = [rulesOf(service), service?.settings?.aliases ?? [], sitesOf(service)];
   $("table").classList.toggle("policy", rules.length > 0);
-  $("policy").hidden = !rules.length && !aliases.length;
+  $("policy").hidden = !rules.length && !aliases.length && !sites.length;
   if ($("policy").hidden) return;
   const { position, steps = [], error } = (rules.length && service.selection) || {};
-  setText($("policy-title"), !rules.length ? "Aliases" : aliases.length ? "Selection policy and aliases" : "Selection policy");
+  setText($("policy-title"), rules.length ? `Selection policy${aliases.length ? " and aliases" : ""}` : aliases.length ? "Aliases" : "Other sites");
   drawFacts($("policy-facts"), [
     ["Rules", rules.length ? [rules.join(" · ")] : []],
     ["Position", position ? [`${position.host || "this agent"}${position.locality ? ` in ${position.locality}` : ", which has no locality"}`] : []],
     ["Result", error ? [`Cannot read the selection: ${printable(error, 600)}`] : resultOf(service, position, steps)],
+    ["Sites", sites],
     ["Aliases", aliases.length ? [aliases.join(", ")] : []],
   ]);
 }

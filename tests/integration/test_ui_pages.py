@@ -119,6 +119,31 @@ def test_selection_is_displayed_and_follows_changes(page: Any, node: Node, audit
     assert "eu/a" in page.locator("#instance-facts").inner_text()
 
 
+def test_failover_syncs_and_mirrored_instances_are_displayed(page: Any, node: Node, audit: Audit) -> None:
+    path, stale_key = "namespaces/default/services/roam", "kv/sync/cluster/east/stale"
+    node.register("roam", "r-0", "10.0.6.1", status="not_ready", ttl=None)
+    mirror = {"sync": "cluster/east", "node": MARKUP}
+    assert node.register("roam", "r-0", "10.1.6.1", "default@east", mirror=mirror, ttl=None).status == 201
+    page.goto(f"{node.url}/ui#default/roam")
+    page.locator("#policy", has_text="the service has no failover to east").wait_for()
+    node.request("PUT", path, {"failover": ["east", "*"]})
+    page.locator("#policy", has_text="the client gets those of the site east").wait_for()
+    assert "fail over to east, then any other site" in page.locator("#policy").inner_text()
+    shares(page, "none")  # not the share of the instance with the same ID at the other site
+    node.request("PUT", stale_key, {"since": 1, "reason": HOSTILE})
+    page.locator("#policy", has_text="That site is unreachable").wait_for()
+    sync = page.locator("#syncs li", has_text="cluster/east stale since")
+    assert MARKUP in sync.get_attribute("title")
+    audit("failover")
+    page.goto(f"{node.url}/ui#default@east/roam")
+    page.locator("#table .instance", has_text="mirrored by cluster/east (stale)").press("Enter")
+    page.locator("#instance-facts", has_text="can be changed only at its source").wait_for()
+    assert MARKUP in page.locator("#instance-facts").inner_text()
+    assert page.locator("#instance-actions button").count() == 0
+    node.request("DELETE", stale_key)
+    page.locator("#instance-facts", has_text="(stale)").wait_for(state="detached")
+
+
 # Keys
 
 
