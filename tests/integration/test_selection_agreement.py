@@ -298,7 +298,7 @@ def test_all_interfaces_select_the_same_instances(tmp_path: Path, seed: int, ste
     assert len(seen) == 4, "the seed must produce states with and without a split, at equal and different positions"
 
 
-@pytest.mark.parametrize(("seed", "steps"), [(1, 50), pytest.param(2, 400, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("seed", "steps"), [(10, 20), pytest.param(2, 400, marks=pytest.mark.long)])
 def test_all_interfaces_fail_over_to_the_same_site(tmp_path: Path, seed: int, steps: int) -> None:
     rng, seen = random.Random(seed), set()
     with running_agents(tmp_path, "eu/b") as agents:

@@ -1,0 +1,75 @@
+"""The requests of a cache and of single calls, for services with and without failover."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from discovery.client import Client
+from discovery.client.cache_state import CacheState
+from discovery.client.operations import Operations
+from discovery.client.protocol import Response, Sleep, Stream
+
+SYNCED = {"kind": "synced", "revision": 1}
+
+
+def settings(**fields: Any) -> dict[str, Any]:
+    return {"kind": "put", "revision": 1, "resource": "service", "namespace": "default", "settings": fields}
+
+
+class Cache:
+    """A cache whose streams the test serves."""
+
+    def __init__(self) -> None:
+        self.state = CacheState(Operations(lambda: 0.0, 1.0), "default", "web", lambda: None)
+        self.operation = self.state.follow()
+        self.stream: Any = next(self.operation)
+
+    def serve(self, *messages: dict[str, Any], status: int = 200) -> None:
+        """Respond to the current request, and continue until the next one."""
+        if status == 200 and self.stream.on_headers({}):
+            all(self.stream.on_line(json.dumps(message).encode() + b"\n") for message in messages)
+        assert isinstance(self.operation.send(Response(status, {}, b"{}", "http://a")), Sleep)
+        self.stream = next(self.operation)
+        assert isinstance(self.stream, Stream)
+
+
+def test_cache_watches_other_sites_only_while_the_service_has_failover() -> None:
+    cache = Cache()
+    cache.serve(settings(prefer=["zone"]), SYNCED)
+    assert cache.stream.path == "/api/v1/watch?namespace=default&service=web&since=1"
+    cache.serve(settings(failover=["east"]), SYNCED)
+    assert cache.stream.path == "/api/v1/watch?namespace=default&service=web&sites=true"
+    cache.serve(settings(), SYNCED)
+    assert cache.stream.path == "/api/v1/watch?namespace=default&service=web"
+
+
+def test_cache_is_not_loaded_before_the_other_sites_are() -> None:
+    cache = Cache()
+    cache.serve(settings(failover=["east"]), SYNCED)
+    assert not cache.state.loaded
+    cache.serve(settings(failover=["east"]), SYNCED)
+    assert cache.state.loaded
+
+
+def test_cache_continues_locally_on_a_server_of_an_earlier_release() -> None:
+    cache = Cache()
+    cache.serve(settings(failover=["east"]), SYNCED)
+    cache.serve(status=400)
+    assert "sites" not in cache.stream.path
+    cache.serve(settings(), SYNCED)
+    assert (cache.state.loaded, cache.state.connected) == (True, True)
+
+
+def test_call_reads_other_sites_only_if_it_fails_over(server: Any) -> None:
+    local = {"namespace": "default", "service": "web", "id": "a", "addresses": ["10.0.0.1"], "ports": []}
+    local |= {"status": "ready", "tags": [], "meta": {}, "weight": 1, "priority": 0}
+    with Client(server.url) as client:
+        server.respond_with((200, {"instances": []}))
+        assert not client.select("web").groups
+        server.respond_with((200, {"instances": [local], "settings": {"failover": ["*"]}}))
+        assert client.pick("web").id == "a"
+        assert len(server.requests) == 2
+        server.respond_with((200, {"instances": [], "settings": {"failover": ["*"]}}), (404, {}))
+        assert not client.select("web").groups
+        assert server.requests[-1].path.endswith("/web/sites")
