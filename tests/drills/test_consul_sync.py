@@ -156,6 +156,7 @@ def test_killed_sync_resumes_in_both_directions(pair: Pair) -> None:
     assert (pair.mirrored(label)["kept"]["revision"], pair.copies("My.Cart")["own-kept"]) == before
 
 
+@pytest.mark.long
 def test_replicas_copy_health_to_consul_and_repair_the_copies(pair: Pair) -> None:
     check = {"TTL": "10m", "Status": "passing"}
     pair.register_own(
@@ -234,6 +235,7 @@ def test_catalog_hidden_by_acls_is_stale_and_not_empty(pair: Pair) -> None:
     assert token["SecretID"] not in pair.log.read_text()
 
 
+@pytest.mark.long
 def test_source_must_not_be_a_discovery_agent(node: Node, tmp_path: Path) -> None:
     result = run_sync(tmp_path, "consul", "--source", node.url, "--server", node.url, "--direction", "both", "--once")
     assert (result.returncode, "is a discovery agent, not Consul" in result.stderr) == (1, True)
@@ -253,6 +255,18 @@ def test_handover_refuses_sessions_and_other_names(node: Node, tmp_path: Path) -
         assert run_sync(tmp_path, *command, agent.url).returncode == 0
     checks = node.request("GET", "/v1/agent/checks").json()
     assert (checks["service:db"]["Status"], checks["_service_maintenance:db"]["Notes"]) == ("critical", "a&b")
+
+
+def test_agent_does_not_restore_a_service_file_that_was_handed_back(tmp_path: Path) -> None:
+    (tmp_path / "files").mkdir()
+    (tmp_path / "files/all.json").write_text('{"services": [{"name": "Back"}, {"name": "lost"}]}')
+    with running_cluster(tmp_path, 1, options=["--services-dir", str(tmp_path / "files")]) as cluster:
+        (node,) = cluster.nodes
+        wait(lambda: len(node.request("GET", "/v1/agent/services").json()) == 2, "the services")
+        for target in ("Back?mirror=consul/consul", "lost"):
+            assert node.request("PUT", f"/v1/agent/service/deregister/{target}").status == 200
+        wait(lambda: "restored service 'lost'" in node.log(), "the other service")
+        assert list(node.request("GET", "/v1/agent/services").json()) == ["lost"]
 
 
 @pytest.mark.long
