@@ -171,7 +171,7 @@ class Handover:
             checks = {check.check_id for check in entry.checks or ()} if entry else set()
             return entry is not None and bool(entry.service.mirror) and _HANDOVER_CHECK not in checks
 
-        remedy = f"check that the sync {self._sync!r} runs, and that the discovery agent has no --services-dir"
+        remedy = f"check that the sync {self._sync!r} runs, and that no application registers with the discovery agent"
         self._wait(is_mirrored, timeout_s, remedy, services)
 
     def _is_as_healthy(self, service: Service, entry: HealthEntry | None) -> bool:
