@@ -254,3 +254,21 @@ groups:
           summary: "{{ $labels.job }} has run {{ $value }} versions for a day"
           action: Finish the upgrade. New features stay off until all members support them.
           page: docs/upgrade.md
+
+      - alert: DiscoverySyncStale
+        expr: discovery_sync_stale == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "No replica of the sync at {{ $labels.instance }} reaches its source"
+          action: Run `discovery sync status` for the reason. The mirrored instances are removed after `--keep-stale`.
+          page: docs/guides/sync.md#stale-data
+
+      - alert: DiscoverySyncIncomplete
+        expr: discovery_sync_failing_services > 0 or discovery_sync_registry_up == 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The sync at {{ $labels.instance }} cannot write some services"
+          action: Its log names the services and the reasons.
+          page: docs/guides/sync.md#failures

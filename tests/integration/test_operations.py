@@ -58,4 +58,5 @@ def test_node_exports_exactly_the_documented_metrics(exported: dict[str, str]) -
 def test_alerts_and_dashboard_use_exported_metrics(exported: dict[str, str], file: str) -> None:
     used = set(re.findall(r"\b(?:discovery|process)_[a-z_]+[a-z]\b", (ROOT / file).read_text()))
     assert len(used) >= 20
-    assert {re.sub(r"_(bucket|sum|count)$", "", name) for name in used} <= set(exported)
+    of_syncs = re.findall(r"^\| `(discovery_sync_\w+)` \|", (ROOT / "docs/reference/metrics.md").read_text(), re.M)
+    assert {re.sub(r"_(bucket|sum|count)$", "", name) for name in used} <= {*exported, *of_syncs}

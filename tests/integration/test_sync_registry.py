@@ -8,17 +8,25 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+import click
 import pytest
+from click.testing import CliRunner, Result
 
+from discovery.cli.sync import common, manage
+from discovery.cli.sync.group import sync
 from discovery.client.http import Client
-from discovery.sync.engine.model import Coverage, DesiredState, Key, Owner, SourceHealth
+from discovery.sync.engine import runner
+from discovery.sync.engine.adapter import Malformed, Record, Sink
+from discovery.sync.engine.model import Coverage, DesiredState, Key, Owner, SourceHealth, SourceUnavailable
 from discovery.sync.engine.reconciler import Reconciler
+from discovery.sync.engine.records import AdapterSource
 from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.work_queue import WorkQueue
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Node, eventually, running_cluster
 
 WAIT_S = 60.0
+BLUE = Owner("blue", "owner")
 POD = {"addresses": ["10.1.0.1"], "ports": [], "status": "ready", "meta": {"owner": "blue"}, "hostname": None}
 SERVICES = {
     ("shop", "web"): DesiredState(None, {"blue:web-0": POD}),
@@ -51,10 +59,12 @@ class FixedSource:
 
 
 @contextlib.contextmanager
-def running_sync(url: str, token: str) -> Iterator[Reconciler]:
+def running_sync(
+    url: str, token: str, source: AdapterSource | None = None, queue: WorkQueue | None = None, owner: Owner = BLUE
+) -> Iterator[Reconciler]:
     stopped = threading.Event()
     with Client([url], token) as client:
-        reconciler = Reconciler(client, FixedSource(), WorkQueue(), Owner("blue", "owner"), Settings(3.0))
+        reconciler = Reconciler(client, source or FixedSource(), queue if source else WorkQueue(), owner, Settings(3.0))
         thread = threading.Thread(target=reconciler.run, args=(stopped.is_set, client.close))
         thread.start()
         try:
@@ -113,3 +123,83 @@ def test_claim_needs_permission_to_operate_the_service(node: Node) -> None:
     assert node.request("PUT", f"kv/{key}", b"{}", headers=headers).status == 403
     assert node.request("POST", "txn", transaction, headers=headers).status == 403
     assert node.request("PUT", f"kv/{key.replace('shop', 'other')}", b"{}", headers=headers).status == 200
+
+
+class FixedAdapter:
+    """A source with three instances and a malformed record."""
+
+    def __init__(self, namespace: str) -> None:
+        self.is_down = False
+        self._namespace = namespace
+
+    def coverage(self) -> Coverage:
+        return Coverage((self._namespace,))
+
+    def scopes(self) -> list[str]:
+        return ["all"]
+
+    def read(self, key: Key, timeout_s: float) -> list[Record]:
+        return [Record(f"/{n}", key, f"i{n}", {"address": f"10.2.0.{n}", "port": 80}) for n in (1, 2, 3)]
+
+    def follow(self, scope: str, sink: Sink, stopped: threading.Event) -> None:
+        while not self.is_down:
+            sink.replace([*self.read((self._namespace, "web"), 0), Malformed("/bad", "not JSON")])
+            if stopped.wait(0.1):
+                return
+        raise SourceUnavailable("refused")
+
+
+def sync_command(node: Node, secret: str, *arguments: str, command: click.Command = sync) -> Result:
+    return CliRunner().invoke(command, [*arguments, "--server", node.url], env={"DISCOVERY_TOKEN": secret})
+
+
+def syncs(node: Node, secret: str) -> list[tuple[object, ...]]:
+    views = node.request("GET", "syncs", headers={"Authorization": f"Bearer {secret}"}).json()["syncs"]
+    return [(view["sync"], view["connected"], view["instances"], view["stale"], view["reason"]) for view in views]
+
+
+def test_dry_run_once_and_remove_with_narrow_tokens(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runner.signal, "signal", lambda *_: None)
+    monkeypatch.setattr(common.log, "setup", lambda *_, process: None)
+    monkeypatch.setattr(runner, "PATIENCE_S", 0.3)
+    monkeypatch.setattr(manage, "REAPPEAR_S", 0.1)
+    adapter = FixedAdapter("old")
+    command = click.command("x")(common.sync_options()(lambda **values: common.run("etcd", "x", adapter, **values)))
+    reader = token(node, "preview", "read:old", "read:key:sync/etcd/x/*")
+    writer = token(node, "once", "register:old", "register:key:sync/etcd/x/*")
+    result = sync_command(node, reader, "--dry-run", command=command)
+    lines = [f"register old/web/i{n} 10.2.0.{n} 80 ready" for n in (1, 2, 3)]
+    assert (result.exit_code, result.stdout.splitlines(), syncs(node, reader)) == (0, lines, []), result.output
+    result = sync_command(node, reader, "--once", command=command)
+    assert (result.exit_code, "has not converged" in result.stderr) == (1, True), result.output
+    result = sync_command(node, writer, "--once", "--ttl", "5m", command=command)
+    assert (result.exit_code, "expire in 300 s" in result.stderr, "Skipped records: 1" in result.stderr) == (0, 1, 1)
+    assert syncs(node, reader) == [("etcd/x", 0, 3, False, "")]
+    assert sync_command(node, reader, "--dry-run", command=command).stdout == ""
+    adapter.is_down = True
+    for flag in ("--once", "--dry-run"):
+        result = sync_command(node, writer, flag, command=command)
+        assert (result.exit_code, result.stdout, "all: refused" in result.stderr) == (1, "", True), result.output
+    assert len(node.query("web.old").addresses) == 3
+    assert sync_command(node, writer, "remove", "etcd/x").stdout.endswith("instances removed: 3\n")
+    assert (list(node.query("web.old").addresses), syncs(node, reader)) == ([], [])
+    assert "no sync etcd/x" in sync_command(node, writer, "remove", "etcd/x").stderr
+
+
+def test_stale_site_is_listed_and_a_running_sync_is_not_removed(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(manage, "REAPPEAR_S", WAIT_S)
+    secret = token(node, "site", "register:*@east", "register:key:sync/cluster/east/*")
+    adapter, owner, queue = FixedAdapter("shop@east"), Owner("east", kind="cluster"), WorkQueue()
+    source = AdapterSource(adapter, owner, queue)
+    source.start()
+    with running_sync(node.url, secret, source, queue, owner):
+        eventually(lambda: syncs(node, secret) == [("cluster/east", 1, 3, False, "")], WAIT_S, "the first sync")
+        assert "still running" in sync_command(node, secret, "remove", "cluster/east").stderr
+        adapter.is_down = True
+        stale = [("cluster/east", 0, 3, True, "all: refused")]
+        eventually(lambda: syncs(node, secret) == stale, WAIT_S, "the stale mark")
+        row = sync_command(node, secret, "status").stdout.splitlines()[1]
+        assert row.split()[:5] == ["cluster/east", "stale", "1", "0", "3"]
+        assert syncs(node, token(node, "shop-reader", "read:shop")) == [("cluster/east", 0, 3, True, "")]
+        assert syncs(node, token(node, "other-reader", "read:other")) == []
+    source.stop()

@@ -71,6 +71,8 @@ def on(nodes: Iterable[str], series: Mapping[str, str]) -> dict[str, Mapping[str
 # For each case: the series that differ from a healthy cluster, by node, and exactly the alerts that must fire.
 CASES: Final[dict[str, tuple[dict[str, Mapping[str, str]], set[str]]]] = {
     "healthy": ({}, set()),
+    "stale sync": ({"n1": {"discovery_sync_stale": "1x30"}}, {"SyncStale"}),
+    "sync is rejected": ({"n1": {"discovery_sync_failing_services": "2x30"}}, {"SyncIncomplete"}),
     "no leader": (on(NODES, {"discovery_raft_leader_known": "0x30"}), {"NoLeader"}),
     "backup fails": ({"n2": {"discovery_backup_failing": "1x30"}}, {"BackupFails"}),
     "backup hangs": ({"n2": {"discovery_backup_overdue_seconds": "600+60x30"}}, {"BackupFails"}),

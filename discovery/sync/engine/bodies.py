@@ -44,7 +44,7 @@ def normalize(record: Record, owner: Owner, previous: Packed | None = None) -> P
         body = pack(mirrored_body(msgspec.json.decode(msgspec.json.encode(view))))
     except RegistryError as error:
         return Malformed(record.path, validation.summary(error.errors) or error.detail)
-    except (TypeError, ValueError, OverflowError, RecursionError) as error:
+    except (AttributeError, TypeError, ValueError, OverflowError, RecursionError) as error:
         return Malformed(record.path, str(error))
     if spec.namespace == OWN_SERVICE[0] or not owner.may_write(spec.namespace):
         return Malformed(record.path, f"the namespace {spec.namespace} is reserved")

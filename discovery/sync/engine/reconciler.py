@@ -368,6 +368,9 @@ class Reconciler:
                 self._reconcile(key)
             count = sum(len(service.puts) + len(service.deletes) for service in self._batch.values())
             key = self._queue.pop(0.0) if 0 < count < bulk.ITEMS_MAX and self._clock() < deadline else None
+            if key is not None and key in self._batch and isinstance(self._states, Backlog):
+                self._queue.add([key])  # its next instances must not overtake those in the batch
+                break
         self._flush()
 
     @contextlib.contextmanager

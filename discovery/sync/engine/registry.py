@@ -150,7 +150,7 @@ class Registry:
     def require_mirrors(self) -> None:
         """Check that the server stores and shows ``mirror``, if the token may read that. Raises PermanentError."""
         response = self.request("GET", "cluster", allow=(403,))
-        view = response.json() if response.ok else {"level": feature_levels.SITES, "datacenter": ""}
+        view: Body = response.json() if response.ok else {"level": feature_levels.SITES, "datacenter": ""}
         if (level := view.get("level", 0)) < feature_levels.SITES:
             raise PermanentError(
                 f"this sync needs feature level {feature_levels.SITES}, but the cluster has {level}; upgrade its nodes"

@@ -8,22 +8,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import math
 import random
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Any
-from urllib.parse import parse_qsl, unquote, urlsplit
 
 import msgspec
 import pytest
 
 from discovery import command, errors, model
-from discovery.api.schema import codec, requests, views
-from discovery.client import bulk
+from discovery.api.schema import requests
 from discovery.client.protocol import Response
-from discovery.core import feature_levels
 from discovery.node.sync_reaper import SyncReaper
-from discovery.store import Store
 from discovery.sync.engine.model import CLUSTER_META_KEY, DesiredState, Key, Owner, SourceUnavailable
 from discovery.sync.engine.reconciler import Reconciler
 from discovery.sync.engine.registry import PermanentError, TemporaryError
@@ -35,179 +32,16 @@ from discovery.sync.kubernetes.convert import AnswerMode
 from discovery.sync.kubernetes.objects import SERVICE_NAME_LABEL, EndpointSlice, ReflectorStatus, Service
 from discovery.sync.kubernetes.reflector import ApiServerError
 from discovery.sync.kubernetes.source import KubernetesSource
+from harness.fakes.sync_registry import Registry
 
 TTL_S = 60.0
 TICK_S = 0.25
-PAGE = 2  # smaller than any client's limit, so that lists are paginated
-ZONE = "cluster.local"
 PUBLISH = {"publishNotReadyAddresses": True}
 Objects = dict[Key, tuple[Service, list[EndpointSlice]]]
 
 
 def external(name: str) -> dict[str, Any]:
     return {"type": "ExternalName", "externalName": name}
-
-
-class Registry:
-    """One node with the routes that the sync uses.
-
-    Attributes:
-        failures: the status to return, by request prefix (``PUT leases``).
-        write_s: the time that a request to write instances takes.
-        after_write: called after each change.
-    """
-
-    def __init__(self) -> None:
-        self.store = Store()
-        self.now = self.write_s = 0.0
-        self.level = feature_levels.LEVEL
-        self.failures: dict[str, int] = {}
-        self.deadlines: dict[int, float] = {}
-        self.after_write: Callable[[], object] = lambda: None
-        self.after_put_service: Callable[[], object] = lambda: None
-        self._numbers = itertools.count(1)
-        self.apply(command.StartHistory("h1"))
-
-    def apply(self, change: command.Command) -> Any:
-        result = self.store.apply(command.encode(change), command.Meta(next(self._numbers), 1, 0)).result
-        if isinstance(result, command.Failure):
-            raise errors.from_code(result.code, result.detail, ())
-        self.after_write()
-        return result
-
-    async def write(self, change: command.Command, actor: str) -> Any:
-        return self.apply(change)
-
-    async def barrier(self) -> None:
-        pass
-
-    def revoke(self, lease: int) -> None:
-        self.deadlines.pop(lease, None)
-        self.apply(command.Revoke(lease))
-
-    def expire(self) -> None:
-        for lease in [lease for lease, deadline in self.deadlines.items() if deadline <= self.now]:
-            self.revoke(lease)
-
-    def pods(self, service: str = "web", namespace: str = "default") -> list[str]:
-        return sorted(id.partition(":")[2] for id in self.store.instances(namespace, service))
-
-    def settings(self, service: str = "web") -> model.Service:
-        record = self.store.service("default", service)
-        return record.spec if record else model.Service("default", service)
-
-    def send(self, method: str, path: str, body: bytes | None) -> Response:
-        self.expire()
-        parts = urlsplit(path.removeprefix("/api/v1/"))
-        kind, _, name = unquote(parts.path).partition("/")
-        if kind == "namespaces":
-            kind = {1: kind, 2: "services", 3: "service", 4: "instances", 5: "instance"}[len(name.split("/"))]
-        headers = {"x-registry-history": self.store.history}
-        request = f"{method} {unquote(parts.path)}?"
-        status = next((status for prefix, status in self.failures.items() if request.startswith(prefix)), 200)
-        result: Any = {"detail": "refused"}
-        try:
-            if status == 200:
-                result = getattr(self, f"{method.lower()}_{kind}")(name, dict(parse_qsl(parts.query)), body, headers)
-        except errors.ClientError as error:
-            status, result = error.status, {"detail": error.detail}
-        headers["x-registry-revision"] = str(self.store.revision)
-        return Response(status, headers, result if isinstance(result, bytes) else codec.encode(result), "")
-
-    def _page(self, field: str, items: Mapping[str, Any], query: Any) -> Any:
-        names = sorted(name for name in items if name > query.get("after", ""))
-        page = {field: [items[name] for name in names[:PAGE]], "revision": self.store.revision}
-        return page | ({"next": names[PAGE - 1]} if len(names) > PAGE else {})
-
-    def get_cluster(self, name: str, query: Any, body: Any, headers: Any) -> Any:
-        return {"level": self.level}
-
-    def get_events(self, name: str, query: Any, body: Any, headers: Any) -> Any:
-        return {"events": [views.event(event) for event in self.store.events(int(query["since"]))]}
-
-    def post_leases(self, name: str, query: Any, body: bytes, headers: Any) -> Any:
-        lease = next(self._numbers)
-        self.apply(command.Grant(lease, round(msgspec.json.decode(body)["ttl"] * 1000)))
-        return self.put_leases(model.lease_text(lease), query, body, headers)
-
-    def put_leases(self, name: str, query: Any, body: Any, headers: Any) -> Any:
-        if (lease := self.store.lease(int(name, 16))) is None:
-            raise errors.NotFound("no such lease")
-        self.deadlines[lease.id] = self.now + lease.ttl_ms / 1000
-        return {"id": name, "ttl": lease.ttl_ms / 1000}
-
-    def delete_leases(self, name: str, query: Any, body: Any, headers: Any) -> Any:
-        self.revoke(int(name, 16))
-
-    def get_kv(self, name: str, query: Any, body: Any, headers: Any) -> Any:
-        if "prefix" in query:
-            headers["x-registry-index"] = str(self.store.index_of_prefix(name))
-            return self._page("items", {key: views.key(key, record) for key, record in self.store.keys(name)}, query)
-        if (record := self.store.key(name)) is None:
-            raise errors.NotFound("no such key")
-        headers |= {"x-key-revision": str(record.mod_revision), "x-key-create-revision": str(record.create_revision)}
-        return record.value
-
-    def put_kv(self, name: str, query: Any, body: bytes, headers: Any) -> Any:
-        result = self.apply(command.Put(name, body, int(query.get("lease", "0"), 16), _condition(query)))
-        return {"revision": result.revision}
-
-    def delete_kv(self, name: str, query: Any, body: Any, headers: Any) -> Any:
-        self.apply(command.Delete(name, if_revision=_condition(query)))
-
-    def get_namespaces(self, name: str, query: Any, body: Any, headers: Any) -> Any:
-        return self._page("namespaces", {namespace: namespace for namespace in self.store.namespaces()}, query)
-
-    def get_services(self, name: str, query: Any, body: Any, headers: Any) -> Any:
-        namespace = name.split("/")[0]
-        counts = {service: self.store.counts(namespace, service)[0] for service in self.store.services(namespace)}
-        return self._page("services", {key: {"name": key, "instances": count} for key, count in counts.items()}, query)
-
-    def get_service(self, name: str, query: Any, body: Any, headers: Any) -> Any:
-        names = name.split("/")[::2]
-        record, counts = self.store.service(*names), self.store.counts(*names)
-        if record is None and not counts[0]:
-            raise errors.NotFound("no such service")
-        return views.service(*names, record, counts, 0, ZONE)
-
-    def put_service(self, name: str, query: Any, body: bytes, headers: Any) -> Any:
-        self.apply(command.SetService(requests.service(*name.split("/")[::2], body), _condition(query)))
-        view = self.get_service(name, query, body, headers)
-        self.after_put_service()
-        return view
-
-    def delete_service(self, name: str, query: Any, body: Any, headers: Any) -> Any:
-        self.apply(command.DeleteService(*name.split("/")[::2], _condition(query)))
-
-    def get_instances(self, name: str, query: Any, body: Any, headers: Any) -> Any:
-        records = self.store.instances(*name.split("/")[::2]).values() if name else self.store.all_instances()
-        items = {f"{r.spec.namespace}/{r.spec.service}/{r.spec.id}": views.instance(r, None, 0, ZONE) for r in records}
-        return self._page("instances", items, query)
-
-    def put_instance(self, name: str, query: Any, body: bytes, headers: Any) -> Any:
-        self.now += self.write_s
-        parsed = requests.registration(*name.split("/")[::2], body, lambda: None, True)
-        holder = int(query["lease"], 16)
-        change = command.Register(parsed.instance, True, None, False, parsed.join, holder, 1, _condition(query))
-        return views.instance(self.apply(change).instance, None, 0, ZONE)
-
-    def post_registrations(self, name: str, query: Any, body: bytes, headers: Any) -> Any:
-        results, write_s, self.write_s = [], self.write_s, 0.0
-        for item in msgspec.json.decode(body)["instances"]:
-            key = item.pop("namespace"), item.pop("service"), item.pop("id")
-            single = bulk.Item(key, **item)
-            response = self.send("PUT", single.target, codec.encode(single.body))
-            results.append({"status": response.status, "instance" if response.ok else "problem": response.json()})
-        self.now, self.write_s = self.now + write_s, write_s
-        return {"results": results}
-
-    def delete_instance(self, name: str, query: Any, body: Any, headers: Any) -> Any:
-        self.now += self.write_s
-        self.apply(command.Deregister(*name.split("/")[::2], if_revision=_condition(query)))
-
-
-def _condition(query: Mapping[str, str]) -> int | None:
-    return int(query["if_revision"]) if "if_revision" in query else None
 
 
 class Kubernetes:
@@ -251,15 +85,17 @@ class Replica:
 
     Attributes:
         lagging: its watches deliver nothing.
+        is_cut_off: its watches have failed.
         forbidden: the namespaces that it may not list.
         before_request: called with each request to the registry, before it is sent.
         wait: called with the time that a hung read takes.
     """
 
     def __init__(
-        self, registry: Registry, cluster: Kubernetes, ttl_s: float, scopes: tuple[str, ...], answer: AnswerMode
-    ) -> None:
-        self.lagging = self.paused = False
+        self, registry: Registry, cluster: Kubernetes, ttl_s: float, scopes: tuple[str, ...], answer: AnswerMode,
+        keep_stale_s: float,
+    ) -> None:  # fmt: skip
+        self.lagging = self.paused = self.is_cut_off = False
         self.forbidden: set[str] = set()
         self.before_request: Callable[[str], object] = lambda request: None
         self.wait: Callable[[float], object] = lambda seconds: None
@@ -270,13 +106,16 @@ class Replica:
         self.source = KubernetesSource(self, self._cache, cluster.name, answer, ttl_s, clock=lambda: registry.now)
         self._fetch, self.source.fetch = self.source.fetch, self.fetch
         owner = Owner(cluster.name, CLUSTER_META_KEY)
-        self.reconciler = Reconciler(self, self.source, queue, owner, Settings(ttl_s), clock=lambda: registry.now)
+        settings, clock = Settings(ttl_s, keep_stale_s), lambda: registry.now
+        self.reconciler = Reconciler(self, self.source, queue, owner, settings, clock=clock, wall_clock=clock)
 
     def send(self, method: str, path: str, body: Any = None, headers: Any = None, *, timeout_s: Any = None) -> Response:
         self.before_request(f"{method} {path}")
         return self._registry.send(method, path, body)
 
     def statuses(self) -> list[ReflectorStatus]:
+        if self.is_cut_off:
+            return [ReflectorStatus(resource, "", error="refused") for resource in RESOURCES]
         return [
             ReflectorStatus(resource, scope, scope not in self.forbidden, forbidden=scope in self.forbidden)
             for scope in self._cache.scopes
@@ -333,9 +172,9 @@ class World:
 
     def start(
         self, cluster: Kubernetes | None = None, *, ttl_s: float = TTL_S, scopes: tuple[str, ...] = ("",),
-        answer: AnswerMode = "cluster-ip",
+        answer: AnswerMode = "cluster-ip", keep_stale_s: float = math.inf,
     ) -> Replica:  # fmt: skip
-        self.replicas.append(Replica(self.registry, cluster or self.cluster, ttl_s, scopes, answer))
+        self.replicas.append(Replica(self.registry, cluster or self.cluster, ttl_s, scopes, answer, keep_stale_s))
         self.replicas[-1].wait = self.wait
         return self.replicas[-1]
 
@@ -1058,6 +897,34 @@ def test_claims_of_an_earlier_version_are_taken_over_or_respected(world: World) 
     world.run(3)
     addresses = [world.registry.settings(name).virtual_ips for name in ("web", "gone", "db")]
     assert addresses == [("10.96.0.1",), (), ("10.96.0.9",)]
+
+
+def test_instance_of_another_client_with_the_same_id_is_not_overwritten(world: World) -> None:
+    theirs = model.Instance("default", "web", "blue:a", ("10.9.9.9",))
+    world.registry.apply(command.Register(theirs, True, None, True, 0, 0, 1))
+    world.cluster.set("web", "a", "b")
+    replica = world.start()
+    world.run(5)
+    assert world.registry.store.instance("default", "web", "blue:a").spec == theirs
+    assert (world.registry.pods(), replica.metric("failing_services")) == (["a", "b"], 1)
+    world.registry.apply(command.Deregister("default", "web", "blue:a"))
+    world.run(1)
+    assert (world.registry.pods(), replica.metric("failing_services")) == (["a", "b"], 0)
+
+
+def test_keep_stale_removes_instances_and_settings_until_the_api_server_returns(world: World) -> None:
+    world.cluster.set("web", "a", **PUBLISH)
+    replica = world.start(keep_stale_s=20)
+    world.run(2)
+    replica.is_cut_off, world.cluster.up = True, False
+    world.run(15)
+    assert (world.registry.pods(), replica.metric("stale")) == (["a"], 1)
+    world.run(10)
+    assert (world.registry.pods(), world.registry.settings().publish_not_ready) == ([], False)
+    replica.is_cut_off, world.cluster.up = False, True
+    world.run(2)
+    assert (world.registry.pods(), world.registry.settings().publish_not_ready) == (["a"], True)
+    assert replica.metric("stale") == 0
 
 
 # Namespaces

@@ -1,0 +1,102 @@
+"""``GET /api/v1/syncs``: the state of each sync, from its keys (:mod:`discovery.core.sync_keys`)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, TypedDict
+
+from aiohttp import web
+
+from discovery import limits, model
+from discovery.api.http import read_budget
+from discovery.api.request.context import JSON, Call
+from discovery.api.request.router import Endpoint, Route
+from discovery.api.schema import codec, views
+from discovery.core import sites, sync_keys
+from discovery.core.acl import AccessTarget
+from discovery.store import Store
+
+
+class SyncView(TypedDict):
+    """A sync. ``connected`` counts the replicas that follow the source. ``reason`` is the error that made it stale."""
+
+    sync: str
+    kind: str
+    name: str
+    replicas: int
+    connected: int
+    instances: int
+    stale: bool
+    stale_since: str | None
+    reason: str
+
+
+class Syncs(TypedDict):
+    """The syncs that have a replica or data."""
+
+    syncs: list[SyncView]
+    revision: int
+
+
+async def list_syncs(call: Call) -> web.StreamResponse:
+    """List the syncs, and whether their data is stale."""
+    store, items = call.store, []
+    for kind, name in _candidates(store):
+        await read_budget.checkpoint()
+        if model.is_label(kind) and model.is_name(name) and (view := _view(call, store, kind, name)):
+            items.append(view)
+    body: Syncs = {"syncs": items, "revision": store.revision}
+    return call.app.respond(200, codec.encode(body), JSON)
+
+
+def _candidates(store: Store) -> Iterator[tuple[str, str]]:
+    """Yield each kind and name below the prefix of the syncs, reading one key of each."""
+    after = None
+    while found := store.keys(sync_keys.ALL, after, 1):
+        after = found[0][0]
+        kind, name, rest = [*after.split("/", 3)[1:], "", ""][:3]
+        if rest:
+            after = f"{sync_keys.prefix(name, kind)[:-1]}0"  # the character after the slash
+        yield (kind, name) if rest else ("", "")
+
+
+def _view(call: Call, store: Store, kind: str, name: str) -> SyncView | None:
+    """Return the view of a sync, or ``None`` if it has no state or the client may not see it."""
+    sync, prefix = f"{kind}/{name}", sync_keys.prefix(name, kind)
+    may_read_keys = call.access.allows("read", AccessTarget(key=sync_keys.stale_key(sync)))
+    if not may_read_keys and not (kind == sync_keys.CLUSTER and _may_read_site(call, store, name)):
+        return None
+    leases, replicas, connected = (
+        {record.lease for _, record in store.keys(f"{prefix}{part}/", None, limits.LIST_LIMIT_MAX) if record.lease}
+        for part in (sync_keys.LEASE, sync_keys.REPLICA, sync_keys.CONNECTED)
+    )
+    record = store.key(sync_keys.stale_key(sync))
+    if not (leases or replicas or connected or record):
+        return None
+    mark = sync_keys.decode_stale(record.value) if record else None
+    keys = len(leases) + (record is not None and record.lease in leases)
+    return {
+        "sync": sync,
+        "kind": kind,
+        "name": name,
+        "replicas": len(replicas),
+        "connected": len(connected),
+        "instances": sum(map(store.lease_weight, leases)) - keys,
+        "stale": record is not None,
+        "stale_since": views.timestamp(round(mark.since * 1000)) if mark else None,
+        "reason": mark.reason if mark and may_read_keys else "",
+    }
+
+
+def _may_read_site(call: Call, store: Store, site: str) -> bool:
+    suffix = sites.mirror_namespace("", site)
+    return any(name.endswith(suffix) and call.access.allows_any_in("read", name) for name in store.namespaces())
+
+
+ROUTES: Final = (
+    Route(
+        "syncs",
+        "/api/v1/syncs",
+        {"GET": Endpoint(list_syncs, "plain", responses={200: Syncs}, permission="read", scope="each")},
+    ),
+)

@@ -1,0 +1,553 @@
+"""Replicas of a sync with an adapter, over one registry, in virtual time."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import random
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import pytest
+
+from discovery import command, model
+from discovery.client.protocol import Response
+from discovery.core import sync_keys
+from discovery.sync.engine import backlog, leases, tasks
+from discovery.sync.engine.adapter import Malformed, Record, Sink
+from discovery.sync.engine.model import Coverage, Key, Owner, SourceUnavailable
+from discovery.sync.engine.reconciler import Reconciler
+from discovery.sync.engine.records import AdapterSource
+from discovery.sync.engine.registry import PermanentError, TemporaryError
+from discovery.sync.engine.settings import Settings
+from discovery.sync.engine.staleness import CONNECTED_TTL_S
+from discovery.sync.engine.work_queue import WorkQueue
+from harness.cluster.nodes import eventually
+from harness.fakes.sync_registry import Registry
+
+OWNER = Owner("old", kind="etcd")
+TTL_S = 60.0
+KEEP_STALE_S = 100.0
+SCOPES = ("web", "db")  # each scope has the service of that name
+
+
+def record(id: str, number: int = 1, service: str = "web", **body: Any) -> Record:
+    return Record(f"{service}/{id}", ("default", service), id, {"address": f"10.0.0.{number}", "port": 80, **body})
+
+
+class Killed(BaseException):
+    """The process has died."""
+
+
+class Replica:
+    """One process, and its adapter.
+
+    Attributes:
+        down: the scopes that it cannot reach.
+        lagging: its watches deliver nothing.
+        sent: its requests to the registry.
+    """
+
+    def __init__(self, world: World, owner: Owner) -> None:
+        self.down: set[str] = set()
+        self.lagging = self.paused = False
+        self.sent: list[str] = []
+        self.before_request: Callable[[str], object] = lambda request: None
+        self._world = world
+        queue, settings, clock = WorkQueue(), Settings(TTL_S, KEEP_STALE_S), lambda: world.registry.now
+        self.source = AdapterSource(self, owner, queue, clock)
+        self.reconciler = Reconciler(self, self.source, queue, owner, settings, clock=clock, wall_clock=clock)
+
+    def coverage(self) -> Coverage:
+        return Coverage(("default",))
+
+    def scopes(self) -> Sequence[str]:
+        return SCOPES
+
+    def read(self, key: Key, timeout_s: float) -> list[Record]:
+        self._world.reads += 1
+        if key[1] in self.down:
+            raise SourceUnavailable("refused")
+        return [entry for entry in self._world.entries.values() if isinstance(entry, Record) and entry.key == key]
+
+    def send(self, method: str, path: str, body: Any = None, headers: Any = None, *, timeout_s: Any = None) -> Response:
+        self.before_request(f"{method} {path}")
+        self.sent.append(f"{method} {path.removeprefix('/api/v1/')}")
+        return self._world.registry.send(method, path, body)
+
+    def receive(self) -> None:
+        for scope in self.source.scopes:
+            if scope.name in self.down:
+                scope.failed("refused")
+            elif not self.lagging:
+                scope.replace(entry for path, entry in self._world.entries.items() if path.startswith(scope.name))
+
+    def work(self) -> None:
+        self.receive()
+        with contextlib.suppress(TemporaryError, PermanentError):
+            steps = sum(1 for _ in itertools.takewhile(self.reconciler.step, [0.0] * 200))
+            assert steps < 200, "the reconciler does not come to rest"
+
+    def metric(self, name: str) -> float | None:
+        return self.reconciler.telemetry.metrics.get_sample_value(f"discovery_sync_{name}")
+
+
+class World:
+    """A registry, the entries of a source, and the running replicas."""
+
+    def __init__(self) -> None:
+        self.registry = Registry()
+        self.entries: dict[str, Record | Malformed] = {}
+        self.replicas: list[Replica] = []
+        self.reads = 0
+
+    def put(self, *entries: Record | Malformed) -> None:
+        self.entries |= {entry.path: entry for entry in entries}
+
+    def start(self, *down: str, owner: Owner = OWNER) -> Replica:
+        self.replicas.append(Replica(self, owner))
+        self.replicas[-1].down = set(down)
+        return self.replicas[-1]
+
+    def run(self, seconds: float, tick_s: float = 0.25) -> None:
+        end = self.registry.now + seconds
+        while self.registry.now < end:
+            for replica in list(self.replicas):
+                try:
+                    if not replica.paused and replica in self.replicas:
+                        replica.reconciler.pauses.tick()
+                        replica.work()
+                except Killed:
+                    self.replicas.remove(replica)
+            self.registry.now += tick_s
+            self.registry.expire()
+
+    def register(self, id: str, number: int, port: int = 80, service: str = "web", **fields: Any) -> None:
+        """Register an instance as a client would."""
+        spec = model.Instance("default", service, id, (f"10.0.0.{number}",), (model.Port(None, port),), **fields)
+        self.registry.apply(command.Register(spec, True, None, True, 0, 0, 1))
+
+    def deregister(self, id: str, service: str = "web") -> None:
+        self.registry.apply(command.Deregister("default", service, id))
+
+    def mirrored(self, service: str = "web") -> dict[str, int]:
+        """Return the last byte of the address of each mirrored instance."""
+        specs = [record.spec for record in self.registry.store.instances("default", service).values()]
+        return {spec.id: int(spec.addresses[0].rpartition(".")[2]) for spec in specs if spec.mirror}
+
+    def stale(self) -> sync_keys.Stale | None:
+        found = self.registry.store.key(sync_keys.stale_key(OWNER.sync))
+        return sync_keys.decode_stale(found.value) if found else None
+
+    def history(self, observe: Callable[[], Any]) -> list[Any]:
+        """Return a list that receives each new value of ``observe()``, checked after every write."""
+        values = [observe()]
+        self.registry.after_write = lambda: (value := observe()) == values[-1] or values.append(value)
+        return values
+
+
+@pytest.fixture
+def world(monkeypatch: pytest.MonkeyPatch) -> World:
+    """Return a world with small limits, so that a few instances take several turns and leases."""
+    monkeypatch.setattr(backlog, "SELECTED_MAX", 3)
+    monkeypatch.setattr(backlog, "SCANNED_MAX", 5)
+    monkeypatch.setattr(leases, "FILL_MAX", 4)
+    return World()
+
+
+# Records
+
+
+def test_unchanged_record_is_not_rewritten_after_a_restart(world: World) -> None:
+    mirror = {"node": "N1", "node_meta": {"b": "1", "a": "2"}, "checks": [{"id": "c", "name": "", "status": "warning"}]}
+    body = {"addresses": ["FD00:0::1"], "ports": {"HTTP": 80}, "weight": 1, "dns_ttl": "1m", "warning": True}
+    world.put(Record("web/a", ("Default", "Web"), "a", {**body, "mirror": mirror}))
+    world.start()
+    world.run(2)
+    world.replicas.clear()
+    second = world.start()
+    world.run(2)
+    spec = world.registry.store.instance("default", "web", "a").spec
+    assert (spec.addresses, spec.warning, spec.mirror.sync, spec.mirror.node) == (("fd00::1",), True, "etcd/old", "N1")
+    assert ([request for request in second.sent if "/instances/" in request], world.reads) == ([], 0)
+
+
+@pytest.mark.parametrize(
+    "entry",
+    [
+        Malformed("web/x", "not JSON\x1b[2J"),
+        record("x", port=70_000),
+        record("x", meta={"a": object()}),
+        record("x", checks=[{"type": "tcp"}]),
+        Record("web/x", ("default", "web"), "x", {}),
+        Record("web/x", ("default", "web"), "x", None),
+        Record("web/x", ("system", "discovery"), "x", {"address": "10.0.0.1"}),
+        Record("web/x", ("default@east", "web"), "x", {"address": "10.0.0.1"}),
+    ],
+)
+def test_malformed_record_is_skipped_logged_once_and_counted(
+    world: World, caplog: pytest.LogCaptureFixture, entry: Record | Malformed
+) -> None:
+    world.put(record("a"), record("x", 2))
+    replica = world.start()
+    world.run(1)
+    world.put(entry)
+    world.run(2)
+    assert (len(list(world.registry.store.all_instances())), replica.source.skipped_count()) == (1, 1)
+    assert (caplog.text.count("skipping malformed record web/x"), "\x1b" in caplog.text) == (1, False)
+    world.put(record("x", 2))
+    world.run(1)
+    assert (world.mirrored(), replica.source.skipped_count()) == ({"a": 1, "x": 2}, 0)
+
+
+def test_first_path_wins_among_records_with_one_id(world: World) -> None:
+    world.put(*(Record(f"web/{n}", ("default", "web"), "a", record("a", n).body) for n in (2, 1, 3)))
+    states = world.history(world.mirrored)
+    world.start()
+    for path in ("web/2", "web/1", "web/3"):
+        world.run(1)
+        del world.entries[path]
+    world.run(1)
+    assert states == [{}, {"a": 1}, {"a": 3}, {}]
+
+
+@pytest.mark.parametrize("error", [KeyError("bug"), SystemExit(), None])
+def test_follower_is_restarted_after_a_bug(monkeypatch: pytest.MonkeyPatch, error: BaseException | None) -> None:
+    monkeypatch.setattr(tasks, "RESTART_S_MAX", 0.01)
+    replica, calls = World().start(), list[str]()
+
+    def follow(scope: str, sink: Sink, stopped: threading.Event) -> None:
+        calls.append(scope)
+        if calls.count(scope) > 1:
+            sink.replace([])
+            stopped.wait()
+        elif error is not None:
+            raise error
+
+    replica.follow = follow
+    replica.source.start()
+    eventually(lambda: replica.source.health().connected, 30, "the restart")
+    replica.source.stop()
+    assert [scope.status.errors for scope in replica.source.scopes] == [1, 1]
+
+
+def test_older_cluster_is_named_and_gets_no_write(world: World) -> None:
+    world.registry.level = 10
+    replica = world.start()
+    with pytest.raises(PermanentError, match="needs feature level 11, but the cluster has 10"):
+        replica.reconciler.step(0)
+    assert replica.sent == ["GET cluster"]
+
+
+# Cost
+
+
+def test_change_needs_one_request_and_an_idle_sync_reads_no_service(world: World) -> None:
+    world.put(*(record(f"i{number}", number) for number in range(1, 31)))
+    replica = world.start()
+    world.run(3)
+    assert (len(world.mirrored()), replica.metric("registered")) == (30, 30)
+    assert max(len(world.registry.store.lease(lease).instances) for lease in world.registry.deadlines) == 4
+    replica.sent.clear()
+    world.put(record("i1", 99))
+    del world.entries["web/i2"]
+    world.run(700, 2)
+    requests = [request.partition("?")[0] for request in replica.sent if "namespaces" in request]
+    path = "namespaces/default/services/web/instances"
+    assert (requests, world.reads) == ([f"PUT {path}/i1", f"DELETE {path}/i2"], 0)
+
+
+def test_leases_are_reused_under_churn(world: World) -> None:
+    world.start()
+    for number in range(120):
+        world.entries = {f"web/i{number}": record(f"i{number}")}
+        world.run(6, 2)
+    assert len(world.registry.deadlines) <= 7
+
+
+def test_service_never_becomes_empty_while_all_instances_are_replaced(world: World) -> None:
+    world.put(*(record(f"a{number}") for number in range(10)))
+    world.start()
+    world.run(1)
+    counts = world.history(lambda: len(world.mirrored()))
+    world.entries.clear()
+    world.put(*(record(f"b{number}") for number in range(10)))
+    world.run(1)
+    assert (min(counts), sorted(world.mirrored())) == (10, [f"b{number}" for number in range(10)])
+
+
+def test_rejected_instances_do_not_hold_back_a_change(world: World) -> None:
+    world.registry.failures["PUT namespaces/default/services/web/instances/bad"] = 403
+    world.put(*(record(f"bad{number}") for number in range(10)))
+    replica = world.start()
+    world.run(40, 1)
+    world.put(record("a"))
+    world.run(0.25)
+    assert (world.mirrored(), replica.metric("failing_services")) == ({"a": 1}, 1)
+    world.registry.failures.clear()
+    world.run(32, 1)
+    assert (len(world.mirrored()), replica.metric("failing_services")) == (11, 0)
+
+
+# Takeover
+
+
+@pytest.mark.parametrize("source_state", ["up", "down"])
+@pytest.mark.parametrize(
+    ("native", "replaces"),
+    [
+        ({"id": "a", "number": 9}, True),
+        ({"id": "own", "number": 1}, True),
+        ({"id": "own", "number": 1, "status": "draining"}, True),
+        ({"id": "web-1", "number": 9, "node": "n1", "status": "not_ready"}, True),
+        ({"id": "web-1", "number": 9, "node": "n2"}, False),
+        ({"id": "own", "number": 1, "status": "not_ready"}, False),
+        ({"id": "own", "number": 1, "port": 81}, False),
+        ({"id": "k:pod", "number": 1, "meta": (("kubernetes-cluster", "k"),)}, False),
+    ],
+)
+def test_native_instance_replaces_the_mirrored_one_until_it_goes(
+    world: World, native: dict[str, Any], replaces: bool, source_state: str
+) -> None:
+    world.put(record("a", mirror={"node": "N1", "id": "web-1"}), record("b", 2))
+    replica = world.start()
+    world.run(1)
+    replica.down = set(SCOPES) if source_state == "down" else set()
+    world.register(**native)
+    theirs = world.registry.store.instance("default", "web", native["id"])
+    world.run(1)
+    assert world.mirrored() == ({"b": 2} if replaces else {"a": 1, "b": 2})
+    assert world.registry.store.instance("default", "web", native["id"]) == theirs
+    world.deregister(native["id"])
+    world.run(1)
+    assert world.mirrored() == {"a": 1, "b": 2}
+
+
+def test_takeover_works_after_a_start_during_an_outage(world: World) -> None:
+    world.put(record("a"), record("b", 2))
+    world.start()
+    world.run(1)
+    world.replicas.clear()
+    world.start(*SCOPES)
+    world.run(CONNECTED_TTL_S + 1)
+    world.register("own", 1)
+    world.run(1)
+    assert world.mirrored() == {"b": 2}
+
+
+def test_instance_of_another_sync_is_left_alone(world: World, caplog: pytest.LogCaptureFixture) -> None:
+    world.put(record("a"))
+    world.start()
+    world.run(1)
+    revision = world.registry.store.index_of_catalog()
+    world.start(owner=Owner("other", kind="etcd"))
+    world.run(5)
+    assert (world.registry.store.index_of_catalog(), caplog.text.count("etcd/old has that instance")) == (revision, 1)
+
+
+def test_instance_that_a_client_hands_back_joins_the_leases(world: World) -> None:
+    world.put(record("a"))
+    world.register("a", 1, mirror=model.Mirror(OWNER.sync))
+    world.start()
+    world.run(2)
+    world.replicas.clear()
+    world.run(TTL_S + 1, 10)
+    assert world.mirrored() == {}
+
+
+# Outages
+
+
+def test_stale_time_survives_a_restart_and_then_removes_the_instances(world: World) -> None:
+    world.put(record("a"), record("b", service="db"))
+    world.register("own", 9)
+    first = world.start()
+    world.run(10, 1)
+    revision = world.registry.store.index_of_catalog()
+    first.down = set(SCOPES)
+    world.run(KEEP_STALE_S / 2, 1)
+    world.replicas.clear()
+    second = world.start(*SCOPES)
+    world.run(KEEP_STALE_S / 2 - 2, 1)
+    assert (world.stale(), world.registry.store.index_of_catalog()) == (sync_keys.Stale(10, "web: refused"), revision)
+    world.run(4, 1)
+    assert [record.spec.id for record in world.registry.store.all_instances()] == ["own"]
+    assert (second.metric("stale"), second.metric("source_up")) == (1, 0)
+    second.down.clear()
+    world.run(1)
+    assert (world.stale(), world.mirrored(), world.mirrored("db")) == (None, {"a": 1}, {"b": 1})
+
+
+def test_instances_return_from_the_cache_when_a_watch_resumes_after_the_removal(world: World) -> None:
+    world.put(record("a"))
+    replica = world.start()
+    states = world.history(world.mirrored)
+    world.run(1)
+    replica.down = set(SCOPES)
+    world.run(KEEP_STALE_S + 5, 1)
+    replica.down, replica.lagging = set(), True
+    for scope in replica.source.scopes:
+        scope.update()
+    world.run(1)
+    assert states == [{}, {"a": 1}, {}, {"a": 1}]
+
+
+def test_sync_is_stale_only_once_no_replica_is_connected(world: World) -> None:
+    world.put(record("a"))
+    cut_off, healthy = world.start(), world.start()
+    world.run(1)
+    marks = world.history(world.stale)
+    cut_off.down = set(SCOPES)
+    world.entries = {"web/b": record("b")}
+    world.run(2 * KEEP_STALE_S, 1)
+    assert (marks, world.mirrored()) == ([None], {"b": 1})
+    world.replicas.remove(healthy)
+    world.run(15, 1)
+    assert (world.stale() is not None, world.mirrored()) == (True, {"b": 1})
+
+
+def test_failed_scope_blocks_no_other_and_expires_alone(world: World) -> None:
+    world.put(record("a"), record("b", service="db"))
+    world.start()
+    world.run(1)
+    world.replicas.clear()
+    world.start("db")
+    world.run(CONNECTED_TTL_S + 1)
+    world.entries = {"web/c": record("c")}
+    world.run(2)
+    assert (world.mirrored(), world.mirrored("db")) == ({"c": 1}, {"b": 1})
+    world.run(KEEP_STALE_S, 1)
+    assert (world.mirrored(), world.mirrored("db")) == ({"c": 1}, {})
+
+
+def test_stale_state_is_registered_again_after_the_leases_are_lost(world: World) -> None:
+    world.put(*(record(f"i{number}") for number in range(10)))
+    replica = world.start()
+    world.run(1)
+    replica.down = set(SCOPES)
+    world.run(3)
+    mark = world.stale()
+    for lease in list(world.registry.deadlines):
+        world.registry.revoke(lease)
+    world.run(2)
+    assert (len(world.mirrored()), world.stale()) == (10, mark)
+
+
+def test_lagging_replica_undoes_nothing(world: World) -> None:
+    world.put(record("a"))
+    _, late = world.start(), world.start()
+    world.run(1)
+    late.lagging = True
+    world.entries = {"web/b": record("b")}
+    world.run(1)
+    states = world.history(world.mirrored)
+    world.run(100, 1)
+    assert states == [{"b": 1}]
+
+
+def test_preview_plans_the_writes_and_sends_none(world: World) -> None:
+    world.put(record("same"), record("changed"), record("gone"))
+    world.start()
+    world.run(1)
+    world.replicas.clear()
+    del world.entries["web/gone"]
+    world.put(record("changed", 2), record("new"), record("replaced", 7))
+    world.register("own", 7)
+    replica = world.start()
+    replica.receive()
+    writes = [(type(write).__name__, write.id) for _, plan, _ in replica.reconciler.preview() for write in plan.writes]
+    assert writes == [("PutInstance", "changed"), ("PutInstance", "new"), ("DeleteInstance", "gone")]
+    assert {request.split()[0] for request in replica.sent} == {"GET"}
+
+
+# Random histories
+
+
+class Chaos:
+    """Random changes of the source, native registrations, and faults of one of two replicas."""
+
+    def __init__(self, world: World, seed: int) -> None:
+        self.world, self.random = world, random.Random(seed)
+        self.native: dict[tuple[str, str], int] = {}
+
+    def change(self) -> None:
+        world, service, id = self.world, self.random.choice(SCOPES), self.random.choice("abcdefgh")
+        kind, number = self.random.choice(["put", "put", "put", "delete", "native", "leave"]), self.random.randint(1, 6)
+        if kind == "put":
+            world.put(record(id, number, service))
+        elif kind == "delete":
+            world.entries.pop(f"{service}/{id}", None)
+        elif kind == "native":
+            id = self.random.choice([id, "own"])
+            world.register(id, number, service=service)
+            self.native[service, id] = number
+        elif self.native:
+            service, id = self.random.choice(sorted(self.native))
+            world.deregister(id, service)
+            del self.native[service, id]
+
+    def interrupt(self, victim: Replica) -> None:
+        """Pause a replica before its next write of an instance while the world goes on, and maybe kill it then."""
+
+        def die(request: str) -> None:
+            raise Killed
+
+        def pause(request: str) -> None:
+            if request.startswith("GET") or not ("/instances/" in request or "registrations" in request):
+                return
+            victim.paused, victim.before_request = True, lambda request: None
+            for _ in range(self.random.randint(0, 4)):
+                self.change()
+                self.world.run(self.random.choice([0.25, 1, 3]))
+            victim.paused = False
+            if self.random.random() < 0.4:
+                victim.before_request = die
+
+        victim.before_request = pause
+
+    def round(self) -> None:
+        world = self.world
+        while len(world.replicas) < 2:
+            world.start().receive()
+        victim, healthy = self.random.sample(world.replicas, 2)
+        healthy.lagging, healthy.down = False, set()
+        fault = self.random.choice(["none", "lag", "interrupt", "interrupt", "kill", "cut", "lease"])
+        victim.lagging = fault == "lag"
+        victim.down = set(self.random.sample(SCOPES, self.random.randint(1, 2))) if fault == "cut" else set()
+        if fault == "interrupt":
+            self.interrupt(victim)
+        elif fault == "kill":
+            world.replicas.remove(victim)
+        elif fault == "lease" and world.registry.deadlines:
+            world.registry.revoke(self.random.choice(sorted(world.registry.deadlines)))
+        for _ in range(self.random.randint(1, 8)):
+            self.change()
+            self.random.shuffle(world.replicas)
+            world.run(self.random.choice([0, 0, 0.25, 1]))
+        world.run(0.25)
+        victim.before_request = lambda request: None
+
+    def check(self, label: str) -> None:
+        for service in SCOPES:
+            native = {id: number for (name, id), number in self.native.items() if name == service}
+            records = [entry for entry in self.world.entries.values() if entry.key[1] == service]
+            numbers = {entry.id: int(entry.body["address"][-1]) for entry in records}
+            expected = {id: n for id, n in numbers.items() if id not in native and n not in native.values()}
+            assert self.world.mirrored(service) == expected, label
+            assert self.world.registry.store.instances("default", service).keys() == {*expected, *native}, label
+
+
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 100))])
+def test_two_replicas_match_the_source_within_3_s_of_each_fault(world: World, seed: int) -> None:
+    chaos, marks = Chaos(world, seed), world.history(world.stale)
+    for number in range(25):
+        chaos.round()
+        world.run(3)
+        chaos.check(f"round {number}")
+        revision = world.registry.store.index_of_catalog()
+        world.run(1)
+        assert world.registry.store.index_of_catalog() == revision, f"round {number} does not come to rest"
+    world.replicas.clear()
+    world.run(TTL_S, TTL_S)
+    assert (marks, world.mirrored(), world.registry.store.keys("")) == ([None], {}, [])
