@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from discovery.cli.common.command import Group
-from discovery.cli.sync import cluster, consul, consul_tokens, etcd, kubernetes, zookeeper
+from discovery.cli.sync import cluster, consul, consul_tokens, etcd, kubernetes, manage, zookeeper
 
 COMMANDS = (
     cluster.cluster,
@@ -15,6 +15,8 @@ COMMANDS = (
     consul_tokens.consul_tokens,
     etcd.etcd,
     zookeeper.zookeeper,
+    manage.status,
+    manage.remove,
 )  # fmt: skip
 
 
