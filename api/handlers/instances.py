@@ -20,7 +20,7 @@ from discovery.api.schema import checks, codec, requests, resubmission, views
 from discovery.api.schema.responses import Heartbeats
 from discovery.api.schema.types import Body, Field, Kind, list_of
 from discovery.command import Deregister, DeregisterReason, Register, SetStatus, Written
-from discovery.core import acl, validation
+from discovery.core import acl, sync_keys, validation
 from discovery.core.acl import AccessTarget
 from discovery.errors import FieldError, HolderConflict, NotFound
 from discovery.lease.heartbeats import Beat, Records
@@ -91,6 +91,8 @@ async def register_command(
     call: Call, registration: requests.Registration, holder: int, if_revision: int | None
 ) -> Register:
     """Return the command for a registration. The caller has authorized its service and the lease that it joins."""
+    if (mirror := registration.instance.mirror) is not None:
+        _authorize_mirror(call, registration.instance.namespace, mirror.sync)
     is_resubmission = registration.resubmission is not None
     if is_resubmission:
         registration = await _complete(call, registration)
@@ -107,6 +109,12 @@ async def register_command(
         new_lease=new_lease_id(),
         if_revision=if_revision,
     )
+
+
+def _authorize_mirror(call: Call, namespace: str, sync: str) -> None:
+    """Require the permission for a Consul node, which ``mirror`` describes with its checks, or that of the sync."""
+    if not call.access.allows("register", AccessTarget(namespace)):
+        call.require("register", AccessTarget(key=f"{sync_keys.ALL}{sync}/", prefix=True))
 
 
 def registered_view(call: Call, result: Written, remaining_ms: int | None) -> views.InstanceView:

@@ -222,6 +222,24 @@ async def test_token_rules_for_mirror_namespaces(registry: Any, node: Any, rule:
         assert (await client.request("GET", "/api/v1/cluster")).json["datacenter"] == "dc1"
 
 
+@pytest.mark.parametrize(
+    ("rule", "status"),
+    [
+        ("read", 403),
+        ("register:key:sync/consul/other/*", 403),
+        ("register:key:sync/consul/old/*", 201),
+        ("register:shop", 201),
+    ],
+)
+async def test_token_for_one_service_cannot_describe_a_node(registry: Any, node: Any, rule: str, status: int) -> None:
+    text, token = tokens.generate("one", ("register:shop/web", rule))
+    await registry.write(PutToken(token))
+    body = {"address": "10.0.0.1", "mirror": MIRROR}
+    async with node(registry, "none") as client:
+        client.headers = {"Authorization": f"Bearer {text}"}
+        assert (await client.request("PUT", f"{SHOP}/instances/a", body)).status == status
+
+
 @pytest.mark.parametrize("level", [7, 10, 11])
 async def test_edge_below_level_11_gets_a_placeholder_for_another_site(client: Any, level: int) -> None:
     await add(client, "shop", "a")
