@@ -24,7 +24,7 @@ from discovery.command import Command, Failure, Idempotency, LeaseEffect, Meta, 
 from discovery.core import feature_levels
 from discovery.core.sites import is_mirror
 from discovery.core.zones import AliasIndex
-from discovery.model import Event, Group, InstanceRecord, KeyRecord, Lease, ServiceRecord, Token
+from discovery.model import Event, Group, Instance, InstanceRecord, KeyRecord, Lease, ServiceRecord, Token
 from discovery.store import replica
 from discovery.store.apply import batch as batches
 from discovery.store.apply import catalog, check_results, kv, leases, quotas, relocation, restore, tokens
@@ -273,6 +273,11 @@ class Store:
             for site, mirror in mirrors.items():
                 counts[site] += sum([len(state.instances) for state in mirror.services.values()])
         return counts
+
+    @property
+    def mirrored_nodes(self) -> Mapping[str, Mapping[tuple[str, str], Instance]]:
+        """A live view of the mirrored instances in Consul's namespace: by node, and then by service and ID."""
+        return self._tables.catalog.mirrored_nodes
 
     @property
     def stale_sites(self) -> frozenset[str]:

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections.abc import Sequence
 from typing import Final
 
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
-from discovery.api.consul.backend.catalog_reader import CatalogReader
+from discovery.api.consul.backend.catalog_reader import CatalogReader, ServiceEntry
 from discovery.api.consul.backend.catalog_writer import CatalogWriter, Registry
-from discovery.api.consul.protocol import check_definition, names
+from discovery.api.consul.protocol import check_definition, mirrored, names
 from discovery.api.consul.protocol.records import CheckRecord, check_at, key_of, worst
 from discovery.api.consul.protocol.request import ConsulError
 from discovery.checks.results import OUTPUT_CHARS_MAX, ConsulCheck, ConsulResult, Outcome
@@ -23,6 +24,7 @@ log: Final = logging.getLogger(__name__)
 
 BATCH_SIZE: Final = 32  # results planned per event loop iteration
 _NAME_CHARS_MAX: Final = 100  # of a name in an output
+_MIRROR_SCAN_MAX: Final = 10_000  # instances of one node; the scan cannot pause
 _HAS_AGENT: Final = b'"agent"'
 
 
@@ -52,7 +54,7 @@ class StoredChecks:
         """
         reader = CatalogReader(store, ())
         record = reader.check_at(key)
-        checks = None if record is None else _aliased_checks(reader, record)
+        checks = None if record is None else _aliased_checks(store, reader, record)
         if checks is None:
             return Outcome("critical", "The aliased service or node could not be found.")
         checks = [check for check in checks if key_of(check) != key]
@@ -63,16 +65,25 @@ class StoredChecks:
         return Outcome(status, f'Aliased check "{name[:_NAME_CHARS_MAX]}" failing')
 
 
-def _aliased_checks(reader: CatalogReader, alias: CheckRecord) -> list[CheckRecord] | None:
+def _aliased_checks(store: Store, reader: CatalogReader, alias: CheckRecord) -> list[CheckRecord] | None:
     node_name, service_id = check_definition.alias_of(alias)
     if not service_id:
-        node = reader.node(node_name)
-        return None if node is None else reader.checks_of_node(node)
+        if (node := reader.node(node_name)) is not None:
+            return reader.checks_of_node(node)
+        instances = store.mirrored_nodes.get(node_name)
+        return mirrored.node(next(iter(instances.values()))).check_records() if instances else None
     service = reader.find(node_name, service_id)
     if service is None and alias.node == names.CLUSTER_NODE:  # with cluster-wide IDs, no service is on an agent's node
         service = reader.find(names.CLUSTER_NODE, service_id)
-    entry = None if service is None else reader.entry(service)
+    host = alias.agent if node_name == names.CLUSTER_NODE else node_name
+    entry = _mirrored_entry(store, reader, host, service_id) if service is None else reader.entry(service)
     return None if entry is None else reader.effective_checks(entry)
+
+
+def _mirrored_entry(store: Store, reader: CatalogReader, node: str, service_id: str) -> ServiceEntry | None:
+    specs = itertools.islice(store.mirrored_nodes.get(node, {}).values(), _MIRROR_SCAN_MAX)
+    spec = next((spec for spec in specs if mirrored.service_id(spec) == service_id), None)
+    return None if spec is None else reader.entry_at(spec.service, spec.id)
 
 
 async def record_results(registry: Registry, results: Sequence[ConsulResult], actor: str) -> None:

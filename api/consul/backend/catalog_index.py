@@ -20,7 +20,7 @@ from typing import Final
 from discovery import limits
 from discovery.api.consul.backend.catalog_cache import CatalogCache, cache_key
 from discovery.api.consul.backend.mirror_index import MirrorIndex
-from discovery.api.consul.protocol import mirrored, names
+from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.records import (
     ServiceRecord,
     decode,
@@ -31,11 +31,12 @@ from discovery.api.consul.protocol.records import (
     service_pointer,
 )
 from discovery.core import consul_names, sites
-from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord
+from discovery.model import Change, Group, InstanceRecord, KeyRecord
 from discovery.registry import topics
 from discovery.registry.topics import Topic, index_of
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
+from discovery.store.tables.catalog import mirrored_node
 
 _KIND: Final = "consul"
 _SITE_PREFIX: Final = sites.mirror_namespace(names.NAMESPACE, "")
@@ -172,18 +173,18 @@ class CatalogIndex:
             self._reset(store)
         if self._revision == store.revision:
             return
-        if self._revision < store.floor:
+        was_reset = self._revision < store.floor
+        if was_reset:
             self._reset(store)
-        was_edited = False
         for group in store.changes_since(self._revision):
             if _edits_service_ids(group):  # a lost key does not show which service it belonged to
                 self._reset(store, group.revision)
-                was_edited = True
+                was_reset = True
             self._read(store, group)
         self._revision = store.revision
         while self._nodes_due:  # once for each node, however often the log mentions it
             self._mark_services_on(store, *self._nodes_due.popitem())
-        if was_edited:
+        if was_reset:
             self._notifier.recheck()
 
     def _reset(self, store: Store, revision: int = 0) -> None:
@@ -194,7 +195,7 @@ class CatalogIndex:
         self._revision = start
         self._lists = dict.fromkeys((ALL_NODES, ALL_SERVICES, ALL_CHECKS, SETTINGS), start)
         self._services = _LastChanges(start, lambda label: current().counts(names.NAMESPACE, label)[0] > 0)
-        local = _local_mirrors(store)
+        local = MirrorIndex.copy_of(store.mirrored_nodes)
         self._mirrors = {names.NAMESPACE: local}
         self._nodes = _LastChanges(start, lambda name: name in local.names() or bool(_stored_node(current(), name)))
         # The log does not show which node a mirrored instance had before a change, so older changes count for all.
@@ -214,7 +215,8 @@ class CatalogIndex:
             elif change.namespace == names.NAMESPACE:
                 instances.add((change.service, change.name))
                 self._mark_lists(revision, ALL_SERVICES)
-                self._mirror_changed(change, revision)
+                if change.resource == "instance":
+                    self._mirror_changed(change, revision)
             elif change.namespace.startswith(_SITE_PREFIX):
                 self._site_changed(change)
         for label, id in instances:
@@ -222,12 +224,12 @@ class CatalogIndex:
 
     def _mirror_changed(self, change: Change, revision: int) -> None:
         """Mark the nodes that an instance has or had as a mirror."""
-        spec = change.record.spec if isinstance(change.record, InstanceRecord) else None
-        spec = spec if spec is not None and _has_mirrored_node(spec) else None
-        mirrors = self._mirrors[names.NAMESPACE]
-        if revision <= self._unplaced_until and change.resource == "instance":
+        if revision <= self._unplaced_until:  # the index has this change already
             self._unplaced = revision
-            self._mark_lists(revision, ALL_NODES)
+            self._mark_lists(revision, ALL_NODES, ALL_CHECKS)
+            return
+        record, mirrors = change.record, self._mirrors[names.NAMESPACE]
+        spec = record.spec if isinstance(record, InstanceRecord) and mirrored_node(record.spec) else None
         if spec is None and not mirrors:
             return
         nodes, is_changed = mirrors.update((change.service, change.name), spec)
@@ -336,20 +338,6 @@ class CatalogIndex:
             if self._lists[topic] != revision:
                 self._lists[topic] = revision
                 self._notifier.wake(topic, revision)
-
-
-def _local_mirrors(store: Store) -> MirrorIndex:
-    mirrors = MirrorIndex()
-    for label in store.services(names.NAMESPACE):
-        records = store.instances(names.NAMESPACE, label).values()
-        mirrors.load(record.spec for record in records if record.spec.mirror and _has_mirrored_node(record.spec))
-    mirrors.is_loaded = True
-    return mirrors
-
-
-def _has_mirrored_node(spec: Instance) -> bool:
-    """Return whether an instance needs the index. Reads of the cluster node scan all instances anyway."""
-    return spec.mirror is not None and mirrored.node_name(spec) != names.CLUSTER_NODE
 
 
 def _stored_node(store: Store, name: str) -> KeyRecord | None:

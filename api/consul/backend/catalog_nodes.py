@@ -1,7 +1,7 @@
 """The nodes that catalog and health reads list: those of :mod:`.catalog_reader`, and those of mirrored instances.
 
-A name that is in both is one node. It has the local record, and the services and checks of both. Agents, sessions and
-alias checks use only the reader, so they never depend on a node that is merely mirrored.
+A name that is in both is one node. It has the local record, and the services and checks of both. Agents and
+sessions use only the reader, so they never depend on a node that is merely mirrored.
 """
 
 from __future__ import annotations

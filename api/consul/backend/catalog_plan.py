@@ -254,7 +254,8 @@ class CatalogPlan:
         self.instances.specs[record.label, instance] = replace(spec, id=instance)
         self.instances.affected.add((record.label, instance))
         self._write_service(record, previous)
-        mirror = takeover.mirror_at(self.plan, record.label, instance) if previous is None else None
+        may_take_over = previous is None and self.plan.has_mirrors
+        mirror = takeover.mirror_at(self.plan, record.label, instance) if may_take_over else None
         for check in registration.checks:
             is_own = check.label and check.service_id == record.id
             placed = replace(check, node=record.node, instance=instance) if is_own else check
@@ -316,7 +317,7 @@ class CatalogPlan:
         """Return the instance ID of the mirror that a new service replaces, or else a free one."""
         record, caller = registration.record, registration.caller
         node = caller.agent if caller and record.node == names.CLUSTER_NODE else record.node
-        mirror_id = takeover.mirror_instance_id(self._view, record, node) if self.level >= feature_levels.SITES else ""
+        mirror_id = takeover.mirror_instance_id(self._view, record, node) if self.plan.has_mirrors else ""
         return mirror_id or self._free_instance_id(record, spec)
 
     def _free_instance_id(self, record: ServiceRecord, spec: Instance) -> str:
@@ -452,7 +453,7 @@ class CatalogPlan:
             keep_status: an existing check keeps its status and output. Agent clients repeat the initial status in
                 every registration, whereas catalog clients send the current one.
         """
-        if keep_status and self.level >= feature_levels.SITES and self._view.check_at(key_of(check)) is None:
+        if keep_status and self.plan.has_inherited and self._view.check_at(key_of(check)) is None:
             check = takeover.recall(self.plan, check)
         self._put_check(check, keep_status=keep_status)
 

@@ -1,9 +1,12 @@
-"""The mirrored instances of one namespace, by Consul node. The store has no keys for these nodes. No I/O."""
+"""The mirrored instances of one namespace, by Consul node. No I/O.
+
+The store has no keys for these nodes, and a change does not show which node an instance had before.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Mapping
 from typing import Final
 
 from discovery.api.consul.protocol import mirrored
@@ -43,12 +46,16 @@ class MirrorIndex:
         self._nodes: Final[dict[str, _Node]] = {}
         self._node_of: Final[dict[Location, _Node]] = {}
 
-    def load(self, instances: Iterable[Instance]) -> None:
-        """Add instances before the first read or update."""
-        for spec in instances:
-            location, node = (spec.service, spec.id), self._node(mirrored.node_name(spec))
-            node.instances[location] = spec
-            self._node_of[location] = node
+    @classmethod
+    def copy_of(cls, nodes: Mapping[str, Mapping[Location, Instance]]) -> MirrorIndex:
+        """Return a loaded index. This cannot pause, so it does no work in Python for each instance."""
+        index = cls()
+        for name, instances in nodes.items():
+            node = index._node(name)
+            node.instances.update(instances)
+            index._node_of.update(dict.fromkeys(instances, node))
+        index.is_loaded = True
+        return index
 
     def _node(self, name: str) -> _Node:
         return self._nodes.get(name) or self._nodes.setdefault(name, _Node())

@@ -52,6 +52,20 @@ class Plan:
         return not self._store_exposed and self._sampled_prefixes <= self._prefix_guards.keys()
 
     @property
+    def has_mirrors(self) -> bool:
+        """Whether a registration could replace a mirrored instance.
+
+        This adds no guard, so that other clusters pay nothing. A registration that misses the very first mirrored
+        instance counts as the earlier of the two, and the sync removes its copy.
+        """
+        return bool(self._store.mirrored_nodes)
+
+    @property
+    def has_inherited(self) -> bool:
+        """Whether a takeover may have stored the status of a check. A node that lags behind still has the mirror."""
+        return self.has_mirrors or bool(self._store.keys(names.INHERITED, None, 1))
+
+    @property
     def empty(self) -> bool:
         """Whether the plan changes nothing."""
         return not (self._keys or self._instances)

@@ -35,7 +35,7 @@ from discovery.api.request.context import JSON, Call
 from discovery.api.request.pagination import in_slices
 from discovery.api.schema.codec import has_too_many_values
 from discovery.command import Command, Written
-from discovery.core import consul_names, inputs, sync_keys
+from discovery.core import consul_names, inputs, sites, sync_keys
 from discovery.errors import RegistryError
 from discovery.registry.topics import Topic
 
@@ -159,7 +159,7 @@ class ConsulRequest:
         if not name or name == self.datacenter or request.path.startswith(_ANY_DATACENTER_PATHS):
             return
         is_read = request.method in ("GET", "HEAD") and request.path.startswith(_MIRRORED_PATHS)
-        if not (is_read and name in self.sites()):
+        if not (is_read and self._is_site(name)):
             self.require_own_datacenter(name)
         self.site = name
 
@@ -167,12 +167,17 @@ class ConsulRequest:
         """Reject a datacenter other than this cluster's. An empty name is accepted."""
         if name in ("", self.call.app.agent.datacenter):
             return
-        if name not in self.sites():
+        if not self._is_site(name):
             reject("No path to datacenter", 500)
         reject(
             f"Datacenter {name} is a read-only mirror that serves only catalog and health reads: "
             "send this request to an agent of that datacenter"
         )
+
+    def _is_site(self, name: str) -> bool:
+        """Return whether a site has a sync or mirrored instances. One that has lost all its instances still exists."""
+        prefix = sync_keys.prefix(name, sync_keys.CLUSTER)
+        return bool(sites.NAME.fullmatch(name) and self.call.store.keys(prefix, None, 1)) or name in self.sites()
 
     def sites(self) -> list[str]:
         """Return the names of the mirrored sites, in order."""

@@ -188,6 +188,8 @@ class Loader:
             catalog.bytes += instance_size(spec)
             if spec.local:
                 catalog.index_local(spec)
+            if spec.mirror is not None:
+                catalog.index_mirrored(spec)
             if record.lease:
                 leases.attach(record.lease, spec)
 

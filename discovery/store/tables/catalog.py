@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from discovery.core import sites
+from discovery.core import consul_names, sites
 from discovery.core.zones import AliasIndex
 from discovery.model import Change, Instance, InstanceRecord, Mirror, Service, ServiceRecord, canonical_checks
 
@@ -89,9 +89,13 @@ class Catalog:
         local: for each agent, the namespace, service and ID of the instances that fail with it.
         aliases: the service of each alias. It is derived from the settings, so snapshots do not contain it.
         mirrors: for each namespace that is mirrored, its mirror namespaces by site, in sorted order.
+        mirrored_nodes: for each node in the source of a sync, its instances in Consul's namespace by service and ID.
     """
 
-    __slots__ = ("aliases", "bytes", "changed", "instances", "local", "mirrors", "namespaces", "services", "tombstones")
+    __slots__ = (
+        "aliases", "bytes", "changed", "instances", "local", "mirrored_nodes", "mirrors", "namespaces", "services",
+        "tombstones",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.namespaces: dict[str, NamespaceState] = {}
@@ -99,6 +103,7 @@ class Catalog:
         self.local: dict[str, set[tuple[str, str, str]]] = {}
         self.aliases = AliasIndex()
         self.mirrors: dict[str, dict[str, NamespaceState]] = {}
+        self.mirrored_nodes: dict[str, dict[tuple[str, str], Instance]] = {}
         self.changed = 0
         self.instances = 0
         self.services = 0
@@ -150,6 +155,10 @@ class Catalog:
             self._unindex_local(old.spec)
         if spec.local:
             self.index_local(spec)
+        if old is not None and old.spec.mirror is not None:
+            self._unindex_mirrored(old.spec)
+        if spec.mirror is not None:
+            self.index_mirrored(spec)
         state.instances[spec.id] = record
         before, after = None if old is None else instance_size(old.spec), instance_size(spec)
         self.bytes += after - (before or 0)
@@ -162,6 +171,8 @@ class Catalog:
         del state.instances[spec.id]
         if spec.local:
             self._unindex_local(spec)
+        if spec.mirror is not None:
+            self._unindex_mirrored(spec)
         state.order = None
         self.instances -= 1
         if spec.status == "ready":
@@ -184,6 +195,17 @@ class Catalog:
         names.remove((spec.namespace, spec.service, spec.id))
         if not names:
             del self.local[spec.node]
+
+    def index_mirrored(self, spec: Instance) -> None:
+        """Record the node of a mirrored instance, if it has one."""
+        if node := mirrored_node(spec):
+            self.mirrored_nodes.setdefault(node, {})[spec.service, spec.id] = spec
+
+    def _unindex_mirrored(self, spec: Instance) -> None:
+        if node := mirrored_node(spec):
+            del self.mirrored_nodes[node][spec.service, spec.id]
+            if not self.mirrored_nodes[node]:
+                del self.mirrored_nodes[node]
 
     def put_service(self, record: ServiceRecord) -> None:
         """Add or replace a service's settings."""
@@ -310,6 +332,17 @@ class Catalog:
             if change.kind == "delete" and change.resource != "key":
                 for key in _tombstone_keys(change):
                     self.tombstones[key] = revision
+
+
+def mirrored_node(spec: Instance) -> str:
+    """Return the node of a mirrored instance in Consul's namespace, or an empty string.
+
+    The cluster node does not count: reads of that node scan all instances.
+    """
+    if spec.mirror is None or spec.namespace != consul_names.NAMESPACE:
+        return ""
+    node = spec.mirror.node or spec.host
+    return "" if node == consul_names.CLUSTER_NODE else node
 
 
 def _any_site(namespace: str, service: str) -> tuple[str, str]:

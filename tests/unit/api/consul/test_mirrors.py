@@ -12,7 +12,10 @@ import msgspec
 import pytest
 
 from discovery import limits
+from discovery.api.consul.backend.active_checks import StoredChecks
 from discovery.api.consul.backend.catalog_index import CatalogIndex
+from discovery.api.consul.backend.mirror_index import MirrorIndex
+from discovery.api.consul.protocol import names
 from discovery.command import Batch, Delete, Deregister, Put, Register
 from discovery.core import consul_names, feature_levels, sync_keys
 from discovery.core.agents import ClusterSettings
@@ -242,7 +245,52 @@ async def test_restarted_node_dates_the_removal_of_a_mirror(client: Any, registr
     assert int(response.headers["X-Consul-Index"]) == registry.store.revision
 
 
+async def test_loading_a_state_does_not_replay_its_mirrors(registry: Any, node: Any, monkeypatch: Any) -> None:
+    await put(registry, copy_of("h1"))
+    await put(registry, copy_of("h2"))
+    restarted = type(registry)()
+    restarted.store = Store.load(registry.store.snapshot().chunks())
+    monkeypatch.delattr(MirrorIndex, "update")
+    async with node(restarted) as other:
+        assert {"h1", "h2"} <= {item["Node"] for item in await get(other, "catalog/nodes")}
+
+
+@pytest.mark.parametrize("ids", ["agent", "cluster"])
+@pytest.mark.parametrize(
+    ("alias", "check"),
+    [({"AliasService": "w1"}, OWN), ({"AliasService": "w1", "AliasNode": "h2"}, OWN), ({"AliasNode": "h2"}, SERF)],
+)
+async def test_alias_check_follows_a_mirror(h1: Any, registry: Any, alias: Any, check: Any, ids: Any) -> None:
+    await registry.write(Put(consul_names.SETTINGS, msgspec.json.encode(ClusterSettings(consul_ids=ids))))
+    await write(h1, REGISTER, {"Name": "proxy", "Check": alias})
+    ((key, _),) = registry.store.keys(names.key(names.CHECKS, "proxy") + "/")
+    node = alias.get("AliasNode", "h1")
+    await put(registry, copy_of("h3"))
+    assert StoredChecks().alias(registry.store, key).status == "critical"
+    for status in ("passing", "warning", "critical", "passing"):
+        await put(registry, spec := copy_of(node, "w1", msgspec.structs.replace(check, status=status)))
+        assert StoredChecks().alias(registry.store, key).status == status
+    await registry.write(Deregister("default", "web", spec.id))
+    assert StoredChecks().alias(registry.store, key).status == "critical"
+
+
 # Takeover
+
+
+async def test_registration_has_no_takeover_guards_without_mirrors(h1: Any, registry: Any) -> None:
+    apply, guards = registry.write, []
+
+    async def recording(command: Any, **options: Any) -> Any:
+        guards.append((len(command.guards.keys), len(command.guards.instances)))
+        return await apply(command, **options)
+
+    await put(registry, spec := copy_of())
+    await registry.write(Deregister("default", "web", spec.id))
+    registry.write = recording
+    for registry.level in (feature_levels.POLICIES, feature_levels.SITES):
+        await write(h1, REGISTER, {"Name": (name := f"web{registry.level}")})
+        await write(h1, "/v1/agent/check/register", {"Name": name, "ServiceID": name, "TTL": "10s"})
+    assert guards[:2] == guards[2:]
 
 
 @pytest.mark.parametrize("ids", ["agent", "cluster"])
@@ -342,8 +390,7 @@ async def test_service_that_moves_to_the_node_hides_a_cached_mirror(h1: Any, reg
 
 @pytest.mark.parametrize("existed", [True, False])
 async def test_sync_write_just_before_the_takeover(h1: Any, registry: Any, existed: bool) -> None:
-    if existed:
-        await put(registry, copy_of())
+    await put(registry, copy_of() if existed else copy_of(service="db"))
     apply = registry.write
 
     async def racing(command: Any, **options: Any) -> Any:
@@ -411,6 +458,13 @@ async def test_site_refuses_other_requests(h1: Any, registry: Any, dc: str, stat
     ]:
         response = await h1.request(method, f"/v1/{path}", body)
         assert (response.status, text in response.body, registry.store.revision) == (status, True, revision), path
+
+
+async def test_site_without_instances_is_empty_while_its_sync_runs(client: Any, registry: Any) -> None:
+    await registry.write(Put("sync/cluster/east/replica/1", b""))
+    assert await get(client, "health/service/web?dc=east") == await get(client, "catalog/nodes?dc=east") == []
+    for dc in ("eas", "east/replica"):
+        assert (await client.request("GET", f"/v1/health/service/web?dc={dc}")).status == 500
 
 
 async def test_stale_site_has_no_known_leader(client: Any, registry: Any) -> None:
