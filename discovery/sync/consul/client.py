@@ -77,9 +77,12 @@ def token_source(file: Path | str | None) -> Callable[[], str]:
 
     Raises:
         user_files.InvalidFile: the file cannot be read now. Later, its previous token applies in that case.
+        ConsulError: the variable is invalid.
     """
     path = file or os.environ.get(TOKEN_FILE_VARIABLE)
     token = user_files.read_token(path) if path else os.environ.get(TOKEN_VARIABLE, "").strip()
+    if not (token.isascii() and token.isprintable()):  # the HTTP library would quote it in an error
+        raise ConsulError(f"{TOKEN_VARIABLE} must contain one token and nothing else")
 
     def current() -> str:
         nonlocal token

@@ -86,3 +86,12 @@ def test_watch_leaves_a_query_that_waits_for_the_index_of_a_previous_cluster(mon
             assert [next(watch).index, next(watch).index, done.is_set()] == [90, 3, False]
         finally:
             done.set()
+
+
+def test_token_variable_is_validated_without_showing_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(module.TOKEN_FILE_VARIABLE, raising=False)
+    monkeypatch.setenv(module.TOKEN_VARIABLE, " s3cret\r\n")
+    assert module.token_source(None)() == "s3cret"
+    monkeypatch.setenv(module.TOKEN_VARIABLE, "s3cret\nmore")
+    with pytest.raises(ConsulError, match=r"^CONSUL_HTTP_TOKEN must contain one token and nothing else$"):
+        module.token_source(None)
