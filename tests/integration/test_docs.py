@@ -129,6 +129,7 @@ def test_toml_examples_are_valid_configurations(page: Path, tmp_path: Path) -> N
             assert profile.read(file).servers
             continue
         text = re.sub(r"/etc/discovery/(secret|cluster-secret|\w+\.key)\b", str(secret), block)
+        text = text.replace("/etc/consul.d", str(tmp_path))
         file.write_text(re.sub(r"/etc/discovery/(?=[\w-]+\.pem\b|db\.lab\b)", f"{tmp_path}/", text))
         assert load(file, {}, {"id": "n1"}).id == "n1"
 
