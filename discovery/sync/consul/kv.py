@@ -1,7 +1,8 @@
 """Copy key-value data between Consul and the registry, as :mod:`.kv_plan` decides.
 
 The copies have no lease, because configuration must outlast the sync. Each pass reads the registry before Consul, and
-every write is conditional on what was read. A replica that was paused therefore cannot write an outdated value.
+every write is conditional on what was read. An export is announced in the key's base first, which fails if another
+replica has copied the key meanwhile, and lets the next pass continue after a crash.
 """
 
 from __future__ import annotations
@@ -16,25 +17,29 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery import limits
 from discovery.api.consul.protocol import kv_entry, names
+from discovery.core import sync_keys
 from discovery.model import KeyRecord
 from discovery.sync.consul import kv_plan
-from discovery.sync.consul.client import ConsulClient, ConsulError
-from discovery.sync.consul.kv_plan import Action, Value
+from discovery.sync.consul.client import ConsulClient
+from discovery.sync.consul.kv_plan import Action, Base, Value
 from discovery.sync.engine.model import Owner
 from discovery.sync.engine.registry import PermanentError, Registry
 from discovery.sync.engine.tasks import TaskContext
 
-BASES: Final = "sync-kv/"
-"""The prefix of the keys ``NAME/DIGEST``, which hold the base of each Consul key for the sync ``consul/NAME``."""
 POLL_INTERVAL_S: Final = 0.5  # time between polls of the registry
 RETRY_POLLS: Final = 10  # polls after which a pass that had problems is repeated
 _BATCH_KEYS_MAX: Final = limits.TXN_OPS_MAX // 2
 _BATCH_BYTES_MAX: Final = limits.VALUE_BYTES_MAX // 2
 _CONFLICT: Final = "was changed on both sides, so neither is overwritten; set the same value on both"
-_LOST: Final = "is kept, because Consul has lost data or was restored; write it to Consul again, or delete it here"
+_LOST: Final = "is kept, because Consul seems to have lost data or been restored; set or delete it on both sides alike"
+
+
+class _Refused(Exception):
+    """Consul has rejected an operation on one key."""
 
 
 class _Entry(msgspec.Struct, rename="pascal"):
@@ -47,27 +52,37 @@ class _Entry(msgspec.Struct, rename="pascal"):
     modify_index: int = 0
 
 
-class _Base(msgspec.Struct):
-    """The value of a key below :data:`BASES`. ``index`` is the key's modify index in Consul, if it is known."""
+class _Result(msgspec.Struct):
+    """The result of one operation in a Consul transaction."""
 
-    key: str
-    digest: str = ""
-    index: int = 0
+    entry: _Entry = msgspec.field(name="KV")
+
+
+class _Results(msgspec.Struct, rename="pascal"):
+    """The response to a Consul transaction."""
+
+    results: list[_Result] | None = None
 
 
 class _Change(NamedTuple):
-    """The state of one key, and what to do about it."""
+    """The state of one key, and what to do about it.
+
+    Args:
+        base: the base to store.
+        base_revision: the revision of the stored base, or 0.
+    """
 
     key: str
     action: Action
     consul: Value | None
     local: Value | None
-    base: _Base
+    base: Base
     base_revision: int
 
 
 _entries_decoder: Final = msgspec.json.Decoder(list[_Entry])
-_base_decoder: Final = msgspec.json.Decoder(_Base)
+_results_decoder: Final = msgspec.json.Decoder(_Results)
+_base_decoder: Final = msgspec.json.Decoder(Base)
 
 
 class KeyMirror:
@@ -96,7 +111,7 @@ class KeyMirror:
         try:
             while not context.stopped.is_set():
                 position = self._position(registry)
-                copy = _Pass(self._consul, registry, context, f"{BASES}{name}/")
+                copy = _Pass(self._consul, registry, context, f"{sync_keys.KV_BASES}{name}/")
                 copy.run(self._prefixes, self._imports, self._exports)
                 if copy.is_overtaken:
                     context.stopped.wait(POLL_INTERVAL_S)
@@ -144,20 +159,37 @@ class _Pass:
     def run(self, prefixes: Sequence[str], imports: tuple[str, ...], exports: tuple[str, ...]) -> None:
         bases = self._read_bases(tuple(prefixes))
         local = self._read_local(prefixes)
-        consul = {key: value for prefix in prefixes for key, value in self._read_consul(prefix).items()}
-        writes = []
-        for key in sorted({*bases, *local, *consul}):
-            base, revision = bases.get(key) or (_Base(key), 0)
-            sides = consul.get(key), local.get(key)
-            action = kv_plan.decide(
-                *sides, base.digest, imports=key.startswith(imports), exports=key.startswith(exports)
+        consul: dict[str, Value] = {}
+        lost: set[str] = set()
+        for prefix in prefixes:
+            values, index = self._read_consul(prefix)
+            consul |= values
+            lost |= kv_plan.lost_keys(
+                (base for base, _ in bases.values() if base.key.startswith(prefix)), values, index
             )
-            if action != "none" and self._prepare(change := _Change(key, action, *sides, base, revision)):
-                writes.append(change)
-        for batch in _batches(writes):
-            self._commit(batch)
+        changes = []
+        for key in sorted({*bases, *local, *consul}):
+            base, revision = bases.get(key) or (Base(key), 0)
+            base = replace(base, is_lost=True) if key in lost else base
+            sides = consul.get(key), local.get(key)
+            action = kv_plan.decide(*sides, base, imports=key.startswith(imports), exports=key.startswith(exports))
+            if action in ("conflict", "lost"):
+                self.problems.append(f"key {key} {_CONFLICT if action == 'conflict' else _LOST}")
+            if action == "export":
+                base = kv_plan.before_export(base, *sides)
+            elif action in ("import", "record"):
+                base = kv_plan.agreed(key, sides[0])
+            elif key in lost:  # stored, because Consul's index will catch up
+                action = "record"
+            else:
+                continue
+            changes.append(_Change(key, action, *sides, base, revision))
+        changes.sort(key=lambda change: not change.base.is_lost)
+        for batch in _batches(list(filter(self._may_write, changes))):
+            exported = [self._export(change) for change in self._commit(batch) if change.action == "export"]
+            self._commit([change for change in exported if change is not None])
 
-    def _read_bases(self, prefixes: tuple[str, ...]) -> dict[str, tuple[_Base, int]]:
+    def _read_bases(self, prefixes: tuple[str, ...]) -> dict[str, tuple[Base, int]]:
         bases = {}
         for item in self._registry.items(f"kv/{self._bases}", "items", prefix="true"):
             try:
@@ -176,57 +208,81 @@ class _Pass:
                 values[names.kv_name(item["key"])] = Value(entry.value, entry.flags, entry.session, item["revision"])
         return values
 
-    def _read_consul(self, prefix: str) -> dict[str, Value]:
+    def _read_consul(self, prefix: str) -> tuple[dict[str, Value], int]:
+        """Return the keys with a prefix, and the index of their last change."""
         response = self._consul.get(_path(prefix), {"recurse": ""}, accept=[HTTPStatus.NOT_FOUND])
         entries = response.decode(_entries_decoder) if response.status == HTTPStatus.OK else []
-        return {item.key: Value(item.value or b"", item.flags, item.session, item.modify_index) for item in entries}
+        values = {item.key: Value(item.value or b"", item.flags, item.session, item.modify_index) for item in entries}
+        return values, response.index
 
-    def _prepare(self, change: _Change) -> bool:
-        """Do the part of a change that involves Consul. Return whether its write to the registry is due."""
-        key, action = change.key, change.action
-        if action == "conflict":
-            self.problems.append(f"key {key} {_CONFLICT}")
+    def _may_write(self, change: _Change) -> bool:
+        if change.action == "record":
+            return not self._context.settings.dry_run
+        if change.action == "import" and change.consul is None and not self._confirm_deletion(change.key):
             return False
+        value, side = (change.consul, "key") if change.action == "import" else (change.local, "consul-key")
+        return self._context.may_write(f"{'delete' if value is None else 'put'}-{side}", change.key)
+
+    def _confirm_deletion(self, key: str) -> bool:
+        """Return whether a key is missing in Consul. A listing also lacks it if ACLs hide it."""
         try:
-            if action == "import" and change.consul is None and not self._confirm_deletion(change.base):
-                return False
-            if action == "record":
-                return not self._context.settings.dry_run
-            value, side = (change.consul, "key") if action == "import" else (change.local, "consul-key")
-            if not self._context.may_write(f"{'delete' if value is None else 'put'}-{side}", key):
-                return False
-            return action == "import" or self._export(change)
-        except ConsulError as error:
-            if not HTTPStatus.BAD_REQUEST <= error.status < HTTPStatus.TOO_MANY_REQUESTS:
-                raise
+            results = self._transact({"Verb": "get", "Key": key}, expected=b"doesn't exist")
+        except _Refused as error:
             self.problems.append(f"key {key} is not copied: {error}")
             return False
+        if results == []:
+            self.problems.append(f"key {key} is not copied: the Consul token may not read it")
+        self.is_overtaken |= bool(results)
+        return results is None
 
-    def _confirm_deletion(self, base: _Base) -> bool:
-        """Return whether a client has deleted a key. A listing also lacks it if ACLs hide it, or after data loss."""
-        response = self._consul.get(_path(base.key), accept=[HTTPStatus.NOT_FOUND])
-        if response.status == HTTPStatus.OK:
-            self.is_overtaken = True
-        elif response.index < base.index:
-            self.problems.append(f"key {base.key} {_LOST}")
-        return response.status != HTTPStatus.OK and response.index >= base.index
-
-    def _export(self, change: _Change) -> bool:
+    def _export(self, change: _Change) -> _Change | None:
+        """Write a key to Consul. If that succeeds, return the change that records it."""
         operation: dict[str, object] = {"Key": change.key, "Index": change.consul.revision if change.consul else 0}
         if change.local is None:
             operation |= {"Verb": "delete-cas"}
         else:
             operation |= {"Verb": "cas", "Value": change.local.data, "Flags": change.local.flags}
-        response = self._consul.request("PUT", "/v1/txn", body=[{"KV": operation}], accept=[HTTPStatus.CONFLICT])
-        if response.status == HTTPStatus.OK:
-            return True
-        if b"index is stale" not in response.body:
-            raise ConsulError(f"Consul refused it: {response.body[:200].decode(errors='replace')}", response.status)
-        self.is_overtaken = True
-        return False
+        try:
+            results = self._transact(operation, expected=b"index is stale")
+        except _Refused as error:
+            self.problems.append(f"key {change.key} is not copied: {error}")
+            return None
+        if results is None:
+            self.is_overtaken = True
+            return None
+        value = change.local and change.local._replace(revision=results[0].modify_index if results else 0)
+        return change._replace(action="record", base=kv_plan.agreed(change.key, value))
 
-    def _commit(self, batch: Sequence[_Change]) -> None:
-        """Write values and their bases in one transaction. If that is rejected, find the key that causes it."""
+    def _transact(self, operation: dict[str, object], expected: bytes) -> list[_Entry] | None:
+        """Run one operation in Consul. Unlike a URL, a transaction can name keys such as ``a//b`` and ``a/../b``.
+
+        Returns:
+            The resulting keys, or ``None`` if the error ends with ``expected``.
+
+        Raises:
+            _Refused: Consul rejects this operation.
+        """
+        refusals = (
+            HTTPStatus.BAD_REQUEST,
+            HTTPStatus.FORBIDDEN,
+            HTTPStatus.CONFLICT,
+            HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+        )
+        response = self._consul.request("PUT", "/v1/txn", {"consistent": ""}, [{"KV": operation}], accept=refusals)
+        if response.status == HTTPStatus.OK:
+            return [result.entry for result in response.decode(_results_decoder).results or ()]
+        if expected + b'"' in response.body:
+            return None
+        raise _Refused(f"Consul refused it: {response.body[:200].decode(errors='replace')}")
+
+    def _commit(self, batch: Sequence[_Change]) -> list[_Change]:
+        """Write values and their bases in one transaction. If that is rejected, find the key that causes it.
+
+        Returns:
+            The changes that were written, with the new revisions of their bases.
+        """
+        if not batch:
+            return []
         compare: list[object] = []
         then: list[object] = []
         for change in batch:
@@ -237,22 +293,20 @@ class _Pass:
         try:
             result: Any = self._registry.request("POST", "txn", {"compare": compare, "then": then}).json()
         except PermanentError as error:
-            if len(batch) == 1:
-                self.problems.append(f"key {batch[0].key} is not copied: {error}")
-            else:
-                self._commit(batch[: len(batch) // 2])
-                self._commit(batch[len(batch) // 2 :])
-            return
+            if len(batch) > 1:
+                return self._commit(batch[: len(batch) // 2]) + self._commit(batch[len(batch) // 2 :])
+            self.problems.append(f"key {batch[0].key} is not copied: {error}")
+            return []
         self.is_overtaken |= not result["succeeded"]
+        return [change._replace(base_revision=result["revision"]) for change in batch if result["succeeded"]]
 
     def _writes(self, change: _Change) -> Iterator[tuple[str, int, bytes | None]]:
         """Yield the registry's keys to write, each with its expected revision and its value, or ``None`` to delete."""
-        agreed = change.local if change.action == "export" else change.consul
         base_key = self._bases + hashlib.sha256(change.key.encode()).hexdigest()[:32]
-        base = _Base(change.key, kv_plan.digest(agreed), change.consul.revision if change.consul else 0)
-        yield base_key, change.base_revision, agreed and msgspec.json.encode(base)
+        is_empty = change.base == Base(change.key)
+        yield base_key, change.base_revision, None if is_empty else msgspec.json.encode(change.base)
         if change.action == "import":
-            value = agreed and kv_entry.KVEntry(agreed.data, agreed.flags).encoded()
+            value = change.consul and kv_entry.KVEntry(change.consul.data, change.consul.flags).encoded()
             yield names.kv_key(change.key), change.local.revision if change.local else 0, value
 
 
@@ -285,4 +339,4 @@ def _stored_prefixes(prefixes: Sequence[str]) -> list[str]:
 
 
 def _path(key: str) -> str:
-    return f"/v1/kv/{quote(key)}"
+    return f"/v1/kv/{quote(key).replace('.', '%2E')}"  # the HTTP library would resolve the segments . and ..

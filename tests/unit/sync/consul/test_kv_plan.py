@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from discovery.sync.consul.kv_plan import Value, decide, digest
+from discovery.sync.consul.kv_plan import Base, Value, agreed, before_export, decide, lost_keys
 
 OLD, NEW, OTHER = Value(b"old"), Value(b"new"), Value(b"other")
 
@@ -33,15 +33,15 @@ OLD, NEW, OTHER = Value(b"old"), Value(b"new"), Value(b"other")
     ],
 )
 def test_decide(consul, local, base, one_way, both_ways) -> None:
-    assert decide(consul, local, digest(base), imports=True, exports=False) == one_way
-    assert decide(consul, local, digest(base), imports=True, exports=True) == both_ways
+    assert decide(consul, local, agreed("k", base), imports=True, exports=False) == one_way
+    assert decide(consul, local, agreed("k", base), imports=True, exports=True) == both_ways
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_merge_overwrites_only_values_that_both_sides_have_had(seed: int) -> None:
     generator = random.Random(seed)
     sides: list[Value | None] = [None, None]
-    base, shared = "", set()
+    base, shared = Base("k"), set()
     for step in range(300):
         if generator.random() < 0.4:
             sides[generator.randrange(2)] = generator.choice([None, Value(b"%d" % step)])
@@ -55,5 +55,30 @@ def test_merge_overwrites_only_values_that_both_sides_have_had(seed: int) -> Non
             assert sides[1 - origin] is None or sides[1 - origin] in shared
             sides[1 - origin] = sides[origin]
         assert sides[0] == sides[1]
-        base = digest(sides[0])
+        base = agreed("k", sides[0])
         shared.add(sides[0])
+
+
+@pytest.mark.parametrize(("first", "exported"), [(OLD, NEW), (None, NEW), (OLD, None)])
+def test_a_change_after_an_interrupted_export_is_exported(first, exported) -> None:
+    base = before_export(agreed("k", first), first, exported)
+    for in_consul in (first, exported):
+        assert decide(in_consul, OTHER, base, imports=True, exports=True) == "export"
+    assert decide(exported, first, base, imports=True, exports=True) == "export"
+    assert decide(OTHER, exported, base, imports=True, exports=True) == "conflict"
+
+
+@pytest.mark.parametrize(
+    ("revisions", "index", "lost"),
+    [
+        ({"a": 5, "b": 7}, 7, ""),
+        ({"a": 5}, 8, ""),
+        ({"a": 5}, 5, "b"),
+        ({"a": 4}, 9, "ab"),
+        ({"a": 4, "b": 9}, 9, "a"),
+        ({}, 1, "ab"),
+    ],
+)
+def test_lost_keys(revisions: dict[str, int], index: int, lost: str) -> None:
+    consul = {key: Value(b"", revision=revision) for key, revision in revisions.items()}
+    assert lost_keys([Base("a", "x", 5), Base("b", "x", 7)], consul, index) == set(lost)
