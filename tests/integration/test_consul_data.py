@@ -158,15 +158,48 @@ def test_imported_tokens_keep_their_secrets_and_permissions(sides: Sides, tmp_pa
         tmp_path / "secret",
     ]
     environment = {"DISCOVERY_TOKEN": sides.operator, "DISCOVERY_SERVER": node.url}
-    subprocess.run([sys.executable, "-m", "discovery", *command], env=environment, check=True, capture_output=True)
+    printed = subprocess.check_output([sys.executable, "-m", "discovery", *command], env=environment, text=True)
+    assert printed == "imported token limited\n"
     assert status(limited, "/v1/kv/x", b"1") == 200
 
 
+@pytest.mark.long
+def test_keys_that_no_url_can_name_are_copied_and_deleted(sides: Sides) -> None:
+    consul, node = sides.consul, sides.node
+    options = ("consul", "--name", "d", "--kv", "d/", "--once")
+    keys = ["d/a//b", "d/a/../x", "d/./x", "d/x"]
+    consul.call("PUT", "/v1/txn", [{"KV": {"Verb": "set", "Key": key, "Value": "eA=="}} for key in keys])
+    assert (sides.run(*options)[0], set(sides.tree(node, "d/"))) == (0, set(keys))
+    consul.call("PUT", "/v1/txn", [{"KV": {"Verb": "delete", "Key": key}} for key in keys[:-1]])
+    status, _, log = sides.run(*options)
+    assert (status, list(sides.tree(node, "d/"))) == (0, ["d/x"]), log
+
+
+def test_restoring_consul_loses_no_later_write(sides: Sides) -> None:
+    consul, node = sides.consul, sides.node
+    options = ("consul", "--name", "e", "--kv", "e/", "--direction", "to-consul", "--once")
+    sides.put(consul, "e/changed", b"old")
+    sides.put(node, "e/changed", b"old")
+    assert sides.run(*options)[0] == 0
+    snapshot = sides.request(consul, "GET", "/v1/snapshot").body
+    written = {"e/changed": (b"new", 0), "e/created": (b"new", 0)}
+    for key in written:
+        sides.put(node, key, b"new")
+    assert (sides.run(*options)[0], sides.tree(consul, "e/")) == (0, written)
+    assert sides.request(consul, "PUT", "/v1/snapshot", snapshot).status == 200
+    for _ in range(2):
+        sides.put(consul, "elsewhere", b"")  # Consul's index is ahead again
+        status, _, log = sides.run("consul", "--name", "e", "--kv", "e/", "--once")
+        assert (status, "key e/created is kept" in log, sides.tree(node, "e/")) == (1, True, written), log
+
+
+@pytest.mark.long
 def test_keys_that_acls_hide_or_consul_loses_are_kept(sides: Sides) -> None:
     consul, node = sides.consul, sides.node
     options = ("consul", "--name", "c", "--kv", "c/", "--once")
     sides.put(consul, "c/hidden", b"1")
     assert sides.run(*options)[0] == 0
+    index = consul.call("GET", "/v1/kv/c/hidden")[0]["ModifyIndex"]
     rules = "".join(f'{resource}_prefix "" {{ policy = "read" }}\n' for resource in ("key", "service", "node"))
     narrow = consul.create_token(rules + 'key "c/hidden" { policy = "deny" }')
     status, _, log = sides.run(*options, consul_token=narrow["SecretID"])
@@ -176,4 +209,7 @@ def test_keys_that_acls_hide_or_consul_loses_are_kept(sides: Sides) -> None:
     consul.start().wait_ready()
     status, _, log = sides.run(*options)
     assert (status, "key c/hidden is kept" in log) == (1, True), log
+    for number in range(index):  # until the new cluster's index is ahead
+        sides.put(consul, "elsewhere", b"%d" % number)
+    assert sides.run(*options)[0] == 1
     assert sides.tree(node, "c/") == {"c/hidden": (b"1", 0)}

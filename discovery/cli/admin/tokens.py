@@ -168,7 +168,12 @@ def create(
             raise click.BadParameter(str(error), param_hint="--secret-file") from error
     with Client(**connection) as node:
         response = _post(node, body, NOT_APPLIED)
-    _print_token(response, as_json)
+    if secret_file is None:
+        _print_token(response, as_json)
+        return
+    token = output.require_success(response).json()
+    del token["token"]  # the caller has the secret, and the output may go to a log
+    output.print_json(token) if as_json else click.echo(f"imported token {token['name']}")
 
 
 @tokens.command()

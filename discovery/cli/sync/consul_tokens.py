@@ -42,8 +42,8 @@ Examples:
   discovery sync consul-tokens --source https://consul.example:8501 --source-token-file management.token --dry-run
   discovery sync consul-tokens --accessor 6a1253d2-1785-24fd-91c2-f8e78c745511 --allow 'register:key:consul/kv/*'
 
-The Consul token needs acl = "write" to read secrets. The translated rules never allow more than the policies did; the
-command names what they lack. It changes and revokes no existing token, so it is safe to repeat.""",
+The Consul token needs acl = "write" to read secrets. The command warns where the translated rules differ from the
+policies. It changes and revokes no existing token, so it is safe to repeat.""",
     option_sections={**common.SOURCE_SECTION, **CONNECTION_SECTION},
 )
 @consul.source_options
@@ -85,7 +85,7 @@ def _import(
     ttl_s = math.floor(token.expires.timestamp() - time.time()) if token.expires else None
 
     def outcome(result: str, *notes: str) -> Outcome:
-        every = [*notes, *token.translation.losses]
+        every = [*notes, *token.translation.notes]
         return Outcome(accessor=token.accessor, name=token.name, result=result, allow=rules, notes=every)
 
     if token.problem:

@@ -1,14 +1,14 @@
 """Translate Consul ACL policies to token rules. No I/O.
 
 In Consul, the most specific rule decides, and it can deny. Here, any rule that covers a request allows it. A prefix
-that contains a more restrictive rule is therefore lowered to that rule's level: the result may allow less than the
-original, but never more.
+that contains a more restrictive rule is therefore lowered to that rule's level: the result may cover fewer services and
+keys than the original. Nodes, sessions, events and queries have no rules of their own here.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from discovery.api.consul.protocol import names
@@ -34,10 +34,10 @@ class Grant(NamedTuple):
 
 
 class Translation(NamedTuple):
-    """Token rules, and a sentence for each permission that they lack."""
+    """Token rules, and a sentence for each permission that they lack or add."""
 
     rules: tuple[str, ...]
-    losses: tuple[str, ...]
+    notes: tuple[str, ...]
 
 
 def parse(policy: str) -> list[Grant]:
@@ -50,6 +50,8 @@ def parse(policy: str) -> list[Grant]:
     grants = []
     for kind, value in _members(json.loads(policy, object_pairs_hook=tuple)):
         resource, is_prefix = kind.lower().removesuffix("_prefix"), kind.lower().endswith("_prefix")
+        if resource in ("namespace", "partition"):  # their nested rules can deny
+            raise ValueError(f"{resource} rules of Consul Enterprise are not supported")
         if isinstance(value, str):
             grants += [Grant(resource, "", True, _level(value))] if value else []
             continue
@@ -91,7 +93,7 @@ def translate(grants: Iterable[Grant]) -> Translation:
     levels = _merge(grants)
     if levels.get(("acl", "", True)) == _WRITE:  # it can create any other token
         return Translation(("operate",), ())
-    rules, losses = [], []
+    rules, notes = [], []
     for (resource, name, is_prefix), level in sorted(levels.items()):
         if resource not in ("service", "key") or level == _DENY:
             continue
@@ -99,20 +101,32 @@ def translate(grants: Iterable[Grant]) -> Translation:
         allowed = min([level, *_levels_within(levels, resource, name, is_prefix)])
         scope = _scope(resource, name, is_prefix)
         if not scope:
-            losses.append(f"{label} is left out, because no rule matches exactly those names")
+            notes.append(f"{label} is left out, because no rule matches exactly those names")
             continue
         if allowed < level:
             result = "is left out" if allowed == _DENY else "only reads"
-            losses.append(f"{label} {result}, because a rule cannot have exceptions")
+            notes.append(f"{label} {result}, because a rule cannot have exceptions")
         if allowed != _DENY:
             rules.append(f"{_PERMISSIONS[allowed]}:{scope}")
     written = {resource for (resource, _, _), level in levels.items() if level == _WRITE}
-    losses += [
+    notes += [
         f"{resource} write is left out, because it needs the wider rule {rule}"
         for resource, rule in _NEEDS.items()
         if resource in written and rule not in rules
     ]
-    return Translation(tuple(dict.fromkeys(rules)), tuple(losses))
+    return Translation(tuple(dict.fromkeys(rules)), (*notes, *_additions(levels, rules)))
+
+
+def _additions(levels: Mapping[tuple[str, str, bool], int], rules: Collection[str]) -> Iterator[str]:
+    """Yield a sentence for each rule that also writes resources which the policies do not allow without exception."""
+    for rule, resources in (_ALL_SERVICES, ("node", "event", "query")), (_ALL_KEYS, ("session",)):
+        added = [
+            resource
+            for resource in resources
+            if (resource, "", True) not in levels or min(_levels_within(levels, resource, "", True)) < _WRITE
+        ]
+        if added and rule in rules:
+            yield f"{rule} also allows what Consul did not: write on every {', '.join(added)}"
 
 
 def _merge(grants: Iterable[Grant]) -> dict[tuple[str, str, bool], int]:

@@ -12,6 +12,7 @@ from urllib.parse import quote
 import msgspec
 
 from discovery import limits
+from discovery.security.tokens import IMPORTED_SECRET
 from discovery.sync.consul import acl_rules
 from discovery.sync.consul.acl_rules import Grant, Translation
 from discovery.sync.consul.client import ConsulClient
@@ -28,12 +29,18 @@ class _Link(msgspec.Struct):
     id: str = msgspec.field(name="ID")
 
 
+class _Variables(msgspec.Struct):
+    """The variables of a templated policy. Unlike Consul's other fields, they are in lower case."""
+
+    name: str = ""
+
+
 class _Identity(msgspec.Struct, rename="pascal"):
     """A service identity, node identity or templated policy."""
 
     service_name: str = ""
     template_name: str = ""
-    template_variables: dict[str, str] | None = None
+    template_variables: _Variables | None = None
     datacenter: str = ""
     datacenters: list[str] | None = None
 
@@ -108,13 +115,17 @@ class TokenReader:
         translation, problem = Translation((), ()), ""
         try:
             roles = [self._role(link.id) for link in token.roles or ()]
-            translation = acl_rules.translate(grant for role in (token, *roles) for grant in self._grants(role))
+            notes: list[str] = []
+            result = acl_rules.translate([grant for role in (token, *roles) for grant in self._grants(role, notes)])
+            translation = Translation(result.rules, (*result.notes, *notes))
         except ValueError as error:
             problem = str(error)
         if token.rules:
             problem = "it is a legacy token; upgrade it with `consul acl token update -upgrade-legacy`"
         if token.secret_id == _HIDDEN:
             problem = 'Consul hides its secret; use a token with acl = "write"'
+        elif not IMPORTED_SECRET.fullmatch(token.secret_id):
+            problem = "its secret is too short or has unsupported characters; give its clients a new token"
         return ConsulToken(accessor, _name(token), token.secret_id, token.expiration_time, translation, problem)
 
     @functools.cached_property
@@ -124,7 +135,8 @@ class TokenReader:
     def _applies(self, datacenters: list[str] | None) -> bool:
         return not datacenters or self._datacenter in datacenters
 
-    def _grants(self, role: _Role) -> Iterator[Grant]:
+    def _grants(self, role: _Role, notes: list[str]) -> Iterator[Grant]:
+        """Yield the rules of a role or token, and add to ``notes`` what is left out."""
         for link in role.policies or ():
             yield from self._policy(link.id)
         for identity in (
@@ -134,12 +146,14 @@ class TokenReader:
         ):
             if not self._applies([identity.datacenter] if identity.datacenter else identity.datacenters):
                 continue
-            if identity.template_name == "builtin/service":
-                yield from acl_rules.service_identity((identity.template_variables or {}).get("Name", ""))
+            if identity.template_name == "builtin/service" and identity.template_variables:
+                yield from acl_rules.service_identity(identity.template_variables.name)
             elif identity.service_name:
                 yield from acl_rules.service_identity(identity.service_name)
             elif identity.template_name in ("", "builtin/node", "builtin/dns"):
                 yield from acl_rules.node_identity()
+            else:
+                notes.append(f"the templated policy {identity.template_name} is left out, because it is unknown here")
 
     def _read_policy(self, id: str) -> list[Grant]:
         policy = self._consul.get(f"/v1/acl/policy/{quote(id, safe='')}").decode(_policy_decoder)

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import itertools
+import json
 import random
+from unittest.mock import Mock
 
 import pytest
 
 from discovery.api.consul.protocol import names
 from discovery.core import acl, consul_names
 from discovery.sync.consul.acl_rules import Grant, parse, translate
+from discovery.sync.consul.acl_tokens import ConsulToken, TokenReader
+from discovery.sync.consul.client import Response
 
 
 @pytest.mark.parametrize(
@@ -32,6 +36,12 @@ from discovery.sync.consul.acl_rules import Grant, parse, translate
             ["read:default/web", "read:default/w*"],
             'service_prefix "w" only reads',
         ),
+        ('key_prefix "" { policy = "write" }', ["register:key:consul/kv/*"], "write on every session"),
+        (
+            'service_prefix "" { policy = "write" }\nnode_prefix "" { policy = "write" }\nnode "a" { policy = "deny" }',
+            ["register:default/*"],
+            "write on every node, event, query",
+        ),
         ('session_prefix "" { policy = "write" }', [], "needs the wider rule register:key:consul/kv/*"),
         (
             'session_prefix "" { policy = "write" }\nkey_prefix "" { policy = "write" }',
@@ -43,7 +53,7 @@ from discovery.sync.consul.acl_rules import Grant, parse, translate
 def test_translate(policy: str, rules: list[str], loss: str | None) -> None:
     result = translate(parse(policy))
     assert sorted(result.rules) == sorted(rules)
-    assert [loss in text for text in result.losses] == ([True] if loss else [])
+    assert [loss in text for text in result.notes] == ([True] if loss else [])
 
 
 @pytest.mark.parametrize(
@@ -52,6 +62,27 @@ def test_translate(policy: str, rules: list[str], loss: str | None) -> None:
 def test_parse_rejects_an_invalid_policy(policy: str) -> None:
     with pytest.raises(ValueError, match=r"invalid HCL|unknown policy|expected a block|Expecting"):
         parse(policy)
+
+
+def test_parse_rejects_nested_rules_instead_of_ignoring_what_they_deny() -> None:
+    with pytest.raises(ValueError, match="Consul Enterprise"):
+        parse('key_prefix "" { policy = "read" }\nnamespace "default" { key "a" { policy = "deny" } }')
+
+
+def read_token(**fields: object) -> ConsulToken:
+    body = json.dumps({"AccessorID": "1", "SecretID": "s" * 36, **fields}).encode()
+    return TokenReader(Mock(get=lambda path: Response(200, body, 1, False))).read("1")
+
+
+def test_templated_policies_are_translated_or_named() -> None:
+    service = {"TemplateName": "builtin/service", "TemplateVariables": {"name": "api"}}
+    rules, notes = read_token(TemplatedPolicies=[service, {"TemplateName": "builtin/nomad-client"}]).translation
+    assert rules == ("read:default/*", "register:default/api")
+    assert ["builtin/nomad-client is left out" in note for note in notes] == [True]
+
+
+def test_a_short_secret_is_reported_before_the_import() -> None:
+    assert "too short" in read_token(SecretID="root").problem
 
 
 def consul_level(grants: list[Grant], name: str) -> int:
