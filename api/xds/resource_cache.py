@@ -25,11 +25,11 @@ from discovery.api.xds.route_cache import RouteCache, all_services, has_cluster,
 from discovery.api.xds.routes import RouteTable, grpc_cluster_name
 from discovery.core import sites
 from discovery.core.selection import Position
+from discovery.core.sync_keys import stale_site
 from discovery.errors import Overloaded
 from discovery.model import Group
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
-from discovery.store.tables.keyspace import stale_site
 
 SERVICES_PER_TURN: Final = 200  # services invalidated per event loop iteration
 
