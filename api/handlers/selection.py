@@ -27,6 +27,7 @@ from discovery.core.selection_outcome import outcomes
 from discovery.errors import Compacted
 from discovery.model import InstanceRecord, Policy, Service
 from discovery.registry.topics import Topic, index_of, service_sites
+from discovery.registry.topics import service as service_topic
 from discovery.store import Store
 
 QUERY: Final = PAGE_QUERY | {"tag", "meta", "port", "host", "locality", "id", "site"}
@@ -45,15 +46,17 @@ class _Source(NamedTuple):
 
 
 def topic(call: Call) -> Topic:
-    """Return the topic of the service, after rejecting what the handler would reject.
-
-    It includes other sites only if they can affect the response. Setting ``failover`` is a change to the service.
-    """
+    """Return the topic of the service, after rejecting what the handler would reject."""
     _position(call)
     _ids(call)
-    local = topics.instances(call)
-    service = _service(call)
-    return service_sites(service.namespace, service.name) if _site(call, service) or service.failover else local
+    topics.instances(call)
+    return _topic_of(call, _service(call))
+
+
+def _topic_of(call: Call, service: Service) -> Topic:
+    """Include other sites only if they can affect the response. Setting ``failover`` is a change to the service."""
+    names = service.namespace, service.name
+    return service_sites(*names) if _site(call, service) or service.failover else service_topic(*names)
 
 
 async def get(call: Call) -> web.StreamResponse:
@@ -63,7 +66,7 @@ async def get(call: Call) -> web.StreamResponse:
     scan, so a client that continues from there misses nothing.
     """
     service, position, page, store = _service(call), _position(call), page_of(call), call.store
-    index, revision = index_of(store, topic(call)), store.revision
+    index, revision = index_of(store, _topic_of(call, service)), store.revision
     source = await _source(call, service, position)
     candidates = source.candidates
     decision = await _decide(candidates.counts, service.policy, position)

@@ -14,7 +14,7 @@ import asyncio
 import re
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from typing import Annotated, Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 from urllib.parse import unquote_plus
 
 import msgspec
@@ -56,15 +56,6 @@ _encode: Final = msgspec.json.Encoder().encode
 Envelope = tuple[Mapping[str, object], str] | None
 Version = TypeVar("Version")
 Result = TypeVar("Result")
-
-
-class _StaleMark(msgspec.Struct):
-    """The field of a sync's stale key that responses report."""
-
-    since: Annotated[float, msgspec.Meta(ge=0)]
-
-
-_decode_stale_mark: Final = msgspec.json.Decoder(_StaleMark).decode
 
 
 class ConsulError(Exception):
@@ -188,10 +179,8 @@ class ConsulRequest:
         mark = self.call.store.key(sync_keys.stale_key(sync_keys.site_sync(site)))
         if mark is None:
             return None
-        try:
-            return max(0, int(1000 * (time.time() - _decode_stale_mark(mark.value).since)))
-        except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError):
-            return 0
+        stale = sync_keys.decode_stale(mark.value)
+        return 0 if stale is None else max(0, int(1000 * (time.time() - stale.since)))
 
     # Body
 
