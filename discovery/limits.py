@@ -272,6 +272,7 @@ DNS_UPDATE_RECORDS_MAX: Final = 256  # per message, including prerequisites; an 
 DNS_TRANSFERS_MAX: Final = 8  # concurrent zone transfers per worker
 DNS_JOURNAL_CHANGES_MAX: Final = 8_192  # kept per worker for IXFR; older serials get the full zone
 CNAME_CHAIN_MAX: Final = 8
+RESOLVE_MIRRORED_MAX: Final = 10_000  # instances of several failover sites that one GET /api/v1/resolve indexes
 DNS_EXTRA_ZONES_MAX: Final = 64
 DNS_STATIC_FILES_MAX: Final = 64  # hosts files and zone files together
 DNS_STATIC_FILE_BYTES_MAX: Final = 4 * 1024 * 1024
