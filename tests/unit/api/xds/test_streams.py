@@ -13,7 +13,7 @@ from discovery.api.xds import server
 from discovery.api.xds.messages import CLUSTER, ENDPOINTS
 from discovery.api.xds.resource_cache import Resource
 from discovery.command import DropToken, PutToken, SetService, StartHistory, encode
-from discovery.model import Port, Service
+from discovery.model import Port, Service, Token
 from discovery.security import tokens
 from discovery.store import Store
 
@@ -353,6 +353,16 @@ async def test_token_authenticates_stream_and_revocation_ends_it(xds_for: Any, s
         await services.registry.write(DropToken("envoys"))
         trailers = await envoy.end()
     assert (trailers["grpc-status"], "revoked" in trailers["grpc-message"]) == ("16", True)
+
+
+async def test_imported_secret_authenticates_stream(xds_for: Any, services: Any) -> None:
+    secret = "6a1253d2-1785-24fd-91c2-f8e78c745511"
+    await services.registry.write(PutToken(Token("imported", tokens.imported_digest(secret), ("read:default/web",))))
+    async with xds_for("") as xds:
+        envoy = await xds.connect()
+        envoy.open(authorization=f"Bearer {secret}")
+        envoy.send(ENDPOINTS, "web.default", "db.default")
+        assert set((await envoy.receive()).resources) == {"web.default"}
 
 
 async def test_token_in_node_metadata_authenticates_stream(xds_for: Any, services: Any) -> None:
