@@ -1,6 +1,6 @@
 """The keys that DNS workers need, and their form in the feed. No I/O.
 
-Consul nodes, prepared queries, the cluster settings and the stale marks of sites are keys in the store. Workers receive
+Consul nodes, prepared queries, the cluster settings and the state of site syncs are keys in the store. Workers receive
 each as a *pseudo-instance*: an instance in the namespace ``""``, whose ID is the key.
 """
 
@@ -11,16 +11,16 @@ from typing import Final
 import msgspec
 
 from discovery import model
-from discovery.core import consul_names, validation
+from discovery.core import consul_names, sync_keys, validation
 from discovery.core.agents import read_settings
 from discovery.core.consul_names import NODES, QUERIES, SETTINGS, ZONE
-from discovery.core.sync_keys import SITE_ROOT, stale_site
+from discovery.core.sync_keys import SITE_ROOT
 
 DNS_LOCATIONS: Final = {
     NODES: ("", "node"),
     QUERIES: ("", "query"),
     SETTINGS: ("", "settings"),
-    SITE_ROOT: ("", "stale"),
+    SITE_ROOT: ("", "sync"),
 }
 """The namespace and service under which DNS workers store the keys of each prefix, as pseudo-instances.
 
@@ -67,9 +67,16 @@ class _Query(msgspec.Struct):
 _node_decoder: Final = msgspec.json.Decoder(_Node)
 
 
+def marks_site(key: str) -> bool:
+    """Return whether a key shows that a site is mirrored: that of a replica of its sync, or its stale mark."""
+    if not key.startswith(SITE_ROOT):
+        return False
+    return sync_keys.split(key)[1] == sync_keys.REPLICA or bool(sync_keys.stale_site(key))
+
+
 def dns_location(key: str) -> tuple[str, str] | None:
     """Return the namespace and service under which DNS workers store a key, or ``None`` if they do not need it."""
-    if not key.startswith((NODES, QUERIES, SETTINGS, SITE_ROOT)) or (key.startswith(SITE_ROOT) and not stale_site(key)):
+    if not key.startswith((NODES, QUERIES, SETTINGS)) and not marks_site(key):
         return None
     return next(names for prefix, names in DNS_LOCATIONS.items() if key.startswith(prefix))
 
@@ -77,7 +84,7 @@ def dns_location(key: str) -> tuple[str, str] | None:
 def dns_instance(key: str, value: bytes) -> model.Instance | None:
     """Convert a key of :data:`DNS_LOCATIONS` to a pseudo-instance; ``None`` if it is invalid or has no effect."""
     if key.startswith(SITE_ROOT):
-        return model.Instance(*DNS_LOCATIONS[SITE_ROOT], key, (), hostname="stale") if stale_site(key) else None
+        return model.Instance(*DNS_LOCATIONS[SITE_ROOT], key, (), hostname="sync") if marks_site(key) else None
     try:
         if key.startswith(SETTINGS):
             return _zone_switch(key, value)

@@ -24,14 +24,20 @@ from discovery.dns.lookup.records import (
 from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import RRSet
-from discovery.dns.zone.catalog import ADDRESS_TYPES, Catalog, Origin
+from discovery.dns.zone.catalog import ADDRESS_TYPES, Catalog, InstanceFilter, Origin, find_at
 from discovery.dns.zone.instance import PublishedInstance, srv_rdata
 from discovery.dns.zone.mirrors import AllSites, fitting_target
 from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.dns.zone.rotation import T, stride
 from discovery.dns.zone.service import ServiceView
+from discovery.model import host_name
 
 SPEC_VERSION: Final = b"1.0.0"
+_HAS_RECORD: Final[Mapping[int, InstanceFilter]] = {
+    codes.A: lambda spec: host_name(spec) is None and any(":" not in address for address in spec.addresses),
+    codes.AAAA: lambda spec: any(":" in address for address in spec.addresses),
+    codes.SRV: lambda spec: bool(spec.ports),
+}
 
 
 def find(catalog: Catalog, origin: Origin, labels: Labels, rtype: int) -> LookupResult:
@@ -50,9 +56,15 @@ def find(catalog: Catalog, origin: Origin, labels: Labels, rtype: int) -> Lookup
                 return NXDOMAIN
             return host_records(origin.settings, view.hosts[host], rtype, view.ttl_cap(origin.settings.ttl), view)
         case (label,):  # a site has no records of its own (section 2.4.4)
-            is_protocol = label.startswith(b"_") and any(label[1:] in view.ports for view in service.views().values())
+            is_protocol = label.startswith(b"_") and service.has_protocol(label[1:])
             return NODATA if is_protocol or service.at(label.decode("latin-1")) is not None else NXDOMAIN
     return NXDOMAIN
+
+
+def _has_port(protocol: bytes, port: bytes | None) -> InstanceFilter:
+    """Return a filter for the instances that have a named port. ``None`` stands for any name."""
+    kind, label = protocol.decode("latin-1"), None if port is None else port.decode("latin-1")
+    return lambda spec: any(each.protocol == kind and each.name and label in (None, each.name) for each in spec.ports)
 
 
 class _Service:
@@ -60,22 +72,21 @@ class _Service:
 
     def __init__(self, catalog: Catalog, origin: Origin, namespace: bytes, service: bytes) -> None:
         self._catalog, self._origin, self._key = catalog, origin, (namespace, service)
-        self._own_site = origin.datacenter.decode()
-        self._sites = catalog.mirrors.sites(namespace, service)
-        self._state: AllSites | None = catalog.mirrors.combined(namespace, service) if self._sites else None
+        is_mirrored = bool(catalog.mirrors.sites(namespace, service))
+        self._state: AllSites | None = catalog.mirrors.combined(namespace, service) if is_mirrored else None
 
     def at(self, site: str) -> ServiceView | None:
         """Return the view of a site if it has a published instance."""
-        view = self._catalog.find(*self._key) if site == self._own_site else self._catalog.find_mirror(*self._key, site)
-        return view if view is not None and view.has_instances() else None
+        return find_at(self._catalog, *self._key, site)
 
-    def views(self) -> dict[str, ServiceView]:
-        """Return the views that have a published instance, by site."""
-        return {site: view for site in sorted({self._own_site, *self._sites}) if (view := self.at(site)) is not None}
+    def has_protocol(self, protocol: bytes) -> bool:
+        """Return whether an instance has a named port with this protocol."""
+        views = self._catalog.find_everywhere(*self._key, _has_port(protocol, None))
+        return any(protocol in view.ports for view in views.values())
 
     def find(self, rtype: int) -> LookupResult:
         """Look up the service's own name."""
-        views = self.views()
+        views = self._catalog.find_everywhere(*self._key, _HAS_RECORD.get(rtype, lambda _: False))
         if not views:
             return NXDOMAIN
         if rtype == codes.SRV and (sets := {site: view.with_ports for site, view in views.items() if view.with_ports}):
@@ -94,7 +105,7 @@ class _Service:
 
     def find_port(self, key: tuple[bytes, bytes], rtype: int) -> LookupResult:
         """Look up the name of a port, given its protocol and name."""
-        views = self.views()
+        views = self._catalog.find_everywhere(*self._key, _has_port(*key))
         sets = {site: having for site, view in views.items() if (having := view.ports.get(key[0], {}).get(key[1]))}
         if not sets:
             return NXDOMAIN
@@ -148,4 +159,4 @@ class _Service:
 
     def _dependency(self, views: Mapping[str, ServiceView]) -> ServiceView:
         """Return the view that reports every change that affects the answer."""
-        return views[self._own_site] if self._state is None else self._state.view
+        return views[self._origin.site] if self._state is None else self._state.view

@@ -2,6 +2,7 @@
 
 It runs the DNS lookup code directly on the node's store, without a second copy of the catalog. Each query indexes the
 services that it needs (:class:`ServiceView`), and a reverse query scans all instances (about 10 ms for 100,000).
+The cluster set scans a service at all sites, and indexes only one answer's worth of each.
 Nothing is cached, so nothing can become stale.
 """
 
@@ -9,21 +10,24 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from operator import attrgetter
 from typing import Any, Final, Protocol
 
 from msgspec.structs import replace
 
-from discovery.core import sites, static_records
+from discovery import limits
+from discovery.core import sites, static_records, sync_keys
 from discovery.core.static_records import StaticRecords
 from discovery.core.zones import AliasIndex, is_within
 from discovery.dns.lookup import free_names
 from discovery.dns.lookup.answer import resolve
 from discovery.dns.protocol import codes, presentation
 from discovery.dns.protocol.name import BadName, Labels, from_text, from_wire, to_text
-from discovery.dns.protocol.sections import RRSet
-from discovery.dns.zone.catalog import CONSUL_SWITCH, Origin, has_failover_instances, key_of
+from discovery.dns.protocol.sections import Response, RRSet
+from discovery.dns.zone.catalog import CONSUL_SWITCH, InstanceFilter, Origin, key_of
 from discovery.dns.zone.instance import packed
-from discovery.dns.zone.mirrors import AllSites, SiteView, node_label
+from discovery.dns.zone.mirrors import AllSites, SiteView, may_fail_over, node_label
 from discovery.dns.zone.networks import Networks
 from discovery.dns.zone.ptr_index import relative_name
 from discovery.dns.zone.reverse import Prefix, PtrNames
@@ -139,8 +143,25 @@ def _is_published(source: Source, spec: Instance) -> bool:
     return is_published(spec, None if settings is None else settings.spec)
 
 
-def _has_failover(source: Source) -> bool:
-    return any(record.spec.policy is not None and record.spec.policy.failover for record in source.all_services())
+def _has_site_sync_or_failover(source: Source) -> bool:
+    return any(consul_keys.marks_site(key) for key, _ in source.keys(sync_keys.SITE_ROOT)) or any(
+        record.spec.policy is not None and record.spec.policy.failover for record in source.all_services()
+    )
+
+
+def _sample(specs: list[Instance], is_wanted: InstanceFilter, count_max: int) -> list[Instance]:
+    """Return up to ``count_max`` wanted instances with the best priorities, and those others that affect their records.
+
+    Those are one more instance for each shared hostname, which decides the SRV target. If none is wanted, one that has
+    an IP address keeps the name from being NXDOMAIN or a CNAME.
+    """
+    specs = sorted(specs, key=attrgetter("priority"))
+    chosen = {spec.id: spec for spec in islice(filter(is_wanted, specs), count_max)}
+    if not chosen:
+        return [next((spec for spec in specs if host_name(spec) is None), specs[0])]
+    hostnames = {spec.hostname for spec in chosen.values()}
+    sharing = {spec.hostname: spec for spec in specs if spec.hostname in hostnames and spec.id not in chosen}
+    return [*chosen.values(), *sharing.values()]
 
 
 class StoreCatalog:
@@ -158,6 +179,7 @@ class StoreCatalog:
         self.aliases = _AllowedAliases(origin, source.aliases)
         self._views: dict[tuple[bytes, bytes], ServiceView] = {}
         self._site_views: dict[tuple[bytes, bytes, str], ServiceView] = {}
+        self._mirrored_count = 0  # of the instances in those views
         self.mirrors = _StoreMirrors(origin, source)
         self._configured = origin
         self._choose_origin(has_sites=bool(self.mirrors.all_sites))
@@ -167,10 +189,20 @@ class StoreCatalog:
             consul_zone=self.find(*CONSUL_SWITCH) is not None, has_sites=has_sites
         )
 
-    def prepare(self, labels: Labels) -> None:
-        """Serve the cluster set if a name is in it and a service has failover. Other names are not worth that scan."""
-        if not self.mirrors.all_sites and is_within(key_of(labels), sites.CLUSTERSET_ZONE):
-            self._choose_origin(has_sites=_has_failover(self._source))
+    def resolve(self, labels: Labels, rtype: int) -> Response:
+        """Return the response to a query.
+
+        Without mirrored instances, it takes a scan to tell whether the cluster set is served. That is done only if the
+        name or its CNAME leads there.
+        """
+        response = resolve(self, labels, rtype)
+        last = response.answer[-1] if response.answer else None
+        target = from_wire(last.data[0][2:]) if last is not None and last.rtype == codes.CNAME else labels
+        may_be_served = not self.mirrors.all_sites and is_within(key_of(target), sites.CLUSTERSET_ZONE)
+        if not may_be_served or not _has_site_sync_or_failover(self._source):
+            return response
+        self._choose_origin(has_sites=True)
+        return resolve(self, labels, rtype)
 
     @property
     def serial(self) -> int:
@@ -184,7 +216,12 @@ class StoreCatalog:
         view = self._views.get((namespace, service))
         if view is None:
             view = self._views[namespace, service] = self._build_view(_decode_label(namespace), _decode_label(service))
-        return view if view.exists() or (view.failover and has_failover_instances(self, view)) else None
+        return view if view.exists() or (view.failover and self._has_failover_instances(view)) else None
+
+    def _has_failover_instances(self, local: ServiceView) -> bool:
+        """Like :func:`discovery.dns.zone.catalog.has_failover_instances`, without indexing a site."""
+        listed = (site for site in self._source.service_sites(*local.key) if may_fail_over(local.failover, site))
+        return any(self._ready_at(*local.key, site) for site in listed)
 
     def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceView | None:
         """Return a service at another site if it has a ready instance there."""
@@ -192,10 +229,44 @@ class StoreCatalog:
             return None
         view = self._site_views.get((namespace, service, site))
         if view is None:
+            specs = self._ready_at(namespace.decode(), service.decode(), site)
+            self._charge(len(specs))
             local = self._configured_view(namespace.decode(), service.decode())
             view = self._site_views[namespace, service, site] = SiteView.of(local, site, self._network, None)
-            self._add_instances(view, sites.mirror_namespace(namespace.decode(), site), service.decode())
+            for spec in sorted(specs, key=attrgetter("id")):
+                view.put(spec)
         return view if view.has_instances() else None
+
+    def _ready_at(self, namespace: str, service: str, site: str) -> list[Instance]:
+        records = self._source.instances(sites.mirror_namespace(namespace, site), service).values()
+        return [spec for record in records if (spec := record.spec).status == "ready"]
+
+    def _charge(self, count: int) -> None:
+        """Count the instances of a site that is about to be indexed. The first site is free, like a local service."""
+        is_first = not self._mirrored_count
+        self._mirrored_count += count
+        if count and not is_first and self._mirrored_count > limits.RESOLVE_MIRRORED_MAX:
+            rule = f"needs more than {limits.RESOLVE_MIRRORED_MAX} instances of other sites: query the DNS port instead"
+            raise InvalidInput(f"name {rule}")
+
+    def find_everywhere(self, namespace: bytes, service: bytes, is_wanted: InstanceFilter) -> dict[str, ServiceView]:
+        """Return the views of a service by site, each with enough wanted instances for one answer."""
+        if sites.SEPARATOR.encode() in namespace:
+            return {}
+        key = _decode_label(namespace), _decode_label(service)
+        views = {}
+        for site in sorted({self.origin.site, *self.mirrors.sites(namespace, service)}):
+            view = self._configured_view(*key)
+            if site == self.origin.site:
+                records = self._source.instances(*key).values()
+                specs = [record.spec for record in records if is_published(record.spec, view.settings)]
+            else:
+                specs = self._ready_at(*key, site)
+            if specs:
+                views[site] = view
+                for spec in _sample(specs, is_wanted, self.origin.settings.max_answers):
+                    view.put(spec)
+        return views
 
     def _configured_view(self, namespace: str, service: str) -> ServiceView:
         view = self.origin.new_view(namespace, service, self._network)
@@ -211,13 +282,10 @@ class StoreCatalog:
                 specs = (consul_keys.dns_instance(key, record.value) for key, record in self._source.keys(prefix))
                 for spec in filter(None, specs):
                     view.put(spec)
-        self._add_instances(view, namespace, service)
-        return view
-
-    def _add_instances(self, view: ServiceView, namespace: str, service: str) -> None:
         instances = self._source.instances(namespace, service)
         for instance_id in sorted(instances):
             view.put(instances[instance_id].spec)
+        return view
 
     def has_namespace(self, namespace: bytes) -> bool:
         """Return whether any name exists below ``<namespace>.svc``."""
@@ -316,6 +384,12 @@ class Resolver:
         """The server's limit on the TTL of a registration's records, in seconds."""
         return self._origin.settings.ttl
 
+    @property
+    def service_zones(self) -> tuple[str, ...]:
+        """The zones in which the names below ``svc`` can only be those of services."""
+        clusterset = self._origin.for_cluster(consul_zone=True, has_sites=True).clusterset
+        return (self._zone,) if clusterset is None else (self._zone, clusterset.name)
+
     def alias_rule(self, alias: str) -> str | None:
         """Return the rule that an alias violates under this server's zones, or ``None`` if it is allowed."""
         return self._origin.zones.alias_rule(alias)
@@ -344,7 +418,7 @@ class Resolver:
             client: the source address to assume. An empty string means a client on no known network.
 
         Raises:
-            InvalidInput: if the name or the type is invalid.
+            InvalidInput: if the name or the type is invalid, or the query needs too many instances of other sites.
         """
         labels, rtype = _parse_name(name), _parse_type(type)
         network = self._networks.match(ipaddress.ip_address(client).packed) if client else None
@@ -353,8 +427,7 @@ class Resolver:
         if source is None:
             return {"rcode": codes.RCODE_TEXT[codes.SERVFAIL], "answers": [], "stale": True, "ttl_max": ttl_max}
         catalog = StoreCatalog(self._origin, source, network)
-        catalog.prepare(labels)
-        response = resolve(catalog, labels, rtype)
+        response = catalog.resolve(labels, rtype)
         records = [record for rrset in response.answer for record in _format_records(rrset, labels)]
         return {
             "rcode": codes.RCODE_TEXT[response.rcode],

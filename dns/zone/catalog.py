@@ -29,13 +29,7 @@ from discovery.dns.zone import reverse
 from discovery.dns.zone.aliases import Aliases, AliasTable, top_label
 from discovery.dns.zone.budget import IndexBudget
 from discovery.dns.zone.instance import Addresses, address_rdata, rdata
-from discovery.dns.zone.mirrors import (
-    Mirrors,
-    MirrorTable,
-    SiteView,
-    may_fail_over,
-    without_unused_origin,
-)
+from discovery.dns.zone.mirrors import Mirrors, MirrorTable, SiteView, may_fail_over, without_unused_origin
 from discovery.dns.zone.ptr_index import PtrIndex
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.rotation import RoundRobin
@@ -44,6 +38,7 @@ from discovery.dns.zone.settings import Settings
 from discovery.feed import consul_keys
 from discovery.model import Instance, Service
 
+InstanceFilter = Callable[[Instance], bool]
 _SOA_TIMES: Final = struct.Struct("!IIIII")
 _SERVICE_OF: Final = attrgetter("namespace", "service")
 _MIRROR_OF: Final = attrgetter("mirror")
@@ -58,8 +53,8 @@ ADDRESS_SIZES: Final = {codes.A: 2 + 4, codes.AAAA: 2 + 16}  # RDATA with its le
 HINFO_RFC8482: Final = rdata(b"\x07RFC8482\x00")
 CONSUL_SWITCH: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[consul_names.SETTINGS])
 """The pseudo-service that exists while the cluster settings enable the Consul zone."""
-STALE_SITES: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[sync_keys.SITE_ROOT])
-"""The pseudo-service that has an instance for each stale site."""
+SITE_SYNCS: Final = tuple(part.encode() for part in consul_keys.DNS_LOCATIONS[sync_keys.SITE_ROOT])
+"""The pseudo-service that has an instance for each replica of a site's sync, and for each stale site."""
 CONSUL_LABELS: Final = (b"service", b"node", b"addr", b"query", b"dc", *name.CONSUL_NS_LABELS)
 """The labels directly below the apex of the Consul zone, besides the datacenter and those of ``_SERVICE._TAG``."""
 
@@ -86,7 +81,8 @@ class Origin:
         static_view: stands in for a service in the cached responses that depend only on aliases and static records.
         consul: the origin of the Consul zone, if there is one. See :meth:`for_cluster`.
         clusterset: the origin of ``clusterset.local``, while it is served. See :meth:`for_cluster`.
-        datacenter: the datacenter's label in the Consul zone, which is also the name of this site.
+        site: the name of this site.
+        datacenter: that name as a label in the Consul zone.
         forwarded_datacenters: the labels below the automatic Consul zone that have a forward zone. Their names are
             not local.
         position: the position of all clients, which is that of this agent.
@@ -120,7 +116,8 @@ class Origin:
         self._reverse_lengths = sorted({len(labels) for labels in self.reverse_zones}, reverse=True)
         self.consul: Origin | None = None
         self.clusterset: Origin | None = None
-        self.datacenter = settings.datacenter.lower().encode()
+        self.site = settings.datacenter.lower()
+        self.datacenter = self.site.encode()
         self.forwarded_datacenters: frozenset[bytes] = frozenset()
         self._without_consul = self
         plain = replace(settings, consul_zone="", consul_auto=False)
@@ -261,6 +258,9 @@ class Catalog(Protocol):
     def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceView | None:
         """Return a service at another site if it has a ready instance there."""
 
+    def find_everywhere(self, namespace: bytes, service: bytes, is_wanted: InstanceFilter) -> dict[str, ServiceView]:
+        """Like :func:`views_by_site`. A view may be reduced to enough wanted instances for one answer."""
+
     def has_namespace(self, namespace: bytes) -> bool:
         """Return whether any name exists below ``<namespace>.svc``."""
 
@@ -289,7 +289,7 @@ class Zone:
     def __init__(self, origin: Origin, index_bytes_max: int = limits.DNS_INDEX_BYTES_MAX) -> None:
         self._configured = origin
         self.origin = origin.for_cluster(consul_zone=False)
-        self._has_consul_zone = False
+        self._has_consul_zone = self._has_site_syncs = False
         self.serial = 0
         self.aliases: Final = AliasTable(origin.zones, origin.static_labels)
         self.budget: Final = IndexBudget(index_bytes_max)
@@ -311,6 +311,10 @@ class Zone:
         """Return a service at another site if it has a ready instance there."""
         view = self.mirrors.sites(namespace, service).get(site)
         return view if view is not None and view.has_instances() else None
+
+    def find_everywhere(self, namespace: bytes, service: bytes, is_wanted: InstanceFilter) -> dict[str, ServiceView]:
+        """Return the complete views of a service by site."""
+        return views_by_site(self, namespace, service)
 
     def has_namespace(self, namespace: bytes) -> bool:
         """Return whether any name exists below ``<namespace>.svc``."""
@@ -463,7 +467,7 @@ class Zone:
             self._reindex(local, local.types())
 
     def _choose_origin(self) -> None:
-        has_sites = bool(self.mirrors.all_sites or self._with_failover)
+        has_sites = self._has_site_syncs or bool(self.mirrors.all_sites or self._with_failover)
         self.origin = self._configured.for_cluster(consul_zone=self._has_consul_zone, has_sites=has_sites)
 
     def _configure(self, view: ServiceView, settings: Service | None) -> tuple[list[Instance], list[Instance]]:
@@ -517,11 +521,13 @@ class Zone:
             self._absent[namespace, view.name] = view
 
     def _on_pseudo_change(self, view: ServiceView) -> None:
-        """Apply a change of the cluster settings or of the stale sites."""
+        """Apply a change of the cluster settings or of the syncs that mirror sites."""
         if (view.namespace, view.name) == CONSUL_SWITCH:
             self._has_consul_zone = view.exists()
             self._choose_origin()
-        elif (view.namespace, view.name) == STALE_SITES:
+        elif (view.namespace, view.name) == SITE_SYNCS:
+            self._has_site_syncs = view.exists()
+            self._choose_origin()
             stale = frozenset(filter(None, map(sync_keys.stale_site, view.published)))
             if stale != self.mirrors.stale:
                 self.mirrors.stale = stale
@@ -540,6 +546,19 @@ class Zone:
             types[key].add(view, None)
         if not types:
             del self._types[view.namespace]
+
+
+def find_at(catalog: Catalog, namespace: bytes, service: bytes, site: str) -> ServiceView | None:
+    """Return a service at this site or at another, if it has a published instance there."""
+    is_local = site == catalog.origin.site
+    view = catalog.find(namespace, service) if is_local else catalog.find_mirror(namespace, service, site)
+    return view if view is not None and view.has_instances() else None
+
+
+def views_by_site(catalog: Catalog, namespace: bytes, service: bytes) -> dict[str, ServiceView]:
+    """Return the views of a service that have a published instance, including the local one, sorted by site."""
+    names = sorted({catalog.origin.site, *catalog.mirrors.sites(namespace, service)})
+    return {site: view for site in names if (view := find_at(catalog, namespace, service, site)) is not None}
 
 
 def has_failover_instances(catalog: Catalog, local: ServiceView) -> bool:

@@ -10,7 +10,7 @@ import ipaddress
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from discovery.dns.zone.catalog import Origin, Zone
+from discovery.dns.zone.catalog import InstanceFilter, Origin, Zone, views_by_site
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.service import ServiceType, ServiceView
 
@@ -79,6 +79,10 @@ class NetworkCatalog:
         """Return a service at another site if it has a ready instance there."""
         view = self._zone.find_mirror(namespace, service, site)
         return None if view is None else view.network_views.get(self._network, view)
+
+    def find_everywhere(self, namespace: bytes, service: bytes, is_wanted: InstanceFilter) -> dict[str, ServiceView]:
+        """Return the complete views of a service by site."""
+        return views_by_site(self, namespace, service)
 
     def has_namespace(self, namespace: bytes) -> bool:
         """Return whether any name exists below ``<namespace>.svc``."""

@@ -43,6 +43,7 @@ class Registry:
     consul_zone: bool = False  # the cluster setting
     queries: dict[str, dict[str, Any]] = field(default_factory=dict)  # Consul prepared queries: definition by name
     stale_sites: set[str] = field(default_factory=set)
+    other_keys: set[str] = field(default_factory=set)
 
     def put(self, *specs: Instance | Service) -> Registry:
         """Add instances and service settings."""
@@ -108,13 +109,14 @@ class Registry:
         return sorted({key[1] for key in (*self.specs, *self.settings) if key[0] == namespace})
 
     def keys(self, prefix: str) -> Sequence[tuple[str, KeyRecord]]:
-        """Return the keys of the Consul nodes, the prepared queries, the cluster settings and the stale marks."""
+        """Return the keys of the Consul nodes, the prepared queries, the cluster settings and the syncs."""
         values: dict[str, dict[str, Any]] = {
             **{
                 f"{consul_names.NODES}{name}": {"name": name, **({"address": node} if isinstance(node, str) else node)}
                 for name, node in self.nodes.items()
             },
             **{sync_keys.stale_key(sync_keys.site_sync(site)): {"since": 1} for site in sorted(self.stale_sites)},
+            **{key: {} for key in sorted(self.other_keys)},
             consul_names.SETTINGS: {"consul_zone": self.consul_zone},
             **{
                 f"{consul_names.QUERIES}{name}": {"name": name, **definition}

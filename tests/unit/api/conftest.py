@@ -195,6 +195,7 @@ class EchoResolver:
     """A resolver that echoes the query."""
 
     ttl_max = 5
+    service_zones = ("cluster.local", "clusterset.local")
 
     def __init__(self) -> None:
         self.zones = Zones("cluster.local", "consul", ("corp.internal",))

@@ -46,10 +46,11 @@ def test_older_formats_get_no_mirrors_or_query_failover(format: int) -> None:
     assert sent(query, format).record.spec.meta == (("service", "web"),)
 
 
-def test_only_stale_marks_of_sites_reach_workers() -> None:
-    keys = ["sync/cluster/east/stale", "sync/cluster/east/replicas/stale", "sync/cluster/stale", "sync/etcd/east/stale"]
+def test_only_replica_keys_and_stale_marks_of_sites_reach_workers() -> None:
+    keys = ["sync/cluster/east/stale", "sync/cluster/east/replica/7", "sync/cluster/east/lease/stale"]
+    keys += ["sync/cluster/stale", "sync/etcd/east/stale", "sync/etcd/east/replica/7"]
     changes = [Change("delete", "key", "", "", key, None) for key in keys]
-    assert frames.view_changes(changes) == (frames.DropInstance("", "stale", keys[0]),)
+    assert frames.view_changes(changes) == tuple(frames.DropInstance("", "sync", key) for key in keys[:2])
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ import dnslib
 import pytest
 from msgspec.structs import replace
 
+from discovery import limits
 from discovery.core import sites, static_records
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.server.network_responder import make_responder
@@ -18,6 +19,7 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.zone import service
 from discovery.dns.zone.catalog import Origin, Zone
 from discovery.dns.zone.settings import Settings
+from discovery.errors import InvalidInput
 from discovery.feed import consul_keys
 from discovery.model import Instance, Mirror, MirroredCheck, Policy, Service
 from harness.fakes.dns_case import ZONE, Case, Registry, check, instance, query_packet, responder
@@ -58,6 +60,11 @@ def ask(server: Responder, name: str, rtype: str = "A") -> Outcome:
     return outcome(server.handle_datagram(query_packet(name, rtype, edns=4096)))
 
 
+def ask_api(registry: Registry, name: str, rtype: str = "A", settings: Settings = HERE) -> Outcome:
+    result = Resolver(ZONE, settings, lambda: registry, lambda: False).query(name, rtype)
+    return result["rcode"], frozenset(record["data"].split()[-1] for record in result["answers"])
+
+
 def zone_of(server: Responder) -> Zone:
     assert isinstance(server.catalog, Zone)
     return server.catalog
@@ -72,7 +79,7 @@ class Model:
     def __init__(self, registry: Registry) -> None:
         self.registry = registry
         self.policy = registry.settings.get(("default", "web"), Service("default", "web")).policy
-        self.has_zone = bool(registry.all_sites() or (self.policy and self.policy.failover))
+        self.has_zone = bool(registry.all_sites() or registry.stale_sites or (self.policy and self.policy.failover))
 
     def ready(self, site: str, tag: str = "", port: str = "") -> list[Instance]:
         records = self.registry.instances(f"default@{site}" if site else "default", "web").values()
@@ -341,6 +348,7 @@ def test_clusterset_yields_to_configured_zones(settings: Settings, zone: str, is
     server = responder(Registry().put(at("east", "a", "10.0.1.1")), settings, zone)
     assert (ask(server, SET) == found("10.0.1.1")) == is_served
     assert ask(server, "local") != NXDOMAIN
+    assert Resolver(zone, settings, Registry, bool).service_zones == (zone, *["clusterset.local"] * is_served)
 
 
 def test_clusterset_yields_to_static_records() -> None:
@@ -374,6 +382,63 @@ def test_first_mirror_of_a_service_invalidates_its_clusterset_answer() -> None:
     assert (ask(server, SET), ask(server, SET), server.cache_hits) == (found("10.0.0.1"), found("10.0.0.1"), 1)
     zone_of(server).put_instance(at("east", "a", "10.0.1.1"))
     assert ask(server, SET) == found("10.0.0.1", "10.0.1.1")
+
+
+@pytest.mark.parametrize("key", ["sync/cluster/east/replica/7", "sync/cluster/east/stale"])
+def test_clusterset_keeps_local_instances_while_a_synced_site_has_none(key: str) -> None:
+    registry = Registry(other_keys={key}).put(at("", "a", "10.0.0.1"))
+    server = responder(registry, HERE)
+    assert ask(server, SET) == ask_api(registry, SET) == found("10.0.0.1")
+    assert zone_of(server).mirrors.stale == ({"east"} if key.endswith("stale") else set())
+    mark = consul_keys.dns_instance(key, b"")
+    assert mark is not None
+    zone_of(server).drop_instance("", mark.service, key)
+    assert zone_of(server).origin.clusterset is None
+
+
+def test_api_follows_cname_into_clusterset() -> None:
+    registry = Registry().put(at("", "a", "10.0.0.1"), Service("default", "db", type="external", external_name=SET))
+    name = f"db.default.svc.{ZONE}"
+    assert ask_api(registry, name) == ask(responder(registry, HERE), name) == found(f"{SET}.")
+    registry.put(failing_over("east"))
+    assert ask_api(registry, name) == ask(responder(registry, HERE), name) == found(f"{SET}.", "10.0.0.1")
+
+
+def large_sites() -> Registry:
+    """Return sites of 30 instances. The last of each differs from the others in all that a query can ask for."""
+    registry = Registry()
+    for number, site in enumerate(("", *SITES)):
+        registry.put(*(at(site, f"w{n}", f"10.0.{number}.{n}", ports={"http": 80}, priority=1) for n in range(28)))
+        registry.put(at(site, "twin", f"10.1.{number}.1", hostname="shared", priority=1))
+        registry.put(at(site, "z", f"fd00::{number + 1}", hostname="shared", ports={"dns/udp": 53}))
+    return registry
+
+
+def test_api_indexes_only_one_answer_per_site_for_clusterset(monkeypatch: pytest.MonkeyPatch) -> None:
+    registry, settings = large_sites(), replace(HERE, max_answers=4)
+    server = responder(registry, settings)
+    indexed: list[Instance] = []
+    put = service.ServiceView.put
+    monkeypatch.setattr(service.ServiceView, "put", lambda view, spec: indexed.append(spec) or put(view, spec))
+    for name, rtype in (
+        (SET, "AAAA"), (SET, "SRV"), (SET, "TXT"), (f"_dns._udp.{SET}", "SRV"), (f"_dns._udp.{SET}", "A"),
+        (f"_dns._tcp.{SET}", "SRV"), (f"_udp.{SET}", "A"), (f"_sctp.{SET}", "A"),
+    ):  # fmt: skip
+        indexed.clear()
+        assert ask_api(registry, name, rtype, settings) == ask(server, name, rtype), (name, rtype)
+        assert len(indexed) <= 4 * 2 * 4
+    assert {address.split(".")[2] for address in ask_api(registry, SET, "A", settings)[1]} == set("0123")
+
+
+def test_api_refuses_to_index_many_failover_sites(monkeypatch: pytest.MonkeyPatch) -> None:
+    registry = large_sites().put(failing_over("*"))
+    assert ask_api(registry, f"v2._tag.{WEB}") == NXDOMAIN
+    monkeypatch.setattr(limits, "RESOLVE_MIRRORED_MAX", 20)
+    assert ask_api(registry, f"w1.west._site.{WEB}") == found("10.0.3.1")
+    with pytest.raises(InvalidInput, match="query the DNS port"):
+        ask_api(registry, f"v2._tag.{WEB}")
+    registry.specs = {key: spec for key, spec in registry.specs.items() if sites.is_mirror(key[0])}
+    assert ask_api(registry.put(failing_over("west", "east")), WEB, "AAAA") == found("fd00::4")
 
 
 def test_mirrors_leave_nothing_behind() -> None:
