@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 import signal
 import subprocess
 import sys
@@ -135,7 +136,9 @@ def test_fields_and_consul_names_are_mirrored(east: Node, west: Node) -> None:
     assert "warning" in [check["Status"] for check in health["Checks"]]
 
 
-def test_own_cluster_and_own_site_name_are_refused(east: Node, west: Node, link: Link) -> None:
+def test_own_cluster_own_site_name_and_a_mix_of_sites_are_refused(east: Node, west: Node, link: Link) -> None:
+    result = sync_once("--source", f"{east.url},{west.url}", "--server", west.url, "--site", "mix")
+    assert (result.returncode, "belong to different sites" in result.stderr) == (2, True), result.stderr
     result = sync_once("--source", link.url, "--server", east.url, "--site", "other")
     assert (result.returncode, "into itself" in result.stderr) == (2, True), result.stderr
     result = sync_once("--source", east.url, "--server", west.url, "--site", "WEST")
@@ -166,7 +169,8 @@ def test_source_restart_keeps_the_mirror_and_the_sync_starts_without_it(east: No
             east.restart()
 
 
-def test_silent_link_is_stale_and_compaction_causes_a_reload(east: Node, west: Node, link: Link, log: Path) -> None:
+def test_compaction_during_an_outage_causes_a_reload(east: Node, west: Node, link: Link, log: Path) -> None:
+    """The drill in ``tests/drills/test_sites.py`` waits for a silent link to become stale."""
     put(east, "gap", "a", A)
     put(east, "gap", "b", B)
     with running_sync(log, *options(link.url, west, "gap")):
@@ -178,9 +182,9 @@ def test_silent_link_is_stale_and_compaction_causes_a_reload(east: Node, west: N
         for number in range(limits.CHANGE_LOG_BYTES_MAX // limits.VALUE_BYTES_MAX + 2):
             assert east.request("PUT", "kv/filler", bytes([number]) * limits.VALUE_BYTES_MAX).status in (200, 201)
         east.request("DELETE", "kv/filler")
-        wait_for_stale(west, "gap")
         assert list(instances(west, "gap@gap")) == ["a", "b"]
         link.heal()
+        link.disconnect()
         wait_for_mirror(west, "gap@gap", {"b": B, "c": C})
         wait_for_stale(west, "gap", False)
         assert "cannot resume the watch" in log.read_text()
@@ -220,10 +224,11 @@ def test_restored_source_replaces_the_mirror(east: Node, west: Node, log: Path) 
         response = east.request("PUT", "snapshot?force=true", backup, timeout_s=WAIT_S)
         assert response.status == 200, response.body
         wait_for_mirror(west, "restore@restore", {"a": A})
+        assert "the source was restored or replaced" in log.read_text()
 
 
 def test_killed_sync_catches_up_on_a_service_of_several_pages(east: Node, west: Node, log: Path) -> None:
-    expected = {f"i{number:04}": f"10.1.{number >> 8}.{number & 255}" for number in range(1200)}
+    expected = {f"i{number:04}": f"10.1.{number >> 8}.{number & 255}" for number in range(1050)}
     items = [
         {"namespace": "pages", "service": "web", "id": id, "body": {"address": address, "ttl": None}}
         for id, address in expected.items()
@@ -234,12 +239,12 @@ def test_killed_sync_catches_up_on_a_service_of_several_pages(east: Node, west: 
         wait_for_mirror(west, "pages@pages", expected)
     before = instances(west, "pages@pages")
     delete(east, "pages", "i0000")
-    put(east, "pages", "i1199", A)
+    put(east, "pages", "i1049", A)
     del expected["i0000"]
     with running_sync(log, *options(east.url, west, "pages")):
-        wait_for_mirror(west, "pages@pages", expected | {"i1199": A})
+        wait_for_mirror(west, "pages@pages", expected | {"i1049": A})
     after = instances(west, "pages@pages")
-    assert [id for id in after if after[id]["revision"] != before[id]["revision"]] == ["i1199"]
+    assert [id for id in after if after[id]["revision"] != before[id]["revision"]] == ["i1049"]
 
 
 @pytest.mark.long
@@ -292,6 +297,11 @@ def test_source_failover_and_lost_quorum(west: Node, tmp_path: Path, log: Path) 
         wait_for_stale(west, "quorum", False)
 
 
+def issue_token(client: Client, file: Path, name: str, *rules: str) -> None:
+    body = json.dumps({"name": name, "allow": rules}).encode()
+    file.write_text(client.send("POST", "/api/v1/tokens", body).json()["token"])
+
+
 class SecureSite:
     """A site with its own CA that serves only HTTPS, and only with a token."""
 
@@ -310,13 +320,11 @@ class SecureSite:
         return Client([self.url], token_file=token_file, tls_context=lambda: client_tls.context(self.ca))
 
     def issue_token(self, name: str, *rules: str) -> None:
-        allow = [argument for rule in rules for argument in ("--allow", rule)]
-        connection = ["--server", self.url, "--ca-file", self.ca, "--token-file", self.node.data / "operator-token"]
-        secret = subprocess.check_output([PROGRAM, "tokens", "create", name, *allow, *connection])
-        self.token_file.write_bytes(secret)
+        with self.operator() as client:
+            issue_token(client, self.token_file, name, *rules)
 
 
-def test_tls_with_least_privilege_and_a_rotated_token(tmp_path: Path, log: Path) -> None:
+def test_tls_with_least_privilege_and_a_revoked_token(tmp_path: Path, log: Path) -> None:
     source, local = SecureSite(tmp_path, "east"), SecureSite(tmp_path, "west")
     with running(source.node, local.node), source.operator() as writer, local.operator() as reader:
 
@@ -330,21 +338,24 @@ def test_tls_with_least_privilege_and_a_rotated_token(tmp_path: Path, log: Path)
         source_ca, source_token = ("--source-ca", source.ca), ("--source-token-file", str(source.token_file))
         with running_sync(log, *base, "--ca-file", local.ca, *source_ca, *source_token):
             mirror("a")
-            source.issue_token("second", "read:shop")
             assert writer.write("DELETE", "/api/v1/tokens/first").ok
+            eventually(lambda: "revoked" in log.read_text(), WAIT_S, "the rejection of the token")
+            source.issue_token("second", "read:shop")
             mirror("b")
         for secret in (source.token_file, local.token_file):
             assert secret.read_text().strip() not in log.read_text()
 
         result = sync_once(*base, *source_token, "--ca-file", source.ca)
         assert (result.returncode, "certificate with --source-ca" in result.stderr) == (1, True), result.stderr
+        result = sync_once(*base, *source_ca, "--ca-file", local.ca)
+        assert (result.returncode, "required: pass --source-token-file" in result.stderr) == (1, True), result.stderr
 
 
 def test_each_token_goes_only_to_its_own_cluster(east: Node, west: Node, link: Link, tmp_path: Path) -> None:
     tokens = {node.id: tmp_path / node.id for node in (east, west)}
     for node in (east, west):
-        create = [PROGRAM, "tokens", "create", "sync", "--allow", "operate", "--server", node.url]
-        tokens[node.id].write_bytes(subprocess.check_output(create))
+        with Client([node.url]) as client:
+            issue_token(client, tokens[node.id], "sync", "operate")
     put(east, "tokens", "a", A)
     with contextlib.closing(Link(west.http_port)) as local:
         base = ("--source", link.url, "--server", local.url, "-n", "tokens", "--site", "tokens")

@@ -73,14 +73,22 @@ def cluster(
     from discovery.sync.cluster.adapter import ClusterAdapter, SourceCheck, conflict
     from discovery.sync.cluster.remote import Remote
 
-    remote = Remote(_source_urls(source), "", source.token_file, source.tls_context, ca_option="--source-ca")
+    remote = Remote(_source_urls(source), "", source.token_file, source.tls_context, is_source=True)
     client = common.connect()
     local = Remote(client.servers, client.token, client.token_file)
-    identity = _identity(remote) if site else _required_identity(remote)
+    try:
+        identity = _source_identity(remote, namespaces[0])
+    except SourceUnavailable as error:
+        if not site:
+            raise click.ClickException(
+                f"cannot read the name of the source's site: {error}\n"
+                "If the source is only down, pass --site to start without it."
+            ) from error
+        identity = None  # the sync reports the failure, and checks the source later
     site = site or _site_of(identity)
-    if reason := conflict(site, identity, _identity(local)):
+    if reason := conflict(site, identity, _local_identity(local)):
         raise click.UsageError(reason)
-    remote.verify = SourceCheck(site, local.identity)
+    remote.verify = SourceCheck(site, local.identity, identity.site if identity else "")
     logger.info("following %s as site %s", ", ".join(remote.urls), site)
     shared.run("cluster", site, ClusterAdapter(remote, site, namespaces), common)
 
@@ -102,21 +110,24 @@ def _source_urls(source: shared.SourceOptions) -> list[str]:
     return urls
 
 
-def _identity(remote: Remote) -> Identity | None:
-    """Return the identity of a cluster, or ``None`` if it is down. The sync reports that, and checks it later."""
+def _local_identity(local: Remote) -> Identity | None:
+    """Return the identity of the local cluster, or ``None`` if it is down."""
     try:
-        return remote.identity()
+        return local.identity()
     except SourceUnavailable:
         return None
 
 
-def _required_identity(remote: Remote) -> Identity:
-    try:
-        return remote.identity()
-    except SourceUnavailable as error:
-        raise click.ClickException(
-            f"cannot read the name of the source's site: {error}\nTo start while the source is down, pass --site."
-        ) from error
+def _source_identity(remote: Remote, namespace: str) -> Identity:
+    """Return the identity of the source, and reject servers of several sites. Raises SourceUnavailable."""
+    from discovery.sync.cluster.adapter import disagreement
+
+    identities = remote.identities()
+    if disagreement(identities):  # a node that is not current may have missed a restore
+        identities = {url: identities[url] for url in remote.current(namespace, list(identities))}
+    if reason := disagreement(identities):
+        raise click.UsageError(reason)
+    return max(identities.values(), key=lambda identity: identity.site)  # an older node does not report its site
 
 
 def _site_of(identity: Identity | None) -> str:

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import functools
+import logging
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
 
 from discovery.core import sites
 from discovery.sync.cluster import convert
 from discovery.sync.cluster.follower import Follower
 from discovery.sync.cluster.remote import Identity, Remote, parsing
 from discovery.sync.engine.adapter import Record, Sink
-from discovery.sync.engine.model import Coverage, Key, SourceUnavailable
+from discovery.sync.engine.model import Coverage, Key, SourceUnavailable, printable
+
+logger: Final = logging.getLogger(__name__)
 
 
 class ClusterAdapter:
@@ -54,31 +58,57 @@ def conflict(site: str, source: Identity | None, local: Identity | None) -> str:
     return ""
 
 
+def disagreement(identities: Mapping[str, Identity]) -> str:
+    """Return why the servers with these URLs are not of one site, or an empty string."""
+    histories = {identity.history for identity in identities.values()}
+    datacenters = {identity.site for identity in identities.values() if identity.site}
+    if len(histories) <= 1 and len(datacenters) <= 1:
+        return ""
+    servers = ", ".join(
+        f"{url} (datacenter {identity.site!r}, history {identity.history!r})"
+        for url, identity in sorted(identities.items())
+    )
+    return f"the servers in --source belong to different sites: {servers}; run one sync for each site"
+
+
 class SourceCheck:
     """The check of each source server before it is used. Either cluster may have been down when the sync started.
 
+    Any thread may call it.
+
     Args:
         read_local: returns the identity of the local cluster, or raises SourceUnavailable.
+        datacenter: that of the source, if it is known. Otherwise the first server that passes sets it.
     """
 
-    def __init__(self, site: str, read_local: Callable[[], Identity]) -> None:
+    def __init__(self, site: str, read_local: Callable[[], Identity], datacenter: str = "") -> None:
         self._site = site
         self._read_local = read_local
-        self._datacenter = ""
-        self._foreign_history = ""
+        self._datacenter = datacenter
+        self._histories: set[str] = set()  # those that have passed; each restore adds one
+        self._lock = threading.Lock()
 
     def __call__(self, source: Identity) -> None:
         """Raise SourceUnavailable if the server is of the local cluster, or of another site than the first one."""
-        if source.site and self._datacenter and source.site != self._datacenter:
-            raise SourceUnavailable(
-                f"a source server is in the datacenter {source.site!r} instead of {self._datacenter!r}; "
-                "check --source, or restart the sync if the site was renamed"
-            )
-        if source.history != self._foreign_history:
+        if source.history not in self._histories:
             try:
                 local = self._read_local()
             except SourceUnavailable as error:
                 raise SourceUnavailable(f"cannot compare the source with the local cluster: {error}") from None
             if reason := conflict(self._site, source, local):
                 raise SourceUnavailable(reason)
-        self._datacenter, self._foreign_history = self._datacenter or source.site, source.history
+        with self._lock:
+            self._admit(source)
+
+    def _admit(self, source: Identity) -> None:
+        if source.site and self._datacenter and source.site != self._datacenter:
+            raise SourceUnavailable(
+                f"a source server is in the datacenter {source.site!r} instead of {self._datacenter!r}; "
+                "check --source, or restart the sync if the site was renamed"
+            )
+        if not self._histories and source.site not in ("", self._site):
+            logger.warning("mirroring the datacenter %s as site %s", printable(source.site), self._site)
+        if self._histories and source.history not in self._histories:
+            logger.warning("the source was restored or replaced; the mirror takes its new state")
+        self._datacenter = self._datacenter or source.site
+        self._histories.add(source.history)

@@ -24,6 +24,10 @@ from discovery.sync.engine.model import SourceUnavailable
 TIMEOUT_S: Final = 2.0  # longer than an election
 PAGE_SIZE: Final = 1000
 HISTORY: Final = "x-registry-history"
+_SOURCE_REMEDIES: Final = {
+    f"--ca-file or {client_tls.CA_VARIABLE}": "--source-ca",
+    "send the header Authorization: Bearer TOKEN (CLI: --token-file)": "pass --source-token-file",
+}
 
 T = TypeVar("T")
 View = Mapping[str, Any]
@@ -59,7 +63,7 @@ class Remote:
 
     Args:
         token_file: a file that is read for every request, so that the token can be rotated.
-        ca_option: the option that error messages recommend for an untrusted certificate, instead of the usual ones.
+        is_source: error messages recommend the ``--source-*`` options instead of those for the local cluster.
 
     Attributes:
         verify: raises SourceUnavailable if a server belongs to the wrong cluster.
@@ -67,13 +71,13 @@ class Remote:
 
     def __init__(
         self, urls: Sequence[str], token: str = "", token_file: Path | None = None,
-        tls_context: ContextFactory = client_tls.context, ca_option: str = "",
+        tls_context: ContextFactory = client_tls.context, is_source: bool = False,
     ) -> None:  # fmt: skip
         self.urls: Final = tuple(urls)
         self._token, self._token_file = token, token_file
         self._tls_context = tls_context
         self.verify: Callable[[Identity], object] = lambda _: None
-        self._ca_option = ca_option
+        self._is_source = is_source
         self._read_lock = threading.Lock()
         self._reader: tuple[Client, Server] | None = None
 
@@ -88,20 +92,27 @@ class Remote:
         try:
             return client.get(target) if read_body is None else client.send("GET", target, read_body=read_body)
         except Unreachable as error:
-            reason = printable(str(error).partition("\n")[2].strip())
-            if self._ca_option:
-                reason = reason.replace(f"--ca-file or {client_tls.CA_VARIABLE}", self._ca_option)
-            raise SourceUnavailable(reason) from None
+            raise self._failure(printable(str(error).partition("\n")[2].strip())) from None
+
+    def _failure(self, reason: str) -> SourceUnavailable:
+        if self._is_source:
+            for remedy, replacement in _SOURCE_REMEDIES.items():
+                reason = reason.replace(remedy, replacement)
+        return SourceUnavailable(reason)
 
     def _get(self, client: Client, target: str) -> Response:
         response = self.send(client, target)
         if not response.ok:
-            raise rejection(response)
+            raise self._failure(str(rejection(response)))
         return response
 
     def identity(self) -> Identity:
         """Return the identity of the cluster, from the first server that responds. Raises SourceUnavailable."""
-        return _first(self.urls, self._identity_at)
+        return next(_results(self.urls, self._identity_at))
+
+    def identities(self) -> dict[str, Identity]:
+        """Return the identity at each server that responds, by URL. Raises SourceUnavailable if none does."""
+        return dict(_results(self.urls, lambda url: (url, self._identity_at(url))))
 
     def _identity_at(self, url: str) -> Identity:
         with self.client(url) as client:
@@ -114,16 +125,19 @@ class Remote:
 
     def select(self, namespace: str, urls: Sequence[str]) -> Server:
         """Return the first of ``urls`` to prove that it is current. Raises SourceUnavailable."""
+        return next(_results(urls, lambda url: self._check(url, namespace)))
 
-        def check(url: str) -> Server:
-            with self.client(url) as client:
-                identity = self._identify(client)
-                self.verify(identity)
-                server = Server(url, identity.history, "true" if identity.site else None)
-                self.probe(client, server, namespace)
-                return server
+    def current(self, namespace: str, urls: Sequence[str]) -> list[str]:
+        """Return all of ``urls`` that are current. Raises SourceUnavailable if none is."""
+        return [server.url for server in _results(urls, lambda url: self._check(url, namespace))]
 
-        return _first(urls, check)
+    def _check(self, url: str, namespace: str) -> Server:
+        with self.client(url) as client:
+            identity = self._identify(client)
+            server = Server(url, identity.history, "true" if identity.site else None)
+            self.probe(client, server, namespace)
+            self.verify(identity)
+            return server
 
     def probe(self, client: Client, server: Server, namespace: str) -> int:
         """Check that a server is current, and return the revision of the namespace. Raises SourceUnavailable."""
@@ -185,8 +199,12 @@ def parsing(url: str) -> Iterator[None]:
         ) from None
 
 
-def _first(urls: Sequence[str], attempt: Callable[[str], T]) -> T:
-    """Try all servers at once and return the first result, so that silent servers do not add up their timeouts."""
+def _results(urls: Sequence[str], attempt: Callable[[str], T]) -> Iterator[T]:
+    """Yield the results as they arrive. All servers are tried at once, so that their timeouts do not add up.
+
+    Raises:
+        SourceUnavailable: all attempts failed.
+    """
     outcomes: queue.SimpleQueue[T | Exception] = queue.SimpleQueue()
 
     def run(url: str) -> None:
@@ -197,12 +215,14 @@ def _first(urls: Sequence[str], attempt: Callable[[str], T]) -> T:
 
     for url in urls:
         threading.Thread(target=run, args=(url,), name="select-server", daemon=True).start()
-    reasons = set()
+    reasons = []
     for _ in urls:
         outcome = outcomes.get()
         if not isinstance(outcome, Exception):
-            return outcome
-        if not isinstance(outcome, SourceUnavailable):
+            yield outcome
+        elif isinstance(outcome, SourceUnavailable):
+            reasons.append(str(outcome))
+        else:
             raise outcome
-        reasons.add(str(outcome))
-    raise SourceUnavailable("; ".join(sorted(reasons)))
+    if len(reasons) == len(urls):
+        raise SourceUnavailable("; ".join(sorted(set(reasons))))

@@ -52,6 +52,12 @@ class Link:
         """Relay new connections again."""
         self._cut = False
 
+    def disconnect(self) -> None:
+        """End the present connections, so that their clients need not wait for a timeout."""
+        for flow in self._flows:
+            with contextlib.suppress(OSError):
+                flow.client.shutdown(socket.SHUT_RDWR)
+
     def close(self) -> None:
         """Close the listener and all connections."""
         for sock in (self._listener, *(sock for flow in self._flows for sock in (flow.client, flow.server))):

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from discovery.cli.sync.cluster import cluster
 from discovery.core import consul_names
 from discovery.sync.cluster import convert
-from discovery.sync.cluster.adapter import SourceCheck
+from discovery.sync.cluster.adapter import SourceCheck, disagreement
 from discovery.sync.cluster.remote import Identity, Remote
 from discovery.sync.engine.adapter import Malformed, Record
 from discovery.sync.engine.model import SourceUnavailable
@@ -68,6 +68,45 @@ def test_source_check_rejects_the_local_cluster_and_a_second_datacenter() -> Non
         check(Identity("north", "other"))
     with pytest.raises(SourceUnavailable, match="name of the local one"):
         SourceCheck("west", lambda: Identity("west", "local"))(Identity("east", "first"))
+
+
+def test_source_check_keeps_the_datacenter_that_named_the_site() -> None:
+    with pytest.raises(SourceUnavailable, match="'north' instead of 'east'"):
+        SourceCheck("east", lambda: Identity("west", "local"), "east")(Identity("north", "other"))
+
+
+@pytest.mark.parametrize(
+    ("other", "differs"),
+    [(("dc1", "first"), False), (("", "first"), False), (("dc1", "second"), True), (("north", "first"), True)],
+)
+def test_servers_disagree_by_history_or_datacenter(other: tuple[str, str], differs: bool) -> None:
+    assert bool(disagreement({"http://a": Identity("dc1", "first"), "http://b": Identity(*other)})) == differs
+
+
+def test_source_check_admits_one_of_two_datacenters_that_are_checked_at_once() -> None:
+    others = [Identity("north", "second")]
+
+    def read_local() -> Identity:
+        if others:
+            check(others.pop())  # as another thread would, while this request is in flight
+        return Identity("west", "local")
+
+    check = SourceCheck("east", read_local)
+    with pytest.raises(SourceUnavailable, match="'south' instead of 'north'"):
+        check(Identity("south", "first"))
+
+
+def test_source_check_warns_of_another_name_and_of_a_new_history(caplog: pytest.LogCaptureFixture) -> None:
+    check = SourceCheck("east", lambda: Identity("west", "local"))
+    for history in ("first", "first", "second", "second"):
+        check(Identity("north", history))
+    renamed, replaced = caplog.messages
+    assert "datacenter north as site east" in renamed
+    assert "restored or replaced" in replaced
+    caplog.clear()
+    for datacenter in ("east", ""):
+        SourceCheck("east", lambda: Identity("west", "local"))(Identity(datacenter, "first"))
+    assert not caplog.messages
 
 
 @pytest.mark.parametrize("response", [(200, b"<html>"), (200, []), (200, {"datacenter": 1}), (200, {})])
