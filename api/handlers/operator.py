@@ -162,13 +162,14 @@ def _client(call: Call) -> str:
 def _resource_of(call: Call, name: str, kind: str) -> AccessTarget:
     """Return the service or namespace that the client must be allowed to read to resolve ``name``.
 
-    An alias requires access to its service. Any other name outside ``svc.ZONE``, or one with escapes, could reveal any
-    service, so it requires access to everything.
+    An alias requires access to its service. Any other name outside ``svc.ZONE`` and ``svc.clusterset.local``, or one
+    with escapes, could reveal any service, so it requires access to everything.
     """
-    text, suffix = codec.ascii_lower(name).removesuffix("."), f".svc.{call.app.zone.lower()}"
+    text = codec.ascii_lower(name).removesuffix(".")
     if "\\" in text or not text.isascii():
         return EVERYTHING
-    if not text.endswith(suffix):
+    suffix = next(filter(text.endswith, [f".svc.{zone}" for zone in call.app.resolver.service_zones]), None)
+    if suffix is None:
         owner = call.app.resolver.service_of_alias(text, kind)
         # The error for a service that the client may not read would reveal who owns the alias.
         return AccessTarget(*owner) if owner is not None and call.can_read(*owner) else EVERYTHING

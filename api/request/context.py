@@ -78,6 +78,10 @@ class Resolver(Protocol):
     def ttl_max(self) -> int:
         """The zone's maximum TTL in seconds."""
 
+    @property
+    def service_zones(self) -> tuple[str, ...]:
+        """The zones in which the names below ``svc`` can only be those of services."""
+
     def alias_rule(self, alias: str) -> str | None:
         """Return the rule that keeps this node's zones from serving an alias, or ``None``."""
 

@@ -408,6 +408,8 @@ async def test_resolve_needs_read_permission_on_the_name(closed: Any, monkeypatc
     for name, status_a, status_web in (
         (f"web.a.{svc}", 200, 200), (f"_http._tcp.Web.A.{svc}.", 200, 200), (f"x.web.a.{svc}", 200, 200),
         (f"db.a.{svc}", 200, 403), (f"_http._tcp.a.{svc}", 200, 403), (f"a.{svc}", 200, 403),
+        ("x.east.web.a.svc.clusterset.local", 200, 200), ("db.a.svc.clusterset.local.", 200, 403),
+        ("web.b.svc.clusterset.local", 403, 403), ("svc.clusterset.local", 403, 403),
         (f"web.b.{svc}", 403, 403), (f"web%5C.a.{svc}", 403, 403), (svc, 403, 403), ("1.0.0.10.in-addr.arpa", 403, 403),
     ):  # fmt: skip
         assert (await resolve(name, a), await resolve(name, web)) == (status_a, status_web), name
