@@ -139,6 +139,7 @@ function factsOf(item, outcome) {
   return [
     ["Origin", isMirrored(item) ? [`It is ${originOf(item)}, and can be changed only at its source.`] : []],
     ["Source node", item.mirror?.node ? [item.mirror.node] : []],
+    ["Source checks", (item.mirror?.checks ?? []).map((check) => `${check.status}: ${check.name || check.id}`)],
     ["Consul name", consul ? [consul.service] : []],
     ["Consul ID", consul ? [consul.id] : []],
     ["DNS", item.dns],

@@ -1,5 +1,6 @@
 // The client's copy of the registry: live instances from the watch, and failed instances from the events.
 
+import { siteOf } from "./syncs.js";
 import { printable } from "./text.js";
 
 export const FAILURES = new Set(["expired", "container_died", "check_failed"]);
@@ -24,6 +25,7 @@ class Service {
     this.namespace = namespace;
     this.name = name;
     this.key = `${namespace}/${name}`;
+    this.site = siteOf(namespace);
   }
 
   put(instance) {
@@ -134,8 +136,10 @@ export class Registry {
     if (service.empty && this.services.delete(service.key)) this.#order = null;
   }
 
+  /** The services by name: first the local ones, then those of each other site. */
   get sorted() {
-    return (this.#order ??= [...this.services.values()].sort((a, b) => ORDER.compare(a.key, b.key)));
+    return (this.#order ??= [...this.services.values()]
+      .sort((a, b) => (a.site === b.site ? ORDER.compare(a.key, b.key) : a.site < b.site ? -1 : 1)));
   }
 
   /** The services by name, with those that have recent failures first. */

@@ -122,7 +122,8 @@ def test_selection_is_displayed_and_follows_changes(page: Any, node: Node, audit
 def test_failover_syncs_and_mirrored_instances_are_displayed(page: Any, node: Node, audit: Audit) -> None:
     path, stale_key = "namespaces/default/services/roam", "kv/sync/cluster/east/stale"
     node.register("roam", "r-0", "10.0.6.1", status="not_ready", ttl=None)
-    mirror = {"sync": "cluster/east", "node": MARKUP}
+    checks = [{"id": "disk", "name": HOSTILE, "status": "warning"}]
+    mirror = {"sync": "cluster/east", "node": HOSTILE, "checks": checks}
     assert node.register("roam", "r-0", "10.1.6.1", "default@east", mirror=mirror, ttl=None).status == 201
     page.goto(f"{node.url}/ui#default/roam")
     page.locator("#policy", has_text="the service has no failover to east").wait_for()
@@ -133,12 +134,14 @@ def test_failover_syncs_and_mirrored_instances_are_displayed(page: Any, node: No
     node.request("PUT", stale_key, {"since": 1, "reason": HOSTILE})
     page.locator("#policy", has_text="That site is unreachable").wait_for()
     sync = page.locator("#syncs li", has_text="cluster/east stale since")
-    assert MARKUP in sync.get_attribute("title")
+    assert sync.get_attribute("title") == ESCAPED
+    places = page.locator("#services .place").all_inner_texts()
+    assert places.index("system") < places.index("default@east")
     audit("failover")
     page.goto(f"{node.url}/ui#default@east/roam")
     page.locator("#table .instance", has_text="mirrored by cluster/east (stale)").press("Enter")
     page.locator("#instance-facts", has_text="can be changed only at its source").wait_for()
-    assert MARKUP in page.locator("#instance-facts").inner_text()
+    assert {ESCAPED, f"warning: {ESCAPED}"} <= set(page.locator("#instance-facts dd").all_inner_texts())
     assert page.locator("#instance-actions button").count() == 0
     node.request("DELETE", stale_key)
     page.locator("#instance-facts", has_text="(stale)").wait_for(state="detached")
