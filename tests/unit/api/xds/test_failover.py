@@ -53,3 +53,13 @@ async def test_mirror_namespaces_have_no_clusters_and_no_routes(xds: Any, servic
     await services.remove("web", "a", EAST)
     [host] = (await envoy.receive()).resources["discovery"].virtual_hosts
     assert [route.route.cluster for route in host.routes] == ["web.default"]
+
+
+async def test_local_host_names_do_not_prevent_a_failover(xds: Any, services: Any) -> None:
+    """EDS cannot carry a host name, so Envoy would otherwise have no endpoint."""
+    await services.put("web", "a", "web.example.org")
+    await services.put("web", "a", "10.1.0.1", namespace=EAST)
+    await services.configure("web", policy=Policy(failover=("east",)))
+    envoy = await xds.envoy()
+    envoy.send(ENDPOINTS, "web.default")
+    assert [host for _, host, _, _ in (await envoy.receive()).resources["web.default"]] == ["10.1.0.1"]
