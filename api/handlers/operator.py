@@ -19,7 +19,7 @@ from discovery.api.request.pagination import SLICE
 from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec, requests, views
 from discovery.api.schema.responses import Cluster, Health, Member, Quota, Role
-from discovery.core import sites
+from discovery.core import sites, validation
 from discovery.core.acl import EVERYTHING, AccessTarget
 from discovery.errors import FieldError, Unavailable
 from discovery.model import Event
@@ -49,7 +49,8 @@ async def events(call: Call) -> web.StreamResponse:
     index, revision = index_of(store, topics.events(call)), store.revision
     candidates = store.events(since, namespace, service)
     if (site := call.option("site")) is not None:
-        suffix = sites.mirror_namespace("", requests.name("site", site))
+        codec.reject_all(validation.site(site := codec.ascii_lower(site)))
+        suffix = sites.mirror_namespace("", site)
         candidates = [event for event in candidates if event.namespace.endswith(suffix)]
     items = await _last_events(call, candidates, limit)
     return call.read_response({"events": items}, index, revision)

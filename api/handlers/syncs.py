@@ -43,7 +43,7 @@ async def list_syncs(call: Call) -> web.StreamResponse:
     store, items = call.store, []
     for kind, name in _candidates(store):
         await read_budget.checkpoint()
-        if model.is_label(kind) and model.is_name(name) and (view := _view(call, store, kind, name)):
+        if model.is_label(kind) and sites.NAME.fullmatch(name) and (view := _view(call, store, kind, name)):
             items.append(view)
     body: Syncs = {"syncs": items, "revision": store.revision}
     return call.app.respond(200, codec.encode(body), JSON)

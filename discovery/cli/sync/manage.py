@@ -13,7 +13,7 @@ from discovery import limits, model
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
 from discovery.client.http import API, Client
-from discovery.core import inputs, sync_keys
+from discovery.core import inputs, sites, sync_keys
 
 REAPPEAR_S: Final = 3.0  # a running replica restores its keys within a few polls
 _HEADINGS: Final = ("SYNC", "STATE", "REPLICAS", "CONNECTED", "INSTANCES", "STALE SINCE", "REASON")
@@ -42,7 +42,7 @@ def _state(view: dict[str, Any]) -> str:
 
 def _parse_sync(ctx: click.Context, param: click.Parameter, value: str) -> tuple[str, str]:
     kind, _, name = map(inputs.name, value.partition("/"))
-    if not (model.is_label(kind) and model.is_name(name)):
+    if not (model.is_label(kind) and sites.NAME.fullmatch(name)):
         raise click.BadParameter(f"{value!r} must be KIND/NAME, as `discovery sync status` prints it")
     return kind, name
 

@@ -60,3 +60,13 @@ async def test_watch_has_the_mirrors_and_stale_marks_but_no_key(client: Any, reg
 )
 async def test_sites_need_a_local_service(client: Any, path: str) -> None:
     assert (await client.request("GET", path)).status == 400
+
+
+async def test_site_name_may_start_with_an_underscore(client: Any, registry: Any) -> None:
+    await register(registry, "default@_lab")
+    await register(registry, "default@east")
+    await client.request("PUT", STALE.replace("east", "_lab"), b"{}")
+    events = (await client.request("GET", "/api/v1/events?site=_Lab")).json["events"]
+    assert [event["namespace"] for event in events] == ["default@_lab"]
+    assert [each["sync"] for each in (await client.request("GET", "/api/v1/syncs")).json["syncs"]] == ["cluster/_lab"]
+    assert (await client.request("GET", "/api/v1/events?site=a.b")).status == 400
