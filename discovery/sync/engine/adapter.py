@@ -7,7 +7,7 @@ records, restarts the adapter after a failure, and writes the differences to the
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
 import msgspec
@@ -40,6 +40,8 @@ class Malformed(msgspec.Struct, frozen=True, gc=False):
 
 
 Entry = Record | Malformed
+Unreadable = Callable[[Key, str], str]
+"""Given a service and an instance ID, returns the path of an unreadable entry that may hold it, or an empty string."""
 
 
 class Sink(Protocol):
@@ -50,6 +52,12 @@ class Sink(Protocol):
 
     def update(self, entries: Iterable[Entry] = (), deleted: Iterable[str] = ()) -> None:
         """Store entries and delete paths, in one step. After a resumed watch, this also marks the scope as current."""
+
+    def protect(self, unreadable: Unreadable) -> None:
+        """Keep the mirrored instances that may be in unreadable entries. The sync is stale while there are any.
+
+        Call this before such records are deleted, and after they are stored again. It replaces the previous call.
+        """
 
     def records(self, key: Key) -> Sequence[Record]:
         """Return the cached records of a service."""

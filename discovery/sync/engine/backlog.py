@@ -195,7 +195,7 @@ class Backlog:
             return body is None
         if body is None:  # an instance that the cache has never had may be in a scope that is not loaded
             is_unknown = not (self._source.is_complete or self._trust.revision(key, id))
-            return is_unknown and not self._is_replaced(service, id, own.body)
+            return not self._is_replaced(service, id, own.body) and (is_unknown or self._source.protects(key, id))
         if own.body != body or not self._leases.is_shared(own.lease):
             return False
         own.body = body

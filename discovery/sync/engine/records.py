@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import threading
 import time
@@ -10,7 +11,7 @@ from typing import Final
 
 from prometheus_client.core import GaugeMetricFamily, Metric
 
-from discovery.sync.engine.adapter import Adapter, Entry, Malformed, Record
+from discovery.sync.engine.adapter import Adapter, Entry, Malformed, Record, Unreadable
 from discovery.sync.engine.bodies import Packed, normalize
 from discovery.sync.engine.model import Coverage, Key, Owner, SourceHealth, SourceUnavailable, printable, unpack
 from discovery.sync.engine.tasks import supervise
@@ -34,6 +35,7 @@ class Scope:
     Attributes:
         failure: why the scope is not followed. It is also empty during the first attempt.
         services: the record of each ID. Of several, it is the one with the first path.
+        protected: the mirrored instances that have no record but may be in an unreadable entry, with its path.
     """
 
     def __init__(
@@ -45,6 +47,9 @@ class Scope:
         self.loaded = False
         self.failure = ""
         self.services: Final[dict[Key, dict[str, Packed]]] = {}
+        self.protected: Final[dict[tuple[Key, str], str]] = {}
+        self._unreadable: Unreadable = lambda key, id: ""
+        self._expired: set[tuple[Key, str]] = set()  # protected for longer than --keep-stale
         self._owner = owner
         self._lock = lock
         self._on_change = on_change
@@ -69,6 +74,29 @@ class Scope:
             self._apply(stored, paths)
             if self.loaded:
                 self._succeeded()
+
+    def protect(self, unreadable: Unreadable) -> None:
+        """Keep the mirrored instances that may be in unreadable entries, and release the others."""
+        with self._lock:
+            self._unreadable = unreadable
+            self._expired = {name for name in self._expired if unreadable(*name)}
+            released = [name for name in self.protected if not unreadable(*name)]
+            for name in released:
+                del self.protected[name]
+            self._on_change(released, False)
+
+    def protects(self, key: Key, id: str) -> bool:
+        """Return whether a mirrored instance without a record must stay, and remember it if so."""
+        if (key, id) not in self._expired and (path := self._unreadable(key, id)):
+            self.protected[key, id] = path
+        return (key, id) in self.protected
+
+    def expire_protected(self) -> None:
+        """Let the protected instances be removed."""
+        with self._lock:
+            self._expired.update(self.protected)
+            self._on_change(list(self.protected), False)
+            self.protected.clear()
 
     def records(self, key: Key) -> Sequence[Record]:
         """Return the cached records of a service."""
@@ -198,15 +226,17 @@ class AdapterSource:
         is_late = self._clock() - self._started_at > LOAD_S_MAX
         outages = (_problem(scope) for scope in self.scopes if scope.failure or (is_late and not scope.loaded))
         loaded = sum(scope.loaded for scope in self.scopes)
-        return SourceHealth(not self.problems(), next(outages, ""), loaded)
+        return SourceHealth(not self.problems(), next(itertools.chain(outages, self._read_problems()), ""), loaded)
 
     def problems(self) -> list[str]:
-        """Return a line for each scope that is not followed."""
-        return [_problem(scope) for scope in self.scopes if not scope.status.connected]
+        """Return a line for each scope that is not followed, or that cannot read the record of a mirrored instance."""
+        return [*(_problem(scope) for scope in self.scopes if not scope.status.connected), *self._read_problems()]
 
     def withdraw(self, expired: bool) -> tuple[str, ...]:
         """Treat the scopes that are not followed as empty, or end that. Return their names."""
         self._kept = [scope for scope in self.scopes if scope.status.connected or not expired]
+        for scope in self._kept if expired else ():
+            scope.expire_protected()
         return tuple(scope.name for scope in self.scopes if scope not in self._kept)
 
     @property
@@ -243,6 +273,13 @@ class AdapterSource:
                     return record.body
         return None
 
+    def protects(self, key: Key, id: str) -> bool:
+        """Return whether a mirrored instance that had no record must stay, because it may be in an unreadable entry."""
+        with self._lock:
+            if self.body(key, id) is not None:
+                return id in self._changes.get(key, ())  # its record has just returned, and it is queued again
+            return any(scope.protects(key, id) for scope in self._kept)
+
     def take_changes(self, key: Key) -> dict[str, None]:
         """Return the IDs of a service that have changed since the last call, as an ordered set."""
         with self._lock:
@@ -271,6 +308,13 @@ class AdapterSource:
         """Yield the metrics of the scopes."""
         yield from watch_metrics(scope.status for scope in self.scopes)
         yield GaugeMetricFamily("discovery_sync_skipped_records", "Records that are skipped now", self.skipped_count())
+
+    def _read_problems(self) -> list[str]:
+        with self._lock:
+            paths = [next(iter(scope.protected.values())) for scope in self.scopes if scope.protected]
+        return [
+            f"cannot read {printable(path)}, so its instances may be outdated; grant access to it" for path in paths
+        ]
 
     def _position(self, path: str) -> int:
         """Return the position of the first scope that has a path."""
