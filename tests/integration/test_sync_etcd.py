@@ -23,7 +23,7 @@ from harness.cluster.requirements import require_client
 from harness.kubernetes.etcd import Etcd
 from harness.kubernetes.pki import ClusterCa
 from harness.kubernetes.sync import wait_for_dns
-from harness.sources.following import following, run_sync, running_sync, wait_for_stale
+from harness.sources.following import following, run_sync, running_sync, take_over_and_hand_back, wait_for_stale
 
 pytestmark = pytest.mark.system
 
@@ -319,8 +319,9 @@ def test_sync_survives_kill_and_source_restart(etcd: Etcd, node: Node, tmp_path:
         wait_for_dns(node, "web.shop", A, "10.0.0.4", "10.0.0.9")
         wait_for_stale(node, "etcd/etcd", stale=False)
         sync.kill()
-        etcd.write({f"{root}/c": {"host": C}, f"{root}/d": None})
+        etcd.write({f"{root}/c": {"host": C, "port": 80}, f"{root}/d": None})
         sync.start()
         wait_for_dns(node, "web.shop", A, C, "10.0.0.9")
+        take_over_and_hand_back(node, "shop", "c")
     after = instances(node, "shop")["a"]
     assert (after["revision"], after["mirror"]) == (before["revision"], {"sync": "etcd/etcd"})

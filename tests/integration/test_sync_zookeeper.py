@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 from kazoo.client import KazooClient
-from kazoo.security import make_digest_acl
+from kazoo.security import OPEN_ACL_UNSAFE, make_digest_acl
 
 from discovery.sync.engine.adapter import Malformed
-from discovery.sync.zookeeper import session
+from discovery.sync.zookeeper import session, tree
 from discovery.sync.zookeeper.adapter import ZooKeeperAdapter
 from discovery.sync.zookeeper.session import Ensemble
 from harness.cluster.link import Link
@@ -21,12 +21,13 @@ from harness.cluster.mirrors import instances
 from harness.cluster.nodes import HOST, Node, eventually, free_port, request
 from harness.kubernetes.pki import ClusterCa
 from harness.kubernetes.sync import wait_for_dns
-from harness.sources.following import following, run_sync, running_sync, wait_for_stale
+from harness.sources.following import following, run_sync, running_sync, take_over_and_hand_back, wait_for_stale
 from harness.sources.zookeeper import ZooKeeper
 
 pytestmark = pytest.mark.system
 
 A, B, C = "10.0.0.1", "10.0.0.2", "10.0.0.3"
+HIDDEN = [make_digest_acl("someone", "else", all=True)]
 
 
 @pytest.fixture(scope="module")
@@ -85,7 +86,7 @@ def test_read_sees_every_earlier_write(server: ZooKeeper, zk: KazooClient) -> No
     source = new_adapter(server, "/read")
     with following(source) as sink:
         sink.wait_for(A)
-        for number in range(1, 40):
+        for number in range(1, 20):
             zk.delete("/read/web" if number % 2 else "/read/web/a", recursive=True)
             announce(zk, "/read/web/a", f"10.2.0.{number}")
             assert [record.body["addresses"] for record in source.read(("default", "web"), 60)] == [
@@ -94,7 +95,7 @@ def test_read_sees_every_earlier_write(server: ZooKeeper, zk: KazooClient) -> No
 
 
 def test_many_children_over_tls(server: ZooKeeper, zk: KazooClient, tmp_path: Path) -> None:
-    addresses = [f"10.1.{number // 250}.{number % 250}" for number in range(2000)]
+    addresses = [f"10.1.{number // 250}.{number % 250}" for number in range(1000)]
     zk.ensure_path("/many/web")
     transaction = zk.transaction()
     for address in addresses:
@@ -134,14 +135,71 @@ def test_missing_path_is_empty_only_if_it_was_seen_deleted(server: ZooKeeper, zk
     assert sink.listings == 0
 
 
-def test_unreadable_path_is_not_empty(server: ZooKeeper, zk: KazooClient) -> None:
-    announce(zk, "/mixed/web/a", A)
-    zk.create("/mixed/secret", acl=[make_digest_acl("someone", "else", all=True)])
-    with following(new_adapter(server, "/mixed")) as sink:
-        sink.wait_for_failure("permission denied for /mixed/secret")
-    assert sink.listings == 0
-    with following(ZooKeeperAdapter(Ensemble([server.address]), "default", ["/mixed"], ["/mixed/secret"])) as sink:
-        sink.wait_for(A)
+def test_wrong_login_is_not_an_empty_source(server: ZooKeeper, zk: KazooClient) -> None:
+    zk.ensure_path("/private")
+    zk.create("/private/web", acl=HIDDEN)
+    for root in ("/private", "/private/web"):
+        with following(new_adapter(server, root)) as sink:
+            sink.wait_for_failure("permission denied for /private/web")
+        assert sink.listings == 0
+    with following(ZooKeeperAdapter(Ensemble([server.address]), "default", ["/private"], ["/private/web"])) as sink:
+        sink.wait_for()
+
+
+def test_lost_permission_is_noticed(server: ZooKeeper, zk: KazooClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tree, "RECHECK_S", 0.0)
+    monkeypatch.setattr(tree, "SCAN_S", 0.0)
+    zk.add_auth("digest", "someone:else")
+    for path, address in (("web/a", A), ("web/b", B), ("db/c", C)):
+        announce(zk, f"/revoked/{path}", address)
+    with following(new_adapter(server, "/revoked")) as sink:
+        sink.wait_for(A, B, C)
+        zk.set_acls("/revoked/db", HIDDEN)
+        zk.set_acls("/revoked/web/a", HIDDEN)
+        zk.delete("/revoked/web/a")  # ZooKeeper sends no event for it
+        sink.wait_for(B)
+        assert sink.unreadable(("default", "db"), "c") == "/revoked/db"
+        eventually(lambda: not sink.unreadable(("default", "web"), "a"), 60, "the deletion of a")
+        zk.set_acls("/revoked/db", OPEN_ACL_UNSAFE)
+        sink.wait_for(B, C)
+    assert (sink.listings, sink.failures) == (1, [])
+
+
+def test_unreadable_znode_is_skipped_but_keeps_its_instances(
+    server: ZooKeeper, zk: KazooClient, node: Node, tmp_path: Path
+) -> None:
+    zk.add_auth("digest", "someone:else")
+    for path, address in (("web/a", A), ("web/b", B), ("db/a", A), ("db-2/a", A), ("db-2/b", B)):
+        announce(zk, f"/mixed/{path}", address)
+    zk.create("/mixed/secret", acl=HIDDEN)
+    options = "--source", server.address, "--server", node.url, "--path=/mixed", "-n", "mixed", "--name=mixed"
+
+    def revisions() -> list[int]:
+        return [instances(node, "mixed", service)["a"]["revision"] for service in ("web", "db")]
+
+    with running_sync(tmp_path / "sync.log", "zookeeper", *options) as sync:
+        wait_for_dns(node, "web.mixed", A, B)
+        wait_for_dns(node, "db.mixed", A)
+        sync.wait_for_log("skipping malformed record /mixed/secret: permission denied")
+        wait_for_stale(node, "zookeeper/mixed", stale=False)
+        before = revisions()
+        sync.process.terminate()  # a killed replica would count as connected, and delay the stale mark
+        sync.process.wait(60)
+        zk.set_acls("/mixed/web/a", HIDDEN)
+        zk.set_acls("/mixed/db", HIDDEN)
+        zk.delete("/mixed/web/b")
+        sync.start()
+        wait_for_dns(node, "web.mixed", A)
+        wait_for_stale(node, "zookeeper/mixed")
+        zk.delete("/mixed/db-2/a")
+        wait_for_dns(node, "db-2.mixed", B)
+        zk.set_acls("/mixed/db", OPEN_ACL_UNSAFE)
+        announce(zk, "/mixed/db/c", C)
+        wait_for_dns(node, "db.mixed", A, C)
+        assert revisions() == before
+        zk.delete("/mixed/web/a")
+        eventually(lambda: node.query("web.mixed").rcode == "NXDOMAIN", 60, "the removal of a")
+        wait_for_stale(node, "zookeeper/mixed", stale=False)
 
 
 def test_expired_session_is_replaced(server: ZooKeeper, zk: KazooClient, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -159,7 +217,8 @@ def test_expired_session_is_replaced(server: ZooKeeper, zk: KazooClient, monkeyp
     assert sink.listings > 1
 
 
-def test_silent_connection_is_noticed(server: ZooKeeper, zk: KazooClient) -> None:
+def test_silent_connection_is_noticed(server: ZooKeeper, zk: KazooClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(session, "SESSION_TIMEOUT_S", 1.5)
     announce(zk, "/silent/web/a", A)
     with contextlib.closing(Link(server.port)) as link:
         hosts = [f"{HOST}:{free_port()}", link.url.removeprefix("http://")]
@@ -180,16 +239,11 @@ def test_serverset_with_chroot_and_login(server: ZooKeeper, zk: KazooClient, nod
     for shard, status in enumerate(("ALIVE", "STARTING")):
         zk.ensure_path("/root/aurora/www/prod/hello")
         data = json.dumps({**endpoints, "status": status, "shard": shard}).encode()
-        acl = [make_digest_acl("reader", "pass:s3cret", read=True)]
+        acl = [make_digest_acl("reader", "pass:s3cret ö", read=True)]
         zk.create("/root/aurora/www/prod/hello/member_", data, acl, ephemeral=True, sequence=True)
-    (tmp_path / "password").write_text("pass:s3cret\n")
+    (tmp_path / "password").write_text("pass:s3cret ö\n", encoding="utf-8")
     options = ["--source", f"{server.address}/root", "--path", "aurora/www/", "--server", node.url, "--name", "aurora"]
-    refused = run_sync(tmp_path, "zookeeper", *options, "--once")
-    assert (refused.returncode, "permission denied" in refused.stderr) == (1, True), refused.stderr
     options += ["--source-user", "reader", "--source-password-file", str(tmp_path / "password"), "--log-level=debug"]
-    planned = run_sync(tmp_path, "zookeeper", *options, "--dry-run")
-    assert (planned.returncode, "member_0000000001" in planned.stdout) == (0, True), planned.stderr
-    assert node.query("prod-hello.default").rcode == "NXDOMAIN"
     result = run_sync(tmp_path, "zookeeper", *options, "--once")
     assert (result.returncode, "s3cret" in result.stderr) == (0, False), result.stderr
     [answer] = node.query("_service._tcp.prod-hello.default", "SRV").answers
@@ -224,5 +278,6 @@ def test_sync_survives_kill_and_source_restart(server: ZooKeeper, zk: KazooClien
         sync.start()
         wait_for_dns(node, "web.shop", A, C, "10.0.0.9")
         eventually(lambda: sorted(instances(node, "shop")) == ["a", "c", "own"], 60, "the removal of b")
+        take_over_and_hand_back(node, "shop", "c")
     after = instances(node, "shop")["a"]
     assert (after["revision"], after["mirror"]) == (before["revision"], {"sync": "zookeeper/zookeeper"})

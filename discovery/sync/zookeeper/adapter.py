@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import queue
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from kazoo.client import KazooClient
 
-from discovery.sync.engine.adapter import Record, Sink
+from discovery.sync.engine.adapter import Record, Sink, Unreadable
 from discovery.sync.engine.model import Coverage, Key, SourceUnavailable, printable
 from discovery.sync.zookeeper.session import Ensemble, catch_up, connected
-from discovery.sync.zookeeper.tree import Tree
+from discovery.sync.zookeeper.tree import Tree, permission_denied
 
 logger: Final = logging.getLogger(__name__)
 
@@ -34,6 +35,8 @@ class ZooKeeperAdapter:
         self._roots = roots
         self._excluded = {*excluded, "/zookeeper"}
         self._empty_roots: set[str] = set()  # as of the end of the previous session
+        self._has_listed = False
+        self._unreadable: Unreadable = lambda key, id: ""
         self._session: tuple[queue.SimpleQueue[Any], Sink] | None = None
 
     def coverage(self) -> Coverage:
@@ -54,14 +57,19 @@ class ZooKeeperAdapter:
             # ZooKeeper removes Curator's base path once it is empty. Any other missing path may be a mistake.
             if missing := sorted(tree.missing - self._empty_roots):
                 raise SourceUnavailable(f"{printable(missing[0])} does not exist; check --path, or create the znode")
-            self._session = changed, sink
+            # ZooKeeper accepts any password, so a wrong one shows only in this way.
+            if tree.unreadable.paths and not (self._has_listed or any(isinstance(item, Record) for item in entries)):
+                raise permission_denied(min(tree.unreadable.paths))
+            self._session, self._has_listed = (changed, sink), True
             try:
-                sink.replace(entries)
+                with self._protecting(tree, sink):
+                    sink.replace(entries)
                 logger.info("read %d records below %s", len(entries), ", ".join(self._roots))
                 while not stopped.is_set():
                     if lost.is_set():
                         raise SourceUnavailable("the connection to ZooKeeper was lost")
-                    _report_changes(client, tree, changed, sink)
+                    tree.recheck()
+                    self._report_changes(client, tree, changed, sink)
             finally:
                 self._session = None
                 self._empty_roots = tree.empty_roots()
@@ -76,22 +84,33 @@ class ZooKeeperAdapter:
             raise SourceUnavailable("timed out waiting for ZooKeeper")
         return sink.records(key)
 
+    def _report_changes(self, client: KazooClient, tree: Tree, changed: queue.SimpleQueue[Any], sink: Sink) -> None:
+        """Wait briefly for changes, and report them in one step."""
+        try:
+            items = [changed.get(timeout=_POLL_S), *_drain(changed)]
+        except queue.Empty:
+            return
+        if readers := [item for item in items if isinstance(item, threading.Event)]:
+            catch_up(client)
+            for item in _drain(changed):
+                (items.append if isinstance(item, str) else changed.put)(item)  # a later reader needs a later sync
+        if entries := tree.refresh(item for item in items if isinstance(item, str)):
+            deleted = [path for path, entry in entries.items() if entry is None]
+            with self._protecting(tree, sink):
+                sink.update([entry for entry in entries.values() if entry is not None], deleted)
+        for reader in readers:
+            reader.set()
 
-def _report_changes(client: KazooClient, tree: Tree, changed: queue.SimpleQueue[Any], sink: Sink) -> None:
-    """Wait briefly for changes, and report them in one step."""
-    try:
-        items = [changed.get(timeout=_POLL_S), *_drain(changed)]
-    except queue.Empty:
-        return
-    if readers := [item for item in items if isinstance(item, threading.Event)]:
-        catch_up(client)
-        for item in _drain(changed):
-            (items.append if isinstance(item, str) else changed.put)(item)  # a later reader needs a later sync
-    if entries := tree.refresh(item for item in items if isinstance(item, str)):
-        deleted = [path for path, entry in entries.items() if entry is None]
-        sink.update([entry for entry in entries.values() if entry is not None], deleted)
-    for reader in readers:
-        reader.set()
+    @contextlib.contextmanager
+    def _protecting(self, tree: Tree, sink: Sink) -> Iterator[None]:
+        """Report the unreadable znodes around an update, so that no instance is ever without record and protection."""
+        before, after = self._unreadable, tree.unreadable
+        if before is not after:
+            sink.protect(lambda key, id: after(key, id) or before(key, id))
+        yield
+        if before is not after:
+            self._unreadable = after
+            sink.protect(after)
 
 
 def _drain(changed: queue.SimpleQueue[Any]) -> list[Any]:

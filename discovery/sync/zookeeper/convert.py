@@ -46,6 +46,11 @@ def service_name(root: str, path: str) -> str:
     return name if model.is_name(name) else consul_names.label(name)
 
 
+def instance_id(path: str, *, is_member: bool) -> str:
+    """Return the ID of a znode. Every serverset numbers its members from 0, and two may have the same name."""
+    return json_fields.instance_id(path.rpartition("/")[2], path, unique=not is_member)
+
+
 def convert(namespace: str, root: str, path: str, data: bytes) -> Entry:
     """Convert one znode below ``root``."""
     try:
@@ -56,8 +61,7 @@ def convert(namespace: str, root: str, path: str, data: bytes) -> Entry:
         body = _member(fields) if is_member else _curator_instance(fields)
     except InvalidRecord as error:
         return Malformed(path, str(error))
-    # Every serverset numbers its members from 0, and two serversets may have the same name.
-    id = json_fields.instance_id(path.rpartition("/")[2], path, unique=not is_member)
+    id = instance_id(path, is_member=is_member)
     return Record(path, (namespace, service_name(root, path)), id, {**body, "host": ""})
 
 

@@ -9,8 +9,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from discovery.core import sync_keys
-from discovery.sync.engine.adapter import Adapter, Entry, Record
+from discovery.sync.engine.adapter import Adapter, Entry, Record, Unreadable
 from discovery.sync.engine.model import Key, SourceUnavailable
+from harness.cluster.mirrors import instances
 from harness.cluster.nodes import Node, eventually
 from harness.kubernetes.sync import PROGRAM, WAIT_S, SyncProcess, isolated_environment
 
@@ -20,6 +21,7 @@ class RecordingSink:
 
     def __init__(self) -> None:
         self.entries: dict[str, Entry] = {}
+        self.unreadable: Unreadable = lambda key, id: ""
         self.listings = 0
         self.failures: list[str] = []
 
@@ -33,6 +35,10 @@ class RecordingSink:
         gone = set(deleted)
         kept = {path: entry for path, entry in self.entries.items() if path not in gone}
         self.entries = kept | {entry.path: entry for entry in entries}
+
+    def protect(self, unreadable: Unreadable) -> None:
+        """Store the function."""
+        self.unreadable = unreadable
 
     def records(self, key: Key) -> Sequence[Record]:
         """Return the records of a service."""
@@ -102,6 +108,19 @@ def run_sync(
     """Run ``discovery sync KIND`` until it exits."""
     command, env = [str(PROGRAM), "sync", kind, *options], {**isolated_environment(home), **(env or {})}
     return subprocess.run(command, capture_output=True, text=True, timeout=2 * WAIT_S, env=env, check=False)  # noqa: S603
+
+
+def take_over_and_hand_back(node: Node, namespace: str, id: str) -> None:
+    """Check that a mirrored instance of ``web`` is left out while an own one has its address and port."""
+    mirrored = instances(node, namespace)[id]
+    assert (
+        node.register("web", "moved", mirrored["addresses"][0], namespace, ports=mirrored["ports"], ttl=None).status
+        == 201
+    )
+    eventually(lambda: id not in instances(node, namespace), WAIT_S, "the takeover")
+    assert node.request("DELETE", f"namespaces/{namespace}/services/web/instances/moved").status in (200, 204)
+    returned = eventually(lambda: instances(node, namespace).get(id), WAIT_S, "the hand-back")
+    assert (returned["addresses"], returned["mirror"]) == (mirrored["addresses"], mirrored["mirror"])
 
 
 def wait_for_stale(node: Node, sync: str, stale: bool = True) -> None:

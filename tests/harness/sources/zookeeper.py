@@ -37,6 +37,8 @@ class ZooKeeper:
         (folder / "server.pem").write_bytes(pem + cert.read_bytes())
         settings = {
             "tickTime": 2000,
+            "minSessionTimeout": 1000,
+            "forceSync": "no",  # the page cache outlives the process
             "dataDir": folder / "data",
             "clientPortAddress": HOST,
             "clientPort": self.port,
@@ -58,6 +60,7 @@ class ZooKeeper:
         command = [
             self._java,
             "-Xmx256m",
+            "-Dfile.encoding=UTF-8",  # the server decodes passwords with it
             "-XX:TieredStopAtLevel=1",
             "-XX:+UseSerialGC",
             "-XX:-UsePerfData",
@@ -79,7 +82,7 @@ class ZooKeeper:
     @contextlib.contextmanager
     def session(self, **options: object) -> Iterator[KazooClient]:
         """Yield a connected client. Its ephemeral znodes disappear at the end of the block."""
-        client = KazooClient(self.address, timeout=40, **options)
+        client = KazooClient(self.address, timeout=40, connection_retry={"max_tries": -1, "max_delay": 0.1}, **options)
         client.start(60)
         try:
             yield client
