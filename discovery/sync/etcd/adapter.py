@@ -40,6 +40,8 @@ class EtcdAdapter:
         self._login = login
         self._current = 0
         self._member: Member | None = None
+        self._users: list[Member] = []  # one item for each thread that uses a member
+        self._lock = threading.Lock()
 
     def coverage(self) -> Coverage:
         """Return the one namespace, or all if the keys name them."""
@@ -53,7 +55,7 @@ class EtcdAdapter:
         """Follow the keys until all members have failed in a row."""
         failures: list[str] = []
         while not stopped.is_set():
-            with contextlib.closing(self._connect()) as member:
+            with self._using(self._connect()) as member:
                 self._member = member
                 follower = _Follower(member, self._layout, sink)
                 try:
@@ -73,10 +75,25 @@ class EtcdAdapter:
         name = self._layout.service_key(key)
         if (member := self._member) is None:
             raise SourceUnavailable("not connected to etcd")
-        own = member.range({"key": name.encode()}, timeout_s)
-        below = member.pages(client.prefix_range(f"{name}/"), own.header.revision, timeout_s)
-        entries, _ = Keyspace(self._layout).apply(_changes([*own.kvs, *(item for page in below for item in page)]))
+        with self._using(member):
+            own = member.range({"key": name.encode()}, timeout_s)
+            below = member.pages(client.prefix_range(f"{name}/"), own.header.revision, timeout_s)
+            items = [*own.kvs, *(item for page in below for item in page)]
+        entries, _ = Keyspace(self._layout).apply(_changes(items))
         return [entry for entry in entries if isinstance(entry, Record) and entry.key == key]
+
+    @contextlib.contextmanager
+    def _using(self, member: Member) -> Iterator[Member]:
+        """Close a member at the end of the block, unless another thread still uses its connections."""
+        with self._lock:
+            self._users.append(member)
+        try:
+            yield member
+        finally:
+            with self._lock:
+                self._users.remove(member)
+                if member not in self._users:
+                    member.close()
 
     def _connect(self) -> Member:
         url = self._urls[self._current]

@@ -1,0 +1,21 @@
+"""The connections that the follower shares with a direct read."""
+
+from __future__ import annotations
+
+import ssl
+
+from discovery.sync.etcd.adapter import EtcdAdapter
+from discovery.sync.etcd.client import Member
+from discovery.sync.etcd.convert import Layout
+
+
+def test_member_is_closed_by_its_last_user(monkeypatch):
+    closed, close = [], Member.close
+    monkeypatch.setattr(Member, "close", lambda self: closed.append(close(self)))
+    adapter = EtcdAdapter(["http://unused"], Layout("/", "default"), ssl.create_default_context, lambda: None)
+    follower, reader = adapter._using(member := adapter._connect()), adapter._using(member)
+    follower.__enter__()
+    with reader:
+        follower.__exit__(None, None, None)
+        assert not closed
+    assert len(closed) == 1
