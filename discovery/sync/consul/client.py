@@ -160,7 +160,9 @@ class ConsulClient:
             if response.status in absent:
                 break
             results = response.decode(_AUTHORIZATIONS)
-            denied += [resource for resource, result in zip(batch, results, strict=False) if not result.allow]
+            if len(results) != len(batch):
+                raise ConsulError(f"cannot decode the response of Consul: expected {len(batch)} authorizations")
+            denied += [resource for resource, result in zip(batch, results, strict=True) if not result.allow]
         return denied
 
     def watch(

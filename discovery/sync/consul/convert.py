@@ -48,7 +48,7 @@ def record(entry: HealthEntry) -> Record:
     host, weights = node.node.lower(), service.weights
     body: Body = {
         "addresses": _addresses(entry),
-        "ports": [{"port": service.port}] if service.port else [],
+        "ports": [{"port": service.default_port}] if service.default_port else [],
         "tags": list(service.tags or ()),
         "meta": service.meta or {},
         "weight": 1 if weights is None else weights.warning if status == "warning" else weights.passing,

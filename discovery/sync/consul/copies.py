@@ -144,7 +144,8 @@ class Catalog:
                 self._foreign_services.add(place)
                 continue
             self._entries[place] = entry
-            node, check = Node(entry.node.node, entry.node.address, meta=entry.node.meta), self._check(place)
+            meta = _meta(entry.node.meta, {})  # without consul-version, which Consul adds to its response
+            node, check = Node(entry.node.node, entry.node.address, meta=meta), self._check(place)
             copy = Copy(node, _comparable(entry.service), check.status if check else "")
             self.copies.setdefault(convert.label(entry.service.service), {})[place] = copy
 

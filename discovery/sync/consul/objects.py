@@ -38,6 +38,13 @@ class TaggedAddress(_Object, frozen=True):
     port: int = 0
 
 
+class NamedPort(_Object, frozen=True):
+    """One of several ports of a service. Consul has them from version 1.22."""
+
+    port: int
+    default: bool = False
+
+
 class Node(_Object, frozen=True):
     """A node. ``peer_name`` is set if it was imported from another cluster."""
 
@@ -67,6 +74,7 @@ class Service(_Object, frozen=True):
     kind: str = ""
     address: str = ""
     port: int = 0
+    ports: tuple[NamedPort, ...] | None = None
     tags: tuple[str, ...] | None = None
     meta: dict[str, str] | None = None
     weights: Weights | None = None
@@ -75,6 +83,11 @@ class Service(_Object, frozen=True):
     enable_tag_override: bool = False
     mirror: str = ""
     modify_index: int = 0
+
+    @property
+    def default_port(self) -> int:
+        """Its only port, the default one of several, or 0."""
+        return self.port or next((item.port for item in self.ports or () if item.default), 0)
 
     @property
     def is_ordinary(self) -> bool:
@@ -116,11 +129,11 @@ class HealthEntry(_Object, frozen=True):
         return worst(self.checks or ())
 
 
-class NodeDump(Node, frozen=True):
-    """A node with all its services and checks."""
+class NodeDump(Node, frozen=True, kw_only=True):
+    """A node with all its services and checks. Both are required, so that a new format never looks like no services."""
 
-    services: tuple[Service, ...] | None = None
-    checks: tuple[Check, ...] | None = None
+    services: tuple[Service, ...] | None
+    checks: tuple[Check, ...] | None
 
     def entries(self) -> Iterator[HealthEntry]:
         """Yield the instances of the node."""

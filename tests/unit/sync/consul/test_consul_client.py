@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
+from unittest.mock import Mock
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -35,6 +36,10 @@ def serving(reply: Callable[[str, int], Reply]) -> Iterator[ConsulClient]:
             self.end_headers()
             self.wfile.write(json.dumps(body).encode())
 
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            self.do_GET()
+
         def log_message(self, format: str, *args: Any) -> None:
             pass
 
@@ -61,6 +66,24 @@ def serving(reply: Callable[[str, int], Reply]) -> Iterator[ConsulClient]:
 def test_doubtful_response_is_not_an_empty_service(reply: Reply, reason: str) -> None:
     with serving(lambda path, index: reply) as client, pytest.raises(SourceUnavailable, match=reason):
         ConsulAdapter(client, Selection()).read(("default", "web"), 30)
+
+
+@pytest.mark.parametrize(
+    ("dump", "authorizations"),
+    [
+        ([{"Node": "a", "Checks": []}], [{"Allow": True}] * 2),
+        ([{"Node": "a", "Services": [{"ID": "web", "Service": "web"}]}], [{"Allow": True}] * 2),
+        ({"Nodes": []}, [{"Allow": True}] * 2),
+        ([{"Node": "a", "Services": [], "Checks": []}], []),
+    ],
+)
+def test_unknown_format_of_an_internal_route_is_not_a_catalog(dump: object, authorizations: object) -> None:
+    sink = Mock(**{"replace.side_effect": AssertionError("the catalog was accepted")})
+    with (
+        serving(lambda path, index: (200, {}, authorizations if "acl" in path else dump)) as client,
+        pytest.raises(SourceUnavailable, match="cannot decode"),
+    ):
+        ConsulAdapter(client, Selection()).follow("", sink, threading.Event())
 
 
 def test_oversized_response_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
