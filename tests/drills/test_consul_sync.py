@@ -257,6 +257,38 @@ def test_handover_refuses_sessions_and_other_names(node: Node, tmp_path: Path) -
     assert (checks["service:db"]["Status"], checks["_service_maintenance:db"]["Notes"]) == ("critical", "a&b")
 
 
+@pytest.mark.long
+def test_handover_refuses_mistakes_and_resumes_after_an_interruption(tmp_path: Path) -> None:
+    with running_consul(tmp_path, "n1") as agent, running_cluster(tmp_path / "cluster", 1) as cluster:
+        node = cluster.nodes[0]
+        pair = Pair(agent, node, tmp_path)
+
+        def handover(*options: str, status: int = 1) -> str:
+            result = run_sync(tmp_path, "consul-handover", *pair.options, *options)
+            assert result.returncode == status, result.stdout + result.stderr
+            return result.stdout + result.stderr
+
+        body = {"Name": "db", "Port": 80, "Tags": [pair.name], "Check": {"TTL": "10m", "Status": "passing"}}
+        agent.call("PUT", "/v1/agent/service/register", body)
+        assert node.request("PUT", "settings", {"consul_ids": "cluster"}).status == 200
+        assert "discovery settings --consul-ids agent" in handover("--one-way")
+        assert node.request("PUT", "settings", {"consul_ids": "agent"}).status == 200
+        assert "one --source and one --server" in handover("--one-way", "--source", node.url, status=2)
+        assert not node.request("GET", "/v1/agent/services").json()
+
+        handover("--one-way", status=0)
+        assert node.request("PUT", "/v1/agent/check/fail/service:db").status == 200  # as when --grace has passed
+        assert "renew check service:db" in handover("--one-way", "--wait", "20s", status=0)
+
+        assert f"the sync '{pair.name}' is not running" in handover("--back", "--wait", "1s")
+        assert list(node.request("GET", "/v1/agent/services").json()) == ["db"]
+        with pair.sync("--ttl", "5m"):  # it is killed, but counts as a replica for that long
+            wait(lambda: any(sync["connected"] for sync in node.request("GET", "syncs").json()["syncs"]), "the sync")
+        for _ in range(2):
+            assert "timed out waiting for the services db" in handover("--back", "--wait", "1s")
+            assert not node.request("GET", "/v1/agent/services").json()
+
+
 def test_agent_does_not_restore_a_service_file_that_was_handed_back(tmp_path: Path) -> None:
     (tmp_path / "files").mkdir()
     (tmp_path / "files/all.json").write_text('{"services": [{"name": "Back"}, {"name": "lost"}]}')

@@ -157,6 +157,8 @@ def handover(
 
     if grace_s < 1:
         raise click.BadParameter("it must be at least 1s", param_hint="'--grace'")
+    if len(source.urls) > 1 or len(servers) > 1:  # a failover would continue on the agent of another host
+        raise click.UsageError("pass exactly one --source and one --server: the two agents of this host")
     try:
         with Client(servers, token) as client:
             agents = Agent(connect(source)), Agent(client)
@@ -164,6 +166,8 @@ def handover(
             move = Handover(*agents, back=back, sync=name, report=lambda text: click.echo(printable(text)))
             if not ignore_sessions:
                 move.require_no_sessions()
+            if back:
+                move.require_sync()
             move.copy(grace_s, dry_run=dry_run)
             if dry_run:
                 return

@@ -28,9 +28,28 @@ _NODE_MAINTENANCE: Final = "_node_maintenance"
 _SERVICE_MAINTENANCE: Final = "_service_maintenance:"
 _LIVENESS_CHECK: Final = "serfHealth"
 _HANDOVER_CHECK: Final = "_handover"  # on a released instance, until the sync has written it
-_COPIED: Final = {"ID", "Address", "Port", "Tags", "Meta", "Weights", "TaggedAddresses", "EnableTagOverride"}
+_COPY_NOTE: Final = "(copied by consul-handover)"  # ends the notes of a check until its application registers it again
+_COPIED: Final = {"ID", "Address", "Tags", "Meta", "Weights", "TaggedAddresses", "EnableTagOverride"}
 
 _T = TypeVar("_T")
+
+
+class _Settings(msgspec.Struct):
+    consul_ids: str
+
+
+class _Sync(msgspec.Struct):
+    sync: str
+    replicas: int
+    stale: bool
+
+
+class _Syncs(msgspec.Struct):
+    syncs: list[_Sync]
+
+
+_SETTINGS: Final = msgspec.json.Decoder(_Settings)
+_SYNCS: Final = msgspec.json.Decoder(_Syncs)
 _SERVICES: Final = msgspec.json.Decoder(dict[str, Service])
 _CHECKS: Final = msgspec.json.Decoder(dict[str, Check])
 _ANY: Final = msgspec.json.Decoder()
@@ -105,7 +124,7 @@ class Handover:
         report: receives a line of text for each step.
 
     Raises:
-        HandoverError: from any method, and if the names of the agents do not match.
+        HandoverError: from any method, if the names of the agents do not match, and if Consul IDs are cluster-wide.
     """
 
     def __init__(
@@ -116,7 +135,11 @@ class Handover:
         self._sync = sync
         self._report = report
         name = consul.node.lower()
-        discovery.send("GET", "/api/v1/cluster")  # it fails if this is a Consul agent too
+        if discovery.read("/api/v1/settings", _SETTINGS).consul_ids != "agent":
+            raise HandoverError(
+                "the cluster has cluster-wide Consul IDs, so hosts that share a service ID would overwrite each other; "
+                "run `discovery settings --consul-ids agent` first"
+            )
         if discovery.node not in (name.partition(".")[0], re.sub(r"[^a-z0-9]", "-", name)):
             raise HandoverError(
                 f"the Consul agent is {consul.node!r}, but the discovery agent is {discovery.node!r}; "
@@ -132,8 +155,16 @@ class Handover:
                 "second holder. Stop their users or point them at a server first; see docs/guides/migration.md"
             )
 
+    def require_sync(self) -> None:
+        """Refuse to continue without the sync, because the instances that :meth:`release` leaves would expire."""
+        syncs = self._discovery.read("/api/v1/syncs", _SYNCS).syncs
+        if not any(item.sync == f"consul/{self._sync}" and item.replicas and not item.stale for item in syncs):
+            raise HandoverError(
+                f"the sync {self._sync!r} is not running or is stale; check `discovery sync status` and --name"
+            )
+
     def copy(self, grace_s: float, *, dry_run: bool) -> None:
-        """Register the services and checks that the new agent lacks."""
+        """Register the services and checks that the new agent lacks, and renew those of an earlier attempt."""
         old, new = (self._old.services(), self._old.checks()), (self._new.services(), self._new.checks())
         for service in old[0].values():
             if not service.is_ordinary:
@@ -150,29 +181,33 @@ class Handover:
         self._wait(lambda service: self._is_as_healthy(service, self._consul.entry(node, service)), timeout_s, remedy)
 
     def wait_for_new_agent(self, timeout_s: float) -> None:
-        """Wait until the new agent's catalog has each service, and it is as healthy as on the old agent."""
+        """Wait until the new agent's catalog has each service with the same port, and as healthy as on the old one."""
 
         def has_arrived(service: Service) -> bool:
             entry = self._new.entry(self._new.node, service)
-            return self._is_as_healthy(service, entry) and entry is not None and not entry.service.mirror
+            if entry is None or entry.service.mirror or entry.service.default_port != service.default_port:
+                return False
+            return self._is_as_healthy(service, entry)
 
-        self._wait(has_arrived, timeout_s, f"check them on the {self._new.system} agent")
+        self._wait(has_arrived, timeout_s, f"check their health and ports on the {self._new.system} agent")
 
     def release(self, timeout_s: float) -> None:
         """Replace each service of the discovery agent with a mirrored instance, and wait until the sync has it."""
-        services = list(self._discovery.services().values())
-        for service in services:
+        released = self._discovery.services()
+        for service in released.values():
             self._report(f"release service {service.id} to the sync")
             path = f"/v1/agent/service/deregister/{quote(service.id, safe='')}?mirror=consul/{self._sync}"
             self._discovery.send("PUT", path)
 
         def is_mirrored(service: Service) -> bool:
             entry = self._discovery.entry(self._consul.node, service)
-            checks = {check.check_id for check in entry.checks or ()} if entry else set()
-            return entry is not None and bool(entry.service.mirror) and _HANDOVER_CHECK not in checks
+            if entry is None:
+                return service.id not in released  # the sync need not select a service that never moved
+            return bool(entry.service.mirror) and all(check.check_id != _HANDOVER_CHECK for check in entry.checks or ())
 
-        remedy = f"check that the sync {self._sync!r} runs, and that no application registers with the discovery agent"
-        self._wait(is_mirrored, timeout_s, remedy, services)
+        remedy = f"check that the sync {self._sync!r} mirrors them, and that nothing registers with the discovery agent"
+        # Consul's list includes the services that an earlier attempt released.
+        self._wait(is_mirrored, timeout_s, remedy, self._consul)
 
     def _is_as_healthy(self, service: Service, entry: HealthEntry | None) -> bool:
         if entry is None:
@@ -181,10 +216,11 @@ class Handover:
         return entry.status != "critical" or objects.worst(checks) == "critical"
 
     def _wait(
-        self, is_done: Callable[[Service], bool], timeout_s: float, remedy: str, services: list[Service] | None = None
+        self, is_done: Callable[[Service], bool], timeout_s: float, remedy: str, agent: Agent | None = None
     ) -> None:
+        """Wait until a condition holds for each service of an agent, by default the old one."""
         deadline = time.monotonic() + timeout_s
-        waiting = [service for service in services or self._old.services().values() if service.is_ordinary]
+        waiting = [service for service in (agent or self._old).services().values() if service.is_ordinary]
         while waiting := [service for service in waiting if not is_done(service)]:
             if time.monotonic() > deadline:
                 ids = ", ".join(sorted(service.id for service in waiting))
@@ -201,6 +237,9 @@ def steps(
     for check in checks.values():
         if check.check_id not in new_checks and check.check_id != _LIVENESS_CHECK:
             missing.setdefault(check.service_id, []).append(check)
+        elif check.check_id in new_checks and new_checks[check.check_id].notes.endswith(_COPY_NOTE):
+            path = f"/v1/agent/check/update/{quote(check.check_id, safe='')}"
+            yield Step(f"renew check {check.check_id}, which is still a copy", path, {"Status": check.known_status})
     yield from (_check_step(check, grace_s) for check in missing.get("", ()))
     for service in services.values():
         if not service.is_ordinary:
@@ -210,14 +249,16 @@ def steps(
             included = [check for check in remaining if not check.check_id.startswith(_SERVICE_MAINTENANCE)]
             remaining = [check for check in remaining if check not in included]
             body = {name: value for name, value in msgspec.to_builtins(service).items() if value and name in _COPIED}
-            body |= {"Name": service.service, "Checks": [_ttl_check(check, grace_s, "CheckID") for check in included]}
+            body |= {"Name": service.service, "Port": service.default_port}
+            body["Checks"] = [_ttl_check(check, grace_s, "CheckID") for check in included]
             note = f", with TTL checks of {grace_s:g}s: {', '.join(c.check_id for c in included)}" if included else ""
             yield Step(f"copy service {service.id}{note}", "/v1/agent/service/register", body)
         yield from (_check_step(check, grace_s) for check in remaining)
 
 
 def _ttl_check(check: Check, grace_s: float, id_field: str) -> dict[str, Any]:
-    fields = {"Name": check.name or check.check_id, "Notes": check.notes, "Status": check.known_status}
+    notes = f"{check.notes.removesuffix(_COPY_NOTE).strip()} {_COPY_NOTE}".strip()
+    fields = {"Name": check.name or check.check_id, "Notes": notes, "Status": check.known_status}
     return {id_field: check.check_id, **fields, "TTL": f"{grace_s:.3f}s"}
 
 

@@ -37,6 +37,14 @@ def test_record_has_one_address_of_each_family(node: Any, service: Any, addresse
     assert convert.record(entry(node, **service)).body["addresses"] == addresses
 
 
+def test_service_with_several_ports_moves_with_its_default_port() -> None:
+    """Consul 1.22 sends ``Ports`` instead of ``Port`` for such a service."""
+    item = entry(Port=0, Ports=[{"Name": "admin", "Port": 81}, {"Name": "http", "Port": 80, "Default": True}])
+    assert convert.record(item).body["ports"] == [{"port": 80}]
+    (step,) = handover.steps({"a": item.service}, {}, {}, {}, 60)
+    assert step.body == {"ID": "a", "Name": "web", "Port": 80, "Checks": []}
+
+
 def test_record_keeps_the_failing_checks_if_there_are_too_many() -> None:
     checks = [{"CheckID": f"c{number:04}", "Status": "passing", "ServiceID": "a"} for number in range(500)]
     body = convert.record(entry(checks=[*checks, {"CheckID": "z", "Status": "unknown", "ServiceID": "a"}])).body
@@ -90,6 +98,8 @@ class Model:
             return [item for key, item in self.items.items() if key[:2] == (kind, name)]
 
         dump = [{**node, "Services": of("Service", n), "Checks": of("Check", n)} for n, node in self.nodes.items()]
+        for node in dump:  # recent releases add this to every node that has the address of an agent
+            node["Meta"] = {**node["Meta"], "consul-version": "1.22.0"}
         return copies.Catalog("consul", msgspec.convert(dump, list[NodeVersion]), msgspec.convert(dump, list[NodeDump]))
 
     def apply(self, operation: copies.Operation) -> None:
@@ -153,5 +163,6 @@ def test_handover_copies_only_what_is_missing_and_node_checks_first() -> None:
         "check/register",
         "service/register",
     ]
-    check = {"CheckID": "service:app", "Name": "service:app", "Notes": "", "Status": "warning", "TTL": "60.000s"}
+    check = {"CheckID": "service:app", "Name": "service:app", "Status": "warning", "TTL": "60.000s"}
+    check["Notes"] = "(copied by consul-handover)"
     assert steps[2].body == {"ID": "app", "Name": "web", "Port": 80, "Checks": [check]}
