@@ -16,9 +16,8 @@ import subprocess
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-
-import pytest
 
 from harness.cluster.nodes import Node, eventually, free_port, running_cluster
 from harness.cluster.requirements import require_client, require_tool
@@ -176,7 +175,6 @@ def polling(agent: Node, is_correct: Callable[[Counter[str]], bool]) -> Iterator
     assert rounds
 
 
-@pytest.mark.long
 def test_hosts_move_and_roll_back_without_a_gap(tmp_path: Path) -> None:
     require_tool("dig", "bind9-dnsutils")
     require_tool("curl", "curl")
@@ -211,15 +209,15 @@ def test_hosts_move_and_roll_back_without_a_gap(tmp_path: Path) -> None:
         move, (*rollback, remove) = commands("Move a host"), commands("Roll back")
         first, second, third = hosts
         with polling(node, exact), polling(server, complete):
-            with polling(third.consul, complete):
-                first.follow(move)
-                with polling(first.edge, exact):
-                    second.follow(move)
+            with polling(third.consul, complete), ThreadPoolExecutor() as pool:
+                list(pool.map(lambda host: host.follow(move), (first, second)))
+            with polling(first.edge, exact):
+                with polling(third.consul, complete):
                     second.follow(rollback)
                     eventually(settled, 60, "the end of the duplicates")
+                with polling(second.consul, complete):
+                    third.follow(move)
                     eventually(lambda: agent_status(node, "web2") == "failed", 60, "the stopped edge to fail")
-            with polling(second.consul, complete):
-                third.follow(move)
             second.follow(move)
             eventually(settled, 60, "the end of the duplicates")
 
