@@ -51,8 +51,8 @@ class FixedSource:
     def health(self) -> SourceHealth:
         return SourceHealth(connected=True)
 
-    def withdraw(self, expired: bool) -> tuple[str, ...]:
-        return ()
+    def withdraw(self, parts: frozenset[str]) -> None:
+        pass
 
     def problems(self) -> list[str]:
         return []

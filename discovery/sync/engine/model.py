@@ -63,11 +63,14 @@ class SourceHealth(msgspec.Struct, frozen=True):
         connected: all of the source is loaded and followed.
         outage: why a part of the source cannot be followed, or empty.
         loaded: the number of an adapter's scopes that have been listed.
+        followed, failing: the names of the parts in each state. A part that is still loading is in neither.
     """
 
     connected: bool = False
     outage: str = ""
     loaded: int = 0
+    followed: frozenset[str] = frozenset()
+    failing: frozenset[str] = frozenset()
 
 
 class DesiredState(msgspec.Struct, frozen=True):
@@ -237,8 +240,8 @@ class Source(Protocol):
     def health(self) -> SourceHealth:
         """Return the state of the connection."""
 
-    def withdraw(self, expired: bool) -> tuple[str, ...]:
-        """Treat the parts of the source that are not followed as empty, or end that. Return their names."""
+    def withdraw(self, parts: frozenset[str]) -> None:
+        """Treat exactly these parts of the source as empty."""
 
     def problems(self) -> Collection[str]:
         """Return the reasons why the cache may be incomplete or out of date."""

@@ -133,7 +133,7 @@ class Reconciler:
         )
         self._level = 0
         self._health = SourceHealth()
-        self._withdrawn: tuple[str, ...] = ()
+        self._withdrawn: frozenset[str] = frozenset()
         self._coverages: tuple[Coverage, set[Coverage]] | None = None
         self._reload_due = True
         self._retry_at: dict[Key, float] = {}
@@ -296,7 +296,8 @@ class Reconciler:
             self._staleness.update(health)
         finally:
             self._reload_due |= was_standing_by and not self._is_standing_by()
-        withdrawn = self._source.withdraw(self._staleness.expired)
+        withdrawn = self._staleness.expired
+        self._source.withdraw(withdrawn)
         if (health.loaded, withdrawn) != (self._health.loaded, self._withdrawn):
             self._resync_at = self._poll_at = self._clock()
         self._health, self._withdrawn = health, withdrawn

@@ -22,6 +22,7 @@ logger: Final = logging.getLogger(__name__)
 
 LOAD_S_MAX: Final = 120.0  # a first listing that takes longer counts as an outage
 LOGGED_MAX: Final = 100  # skipped records that are logged per update
+_UNREADABLE: Final = "\0unreadable"  # a suffix: the unreadable entries of a scope are a part of their own
 
 
 class Scope:
@@ -224,20 +225,27 @@ class AdapterSource:
     def health(self) -> SourceHealth:
         """Return how many scopes are loaded, and why one is not followed."""
         is_late = self._clock() - self._started_at > LOAD_S_MAX
-        outages = (_problem(scope) for scope in self.scopes if scope.failure or (is_late and not scope.loaded))
-        loaded = sum(scope.loaded for scope in self.scopes)
-        return SourceHealth(not self.problems(), next(itertools.chain(outages, self._read_problems()), ""), loaded)
+        failing = [scope for scope in self.scopes if scope.failure or (is_late and not scope.loaded)]
+        followed = [scope for scope in self.scopes if scope.status.connected]
+        unreadable = frozenset(scope.name + _UNREADABLE for scope in self.scopes if scope.protected)
+        return SourceHealth(
+            connected=not self.problems(),
+            outage=next(itertools.chain(map(_problem, failing), self._read_problems()), ""),
+            loaded=sum(scope.loaded for scope in self.scopes),
+            followed=frozenset(scope.name + suffix for scope in followed for suffix in ("", _UNREADABLE)) - unreadable,
+            failing=frozenset(scope.name for scope in failing) | unreadable,
+        )
 
     def problems(self) -> list[str]:
         """Return a line for each scope that is not followed, or that cannot read the record of a mirrored instance."""
         return [*(_problem(scope) for scope in self.scopes if not scope.status.connected), *self._read_problems()]
 
-    def withdraw(self, expired: bool) -> tuple[str, ...]:
-        """Treat the scopes that are not followed as empty, or end that. Return their names."""
-        self._kept = [scope for scope in self.scopes if scope.status.connected or not expired]
-        for scope in self._kept if expired else ():
-            scope.expire_protected()
-        return tuple(scope.name for scope in self.scopes if scope not in self._kept)
+    def withdraw(self, parts: frozenset[str]) -> None:
+        """Treat exactly these parts as empty."""
+        self._kept = [scope for scope in self.scopes if scope.name not in parts]
+        for scope in self._kept:
+            if scope.name + _UNREADABLE in parts:
+                scope.expire_protected()
 
     @property
     def has_withdrawn(self) -> bool:

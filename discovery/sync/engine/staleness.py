@@ -8,6 +8,7 @@ restart and ends with the data.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable
 from http import HTTPStatus
 from typing import Final
@@ -33,7 +34,7 @@ class Staleness:
 
     Attributes:
         since: the Unix time from which the sync is stale, or ``None``.
-        expired: the sync has been stale for longer than ``--keep-stale``.
+        expired: the parts of the source that have been stale for longer than ``--keep-stale``.
         standing_by: this replica is cut off, and another is connected.
     """
 
@@ -42,7 +43,8 @@ class Staleness:
         wall_clock: Callable[[], float],
     ) -> None:  # fmt: skip
         self.since: float | None = None
-        self.expired = self.standing_by = False
+        self.expired: frozenset[str] = frozenset()
+        self.standing_by = False
         self._registry = registry
         self._observer = observer
         self._leases = leases
@@ -54,6 +56,7 @@ class Staleness:
         self._lease = ""
         self._renew_at = self._retry_at = clock()
         self._alone_at: float | None = None  # when this replica found that none is connected
+        self._failed_at: dict[str, float] = {}  # by part that this process has followed; infinite while it does
 
     def update(self, health: SourceHealth) -> None:
         """Publish this replica's state, given the observer's copy of the keys. Raises the errors of the registry."""
@@ -69,10 +72,18 @@ class Staleness:
             self.since = self._observer.stale.since
         elif health.outage:
             self._mark(health.outage)
-        was_expired = self.expired
-        self.expired = bool(health.outage) and self.since is not None and self.age_s() >= self._keep_s
-        if self.expired and not was_expired:
+        previous, self.expired = self.expired, self._expired_parts(health)
+        if self.expired - previous:
             logger.warning("the source has been unreachable for longer than --keep-stale; removing its services")
+
+    def _expired_parts(self, health: SourceHealth) -> frozenset[str]:
+        """Return the failing parts whose time is over. One that has failed after the mark counts from its failure."""
+        now = self._clock()
+        self._failed_at |= dict.fromkeys(health.followed, math.inf)
+        self._failed_at |= {part: min(at, now) for part, at in self._failed_at.items() if part in health.failing}
+        if self.since is None or self.age_s() < self._keep_s:
+            return frozenset()
+        return frozenset(part for part in health.failing if now - self._failed_at.get(part, -math.inf) >= self._keep_s)
 
     def age_s(self) -> float:
         """Return for how long the sync has been stale. Any thread may call this."""

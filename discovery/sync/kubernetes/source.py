@@ -82,7 +82,7 @@ class KubernetesSource(Collector):
         self._clock = clock
         self._forbidden_since: dict[str, float] = {}
         self._given_up: set[str] = set()
-        self._withdrawn: tuple[str, ...] = ()
+        self._withdrawn: frozenset[str] = frozenset()
         self._reader: threading.Thread | None = None
 
     def start(self) -> None:
@@ -153,13 +153,18 @@ class KubernetesSource(Collector):
 
     def health(self) -> SourceHealth:
         """Return the state of the watches. A forbidden namespace is no outage, since it may have been deleted."""
-        down = [s for s in self._cluster.statuses() if not s.connected and not (s.forbidden and s.namespace)]
-        return SourceHealth(not down, next((status.error for status in down if status.error), ""))
+        statuses = self._cluster.statuses()
+        down = [s for s in statuses if not s.connected and not (s.forbidden and s.namespace)]
+        return SourceHealth(
+            connected=not down,
+            outage=next((status.error for status in down if status.error), ""),
+            followed=frozenset(s.namespace for s in statuses) - {s.namespace for s in statuses if not s.connected},
+            failing=frozenset(status.namespace for status in down if status.error),
+        )
 
-    def withdraw(self, expired: bool) -> tuple[str, ...]:
-        """Treat the namespaces that are not watched as empty, or end that. Return them."""
-        self._withdrawn = tuple(sorted({s.namespace for s in self._cluster.statuses() if expired and not s.connected}))
-        return self._withdrawn
+    def withdraw(self, parts: frozenset[str]) -> None:
+        """Treat exactly these namespaces as empty. An empty name stands for all."""
+        self._withdrawn = parts
 
     def problems(self) -> Collection[str]:
         """Return a line for each watch that is not running."""

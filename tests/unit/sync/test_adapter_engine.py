@@ -421,6 +421,31 @@ def test_failed_scope_blocks_no_other_and_expires_alone(world: World) -> None:
     assert (world.mirrored(), world.mirrored("db")) == ({"c": 1}, {})
 
 
+def test_each_scope_is_kept_from_its_own_failure(world: World) -> None:
+    world.put(record("a"), record("b", service="db"))
+    replica = world.start("db")
+    world.run(KEEP_STALE_S + 5, 1)
+    replica.down.add("web")
+    world.run(KEEP_STALE_S - 2, 1)
+    assert world.mirrored() == {"a": 1}
+    world.run(4, 1)
+    assert world.mirrored() == {}
+
+
+def test_restart_keeps_a_loading_scope_although_another_has_expired(world: World) -> None:
+    world.put(record("a"))
+    world.start("db")
+    world.run(KEEP_STALE_S + 5, 1)
+    world.replicas.clear()
+    states = world.history(world.mirrored)
+    replica = world.start("db")
+    replica.lagging = True
+    world.run(5)
+    replica.lagging = False
+    world.run(2)
+    assert states == [{"a": 1}]
+
+
 def test_stale_state_is_registered_again_after_the_leases_are_lost(world: World) -> None:
     world.put(*(record(f"i{number}") for number in range(10)))
     replica = world.start()
