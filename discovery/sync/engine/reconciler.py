@@ -15,11 +15,10 @@ Nothing is removed because the source is unreachable, until the sync has been st
 from __future__ import annotations
 
 import contextlib
-import itertools
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -50,8 +49,6 @@ from discovery.sync.engine.plan import (
     DeleteInstance,
     Plan,
     PutInstance,
-    SetClaim,
-    SetSettings,
     Write,
     additions,
     collisions,
@@ -61,13 +58,9 @@ from discovery.sync.engine.plan import (
 from discovery.sync.engine.records import AdapterSource
 from discovery.sync.engine.registry import (
     ConcurrentWrite,
-    InstanceDelete,
-    InstancePut,
-    LeaseExpired,
     PermanentError,
     Registry,
     TemporaryError,
-    WriteResult,
 )
 from discovery.sync.engine.request_pool import RequestPool
 from discovery.sync.engine.settings import Settings as SyncSettings
@@ -75,6 +68,7 @@ from discovery.sync.engine.staleness import Staleness
 from discovery.sync.engine.telemetry import Telemetry
 from discovery.sync.engine.trust import Trust
 from discovery.sync.engine.work_queue import WorkQueue
+from discovery.sync.engine.writer import Batched, Writer, record_results
 
 POLL_INTERVAL_S: Final = 0.5  # time between polls for the writes of other processes
 RESYNC_INTERVAL_S: Final = 300.0  # time between full comparisons of the Kubernetes services
@@ -88,14 +82,6 @@ CONTESTED: Final = (
     "another writer keeps changing it, so instances are only added; "
     "give each cluster its own name and all replicas the same options"
 )
-
-
-class _Batched(NamedTuple):
-    """A service whose writes have not been sent yet."""
-
-    actual: ActualState
-    puts: list[InstancePut]
-    deletes: list[InstanceDelete]
 
 
 class Reconciler:
@@ -131,6 +117,11 @@ class Reconciler:
             if isinstance(source, AdapterSource)
             else source
         )
+        self._writer = Writer(
+            self._registry, self._leases, self._states if isinstance(self._states, Backlog) else None,
+            self.telemetry.writes, covers=self._covers, keep_alive=self._keep_alive,
+            on_settings_write=self._after_settings_write,
+        )  # fmt: skip
         self._level = 0
         self._health = SourceHealth()
         self._withdrawn: frozenset[str] = frozenset()
@@ -139,7 +130,7 @@ class Reconciler:
         self._retry_at: dict[Key, float] = {}
         self._rejections: dict[Key, int] = {}
         self._deferred: set[Key] = set()
-        self._batch: dict[Key, _Batched] = {}
+        self._batch: dict[Key, Batched] = {}
         self._poll_at = self._resync_at = clock()
         self.telemetry.queued.set_function(queue.__len__)
         self.telemetry.registered.set_function(self._trust.instance_count)
@@ -217,7 +208,7 @@ class Reconciler:
         idle_s = min(self._poll_at, self._leases.renew_at) - self._clock()
         key = self._queue.pop(max(0.0, min(wait_s, idle_s)))
         if key is not None:
-            self._batch[key] = _Batched(ActualState(), [], [])  # so that it is queued again after an error
+            self._batch[key] = Batched(ActualState(), [], [])  # so that it is queued again after an error
             try:
                 self._check_stale_mark()
                 self._reconcile_batch(key)
@@ -388,19 +379,14 @@ class Reconciler:
 
     def _flush(self) -> None:
         """Send the batch, and record the outcome for each of its services. Raises TemporaryError."""
-        results = iter(self._put([put for service in self._batch.values() for put in service.puts]))
-        put_results = {key: list(itertools.islice(results, len(service.puts))) for key, service in self._batch.items()}
-        # A service keeps its old instances until the new ones are registered or rejected.
-        deletes = {key: service.deletes for key, service in self._batch.items() if _is_final(put_results[key])}
-        results = iter(self._delete([delete for group in deletes.values() for delete in group]))
+        results = self._writer.send(self._batch)
         batch, self._batch = self._batch, {}
         failure: TemporaryError | None = None
-        for key, (actual, puts, _) in batch.items():
-            own = [*put_results[key], *itertools.islice(results, len(deletes.get(key, ())))]
+        for key, service in batch.items():
             try:
                 with self._handling_errors(key):
-                    version = actual.version
-                    rejections = _record_results([*puts, *deletes.get(key, ())], own, version.instances)
+                    version = service.actual.version
+                    rejections = record_results(results[key], version.instances)
                     self._report(key, rejections[:1])
                     self._trust.record(key, version)
             except TemporaryError as error:
@@ -420,7 +406,7 @@ class Reconciler:
         deletes = [write for write in result.writes if isinstance(write, DeleteInstance)]
         if result.writes and result == Plan((*puts, *deletes)) and not collisions(desired, actual):
             self._trust.wrote(key, desired)
-            self._batch[key] = _Batched(actual, self._conditional(key, puts, actual), _deletes(key, deletes, actual))
+            self._batch[key] = self._writer.prepare(key, [*puts, *deletes], actual)
             return
         if len(result.writes) > WRITES_BEFORE_BATCH_MAX:
             self._flush_early()
@@ -566,125 +552,12 @@ class Reconciler:
     def _write(
         self, key: Key, writes: Sequence[Write], desired: DesiredState, actual: ActualState
     ) -> tuple[Version, list[str]]:
-        """Send writes, and return the resulting version and the rejections. One does not hold back the others."""
-        if desired.settings is not None:
-            with contextlib.suppress(PermanentError):
-                self._leases.for_service(key)  # the leader removes settings only after this lease has ended
         if writes:
             self._trust.wrote(key, desired)
-        instances, claim_revision = actual.version.instances, actual.version.claim
-        rejections: dict[type[Write], str] = {}  # the first of each kind
-        for write in _group(writes):
-            self._keep_alive()
-            try:
-                if isinstance(write, list):
-                    for rejection in self._write_instances(key, write, actual, instances):
-                        rejections.setdefault(type(write[0]), rejection)
-                    continue
-                if rejections.keys() & {SetClaim, SetSettings}:
-                    continue  # settings must not exist without a claim
-                if isinstance(write, SetClaim):
-                    claim_revision = self._registry.set_claim(key, write.settings, claim_revision)
-                else:
-                    self._registry.set_settings(key, write.settings, actual.settings, self._level)
-                self._after_settings_write(key, actual)
-                self.telemetry.writes.labels(WRITE_LABELS[type(write)]).inc()
-            except PermanentError as error:
-                rejections.setdefault(type(write[0] if isinstance(write, list) else write), str(error))
-        return Version(instances, claim_revision, actual.ids), list(rejections.values())
-
-    def _write_instances(
-        self, key: Key, writes: Sequence[PutInstance | DeleteInstance], actual: ActualState, revisions: dict[str, int]
-    ) -> list[str]:
-        """Send writes of one kind, update ``revisions``, and return the rejections."""
-        puts = self._conditional(key, [write for write in writes if isinstance(write, PutInstance)], actual)
-        deletes = _deletes(key, [write for write in writes if isinstance(write, DeleteInstance)], actual)
-        return _record_results([*puts, *deletes], [*self._put(puts), *self._delete(deletes)], revisions)
+        return self._writer.write(key, writes, desired, actual, self._level)
 
     def _after_settings_write(self, key: Key, before: ActualState) -> None:
         """Read the service again soon, because another replica may be writing its claim or settings too."""
         if (late := unfinished(before)) is not None:
             self._trust.expect_late(key, late, self._clock())
         self._retry(key, 0.0)
-
-    def _conditional(self, key: Key, writes: Sequence[PutInstance], actual: ActualState) -> list[InstancePut]:
-        """Assign leases to registrations, and make each depend on the revision in ``actual``."""
-        puts = []
-        for write in writes:
-            moves = False
-            if isinstance(self._states, Backlog):
-                current = self._states.lease_of(key, write.id)
-                lease = current if current and self._leases.is_shared(current) else self._leases.for_new_instance()
-                moves = current not in (None, lease)
-            else:
-                lease = self._leases.for_service(key)
-            puts.append(InstancePut(key, write.id, write.body, lease, actual.revisions.get(write.id, 0), moves))
-        return puts
-
-    def _put(self, puts: Sequence[InstancePut]) -> list[WriteResult]:
-        results = self._registry.put_instances(puts, self._keep_alive)
-        for put, result in zip(puts, results, strict=True):
-            self._on_result(put, result)
-        for lease in {put.lease for put, result in zip(puts, results, strict=True) if isinstance(result, LeaseExpired)}:
-            self._leases.lost(lease)
-        return results
-
-    def _delete(self, deletes: Sequence[InstanceDelete]) -> list[WriteResult]:
-        results = []
-        for delete, result in zip(deletes, self._registry.delete_instances(deletes, self._keep_alive), strict=True):
-            self._on_result(delete, result)
-            results.append(result)
-        return results
-
-    def _on_result(self, write: InstancePut | InstanceDelete, result: WriteResult) -> None:
-        if isinstance(result, int):
-            self.telemetry.writes.labels(WRITE_LABELS[PutInstance if result else DeleteInstance]).inc()
-        if isinstance(self._states, Backlog) and self._covers(write.key[0]):
-            self._states.wrote(write, result)
-
-
-def _group(writes: Sequence[Write]) -> Iterator[list[PutInstance | DeleteInstance] | SetClaim | SetSettings]:
-    """Yield the writes in order, with consecutive registrations or removals as one list."""
-    for _, run in itertools.groupby(writes, type):
-        instances: list[PutInstance | DeleteInstance] = []
-        for write in run:
-            if isinstance(write, PutInstance | DeleteInstance):
-                instances.append(write)
-            else:
-                yield write
-        if instances:
-            yield instances
-
-
-def _deletes(key: Key, writes: Sequence[DeleteInstance], actual: ActualState) -> list[InstanceDelete]:
-    return [InstanceDelete(key, write.id, actual.revisions[write.id]) for write in writes]
-
-
-def _is_final(results: Sequence[WriteResult]) -> bool:
-    """Return whether each write has succeeded or been rejected."""
-    return all(isinstance(result, int | PermanentError) for result in results)
-
-
-def _record_results(
-    writes: Sequence[InstancePut | InstanceDelete], results: Sequence[WriteResult], revisions: dict[str, int]
-) -> list[str]:
-    """Update the revisions by ID, and return the rejections. Raises TemporaryError, ConcurrentWrite."""
-    rejections = []
-    for write, result in zip(writes, results, strict=True):
-        if isinstance(result, PermanentError):
-            rejections.append(str(result))
-        elif not isinstance(result, int):
-            raise result
-        elif isinstance(write, InstancePut):
-            revisions[write.id] = result
-        else:
-            del revisions[write.id]
-    return rejections
-
-
-WRITE_LABELS: Final[dict[type[Write], str]] = {
-    PutInstance: "register",
-    DeleteInstance: "deregister",
-    SetClaim: "claim",
-    SetSettings: "settings",
-}

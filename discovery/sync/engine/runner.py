@@ -16,7 +16,7 @@ from discovery.client.http import Client
 from discovery.sync.engine import health
 from discovery.sync.engine.model import Key, Owner, Source
 from discovery.sync.engine.plan import DeleteInstance, PutInstance, Write
-from discovery.sync.engine.reconciler import WRITE_LABELS, Reconciler
+from discovery.sync.engine.reconciler import Reconciler
 from discovery.sync.engine.records import AdapterSource
 from discovery.sync.engine.registry import PermanentError, TemporaryError
 from discovery.sync.engine.request_pool import RequestPool
@@ -24,6 +24,7 @@ from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.tasks import Task, TaskContext
 from discovery.sync.engine.telemetry import Telemetry
 from discovery.sync.engine.work_queue import WorkQueue
+from discovery.sync.engine.writer import WRITE_LABELS
 
 TASK_STOP_S: Final = 5.0  # how long tasks may take to clean up after a signal
 PATIENCE_S: Final = 5.0  # how long --once waits for a failure to end
