@@ -12,7 +12,7 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from discovery import limits
+from discovery import errors, limits
 from discovery.client import bulk
 from discovery.client.errors import UnexpectedResponse
 from discovery.client.protocol import API, Operation, Request, Response, Unreachable
@@ -43,7 +43,7 @@ class TemporaryError(Exception):
 
 
 class PermanentError(Exception):
-    """The registry rejected the request (4xx). An immediate retry would be rejected too."""
+    """The registry rejected the request (4xx, or a full quota). An immediate retry would be rejected too."""
 
 
 class ConcurrentWrite(Exception):
@@ -280,7 +280,16 @@ def _send(client: Sender, method: str, target: str, body: bytes | None) -> Respo
 
 
 def _is_temporary(response: Response) -> bool:
-    return response.status >= 500 or response.status in _RETRYABLE_STATUSES
+    return (response.status >= 500 and not _is_quota(response)) or response.status in _RETRYABLE_STATUSES
+
+
+def _is_quota(response: Response) -> bool:
+    """Return whether a write exceeds a quota. Unlike a full queue, that names a resource, and permits other writes."""
+    try:
+        problem = response.json()
+        return bool(problem["type"].endswith(errors.Overloaded.code) and problem["errors"])
+    except (ValueError, AttributeError, TypeError, KeyError):
+        return False
 
 
 def _operator_settings(view: Body) -> Body:

@@ -7,10 +7,10 @@ restart and ends with the data.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
-from collections.abc import Callable
-from http import HTTPStatus
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import msgspec
@@ -20,7 +20,7 @@ from discovery.core import sync_keys
 from discovery.sync.engine.leases import ANNOUNCE_RETRY_S, Leases
 from discovery.sync.engine.model import SourceHealth
 from discovery.sync.engine.observer import Observer
-from discovery.sync.engine.registry import Registry
+from discovery.sync.engine.registry import PermanentError, Registry
 from discovery.sync.engine.settings import Settings
 
 logger: Final = logging.getLogger(__name__)
@@ -64,6 +64,7 @@ class Staleness:
         self.standing_by = bool(health.outage and others)
         if health.connected:
             self._connect()
+            self._unmark()
         elif health.outage:
             self.disconnect()
         if health.connected or others:
@@ -105,16 +106,18 @@ class Staleness:
             self._lease = ""
 
     def _connect(self) -> None:
-        if self._clock() < self._retry_at:
+        if self._lease in self._observer.connected or self._clock() < self._retry_at:
             return
-        if self._lease not in self._observer.connected:
+        with self._tolerating_rejection():
             if not self._lease:
                 self._lease = str(self._registry.request("POST", "leases", {"ttl": self._ttl_s}).json()["id"])
                 self._renew_at = self._clock() + self._ttl_s / HEARTBEATS_PER_TTL
             path = f"kv/{self._registry.owner.prefix}{sync_keys.CONNECTED}/{self._lease}?lease={self._lease}"
-            if not self._write("PUT", path, b""):
+            if not self._registry.request("PUT", path, b"", allow=(404,)).ok:
                 self._lease = ""
-        if self._observer.stale is not None and self._write("DELETE", self._path):
+
+    def _unmark(self) -> None:
+        if self._observer.stale is not None and self._registry.request("DELETE", self._path, allow=(403, 404)).ok:
             logger.info("the sync is no longer stale")
             self._observer.stale = None
 
@@ -125,13 +128,17 @@ class Staleness:
             return
         since = self._wall_clock() - (now - self._alone_at) if self.since is None else self.since
         mark = sync_keys.Stale(round(since, 3), reason)
-        if self._write("PUT", f"{self._path}?lease={self._leases.any()}&if_revision=0", msgspec.json.encode(mark)):
-            logger.warning("no replica reaches the source; keeping its last state, marked as stale")
-            self.since, self._observer.stale = mark.since, mark
+        with self._tolerating_rejection():
+            path = f"{self._path}?lease={self._leases.any()}&if_revision=0"
+            if self._registry.request("PUT", path, msgspec.json.encode(mark), allow=(404, 412)).ok:
+                logger.warning("no replica reaches the source; keeping its last state, marked as stale")
+                self.since, self._observer.stale = mark.since, mark
 
-    def _write(self, method: str, path: str, body: bytes | None = None) -> bool:
-        """Write a key. A token of an earlier release may not permit that, which :mod:`.leases` reports."""
-        response = self._registry.request(method, path, body, allow=(403, 404, 412))
-        if response.status == HTTPStatus.FORBIDDEN:
+    @contextlib.contextmanager
+    def _tolerating_rejection(self) -> Iterator[None]:
+        """Retry later if the quota is full, or if a token of an earlier release does not permit the key."""
+        try:
+            yield
+        except PermanentError as error:
+            logger.debug("cannot publish the state of the source: %s", error)
             self._retry_at = self._clock() + ANNOUNCE_RETRY_S
-        return response.ok

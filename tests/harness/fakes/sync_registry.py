@@ -10,6 +10,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 import msgspec
 
 from discovery import command, errors, model
+from discovery.api.http import problem
 from discovery.api.schema import codec, requests, views
 from discovery.client import bulk
 from discovery.client.protocol import Response
@@ -43,7 +44,8 @@ class Registry:
     def apply(self, change: command.Command) -> Any:
         result = self.store.apply(command.encode(change), command.Meta(next(self._numbers), 1, 0)).result
         if isinstance(result, command.Failure):
-            raise errors.from_code(result.code, result.detail, ())
+            fields = (errors.FieldError(result.field, result.detail),) if result.field else ()
+            raise errors.from_code(result.code, result.detail, fields)
         self.after_write()
         return result
 
@@ -81,6 +83,8 @@ class Registry:
         try:
             if status == 200:
                 result = getattr(self, f"{method.lower()}_{kind}")(name, dict(parse_qsl(parts.query)), body, headers)
+        except errors.Overloaded as error:
+            status, result = error.status, problem.document(error)
         except errors.ClientError as error:
             status, result = error.status, {"detail": error.detail}
         headers["x-registry-revision"] = str(self.store.revision)

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from discovery import command, model
+from discovery import command, limits, model
 from discovery.client.protocol import Response
 from discovery.core import sync_keys
 from discovery.sync.engine import backlog, leases, tasks
@@ -288,6 +288,34 @@ def test_rejected_instances_do_not_hold_back_a_change(world: World) -> None:
     world.registry.failures.clear()
     world.run(32, 1)
     assert (len(world.mirrored()), replica.metric("failing_services")) == (11, 0)
+
+
+def test_full_quota_does_not_hold_back_removals(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "INSTANCES_MAX", 4)
+    world.put(*(record(f"a{number}") for number in range(4)))
+    replica = world.start()
+    world.run(1)
+    world.entries.clear()
+    world.put(*(record(f"b{number}") for number in range(5)))
+    world.run(5)
+    assert ([id[0] for id in world.mirrored()], replica.metric("failing_services")) == (["b"] * 4, 1)
+
+
+def test_full_quota_of_keys_does_not_stop_a_running_sync(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    world.put(record("a"))
+    replica = world.start()
+    world.run(1)
+    monkeypatch.setattr(limits, "KEYS_MAX", 1)
+    replica.down.add("db")
+    world.run(3)
+    replica.down.clear()
+    world.put(record("b"))
+    world.run(1)
+    assert (sorted(world.mirrored()), replica.reconciler.problems()) == (["a", "b"], [])
+    monkeypatch.setattr(limits, "KEYS_MAX", 100)
+    replica.down.add("db")
+    world.run(leases.ANNOUNCE_RETRY_S + 2, 1)
+    assert world.stale() is not None
 
 
 # Takeover
