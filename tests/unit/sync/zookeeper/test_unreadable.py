@@ -36,6 +36,6 @@ def test_protection_is_an_outage_until_keep_stale_ends_it():
     assert source.health().connected
     assert source.protects(KEY, "a")
     assert "cannot read /s/web" in source.health().outage
-    source.withdraw(True)
+    source.withdraw(source.health().failing)
     assert list(source.take_changes(KEY)) == ["a"]
     assert (source.protects(KEY, "a"), source.health().connected) == (False, True)
