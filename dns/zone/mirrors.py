@@ -111,7 +111,7 @@ class AllSites:
 
 
 class Mirrors(Protocol):
-    """What lookups read about mirrors, besides their views. Namespaces are the local ones."""
+    """The data about mirrors that lookups need besides their views. Namespaces are the local ones."""
 
     @property
     def stale(self) -> Collection[str]:

@@ -35,7 +35,7 @@ View = Mapping[str, Any]
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """What tells one cluster from another.
+    """The properties that distinguish one cluster from another.
 
     Args:
         site: its datacenter in lower case. It is empty before version 0.7.0.

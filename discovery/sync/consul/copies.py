@@ -120,7 +120,7 @@ def _comparable(service: Service) -> Service:
 
 
 class Catalog:
-    """What one sync has written to Consul.
+    """The entries that one sync has written to Consul.
 
     Args:
         nodes: all nodes of Consul.
