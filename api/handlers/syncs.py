@@ -66,12 +66,12 @@ def _view(call: Call, store: Store, kind: str, name: str) -> SyncView | None:
     may_read_keys = call.access.allows("read", AccessTarget(key=sync_keys.stale_key(sync)))
     if not may_read_keys and not (kind == sync_keys.CLUSTER and _may_read_site(call, store, name)):
         return None
-    leases, replicas, connected = (
-        {record.lease for _, record in store.keys(f"{prefix}{part}/", None, limits.LIST_LIMIT_MAX) if record.lease}
+    leases, replicas, followers = (
+        {key.lease: key.value for _, key in store.keys(f"{prefix}{part}/", None, limits.LIST_LIMIT_MAX) if key.lease}
         for part in (sync_keys.LEASE, sync_keys.REPLICA, sync_keys.CONNECTED)
     )
     record = store.key(sync_keys.stale_key(sync))
-    if not (leases or replicas or connected or record):
+    if not (leases or replicas or followers or record):
         return None
     mark = sync_keys.decode_stale(record.value) if record else None
     keys = len(leases) + (record is not None and record.lease in leases)
@@ -80,7 +80,7 @@ def _view(call: Call, store: Store, kind: str, name: str) -> SyncView | None:
         "kind": kind,
         "name": name,
         "replicas": len(replicas),
-        "connected": len(connected),
+        "connected": sum(not parts for parts in followers.values()),
         "instances": sum(map(store.lease_weight, leases)) - keys,
         "stale": record is not None,
         "stale_since": views.timestamp(round(mark.since * 1000)) if mark else None,

@@ -5,7 +5,7 @@ An *owner* is the name that the replicas of one sync share. Its keys are below `
 ==========================  ==========================================================================
 ``lease/SHARD``             the ID of a lease that holds instances; attached to that lease
 ``replica/LEASE``           the namespaces that one replica mirrors; attached to that replica's lease
-``connected/LEASE``         exists while one replica follows the source; attached to a short lease
+``connected/LEASE``         empty while a replica follows the source, or the parts that it follows; short lease
 ``stale``                   a :class:`Stale`, while no replica does; attached to a lease of the instances
 ``service/NAMESPACE/NAME``  a *claim*: the settings that a Kubernetes sync wants for a service; no lease
 ==========================  ==========================================================================

@@ -196,7 +196,7 @@ def test_instances_and_virtual_services_expire_when_sync_dies(
 
 
 def test_clusters_are_separate_and_foreign_settings_are_kept(node: Node, api: ApiServer, ns: str, start: Start) -> None:
-    node.register("both", "own", "10.1.6.1", ns)
+    node.register("both", "own", "10.1.6.1", ns, ttl=600)
     node.request("PUT", f"namespaces/{ns}/services/theirs", {"type": "external", "external_name": "a.example.com"})
     headless(api, ns, "both", "10.1.6.2")
     api.service("theirs", ns, type="ExternalName", externalName="b.example.com")

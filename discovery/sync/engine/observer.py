@@ -50,6 +50,7 @@ class Observer:
         replicas: the coverage of each of the owner's replicas, by its lease.
         claimants: the revision of each owner's claim, by service.
         connected: the leases of the replicas that follow the source.
+        partial: the parts of the source that each partly connected replica follows, by its lease.
         stale: the value of the stale key, if it exists.
     """
 
@@ -58,6 +59,7 @@ class Observer:
         self.replicas: dict[str, Coverage] = {}
         self.claimants: dict[Key, dict[str, int]] = {}
         self.connected: set[str] = set()
+        self.partial: dict[str, frozenset[str]] = {}
         self.stale: sync_keys.Stale | None = None
         self._registry = registry
         self._owner = registry.owner
@@ -127,7 +129,7 @@ class Observer:
         items = self._list(*self._scopes[self._scope])
         leases: dict[int, str] = {}
         claimants: dict[Key, dict[str, int]] = {}
-        self.connected, self.stale = set(), None
+        self.connected, self.partial, self.stale = set(), {}, None
         for item in items:
             owner, kind, name = sync_keys.split(item["key"])
             if service := sync_keys.claimed_service(item["key"]):
@@ -136,7 +138,7 @@ class Observer:
                 with contextlib.suppress(ValueError):  # not written by a sync
                     leases[int(name)] = item["lease"]
             elif (owner, kind) == (self._owner.name, sync_keys.CONNECTED) and item["lease"]:
-                self.connected.add(item["lease"])
+                self._add_follower(item["lease"], base64.b64decode(item["value_base64"]))
             elif item["key"] == sync_keys.stale_key(self._owner.sync):
                 self.stale = sync_keys.decode_stale(base64.b64decode(item["value_base64"])) or _UNDATED
         for key in claimants.keys() | self.claimants.keys():
@@ -144,6 +146,13 @@ class Observer:
                 self._changes.claims.add(key)
         self.leases, self.claimants = leases, claimants
         self._set_replicas(items)
+
+    def _add_follower(self, lease: str, parts: bytes) -> None:
+        if not parts:
+            self.connected.add(lease)
+            return
+        with contextlib.suppress(ValueError, msgspec.DecodeError):  # not written by a sync
+            self.partial[lease] = msgspec.json.decode(parts, type=frozenset[str])
 
     def _set_replicas(self, items: list[Any]) -> None:
         replicas: dict[str, Coverage] = {}

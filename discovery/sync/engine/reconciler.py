@@ -1,8 +1,8 @@
 """Make the registry match a source, one service at a time.
 
 A service is queued when it changes in the source or in the registry. The reconciler takes its desired state from the
-cache or, if :mod:`.trust` demands it, directly from the source, and writes the differences. If a paused replica still
-lands an outdated write, every replica sees the event and repairs the service.
+cache or, if :mod:`.trust` demands it, directly from the source, and has :mod:`.writer` send the differences. If a
+paused replica still lands an outdated write, every replica sees the event and repairs the service.
 
 A Kubernetes service is read from the registry and compared as a whole, with its settings. For an adapter,
 :mod:`.backlog` restricts both states to the instances that differ, and needs no read.

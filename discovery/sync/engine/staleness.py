@@ -3,6 +3,9 @@
 A replica that follows its source holds a ``connected`` key with a short lease. One that is cut off and finds no such
 key creates the stale key, and only a connected replica deletes it. The stale key has a shared lease, so it survives a
 restart and ends with the data.
+
+A replica that follows only some parts lists them in its ``connected`` key. The sync is then stale, but no replica
+expires those parts.
 """
 
 from __future__ import annotations
@@ -56,7 +59,7 @@ class Staleness:
         self._lease = ""
         self._renew_at = self._retry_at = clock()
         self._alone_at: float | None = None  # when this replica found that none is connected
-        self._failed_at: dict[str, float] = {}  # by part that this process has followed; infinite while it does
+        self._failed_at: dict[str, float] = {}  # by part that was seen to be followed; infinite while it is
 
     def update(self, health: SourceHealth) -> None:
         """Publish this replica's state, given the observer's copy of the keys. Raises the errors of the registry."""
@@ -65,6 +68,8 @@ class Staleness:
         if health.connected:
             self._connect()
             self._unmark()
+        elif health.outage and health.followed:
+            self._connect(health.followed)
         elif health.outage:
             self.disconnect()
         if health.connected or others:
@@ -80,11 +85,13 @@ class Staleness:
     def _expired_parts(self, health: SourceHealth) -> frozenset[str]:
         """Return the failing parts whose time is over. One that has failed after the mark counts from its failure."""
         now = self._clock()
-        self._failed_at |= dict.fromkeys(health.followed, math.inf)
-        self._failed_at |= {part: min(at, now) for part, at in self._failed_at.items() if part in health.failing}
+        followed = health.followed.union(*(parts for id, parts in self._observer.partial.items() if id != self._lease))
+        failing = health.failing - followed
+        self._failed_at |= dict.fromkeys(followed, math.inf)
+        self._failed_at |= {part: min(at, now) for part, at in self._failed_at.items() if part in failing}
         if self.since is None or self.age_s() < self._keep_s:
             return frozenset()
-        return frozenset(part for part in health.failing if now - self._failed_at.get(part, -math.inf) >= self._keep_s)
+        return frozenset(part for part in failing if now - self._failed_at.get(part, -math.inf) >= self._keep_s)
 
     def age_s(self) -> float:
         """Return for how long the sync has been stale. Any thread may call this."""
@@ -103,17 +110,22 @@ class Staleness:
         if self._lease:
             self._registry.request("DELETE", f"leases/{self._lease}", allow=(403, 404))
             self._observer.connected.discard(self._lease)
+            self._observer.partial.pop(self._lease, None)
             self._lease = ""
 
-    def _connect(self) -> None:
-        if self._lease in self._observer.connected or self._clock() < self._retry_at:
+    def _connect(self, parts: frozenset[str] | None = None) -> None:
+        """Store the ``connected`` key, with the followed parts unless they are the whole source."""
+        observer = self._observer
+        is_stored = self._lease in observer.connected if parts is None else observer.partial.get(self._lease) == parts
+        if is_stored or self._clock() < self._retry_at:
             return
         with self._tolerating_rejection():
             if not self._lease:
                 self._lease = str(self._registry.request("POST", "leases", {"ttl": self._ttl_s}).json()["id"])
                 self._renew_at = self._clock() + self._ttl_s / HEARTBEATS_PER_TTL
             path = f"kv/{self._registry.owner.prefix}{sync_keys.CONNECTED}/{self._lease}?lease={self._lease}"
-            if not self._registry.request("PUT", path, b"", allow=(404,)).ok:
+            value = b"" if parts is None else msgspec.json.encode(sorted(parts))
+            if not self._registry.request("PUT", path, value, allow=(404,)).ok:
                 self._lease = ""
 
     def _unmark(self) -> None:

@@ -460,6 +460,19 @@ def test_each_scope_is_kept_from_its_own_failure(world: World) -> None:
     assert world.mirrored() == {}
 
 
+def test_cut_off_replica_keeps_the_scopes_that_another_follows(world: World) -> None:
+    world.put(record("a"))
+    partial, _ = world.start("db"), world.start(*SCOPES)
+    world.run(2)
+    states = world.history(world.mirrored)
+    world.run(KEEP_STALE_S + 5, 1)
+    world.replicas.remove(partial)
+    world.run(KEEP_STALE_S, 1)
+    assert (states, world.stale() is not None) == ([{"a": 1}], True)
+    world.run(CONNECTED_TTL_S + 2, 1)
+    assert world.mirrored() == {}
+
+
 def test_restart_keeps_a_loading_scope_although_another_has_expired(world: World) -> None:
     world.put(record("a"))
     world.start("db")
