@@ -59,7 +59,7 @@ not own, and data that it has copied to keys or to its source, stay.""",
 @click.argument("sync", metavar="KIND/NAME", callback=_parse_sync)
 @options.client
 def remove(sync: tuple[str, str], as_json: bool, servers: list[str], token: str, timeout_s: float) -> None:
-    """Remove the instances and the state of a sync that has been stopped."""
+    """Remove the data of a stopped sync."""
     kind, name = sync
     prefix = sync_keys.prefix(name, kind)
     with Client(servers, token, timeout_s) as client:
