@@ -145,27 +145,27 @@ class Registry:
         return self._page("services", {key: {"name": key, "instances": count} for key, count in counts.items()}, query)
 
     def get_service(self, name: str, query: Any, body: Any, headers: Any) -> Any:
-        names = name.split("/")[::2]
+        names = _service(name)
         record, counts = self.store.service(*names), self.store.counts(*names)
         if record is None and not counts[0]:
             raise errors.NotFound("no such service")
         return views.service(*names, record, counts, 0, ZONE)
 
     def put_service(self, name: str, query: Any, body: bytes, headers: Any) -> Any:
-        self.apply(command.SetService(requests.service(*name.split("/")[::2], body), _condition(query)))
+        self.apply(command.SetService(requests.service(*_service(name), body), _condition(query)))
         view = self.get_service(name, query, body, headers)
         self.after_put_service()
         return view
 
     def delete_service(self, name: str, query: Any, body: Any, headers: Any) -> Any:
-        self.apply(command.DeleteService(*name.split("/")[::2], _condition(query)))
+        self.apply(command.DeleteService(*_service(name), _condition(query)))
 
     def get_instances(self, name: str, query: Any, body: Any, headers: Any) -> Any:
-        records = self.store.instances(*name.split("/")[::2])
+        records = self.store.instances(*_service(name))
         return self._page("instances", {id: self._view(record) for id, record in records.items()}, query)
 
     def get_instance(self, name: str, query: Any, body: Any, headers: Any) -> Any:
-        if (record := self.store.instance(*name.split("/")[::2])) is None:
+        if (record := self.store.instance(*_instance(name))) is None:
             raise errors.NotFound("no such instance")
         return self._view(record)
 
@@ -174,7 +174,7 @@ class Registry:
 
     def put_instance(self, name: str, query: Any, body: bytes, headers: Any) -> Any:
         self.now += self.write_s
-        parsed = requests.registration(*name.split("/")[::2], body, lambda: None, True)
+        parsed = requests.registration(*_instance(name), body, lambda: None, True)
         holder = int(query.get("lease", "0"), 16)
         change = command.Register(parsed.instance, True, None, False, parsed.join, holder, 1, _condition(query))
         return views.instance(self.apply(change).instance, None, 0, ZONE)
@@ -191,7 +191,17 @@ class Registry:
 
     def delete_instance(self, name: str, query: Any, body: Any, headers: Any) -> Any:
         self.now += self.write_s
-        self.apply(command.Deregister(*name.split("/")[::2], if_revision=_condition(query)))
+        self.apply(command.Deregister(*_instance(name), if_revision=_condition(query)))
+
+
+def _service(path: str) -> tuple[str, str]:
+    namespace, service = path.split("/")[::2]
+    return namespace, service
+
+
+def _instance(path: str) -> tuple[str, str, str]:
+    namespace, service, id = path.split("/")[::2]
+    return namespace, service, id
 
 
 def _condition(query: Mapping[str, str]) -> int | None:

@@ -120,6 +120,7 @@ def take_over_and_hand_back(node: Node, namespace: str, id: str) -> None:
     eventually(lambda: id not in instances(node, namespace), WAIT_S, "the takeover")
     assert node.request("DELETE", f"namespaces/{namespace}/services/web/instances/moved").status in (200, 204)
     returned = eventually(lambda: instances(node, namespace).get(id), WAIT_S, "the hand-back")
+    assert returned is not None
     assert (returned["addresses"], returned["mirror"]) == (mirrored["addresses"], mirrored["mirror"])
 
 
