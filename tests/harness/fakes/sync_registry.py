@@ -15,10 +15,12 @@ from discovery.api.schema import codec, requests, views
 from discovery.client import bulk
 from discovery.client.protocol import Response
 from discovery.core import feature_levels
+from discovery.core.agents import Caller
 from discovery.store import Store
 
 PAGE = 2  # smaller than any client's limit, so that lists are paginated
 ZONE = "cluster.local"
+CALLER = Caller("n1", "10.0.0.1", "10.0.0.2", "remote")
 
 
 class Registry:
@@ -174,7 +176,7 @@ class Registry:
 
     def put_instance(self, name: str, query: Any, body: bytes, headers: Any) -> Any:
         self.now += self.write_s
-        parsed = requests.registration(*_instance(name), body, lambda: None, True)
+        parsed = requests.registration(*_instance(name), body, lambda: CALLER, True)
         holder = int(query.get("lease", "0"), 16)
         change = command.Register(parsed.instance, True, None, False, parsed.join, holder, 1, _condition(query))
         return views.instance(self.apply(change).instance, None, 0, ZONE)
