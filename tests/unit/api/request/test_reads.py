@@ -157,6 +157,8 @@ async def test_identical_blocking_queries_share_a_response(
 class ByClient:
     """A resolver for which each client is on a network of its own."""
 
+    service_zones = ("cluster.local",)
+
     def query(self, name: str, type: str, client: str = "") -> dict[str, Any]:
         return {"rcode": "NOERROR", "answers": [{"name": name, "data": client}], "stale": False}
 
