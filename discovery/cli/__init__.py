@@ -24,14 +24,7 @@ def main() -> None:
         from discovery.cli import oci_hook
 
         sys.exit(oci_hook.main(sys.argv[2:]))
-    if sys.argv[1:2] in (["serve"], ["edge"]) and sys.platform == "linux":
-        from discovery.cli.daemon.group import group_of
-
-        group = group_of(sys.argv[1])
-    else:
-        from discovery.cli import root  # imported late, so that importing one command does not load them all
-
-        group = root.group
+    from discovery.cli.root import group
 
     if isinstance(sys.stdout, io.TextIOWrapper):  # escape characters that the terminal's encoding lacks
         sys.stdout.reconfigure(errors="backslashreplace")

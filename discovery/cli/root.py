@@ -6,34 +6,15 @@ Exit codes: 0 success, 1 failure, 2 usage or configuration error. Click reports 
 
 from __future__ import annotations
 
+import pkgutil
 import sys
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 import click
 
 from discovery import __version__
-from discovery.cli import attend
-from discovery.cli.admin import (
-    about,
-    certs,
-    cluster,
-    completion,
-    dev,
-    drill,
-    manual,
-    recover,
-    settings,
-    snapshot,
-    status,
-    tokens,
-    xds,
-)
 from discovery.cli.common.command import CONTEXT_SETTINGS, Group
-from discovery.cli.daemon import agent, check_config, edge, health, serve, upgrade
-from discovery.cli.explain import command as explain
-from discovery.cli.services import catalog, drain, instance, kv, run, service, watch
-from discovery.cli.setup import commands as setup
-from discovery.cli.sync import group as sync
 
 EPILOG: Final = """\b
 Quick start (the first two commands keep running, so start each in a separate terminal):
@@ -48,46 +29,92 @@ on stdout and its errors as JSON on stderr.
 
 Exit codes: 0 success, 1 failure, 2 usage or configuration error."""
 
-COMMANDS: Final[dict[str, tuple[click.Command, ...]]] = {
-    "Setup": (dev.dev, setup.init, setup.join),
-    "Server": (serve.serve, edge.edge, check_config.check_config, health.health, upgrade.upgrade),
-    "Registration": (
-        run.run, instance.register, instance.heartbeat, instance.deregister, drain.drain, drain.undrain,
-        drain.maintenance, service.service,
-    ),
-    "Data": (
-        catalog.services, catalog.instances, catalog.resolve, explain.explain, catalog.events, watch.watch, kv.kv,
-        xds.xds,
-    ),
-    # `attend` runs the agent that registers the containers reported by OCI hooks and the CNI plugin.
-    "Containers": (agent.agent, sync.sync, attend.hook, attend.attend),
-    "Cluster": (
-        status.status, cluster.members, cluster.leader, settings.settings, snapshot.snapshot, recover.recover,
-        drill.drill,
-    ),
-    "Security": (certs.certs, tokens.tokens),
-    "Other": (completion.completion, manual.manual, about.version, about.help_),
-}  # fmt: skip
+# By help heading: the name of each command, and the module and attribute that define it.
+COMMANDS: Final = {
+    "Setup": {
+        "dev": "discovery.cli.admin.dev:dev",
+        "init": "discovery.cli.setup.commands:init",
+        "join": "discovery.cli.setup.commands:join",
+    },
+    "Server": {
+        "serve": "discovery.cli.daemon.serve:serve",
+        "edge": "discovery.cli.daemon.edge:edge",
+        "check-config": "discovery.cli.daemon.check_config:check_config",
+        "health": "discovery.cli.daemon.health:health",
+        "upgrade": "discovery.cli.daemon.upgrade:upgrade",
+    },
+    "Registration": {
+        "run": "discovery.cli.services.run:run",
+        "register": "discovery.cli.services.instance:register",
+        "heartbeat": "discovery.cli.services.instance:heartbeat",
+        "deregister": "discovery.cli.services.instance:deregister",
+        "drain": "discovery.cli.services.drain:drain",
+        "undrain": "discovery.cli.services.drain:undrain",
+        "maintenance": "discovery.cli.services.drain:maintenance",
+        "service": "discovery.cli.services.service:service",
+    },
+    "Data": {
+        "services": "discovery.cli.services.catalog:services",
+        "instances": "discovery.cli.services.catalog:instances",
+        "resolve": "discovery.cli.services.catalog:resolve",
+        "explain": "discovery.cli.explain.command:explain",
+        "events": "discovery.cli.services.catalog:events",
+        "watch": "discovery.cli.services.watch:watch",
+        "kv": "discovery.cli.services.kv:kv",
+        "xds": "discovery.cli.admin.xds:xds",
+    },
+    "Containers": {
+        "agent": "discovery.cli.daemon.agent:agent",
+        "sync": "discovery.cli.sync.group:sync",
+        "oci-hook": "discovery.cli.attend:hook",
+        "attend": "discovery.cli.attend:attend",  # registers the containers that OCI hooks and the CNI plugin report
+    },
+    "Cluster": {
+        "status": "discovery.cli.admin.status:status",
+        "members": "discovery.cli.admin.cluster:members",
+        "leader": "discovery.cli.admin.cluster:leader",
+        "settings": "discovery.cli.admin.settings:settings",
+        "snapshot": "discovery.cli.admin.snapshot:snapshot",
+        "recover": "discovery.cli.admin.recover:recover",
+        "drill": "discovery.cli.admin.drill:drill",
+    },
+    "Security": {"certs": "discovery.cli.admin.certs:certs", "tokens": "discovery.cli.admin.tokens:tokens"},
+    "Other": {
+        "completion": "discovery.cli.admin.completion:completion",
+        "manual": "discovery.cli.admin.manual:manual",
+        "version": "discovery.cli.admin.about:version",
+        "help": "discovery.cli.admin.about:help_",
+    },
+}
 # The other commands only send requests or read files, and also work on other Unix systems.
 LINUX_COMMANDS: Final = frozenset(
-    command.name
-    for command in (
-        *COMMANDS["Setup"],
-        *COMMANDS["Server"],
-        run.run,
-        agent.agent,
-        attend.hook,
-        attend.attend,
-        recover.recover,
-        drill.drill,
-    )
+    (*COMMANDS["Setup"], *COMMANDS["Server"], "run", "agent", "oci-hook", "attend", "recover", "drill")
 )
+
+
+class _LazyCommands(Mapping[str, click.Command]):
+    """The commands by name. Each is imported when it is looked up.
+
+    Importing all of them would slow down every health check and heartbeat, and a supervisor would keep them in memory.
+    """
+
+    _LOCATIONS: Final = {name: location for section in COMMANDS.values() for name, location in section.items()}
+
+    def __getitem__(self, name: str) -> click.Command:
+        command: click.Command = pkgutil.resolve_name(self._LOCATIONS[name])
+        return command
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._LOCATIONS)
+
+    def __len__(self) -> int:
+        return len(self._LOCATIONS)
 
 
 @click.group(
     cls=Group,
-    commands=[command for commands in COMMANDS.values() for command in commands],
-    command_sections={heading: [command.name for command in commands] for heading, commands in COMMANDS.items()},
+    commands=_LazyCommands(),
+    command_sections={heading: list(section) for heading, section in COMMANDS.items()},
     epilog=EPILOG,
     context_settings=CONTEXT_SETTINGS,
 )

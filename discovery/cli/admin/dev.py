@@ -83,6 +83,6 @@ def _run_default(data_dir: Path | None, port_offset: int) -> int:
 
 
 def _run(commands: Mapping[str, list[str]], env: Mapping[str, str], last_line: str) -> int:
-    from discovery.dev import greeting, procfile  # imported late to keep the client commands quick to start
+    from discovery.dev import greeting, procfile  # imported late to keep --help and completion quick
 
     return procfile.run(commands, sys.stdout, lambda runner: greeting.greet(runner, commands, last_line), env)

@@ -124,7 +124,7 @@ def drill(scenarios: Sequence[str], **flags: Any) -> None:
       all              Run every scenario that is possible on this cluster
     """  # noqa: D301 -- \b is click's marker for preformatted text
     from discovery.drill.cluster import ClusterError
-    from discovery.drill.plan import InvalidPlan  # imported late to keep the client commands quick to start
+    from discovery.drill.plan import InvalidPlan  # imported late to keep --help and completion quick
     from discovery.drill.report.text import summary
 
     for name in ("json_file", "html_file"):

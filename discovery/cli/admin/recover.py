@@ -59,7 +59,7 @@ def recover(config: Path | None, data_dir: str | None, copy_to: Path | None, unf
     """
     from discovery.raft.recovery import open_survivor
     from discovery.raft.storage.data_dir import (
-        DirectoryInUse,  # imported late to keep the client commands quick to start
+        DirectoryInUse,  # imported late to keep --help and completion quick
     )
 
     if unfence and copy_to:

@@ -119,7 +119,7 @@ def _certificate_warnings(config: Config) -> Iterator[str]:
     tls, http = config.tls, config.http
     if not (tls.cert or http.cert):
         return
-    from discovery.security import server_tls  # imported late to keep the client commands quick to start
+    from discovery.security import server_tls  # imported late to keep --help and completion quick
 
     for files, name, load in (
         (server_tls.TlsFiles(tls.cert, tls.key, tls.ca), config.id, server_tls.load),

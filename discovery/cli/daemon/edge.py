@@ -35,7 +35,7 @@ NODE_ONLY_KEYS: Final = (
 def _edge(config: Path | None, **flags: Any) -> None:
     """Run a host agent that does not join Raft."""
     from discovery.config.loader import load
-    from discovery.supervisor import main  # imported late to keep the client commands quick to start
+    from discovery.supervisor import main  # imported late to keep --help and completion quick
 
     try:
         edge_config = load_at_start(config, flags)

@@ -75,7 +75,7 @@ def load_at_start(file: Path | None, flags: dict[str, Any]) -> Config:
 def _serve(config: Path | None, **flags: Any) -> None:
     """Run a cluster node with its HTTP API and DNS server."""
     from discovery.config.loader import load
-    from discovery.supervisor import main  # imported late to keep the client commands quick to start
+    from discovery.supervisor import main  # imported late to keep --help and completion quick
 
     try:
         node_config = load_at_start(config, flags)

@@ -147,7 +147,7 @@ def init(**flags: Any) -> None:
     Creates a CA, a certificate, the configuration, an admin token and a client profile, and starts the node. Then
     prints the commands that add more hosts.
     """
-    from discovery.cli.setup import steps  # imported late to keep the client commands quick to start
+    from discovery.cli.setup import steps  # imported late to keep --help and completion quick
 
     settings = _settings(**flags)
     with _running(settings.layout) as progress:
@@ -175,7 +175,7 @@ def join(token: str | None, edge: bool, token_file: str | None, **flags: Any) ->
     Verifies the cluster against the CA that TOKEN pins, writes the configuration and a client profile, and starts the
     daemon. Returns once the daemon is ready, and a node votes.
     """
-    from discovery.cli.setup import steps  # imported late to keep the client commands quick to start
+    from discovery.cli.setup import steps  # imported late to keep --help and completion quick
 
     parsed = _read_token(token, token_file)
     if parsed.role == "edge" and not edge:

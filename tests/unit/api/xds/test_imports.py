@@ -10,7 +10,8 @@ from harness.dev import protos
 
 PROGRAM = """
 import sys
-import discovery.cli.root, discovery.cli.admin.xds, discovery.client, discovery.edge.main, discovery.node.main
+import discovery.cli.root, discovery.client, discovery.edge.main, discovery.node.main
+list(discovery.cli.root.group.commands.values())
 def loaded():
     return [name for name in ("envoy", "google.protobuf", "grpc") if name in sys.modules]
 print(loaded())

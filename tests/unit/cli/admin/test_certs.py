@@ -150,7 +150,8 @@ def test_invalid_files_are_named(issued: Path, tmp_path: Path) -> None:
 
 
 def test_other_commands_do_not_import_cryptography() -> None:
-    code = "import sys, discovery.cli.root, discovery.node.main; sys.exit('cryptography' in sys.modules)"
+    code = "import sys, discovery.cli.root, discovery.node.main; list(discovery.cli.root.group.commands.values())\n"
+    code += "sys.exit('cryptography' in sys.modules)"
     assert subprocess.run([sys.executable, "-P", "-c", code], timeout=60).returncode == 0
 
 

@@ -32,5 +32,6 @@ def test_long_event_is_rejected(chunks: list[bytes]) -> None:
 
 
 def test_command_line_does_not_load_the_kubernetes_client() -> None:
-    code = "import sys, discovery.cli.root; print(sorted({'lightkube', 'httpx2', 'yaml'} & set(sys.modules)))"
+    code = "import sys, discovery.cli.root; list(discovery.cli.root.group.commands.values())\n"
+    code += "print(sorted({'lightkube', 'httpx2', 'yaml'} & set(sys.modules)))"
     assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=120) == "[]\n"

@@ -1,0 +1,46 @@
+"""The top-level command group imports only the command that runs."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from discovery.cli import root
+
+LOCATIONS = {name: location for section in root.COMMANDS.values() for name, location in section.items()}
+
+
+def run(*arguments):
+    """Run the command line in a new process, and return its standard error and the modules that it imported."""
+    code = "import sys; from discovery.cli import main\ntry: main()\nexcept SystemExit: print(*sys.modules)"
+    command = [sys.executable, "-P", "-c", code, *arguments]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+    return result.stderr, set(result.stdout.split())
+
+
+def module_of(name):
+    return LOCATIONS[name].partition(":")[0]
+
+
+def test_each_command_is_listed_under_its_own_name():
+    assert [command.name for command in root.group.commands.values()] == list(LOCATIONS)
+
+
+@pytest.mark.parametrize("module", sorted({module_of(name) for name in LOCATIONS}))
+def test_command_module_can_be_imported_first(module):
+    """An import cycle can stay hidden as long as another command is imported before."""
+    result = subprocess.run([sys.executable, "-P", "-c", f"import {module}"], capture_output=True, check=False)
+    assert (result.returncode, result.stderr) == (0, b"")
+
+
+@pytest.mark.parametrize("name", ["serve", "edge", "health", "heartbeat"])
+def test_command_does_not_import_the_other_commands(name):
+    """A supervisor keeps its modules in memory, and health checks and heartbeats start every few seconds."""
+    error, loaded = run(name, "--no-such-option")
+    assert "--no-such-option" in error
+    needed = ["edge", "serve"] if name == "edge" else [name]  # an edge shares the options of a node
+    assert loaded & set(map(module_of, LOCATIONS)) == set(map(module_of, needed))
+    assert not {"discovery.store", "asyncio"} & loaded
+    assert name != "serve" or "discovery.client" not in loaded
