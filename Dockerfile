@@ -21,6 +21,9 @@ RUN python3 -m build --no-isolation --outdir /build/dist /build/source >/build/l
         /build/wheels/*.whl /build/dist/*.whl
 
 FROM ${BASE}
+# The official images have no bytecode for the standard library, so every health check would compile it again.
+RUN python3 -m compileall -q -x '/(tests?|idlelib|lib2to3|tkinter|turtledemo|pydoc_data|(site|dist)-packages)/' \
+        "$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
 COPY --from=build /opt/discovery /opt/discovery
 RUN mkdir -p /var/lib/discovery && chown 65532:65532 /var/lib/discovery && chmod 0700 /var/lib/discovery
 # The feed socket goes in /dev/shm, which every container has, so the root file system can be read-only.
@@ -34,6 +37,7 @@ VOLUME /var/lib/discovery
 EXPOSE 53/udp 53/tcp 8300/tcp 8500/tcp
 STOPSIGNAL SIGTERM
 # Check the liveness of whichever command runs. A node that waits for its peers must not be restarted.
-HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["discovery", "health", "--container"]
+# The check gives up on its request after 4 s. The rest of the timeout is for starting Python on a busy host.
+HEALTHCHECK --interval=10s --timeout=30s --start-period=60s CMD ["discovery", "health", "--container"]
 ENTRYPOINT ["discovery"]
 CMD ["serve"]

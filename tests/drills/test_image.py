@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from discovery.cli.daemon import health
 from harness.cluster.dns_query import query_dns
 from harness.cluster.light_drill import WIDE_LIMIT_FLAGS
 from harness.cluster.nodes import eventually, request
@@ -106,7 +107,7 @@ def web_instances(host: DockerHost) -> list[dict[str, Any]]:
 
 def wait_until_healthy(host: DockerHost, service: str) -> dict[str, Any]:
     (container,) = host.containers("shop", service)
-    eventually(lambda: host.health(container["Id"]) == "healthy", TIMEOUT_S, f"the health of {service}")
+    host.wait_until_healthy(container["Id"], TIMEOUT_S)
     return host.inspect(container["Id"])
 
 
@@ -150,7 +151,7 @@ class TestComposeExample:
         # This one-off container passes its health check, but it must not get the service's requests.
         one_off = "sh -c 'mkdir -p /www && echo one-off >/www/index.html && exec httpd -f -p 8080 -h /www'"
         example.shell(f"docker compose run --detach --name one-off web {one_off}", EXAMPLE)
-        eventually(lambda: example.health("one-off") == "healthy", TIMEOUT_S, "the one-off container's health")
+        example.wait_until_healthy("one-off", TIMEOUT_S)
 
         example.shell("docker compose up --detach --scale web=3 web", EXAMPLE)
         wait_until_in_dns(example, "shop", 3)
@@ -264,10 +265,20 @@ def test_health_check_suits_edge_sync_and_custom_data_directory(deployed: Docker
     deployed.shell(f"docker rm --force {' '.join(commands)}")
 
 
+def test_health_check_has_time_to_start_on_a_busy_host(deployed: DockerHost) -> None:
+    """The check limits its own request. Docker's limit also covers the start of Python, which needs CPU time."""
+    config = json.loads(deployed.shell("docker image inspect discovery"))[0]["Config"]
+    assert config["Healthcheck"]["Timeout"] / 1e9 - health.TIMEOUT_S >= 20
+    trace = deployed.shell("docker exec --env PYTHONVERBOSE=1 discovery-n1 discovery health --help 2>&1")
+    loaded = re.findall(r"^# code object from '?([^'\n]+)", trace, re.M)
+    assert loaded
+    assert [path for path in loaded if not path.endswith(".pyc")] == [], "these are compiled at every start"
+
+
 def test_health_check_distinguishes_running_node_from_none(deployed: DockerHost) -> None:
     """Docker runs ``discovery health`` inside the container every ten seconds."""
     for node in NODES:
-        eventually(lambda n=node: deployed.health(f"discovery-{n}") == "healthy", TIMEOUT_S, f"the health of {node}")  # type: ignore[misc]
+        deployed.wait_until_healthy(f"discovery-{node}", TIMEOUT_S)
     assert re.fullmatch(
         r"http://172.28.53.11:8500: 200 .*\n?", deployed.shell("docker exec discovery-n1 discovery health")
     )

@@ -79,6 +79,14 @@ class DockerHost:
         """Return the health status of a container."""
         return str(self.inspect(name)["State"]["Health"]["Status"])
 
+    def wait_until_healthy(self, name: str, timeout_s: float) -> None:
+        """Wait until a container is healthy. After a timeout, the error shows the results of its last checks."""
+        try:
+            eventually(lambda: self.health(name) == "healthy", timeout_s, f"the health of {name}")
+        except TimeoutError as error:
+            error.add_note(json.dumps(self.inspect(name)["State"], indent=2))
+            raise
+
     def containers(self, project: str, service: str) -> list[dict[str, Any]]:
         """Return the inspections of the running containers of a Compose service, without one-off containers."""
         labels = [

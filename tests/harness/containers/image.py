@@ -2,7 +2,7 @@
 
 The base image contains the interpreter that runs the tests, its standard library and shared libraries, pip, and a
 busybox shell. ``/wheels`` holds the output of ``make wheels``, and ``/etc/pip.conf`` restricts pip to it. The
-Dockerfile can therefore be built unmodified.
+Dockerfile can therefore be built unmodified. Like the official image, it has no bytecode for the standard library.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ def _add_python(tar: tarfile.TarFile) -> None:
     for name in ("python3", "python"):
         _add_entry(tar, f"usr/local/bin/{name}", tarfile.SYMTYPE, link=VERSION)
     for entry in _stdlib_entries(library):
-        tar.add(entry, f"{home}/{entry.name}", filter=_without_tests)
+        tar.add(entry, f"{home}/{entry.name}", filter=_without_tests_and_bytecode)
     tar.add(Path(sysconfig.get_path("purelib")) / "pip", f"{home}/site-packages/pip")
     extensions = [path for name in NATIVE for path in (Path(sysconfig.get_path("platlib")) / name).rglob("*.so")]
     modules = [
@@ -86,10 +86,9 @@ def _stdlib_entries(library: Path) -> Iterator[Path]:
             yield entry
 
 
-def _without_tests(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
+def _without_tests_and_bytecode(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
     entry.uid = entry.gid = 0
-    excluded = {"test", "tests"} & set(entry.name.split("/")) or ".opt-" in entry.name
-    return None if excluded else entry
+    return None if {"test", "tests", "__pycache__"} & set(entry.name.split("/")) else entry
 
 
 def _triplet() -> str:
