@@ -21,6 +21,7 @@ PER_ADDRESS: Final = 500
 CONNECT_BATCH: Final = 100
 DELIVERY_TIMEOUT_S: Final = 60.0
 INDEX: Final = re.compile(rb"X-(?:Registry|Consul)-Index: (\d+)")
+RETRY_AFTER: Final = re.compile(rb"HTTP/1.1 503 .*?\r\nRetry-After: (\d+)", re.DOTALL)
 PATHS: Final = {
     "watch": "/api/v1/watch?namespace=default&service={service}",
     "blocking": "/api/v1/namespaces/default/services/{service}/instances?index={index}&wait=600s",
@@ -34,6 +35,7 @@ class WatchConnection(asyncio.Protocol):
     def __init__(self, load: WatchLoad) -> None:
         self._load = load
         self._transport: asyncio.Transport | None = None
+        self._request = b""
         self._buffer = b""
         self.received_at = 0.0
 
@@ -42,11 +44,18 @@ class WatchConnection(asyncio.Protocol):
         self.send_request()
 
     def send_request(self) -> None:
+        self._request = b"GET %s HTTP/1.1\r\nHost: localhost\r\n\r\n" % self._load.path.encode()
+        self._write_request()
+
+    def _write_request(self) -> None:
         assert self._transport is not None
-        self._transport.write(b"GET %s HTTP/1.1\r\nHost: localhost\r\n\r\n" % self._load.path.encode())
+        self._transport.write(self._request)
 
     def data_received(self, data: bytes) -> None:
-        """Record the time at which the expected change arrives."""
+        """Record the time at which the expected change arrives. Repeat a request that an overloaded node has shed."""
+        if rejection := RETRY_AFTER.match(data):
+            asyncio.get_running_loop().call_later(int(rejection[1]), self._write_request)
+            return
         if self.received_at:
             return
         self._buffer += data  # a response may arrive in chunks
