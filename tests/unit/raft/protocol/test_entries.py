@@ -55,12 +55,14 @@ def test_log_time_stays_within_a_quarter_of_elapsed_time_across_elections(steps)
     assert stamps[-1] - stamps[0] >= 0.75 * (now - start) * 1000 - 1 - elections
 
 
-@given(st.integers(1, 3000), st.integers(-HOUR_MS, HOUR_MS))
+@given(st.integers(1, 3000), st.integers(-3000, 3000) | st.integers(-HOUR_MS, HOUR_MS))
 def test_log_time_does_not_depend_on_the_number_of_entries(count, skew_ms):
+    """The wall clock runs for 10 s at a constant offset. Log time reaches it if the offset is at most 2.5 s."""
     many, few = LogClock(HOUR_MS, 50.0), LogClock(HOUR_MS, 50.0)
     for number in range(1, count + 1):
-        last = many.stamp(50.0 + 10 * number / count, 2 * HOUR_MS + skew_ms)
-    assert abs(last - few.stamp(60.0, 2 * HOUR_MS + skew_ms)) <= 1
+        elapsed_ms = 10_000 * number // count
+        last = many.stamp(50.0 + elapsed_ms / 1000, HOUR_MS + elapsed_ms + skew_ms)
+    assert abs(last - few.stamp(60.0, HOUR_MS + 10_000 + skew_ms)) <= 1
 
 
 def test_log_time_catches_up_a_lag_in_four_times_its_length():
