@@ -16,7 +16,8 @@ from harness.cluster import requirements
 
 CI = os.environ.get("TESTS_FORBID_SKIPS") == "1"  # set by .ci/run
 
-hypothesis.settings.register_profile("project", deadline=None, print_blob=True)  # a slow machine is not a failure
+# A slow machine is not a failure. CI uses fixed seeds, so that its result depends on the commit and not on chance.
+hypothesis.settings.register_profile("project", deadline=None, print_blob=True, derandomize=CI)
 hypothesis.settings.load_profile("project")
 
 os.environ["DISCOVERY_PROFILE"] = ""  # no test may use the machine's client profile
