@@ -59,7 +59,9 @@ POLICIES: Final = 10
 """Services can have a selection policy and aliases, and instances have a host and a locality."""
 SITES: Final = 11
 """Instances can be mirrored from other sites and registries, and a selection policy can fail over to another site."""
-LEVEL: Final = 11
+CONVERGENCE: Final = 12
+"""Agents restore the services of their hosts, and the store remembers which of those were deregistered."""
+LEVEL: Final = 12
 """The highest level that this version supports."""
 
 _VARIABLE: Final = "DISCOVERY_TESTING_LEVEL"
