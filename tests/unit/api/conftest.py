@@ -51,7 +51,7 @@ class Member(msgspec.Struct):
     last_contact_ms: int | None
     applied: int | None
     problem: str = ""
-    level: int | None = 2
+    level: int | None = feature_levels.LEVEL
     version: str = "0.1"
     raft_mismatch: str = ""
 
@@ -64,7 +64,8 @@ class Status(msgspec.Struct):
     members: list[Member]
     disk: DiskStatus = DiskStatus()
     certificate: CertificateStatus | None = None
-    level: int = 2
+    level: int = feature_levels.LEVEL
+    node: str = "n1"
 
 
 class ReadinessProblem(msgspec.Struct):
@@ -91,8 +92,7 @@ class FakeRegistry:
             workers=lambda: [(0, 0, True), (1, None, False)],
         )
         self.index = 0
-        self.apply_level = feature_levels.LEVEL
-        self.level = 2  # the feature level in force, as the API sees it
+        self.level = feature_levels.LEVEL
         self.now_ms = START_MS
         self.failure: errors.RegistryError | None = None
         self.visibility = (True, list[str]())
@@ -106,7 +106,7 @@ class FakeRegistry:
 
     def _apply(self, data: bytes) -> Any:
         self.index += 1
-        outcome = self.store.apply(data, Meta(self.index, 1, self.now_ms, self.apply_level))
+        outcome = self.store.apply(data, Meta(self.index, 1, self.now_ms, self.level))
         if outcome.group is not None:
             self.waiting.applied(outcome.group)
         return outcome.result
@@ -183,8 +183,8 @@ class FakeRegistry:
         return Status("n1", 1, 7, 7, members, level=self.level)
 
     def enable_agents(self, settings: ClusterSettings = NEW_CLUSTER) -> None:
-        """Put the feature level of agents in force. By default, Consul IDs are then scoped to agents."""
-        self.level = self.apply_level = feature_levels.AGENTS
+        """Store the cluster settings at the current feature level. By default, Consul IDs are then scoped to agents."""
+        self.level = feature_levels.LEVEL
         assert isinstance(self._apply(encode(Put(SETTINGS_KEY, msgspec.json.encode(settings)))), Written)
 
     def readiness(self) -> list[ReadinessProblem]:
@@ -357,7 +357,7 @@ def agent_scope(registry: FakeRegistry) -> None:
 @pytest.fixture(params=[feature_levels.ATOMIC - 1, feature_levels.LEVEL], ids="level{}".format)
 def level(request: pytest.FixtureRequest, registry: FakeRegistry) -> int:
     """Run a test with and without the Batch command."""
-    registry.level = registry.apply_level = request.param
+    registry.level = request.param
     return request.param
 
 

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from discovery import limits
 from discovery.api.schema import requests
+from discovery.core import feature_levels
 
 WEB = "/api/v1/namespaces/default/services/web"
 FIRST = f"{WEB}/instances/web-0"
@@ -66,11 +67,6 @@ def assert_problem(response: Any, status: int) -> None:
         ({**GOOD, "checks": [{**TCP, "failure_threshold": 0}]}, "checks[0].failure_threshold", "must be 1..100"),
         ({**GOOD, "checks": [{**TCP, "on_failure": "reboot"}]}, "checks[0].on_failure", "must be one of not_ready"),
         ({"address": "8.8.8.8", "checks": [TCP]}, "checks[0].address", "in none of the networks of checks.allow"),
-        (
-            {"address": "127.0.0.1", "checks": [TCP]},
-            "checks[0].address",
-            "must not be checked below feature level 8",
-        ),
         ({"address": "169.254.169.254", "checks": [TCP]}, "checks[0].address", "link-local"),
         ({**GOOD, "addresses": []}, "addresses", "cannot be combined with address"),
         ({"addresses": []}, "addresses", "must name at least one address"),
@@ -153,6 +149,14 @@ async def test_invalid_registration_names_the_field_and_changes_nothing(
     assert rule in response.errors[0][1]
     assert response.revision == before.revision
     assert (await client.request("GET", FIRST)).json["revision"] == before.revision
+
+
+async def test_loopback_check_is_rejected_below_the_level_of_agents(client: Any, registry: Any) -> None:
+    registry.level = feature_levels.EXACT
+    response = await client.request("PUT", FIRST, {"address": "127.0.0.1", "checks": [TCP]})
+    assert_problem(response, 400)
+    [(field, rule)] = response.errors
+    assert (field, "must not be checked below feature level 8" in rule) == ("checks[0].address", True)
 
 
 async def test_field_error_includes_the_value(client: Any) -> None:

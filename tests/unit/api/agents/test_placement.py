@@ -29,7 +29,7 @@ class Cluster:
         self.relocator = Relocator(registry)
 
     def set_level(self, level):
-        self.registry.level = self.registry.apply_level = level
+        self.registry.level = level
 
     async def start_edge(self, name, locality, address=None):
         agent = AgentInfo(name, address or f"10.0.0.{name[1:]}", "edge", locality=locality)

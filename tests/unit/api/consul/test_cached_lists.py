@@ -97,7 +97,7 @@ async def test_lists_and_indexes_follow_random_writes(
 ) -> None:
     monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", log_changes)
     monkeypatch.setattr(catalog_lists, "_RESCANNED_INSTANCES_MAX", 1)
-    registry.level = registry.apply_level = level
+    registry.level = level
     rng, agents, last = random.Random(seed), [client], dict[str, tuple[int, bytes]]()
     if level == feature_levels.AGENTS:
         registry.enable_agents()
@@ -173,6 +173,7 @@ async def test_replaced_state_empties_the_cache(client: Any, registry: Any, monk
 
 async def test_liveness_from_raft_is_not_cached(client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Below the feature level of agents, a catalog node's ``serfHealth`` is that of the member with its name."""
+    registry.level = feature_levels.EXACT
     await client.request("PUT", "/v1/catalog/register", {"Node": "n2", "Address": "::1", "Service": {"Service": "web"}})
     assert len(await get(client, "health/service/web?passing")) == 1
     status = registry.status()

@@ -242,7 +242,7 @@ async def test_value_of_maximum_size_round_trips(client: Any, registry: Any, fea
         ("PUT", "a?release", 400, "Missing session"),
         ("PUT", "a?acquire=none", 500, 'invalid session "none"'),
         ("PUT", "a?dc=other", 500, "No path to datacenter"),
-        ("PUT", "x" * 600, 400, "Key is too long"),
+        ("PUT", "x" * 4097, 400, "Key is too long"),
         ("PUT", "%FF", 400, "UTF-8"),
         ("PUT", "a%2", 400, "percent"),
         ("DELETE", "a?recurse&cas=1", 400, "Conflicting flags"),

@@ -78,7 +78,7 @@ def history(registry: Any, since: int) -> list[tuple[str, str]]:
 @pytest.fixture(autouse=True)
 def current_level(registry: Any) -> None:
     registry.enable_agents()
-    registry.level = registry.apply_level = feature_levels.SITES
+    registry.level = feature_levels.SITES
 
 
 @pytest.fixture

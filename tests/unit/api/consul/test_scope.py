@@ -351,7 +351,8 @@ async def test_tagged_address_adds_the_other_family(hosts: Any, registry: Any) -
     assert ready(registry) == ["10.0.0.2", "fd00::7"]
 
 
-async def test_host_name_below_the_level_of_agents_names_the_remedy(client: Any) -> None:
+async def test_host_name_below_the_level_of_agents_names_the_remedy(client: Any, registry: Any) -> None:
+    registry.level = feature_levels.EXACT
     response = await client.request("PUT", "/v1/agent/service/register", {"Name": "db", "Address": "db.corp.test"})
     assert (response.status, b"upgrade all nodes" in response.body) == (400, True)
 

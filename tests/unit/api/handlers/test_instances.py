@@ -48,6 +48,7 @@ async def test_registration_returns_201_with_all_fields(client: Any) -> None:
         "tags": ["v2"],
         "meta": {"version": "2.1"},
         "status": "ready",
+        "host": "n1",
         "lease": {"id": lease["id"], "ttl": 10, "remaining": 10},
         "created_revision": 1,
         "revision": 1,

@@ -9,6 +9,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from discovery import limits
 from discovery.api.schema import views
+from discovery.core import feature_levels
 
 WEB = "/api/v1/namespaces/default/services/web"
 
@@ -78,7 +79,7 @@ async def test_cluster_status_is_this_nodes_view(client: Any) -> None:
         "term": 1,
         "revision": 0,
         "history": "h1",
-        "level": 2,
+        "level": feature_levels.LEVEL,
         "braked": 0,
         "processes": [{"name": "node", "starts": 1, "held": 0.0}],
         "dns_workers": [
@@ -96,7 +97,7 @@ async def test_cluster_status_is_this_nodes_view(client: Any) -> None:
                 "last_contact_ms": 0,
                 "applied": 7,
                 "problem": None,
-                "level": 2,
+                "level": feature_levels.LEVEL,
                 "version": "0.1",
             }
         ],

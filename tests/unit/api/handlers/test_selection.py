@@ -195,7 +195,6 @@ async def test_cached_candidates_equal_a_new_scan(
 @pytest.mark.parametrize("query", ["", "?limit=5"], ids=["cached", "paged"])
 async def test_list_has_settings_and_position_only_under_a_policy(node: Any, registry: Any, query: str) -> None:
     await register(registry, "a")
-    registry.level = registry.apply_level
     path = SELECTION.replace("selection", "instances") + query
     async with node(registry, agent=agent("n7", "eu/a")) as client:
         for split in ({}, {"100%b": 100}, {"100%b": 100}, {}):

@@ -57,7 +57,7 @@ async def test_other_spellings_are_accepted(client: Any, body: dict[str, Any], f
 
 
 async def test_null_and_defaults_store_no_policy(client: Any, registry: Any) -> None:
-    registry.apply_level = feature_levels.NAMES
+    registry.level = feature_levels.NAMES
     defaults = (await client.request("PUT", WEB, dict.fromkeys(ROUTING))).json
     assert (await client.request("PUT", WEB, defaults)).status == 200
     assert registry.store.service("default", "web").spec == Service("default", "web")

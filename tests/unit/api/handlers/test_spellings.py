@@ -67,7 +67,6 @@ async def test_response_notes_a_dns_ttl_above_the_zones(client: Any, path: str, 
     ],
 )
 async def test_put_of_an_instance_response_changes_nothing(client: Any, registry: Any, body: dict[str, Any]) -> None:
-    registry.level = registry.apply_level
     assert (await client.request("PUT", FIRST, body)).status == 201
     before = stored(registry)
     assert (await client.request("PUT", FIRST, (await client.request("GET", FIRST)).json)).status == 200
@@ -93,7 +92,6 @@ async def test_put_of_a_response_restores_a_deleted_instance_with_its_ttl(client
 
 
 async def test_hidden_secrets_survive_a_change_of_interval(client: Any, registry: Any) -> None:
-    registry.level = registry.apply_level
     shown = (await client.request("PUT", FIRST, CHECKED)).json
     shown["checks"][0]["interval"] = "1m"
     assert (await client.request("PUT", FIRST, shown)).status == 200
@@ -106,7 +104,6 @@ async def test_hidden_secrets_survive_a_change_of_interval(client: Any, registry
     [{"address": "10.0.0.8"}, {"port": 81}, {"path": "/echo"}, {"body": "x"}, {"headers": {"X": "<hidden>"}}],
 )
 async def test_hidden_secrets_are_not_sent_elsewhere(client: Any, registry: Any, change: dict[str, Any]) -> None:
-    registry.level = registry.apply_level
     shown = (await client.request("PUT", FIRST, CHECKED)).json
     before = stored(registry)
     shown["checks"][0] |= change
@@ -116,7 +113,6 @@ async def test_hidden_secrets_are_not_sent_elsewhere(client: Any, registry: Any,
 
 
 async def test_hidden_secrets_of_a_deleted_instance_are_not_stored(client: Any, registry: Any) -> None:
-    registry.level = registry.apply_level
     shown = (await client.request("PUT", FIRST, CHECKED)).json
     await client.request("DELETE", FIRST)
     assert "real header values" in (await client.request("PUT", FIRST, shown)).json["detail"]
@@ -142,7 +138,6 @@ async def test_put_of_a_service_response_changes_nothing(client: Any, registry: 
 
 
 async def test_consul_registration_accepts_spellings_and_survives_a_native_put(client: Any, registry: Any) -> None:
-    registry.level = registry.apply_level
     body = {"Name": "web", "Address": "10.0.0.7", "Tags": "v2", "Checks": {"TTL": "1d", "Status": "PASSING"}}
     assert (await client.request("PUT", "/v1/agent/service/register", body)).status == 200
     [shown] = (await client.request("GET", f"{WEB}/instances")).json["instances"]

@@ -509,6 +509,7 @@ async def test_imported_secret_works_unchanged_until_it_is_revoked(closed: Any, 
         path = f"/api/v1/namespaces/{namespace}/services/web/instances"
         return (await closed.request("GET", path, headers=bearer(SECRET))).status
 
+    registry.level = feature_levels.EXACT
     assert (await import_token(closed, "web", SECRET)).status == 409  # an older node would reject the secret
     registry.level = feature_levels.SITES
     assert await status() == 401

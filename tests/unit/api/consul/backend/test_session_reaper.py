@@ -149,7 +149,7 @@ def interrupt(registry: Any, action: Any) -> None:
     write, done = registry.write, list[int]()
 
     async def interrupted(command: Any, **options: Any) -> Any:
-        if isinstance(command, Txn) and not done:
+        if isinstance(command, Txn | Batch) and not done:
             done.append(1)
             await action()
         return await write(command, **options)
