@@ -17,13 +17,13 @@ import logging
 import socket
 import struct
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Literal, Protocol, cast
 
 from discovery import limits
 from discovery.errors import Compacted, Unavailable
 from discovery.feed import consul_keys, frames
-from discovery.model import InstanceRecord, ServiceRecord
+from discovery.model import Instance, InstanceRecord, ServiceRecord
 from discovery.store import Store
 
 logger: Final = logging.getLogger(__name__)
@@ -78,6 +78,10 @@ class ConnectionOwner(Protocol):
     def on_update(self) -> Callable[[WorkerConnection, frames.Update], None]:
         """The handler for dynamic updates."""
 
+    @property
+    def overrides(self) -> Mapping[frames.InstanceKey, Instance | None] | None:
+        """The overrides of this host, or ``None`` while they are unknown."""
+
     def on_disconnect(self, connection: WorkerConnection) -> None:
         """Handle the end of a connection."""
 
@@ -123,6 +127,9 @@ class WorkerConnection(asyncio.Protocol):
         self.format = frames.FORMAT
         self._worker_format = frames.FORMAT  # the highest that it understands
         self._view_format = frames.FORMAT
+        self._takes_overrides = False
+        self._overrides: dict[frames.InstanceKey, Instance | None] = {}  # those that were put on this connection
+        self._may_have_inherited = True  # overrides from an earlier connection
         self.bound = False  # whether the worker has bound the DNS port
         self.samples: tuple[frames.Sample, ...] = ()
         self.connected_at = owner.now()
@@ -197,6 +204,7 @@ class WorkerConnection(asyncio.Protocol):
         self.worker, self.pid = hello.worker, self.pid or hello.pid
         self.history, self.revision, self.bound = hello.history, hello.revision, hello.bound
         self._worker_format, self._view_format = hello.format, hello.view_format
+        self._takes_overrides = hello.takes_overrides
         self._owner.on_hello(self)
 
     def _handle_ack(self, revision: int) -> None:
@@ -220,13 +228,39 @@ class WorkerConnection(asyncio.Protocol):
             store_format: the highest view format that the store can provide.
         """
         self._cancel_full_sync()
+        if self._takes_overrides and self._may_have_inherited:
+            self.send(frames.Overrides())  # or the worker would take this node for an older one
+            self._put_overrides()
         self.format = min(self._worker_format, store_format)
         can_resume = self._view_complete and self.history == store.history
         if not store.history or store.revision < max(min_revision, self.revision if can_resume else 0):
             self.phase = "waiting"
-            return
-        if not (can_resume and self._view_format == self.format and self._resume(store)):
+        elif not (can_resume and self._view_format == self.format and self._resume(store)):
             self._start_full_sync(store)
+        self.send_overrides()
+
+    def send_overrides(self) -> None:
+        """Write the differences between the owner's overrides and the worker's to the socket.
+
+        None ends while a full view is being sent, because that would uncover the worker's outdated view.
+        """
+        overrides = self._owner.overrides
+        if overrides is None or not self._takes_overrides:
+            return
+        self._put_overrides()
+        ended = tuple([key for key in self._overrides if key not in overrides])
+        if self.phase != "copying" and (ended or self._may_have_inherited):
+            self.send(frames.Overrides((), ended, self._may_have_inherited))
+            self._overrides, self._may_have_inherited = dict(overrides), False
+        self._flush()
+        self._limit_backlog()
+
+    def _put_overrides(self) -> None:
+        sent, overrides = self._overrides, self._owner.overrides or {}
+        put = [(key, spec) for key, spec in overrides.items() if key not in sent or sent[key] != spec]
+        for frame in frames.override_frames(put):
+            self._send(frame)
+        sent.update(put)
 
     def publish(self, revision: int, frame: bytes) -> None:
         """Send the changes of a revision, or queue them behind the full view that is being sent."""
@@ -236,6 +270,9 @@ class WorkerConnection(asyncio.Protocol):
         elif self.phase == "following":
             self._send(frame)
             self._expect_ack(revision, limits.VISIBLE_TIMEOUT_S)
+        self._limit_backlog()
+
+    def _limit_backlog(self) -> None:
         if self._queued_bytes() > limits.FEED_BACKLOG_BYTES_MAX:
             logger.warning("feed: send backlog is full, disconnecting DNS worker %d (pid %d)", self.worker, self.pid)
             self.abort()
@@ -314,6 +351,7 @@ class WorkerConnection(asyncio.Protocol):
             self._expect_ack(revision, limits.VISIBLE_TIMEOUT_S)
         self._clear_backlog()
         self.phase, self._view_complete = "following", True
+        self.send_overrides()
 
     def _on_full_sync_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
@@ -363,7 +401,7 @@ class WorkerConnection(asyncio.Protocol):
 
     def _flush(self) -> None:
         buffered, self._unsent, self._unsent_bytes = self._unsent, [], 0
-        if self._transport is not None and not self._transport.is_closing():
+        if buffered and self._transport is not None and not self._transport.is_closing():
             self._transport.writelines(buffered)
 
     def _queued_bytes(self) -> int:

@@ -14,6 +14,7 @@ Message flow::
                                               or Resume              same history: the changes after `revision` follow
                                            ←  Changes                one per revision, in order, as it is applied
     Ack(revision)                          →                         after End, Resume and every Changes
+                                           ←  Overrides              first of all, and whenever they change
                                            ←  State                  on every change, and once a second
     Bound()                                →                         once, when the worker has bound the DNS port
     Stats(samples)                         →                         once a second
@@ -30,6 +31,9 @@ Binding the DNS port: after a worker's first ``Ack``, the node waits for that wo
 node confirms this with ``State.counted`` once every worker on the port has a view. A worker that starts unbound waits
 for that frame before it binds, because every write acknowledged without it comes earlier in the stream.
 
+An *override* replaces one instance in the responses of this host, without a revision. The worker keeps the instance's
+state in the registry up to date behind it.
+
 During an upgrade, node and worker can differ in version. Both ignore trailing fields that they do not know. The *view
 format* (:data:`FORMAT`) says which data a worker understands. A node sends an older worker only what that can
 serve, and never resumes a view of another format than the one it sends.
@@ -38,7 +42,7 @@ serve, and never resumes a view of another format than the one it sends.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final, TypeVar
 
@@ -64,7 +68,11 @@ ITEMS_PER_FRAME: Final = 256
 _FORMAT_0_CRITERIA: Final = frozenset({"service", "tag", "meta"})
 _LENGTH: Final = struct.Struct("!I")
 _LENGTH_BYTES: Final = _LENGTH.size
-_Record = TypeVar("_Record", InstanceRecord, ServiceRecord)
+_Item = TypeVar("_Item")
+InstanceKey = tuple[str, str, str]
+"""Namespace, service and ID of an instance."""
+Override = tuple[InstanceKey, Instance | None]
+"""An instance and what to serve in its place. ``None`` hides it."""
 
 
 class FeedError(Exception):
@@ -85,6 +93,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
         bound: whether the worker has bound the DNS port. If so, it counts for ``X-Registry-Visible``.
         format: the highest view format that the worker understands.
         view_format: the format of the view that it has.
+        takes_overrides: whether the worker understands :class:`Overrides`.
     """
 
     worker: int
@@ -95,6 +104,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     protocol: int = PROTOCOL
     format: int = 0
     view_format: int = 0
+    takes_overrides: bool = False
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag="ack"):
@@ -215,6 +225,22 @@ class Changes(msgspec.Struct, frozen=True, array_like=True, tag="changes"):
     changes: tuple[ViewChange, ...]
 
 
+class Overrides(msgspec.Struct, frozen=True, array_like=True, tag="overrides"):
+    """A change of the overrides. It applies in every phase, to the current view and to later ones.
+
+    An older node sends none. The overrides of its predecessor then end with its :class:`Resume` or :class:`End`.
+
+    Args:
+        put: new and changed overrides.
+        ended: instances whose state in the registry is served again.
+        ends_inherited: also end the overrides that were not put on this connection.
+    """
+
+    put: tuple[Override, ...] = ()
+    ended: tuple[InstanceKey, ...] = ()
+    ends_inherited: bool = False
+
+
 class State(msgspec.Struct, frozen=True, array_like=True, tag="state"):
     """The node's leadership and freshness.
 
@@ -240,7 +266,7 @@ class Updated(msgspec.Struct, frozen=True, array_like=True, tag="updated"):
     rcode: int
 
 
-FromNode = Begin | Items | End | Resume | Changes | State | Updated
+FromNode = Begin | Items | End | Resume | Changes | Overrides | State | Updated
 
 _encoder = msgspec.msgpack.Encoder()
 _from_worker: Final[msgspec.msgpack.Decoder[FromWorker]] = msgspec.msgpack.Decoder(FromWorker)
@@ -379,23 +405,29 @@ def full_view(begin: Begin, instances: Sequence[InstanceRecord], services: Seque
         yield encode(Items(services=part))
     for batch in _batches(instances):
         converted = (_to_format(record, begin.format) for record in batch)
-        yield from _item_frames(batch if begin.format >= FORMAT else tuple(filter(None, converted)))
+        yield from _fitting_frames(Items, batch if begin.format >= FORMAT else tuple(filter(None, converted)))
     yield encode(End(begin.revision))
 
 
-def _item_frames(batch: tuple[InstanceRecord, ...]) -> Iterator[bytes]:
+def override_frames(put: Sequence[Override]) -> Iterator[bytes]:
+    """Yield the encoded :class:`Overrides` frames that put overrides."""
+    for batch in _batches(put):
+        yield from _fitting_frames(Overrides, batch)
+
+
+def _fitting_frames(frame: Callable[[tuple[_Item, ...]], FromNode], batch: tuple[_Item, ...]) -> Iterator[bytes]:
     """Yield a batch as one frame, or as several if very large instances make it exceed the frame limit."""
     try:
-        yield encode(Items(instances=batch))
+        yield encode(frame(batch))
     except FeedError:
         if len(batch) == 1:
             raise
         middle = len(batch) // 2
-        yield from _item_frames(batch[:middle])
-        yield from _item_frames(batch[middle:])
+        yield from _fitting_frames(frame, batch[:middle])
+        yield from _fitting_frames(frame, batch[middle:])
 
 
-def _batches(records: Sequence[_Record]) -> Iterator[tuple[_Record, ...]]:
+def _batches(records: Sequence[_Item]) -> Iterator[tuple[_Item, ...]]:
     rest = iter(records)
     while batch := tuple(islice(rest, ITEMS_PER_FRAME)):
         yield batch

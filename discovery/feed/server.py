@@ -18,13 +18,13 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from discovery import limits
 from discovery.feed import frames
 from discovery.feed.connection import WorkerConnection, kernel_pid, last_dns_revision, reject_update, resolve_waiter
-from discovery.model import Group
+from discovery.model import Group, Instance, InstanceRecord
 from discovery.store import Store
 
 logger: Final = logging.getLogger(__name__)
@@ -77,6 +77,8 @@ class FeedHub:
         self._on_serving: Callable[[list[int]], None] = lambda pids: None
         self._serving: list[int] = []
         self.on_update: Callable[[WorkerConnection, frames.Update], None] = reject_update
+        # None until the first call of `override` or `set_store`. Meanwhile, workers keep those of the last process.
+        self.overrides: Mapping[frames.InstanceKey, Instance | None] | None = None
         self.killed = 0
         self.children: Sequence[tuple[str, int, float]] = ()  # per supervised process: name, starts, restart backoff
 
@@ -116,7 +118,20 @@ class FeedHub:
         """
         self._store = store
         self._store_format = frames.FORMAT if is_complete else frames.INCOMPLETE_FORMAT
+        self.overrides = self.overrides or {}
         self._sync_all(store)
+
+    def override(self, instances: Mapping[tuple[str, str, str], InstanceRecord | None]) -> None:
+        """Make the workers serve these instances, by (namespace, service, ID), whatever the store holds for them.
+
+        ``None`` hides an instance. The mapping replaces the previous one. Its differences are written to the workers
+        at once, in order with :meth:`publish`. Zone transfers and edges still get the store.
+        """
+        overrides = {key: None if record is None else record.spec for key, record in instances.items()}
+        if overrides != self.overrides:
+            self.overrides = overrides
+            for connection in self._connections:
+                connection.send_overrides()
 
     def _sync_all(self, store: Store) -> None:
         self._dns_revision = last_dns_revision(store)
@@ -275,7 +290,9 @@ class FeedHub:
             self._initial_views[connection.pid] = (connection.history, connection.revision)
             self._on_port.setdefault(connection.pid, self._clock())
             self.update_serving()
-        if self._store is not None:
+        if self._store is None:
+            connection.send_overrides()
+        else:
             self._sync(connection)
         self._send_state(connection)
         self._schedule_check()

@@ -3,12 +3,15 @@
 For each change, :class:`JournaledZone` stores a reference to the previous value. Instances and packed services are
 immutable, so a snapshot is only a collection of references (:func:`snapshot`) and can be taken a few services at a
 time. Any state back to ``oldest_serial`` can be reconstructed.
+
+Overrides have no serial, so the log and the snapshots hold the registry's instances in their place.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Container, Generator, Iterable, Iterator, Mapping
+from itertools import chain
 
 import msgspec
 
@@ -25,16 +28,25 @@ ServiceKey = tuple[str, str]
 
 
 class ServiceState(msgspec.Struct, gc=False):
-    """A snapshot of one service: its settings and the result of :meth:`ServiceView.snapshot`."""
+    """A snapshot of one service: its settings, :meth:`ServiceView.snapshot` and its part of ``Zone.overridden``."""
 
     settings: Service | None
     instances: bytes | Mapping[str, Instance | PublishedInstance]
+    overridden: tuple[tuple[str, Instance | None], ...] = ()
 
     def published(self) -> dict[str, Instance | PublishedInstance]:
         """Return the published instances by ID. A large service is only copied, so that queries need not wait."""
-        if not isinstance(self.instances, bytes):
-            return dict(self.instances)
-        return {spec.id: spec for spec in packing.unpack(self.instances) if is_published(spec, self.settings)}
+        published: dict[str, Instance | PublishedInstance]
+        if isinstance(self.instances, bytes):
+            published = {spec.id: spec for spec in packing.unpack(self.instances) if is_published(spec, self.settings)}
+        else:
+            published = dict(self.instances)
+        for id, stored in self.overridden:
+            if stored is not None and is_published(stored, self.settings):
+                published[id] = stored
+            else:
+                published.pop(id, None)
+        return published
 
     def build_view(self, origin: Origin, key: ServiceKey) -> Generator[None, None, ServiceView]:
         """Build a private view in a deterministic order, yielding after every 32 instances."""
@@ -102,12 +114,13 @@ class JournaledZone(Zone):
 
         The namespace ``""`` holds data for the Consul zone and is skipped.
         """
-        return (view.key for view in list(self.views()) if view.namespace)
+        served = (view.key for view in list(self.views()) if view.namespace)
+        return chain(served, list(filter(_is_transferred, self.overridden)))
 
     def state(self, key: ServiceKey) -> ServiceState:
         """Return a snapshot of one service."""
         view = self._view(*key)
-        return ServiceState(view.settings, view.snapshot())
+        return ServiceState(view.settings, view.snapshot(), tuple(self.overridden.get(key, {}).items()))
 
     def changes_since(self, serial: int) -> list[UndoEntry]:
         """Return the changes made since the zone had ``serial``, newest first."""
@@ -152,22 +165,27 @@ class JournaledZone(Zone):
     def _configure(self, view: ServiceView, settings: Service | None) -> tuple[list[Instance], list[Instance]]:
         """Log a change of settings, and every instance that it unpublished or published."""
         key = view.key
-        self._append(key, "", view.settings)
+        previous, overridden = view.settings, self.overridden.get(key, {})
+        self._append(key, "", previous)
         removed, added = super()._configure(view, settings)
-        for spec in removed:
-            self._append(key, spec.id, spec)
-        for spec in added:
-            self._append(key, spec.id, None)
+        served = [spec for spec in (*removed, *added) if spec.id not in overridden]
+        for spec in (*served, *filter(None, overridden.values())):
+            if (was_published := is_published(spec, previous)) != is_published(spec, settings):
+                self._append(key, spec.id, spec if was_published else None)
         return removed, added
 
     def _append(self, key: ServiceKey, id: str, previous: Instance | Service | None) -> None:
         entries = self._journal
-        if entries is None or not key[0] or sites.SEPARATOR in key[0]:
+        if entries is None or not _is_transferred(key):
             return
         entries.append(UndoEntry(self.serial, key, id, previous))
         self.change_count += 1
         if len(entries) > limits.DNS_JOURNAL_CHANGES_MAX:
             self.oldest_serial = entries.popleft().serial + 1
+
+
+def _is_transferred(key: ServiceKey) -> bool:
+    return bool(key[0]) and sites.SEPARATOR not in key[0]
 
 
 def undo(state: ServiceState, changes: Iterable[UndoEntry]) -> ServiceState:

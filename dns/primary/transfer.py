@@ -110,8 +110,12 @@ def ixfr(zone: JournaledZone, origin: Origin, serial: int) -> Iterator[RRSet | N
         changes: dict[ServiceKey, list[UndoEntry]] = {}
         for entry in zone.changes_since(serial):
             changes.setdefault(entry.key, []).append(entry)
+        changed_namespaces = {namespace for namespace, _ in changes}
+        for key in zone.overridden.keys() - changes.keys():  # `other_services` would count them as they are served
+            if key[0] in changed_namespaces:
+                changes[key], states[key] = [], zone.state(key)
         span = (serial, zone.serial)
-        namespaces = {namespace: zone.other_services(namespace, changes) for namespace, _ in changes}
+        namespaces = {namespace: zone.other_services(namespace, changes) for namespace in changed_namespaces}
         deleted, added = yield from _compute_delta(origin, states, changes, namespaces)
         delta = Delta(span, deleted, added)
         if len(deleted) + len(added) <= _CACHED_DELTA_ROWS_MAX:

@@ -15,8 +15,8 @@ import logging
 import os
 import socket
 from collections import deque
-from collections.abc import Callable, Iterator
-from typing import Final
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, TypeVarTuple
 
 from discovery import limits
 from discovery.dns.protocol import codes
@@ -24,7 +24,7 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import READ, WRITE, Loop
 from discovery.dns.zone.catalog import Origin, Zone
 from discovery.feed import frames
-from discovery.model import Service
+from discovery.model import Instance, Service
 
 log: Final = logging.getLogger(__name__)
 
@@ -35,6 +35,7 @@ _READ_BYTES: Final = 64 * 1024  # from 128 KiB on, malloc would map and unmap me
 _BACKLOG_FRAMES: Final = 64  # the socket is not read while this many frames are queued
 _CHANGES_PER_STEP: Final = 8
 _OUT_BYTES_MAX: Final = 1024 * 1024
+_Arguments = TypeVarTuple("_Arguments")
 
 
 class FeedClient:
@@ -83,6 +84,7 @@ class FeedClient:
         self._clock = clock
         self._zone_factory = zone
         self._zone: Zone | None = None
+        self._overrides: dict[frames.InstanceKey, Instance | None] = {}
         self._format = 0  # of the zone being served
         self._sock: socket.socket | None = None
         self._connect_at = clock()
@@ -98,6 +100,7 @@ class FeedClient:
         self._bodies: deque[bytes] = deque()
         self._work: Iterator[None] | None = None
         self._building: tuple[frames.Begin, Zone] | None = None  # the full sync in progress
+        self._confirmed: set[frames.InstanceKey] | None = None  # the overrides of this connection, if its node has any
         self._out = bytearray()
         self._ack_due = False
         self._events = 0
@@ -206,8 +209,8 @@ class FeedClient:
         self._sock = sock
         self._events = READ
         self._loop.add(sock.fileno(), READ, self._on_event)
-        state = (self.history, self.revision, self.bound)
-        self._send_frame(frames.Hello(self._index, os.getpid(), *state, format=frames.FORMAT, view_format=self._format))
+        state = (self._index, os.getpid(), self.history, self.revision, self.bound)
+        self._send_frame(frames.Hello(*state, format=frames.FORMAT, view_format=self._format, takes_overrides=True))
 
     def _disconnect(self, reason: str) -> None:
         if self._sock is None:
@@ -289,9 +292,11 @@ class FeedClient:
             case frames.Items():
                 return self._on_items(frame)
             case frames.End():
-                self._on_end(frame)
+                return self._on_end(frame)
             case frames.Resume():
-                self._on_resume(frame)
+                return self._on_resume(frame)
+            case frames.Overrides():
+                return self._on_overrides(frame)
             case frames.Updated():
                 self._finish_update(frame)
         return iter(())
@@ -315,10 +320,15 @@ class FeedClient:
             yield
         yield from zone.load([record.spec for record in frame.instances])
 
-    def _on_end(self, frame: frames.End) -> None:
+    def _on_end(self, frame: frames.End) -> Iterator[None]:
         if self._building is None or self._building[0].revision != frame.revision:
             raise frames.FeedError("received End without a matching Begin")
-        begin, self._zone = self._building
+        begin, zone = self._building
+        overrides = {} if self._confirmed is None else self._overrides
+        for key, spec in overrides.items():
+            zone.override(key, spec)
+            yield
+        self._zone, self._overrides = zone, overrides
         self.history, self.revision, self._format = begin.history, begin.revision, begin.format
         self._zone.start_journal()
         self._building = None
@@ -328,12 +338,38 @@ class FeedClient:
         self._ack_due = True
         self.on_full_sync()
 
-    def _on_resume(self, frame: frames.Resume) -> None:
+    def _on_resume(self, frame: frames.Resume) -> Iterator[None]:
         if self._zone is None or (frame.history, frame.revision) != (self.history, self.revision):
             raise frames.FeedError("received Resume for a state that the worker does not have")
         self._building = None  # discard any incomplete full sync
         self._format = frame.format
+        if self._confirmed is None:
+            yield from self._end_overrides(list(self._overrides))
         self._ack_due = True
+
+    def _on_overrides(self, frame: frames.Overrides) -> Iterator[None]:
+        confirmed = self._confirmed = self._confirmed or set()
+        for key, spec in frame.put:
+            confirmed.add(key)
+            self._overrides[key] = spec
+            self._change_zone(Zone.override, key, spec)
+            yield
+        confirmed.difference_update(frame.ended)
+        yield from self._end_overrides(self._overrides.keys() - confirmed if frame.ends_inherited else frame.ended)
+
+    def _end_overrides(self, keys: Iterable[frames.InstanceKey]) -> Iterator[None]:
+        for key in keys:
+            self._overrides.pop(key, None)
+            self._change_zone(Zone.end_override, key)
+            yield
+
+    def _change_zone(self, change: Callable[[Zone, *_Arguments], None], *arguments: *_Arguments) -> None:
+        """Apply a change to the zone being served, if there is one."""
+        if (zone := self._zone) is not None:
+            origin = zone.origin
+            change(zone, *arguments)
+            if zone.origin is not origin:  # the Consul zone or the cluster set was switched on or off
+                self._responder.install(zone)
 
     def _on_changes(self, frame: frames.Changes) -> Iterator[None]:
         zone = self._zone
@@ -343,10 +379,7 @@ class FeedClient:
             for number, change in enumerate(frame.changes, 1):
                 if isinstance(change, frames.PutService):
                     yield from self._prepare_service(zone, change.record.spec)
-                origin = zone.origin
-                _apply_change(zone, change)
-                if zone.origin is not origin:  # the Consul zone or the cluster set was switched on or off
-                    self._responder.install(zone)
+                self._change_zone(_apply_change, change)
                 if number % _CHANGES_PER_STEP == 0:
                     yield
             zone.serial = frame.serial

@@ -36,6 +36,7 @@ from discovery.dns.zone.rotation import RoundRobin
 from discovery.dns.zone.service import ServiceType, ServiceView, is_published
 from discovery.dns.zone.settings import Settings
 from discovery.feed import consul_keys
+from discovery.feed.frames import InstanceKey
 from discovery.model import Instance, Service
 
 InstanceFilter = Callable[[Instance], bool]
@@ -284,6 +285,9 @@ class Zone:
 
     Args:
         index_bytes_max: the budget of the indexes that queries build for packed services.
+
+    Attributes:
+        overridden: by service and ID, the registry's version of each overridden instance, or ``None`` if it has none.
     """
 
     def __init__(self, origin: Origin, index_bytes_max: int = limits.DNS_INDEX_BYTES_MAX) -> None:
@@ -294,6 +298,7 @@ class Zone:
         self.aliases: Final = AliasTable(origin.zones, origin.static_labels)
         self.budget: Final = IndexBudget(index_bytes_max)
         self.mirrors: Final = MirrorTable(self.budget)
+        self.overridden: Final[dict[tuple[str, str], dict[str, Instance | None]]] = {}
         self._with_failover: set[ServiceView] = set()
         self._names: dict[bytes, dict[bytes, ServiceView]] = {}  # the services that exist in DNS
         self._absent: dict[tuple[bytes, bytes], ServiceView] = {}  # the others, such as those with no ready instance
@@ -377,6 +382,11 @@ class Zone:
 
     def put_instance(self, spec: Instance) -> Instance | None:
         """Add or replace an instance. Return its previous version if that was published in the main zone."""
+        if self.overridden and spec.id in self.overridden.get((spec.namespace, spec.service), ()):
+            return self._replace_overridden(spec.namespace, spec.service, spec.id, spec)
+        return self._serve(spec)
+
+    def _serve(self, spec: Instance) -> Instance | None:
         if spec.mirror is not None:
             spec = without_unused_origin(spec)
         if sites.SEPARATOR in spec.namespace:
@@ -407,6 +417,11 @@ class Zone:
 
         An unknown one is ignored, because the node may repeat a change after a reconnect.
         """
+        if self.overridden and instance_id in self.overridden.get((namespace, service), ()):
+            return self._replace_overridden(namespace, service, instance_id, None)
+        return self._withdraw(namespace, service, instance_id)
+
+    def _withdraw(self, namespace: str, service: str, instance_id: str) -> Instance | None:
         if sites.SEPARATOR in namespace:
             local, site, mirror = self._site_view(namespace, service)
             mirror.drop(instance_id)
@@ -420,6 +435,40 @@ class Zone:
             self.mirrors.replace_node(old, None)
         self._reindex(view, types)
         return old
+
+    def override(self, key: InstanceKey, spec: Instance | None) -> None:
+        """Serve ``spec`` in place of an instance, or nothing if it is ``None``, until :meth:`end_override`."""
+        namespace, service, instance_id = key
+        stored = self.overridden.setdefault((namespace, service), {})
+        if instance_id not in stored:
+            is_local = not sites.is_mirror(namespace)
+            view = self._view(namespace, service) if is_local else self._site_view(namespace, service)[2]
+            stored[instance_id] = view.instance(instance_id)
+        self._serve_or_withdraw(key, spec)
+
+    def end_override(self, key: InstanceKey) -> None:
+        """Serve the registry's version of an instance again."""
+        service, instance_id = key[:2], key[2]
+        stored = self.overridden.get(service, {})
+        if instance_id in stored:
+            self._serve_or_withdraw(key, stored.pop(instance_id))
+            if not stored:
+                del self.overridden[service]
+
+    def _serve_or_withdraw(self, key: InstanceKey, spec: Instance | None) -> None:
+        if spec is None:
+            self._withdraw(*key)
+        else:
+            self._serve(spec)
+
+    def _replace_overridden(
+        self, namespace: str, service: str, instance_id: str, spec: Instance | None
+    ) -> Instance | None:
+        """Record a change behind an override. Return the previous version if the registry published that."""
+        stored = self.overridden[namespace, service]
+        old, stored[instance_id] = stored[instance_id], spec
+        is_local = not sites.is_mirror(namespace)
+        return old if old and is_local and is_published(old, self._view(namespace, service).settings) else None
 
     def prepare_service(self, spec: Service, has_time: Callable[[], bool]) -> Iterator[None]:
         """Prepare a new policy in short steps while there is time. Call :meth:`put_service` directly after the last."""

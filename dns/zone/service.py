@@ -264,6 +264,13 @@ class ServiceView:
         label = self.target(instance)
         return bytes((len(label),)) + label + self.wire
 
+    def instance(self, instance_id: str) -> Instance | None:
+        """Return an instance, published or not."""
+        if self._unpublished is None:
+            return packing.drop(self._packed, instance_id)[1]
+        published = self.published.get(instance_id)
+        return self._unpublished.get(instance_id) if published is None else published.spec
+
     def snapshot(self) -> bytes | dict[str, PublishedInstance]:
         """Return the packed form, or the published instances of a resident service. Later changes affect neither."""
         return self._packed if self._unpublished is None else self.published.copy()

@@ -443,3 +443,19 @@ def test_updates_get_servfail_before_feed_buffer_overflows(rig: Rig) -> None:
     assert 0 < len(rcodes) < 100
     assert set(rcodes) == {codes.SERVFAIL}
     assert rig.feed.connected
+
+
+@pytest.mark.parametrize(
+    "start", [[frames.Resume("h", 10)], [frames.Begin("i", 1, 1), frames.Items((WEB,)), frames.End(1)]]
+)
+def test_older_node_ends_the_overrides_of_its_predecessor(rig: Rig, start: list[frames.FromNode]) -> None:
+    rig.connect()
+    rig.send(frames.Overrides(((("default", "web", "a"), None),)))
+    rig.sync(WEB)
+    rig.node.hang_up()
+    rig.pump()
+    assert rig.addresses() == set()
+    rig.clock.now += 1
+    rig.connect()
+    rig.send(*start)
+    assert rig.addresses() == {"10.0.0.1"}

@@ -1,0 +1,61 @@
+"""Overrides in a zone: queries see them, and transfers do not."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from discovery.dns.primary import transfer
+from discovery.dns.zone import service
+from discovery.model import Service
+from harness.fakes.dns_case import Registry, instance
+from tests.unit.dns.primary.test_transfer import TRANSFER_ORIGIN, make_zone, rows
+from tests.unit.dns.zone.test_catalog import QUESTIONS, TYPES, apply, summary
+
+NAMES = st.sampled_from(["web", "api"])
+KEYS = st.tuples(st.just("default"), NAMES, st.sampled_from("ab"))
+SPECS = st.builds(
+    lambda key, address, port, status: instance(*key[1:], address, ports={port: 80}, status=status),
+    KEYS,
+    st.sampled_from(["10.0.0.1", "10.0.0.2"]),
+    st.sampled_from(["http", "dns/udp"]),
+    st.sampled_from(["ready", "not_ready"]),
+)
+SETTINGS = st.builds(Service, st.just("default"), NAMES, publish_not_ready=st.booleans())
+STEPS = st.one_of(
+    st.tuples(st.just("store"), SPECS | KEYS | SETTINGS),
+    st.tuples(st.just("override"), SPECS),
+    st.tuples(st.sampled_from(["hide", "end"]), KEYS),
+)
+
+
+@pytest.mark.parametrize("packed_max", [0, service.PACKED_INSTANCES_MAX])
+@settings(max_examples=60)
+@given(st.lists(STEPS, min_size=6, max_size=20))
+def test_queries_follow_overrides_and_transfers_follow_the_store(packed_max, steps):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(service, "PACKED_INSTANCES_MAX", packed_max)
+        zone, plain, store, overrides = make_zone(), make_zone(), Registry(), {}
+        for kind, step in steps:
+            if kind == "store":
+                for each in (zone, plain):
+                    apply(each, store, step)
+                    each.serial += 1
+            elif kind == "end":
+                zone.end_override(step)
+                overrides.pop(step, None)
+            else:
+                key, spec = (step, None) if kind == "hide" else ((step.namespace, step.service, step.id), step)
+                zone.override(key, spec)
+                overrides[key] = spec
+
+        specs = {key: spec for key, spec in (store.specs | overrides).items() if spec is not None}
+        expected = Registry(specs, store.settings, zone.serial).zone(zone.origin.settings)
+        for question in [text for text in QUESTIONS if "prod" not in text and "db" not in text and "ip6" not in text]:
+            for rtype in TYPES[:4]:
+                assert summary(zone, question, rtype) == summary(expected, question, rtype), question
+        assert rows(transfer.axfr(zone, TRANSFER_ORIGIN)) == rows(transfer.axfr(plain, TRANSFER_ORIGIN))
+        for serial in range(1, zone.serial):
+            delta = rows(transfer.ixfr(zone, TRANSFER_ORIGIN, serial))
+            assert delta == rows(transfer.ixfr(plain, TRANSFER_ORIGIN, serial))

@@ -1,0 +1,177 @@
+"""Overrides between a real hub and a real feed client. A query follows every step of the client."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import dnslib
+import pytest
+from msgspec.structs import replace
+
+from discovery.command import Deregister, Meta, Register, StartHistory, encode
+from discovery.dns.server.feed_client import FeedClient
+from discovery.dns.server.responder import Responder
+from discovery.dns.transport.loop import Loop
+from discovery.dns.zone.catalog import Origin
+from discovery.dns.zone.settings import Settings
+from discovery.feed import frames
+from discovery.feed.server import FeedHub
+from discovery.store import Store
+from harness.fakes.dns_case import instance, instance_record, query_packet
+
+KEY = ("default", "web", "a")
+LIVE = instance("web", "a", "10.0.0.1", tags=("v1",), ports={"http": 80})
+FAILED = replace(LIVE, status="not_ready")
+OVERRIDE = {KEY: instance_record(LIVE)}
+QUESTIONS = [
+    ("web.default.svc.cluster.local", "A"),
+    ("v1._tag.web.default.svc.cluster.local", "A"),
+    ("web.service.consul", "SRV"),
+    ("v1.web.service.consul", "A"),
+    ("1.0.0.10.in-addr.arpa", "PTR"),
+]
+
+
+class SteppingClient(FeedClient):
+    def work(self, slice_s=0.0):
+        super().work(0.0)
+
+
+class Host:
+    """A node process that can restart, and a worker that outlives it."""
+
+    def __init__(self, path):
+        self.path, self.loop, self.hub = str(path), Loop(), None
+        settings = Settings(consul_zone="consul")
+        self.responder = Responder(settings)
+        origin = Origin("cluster.local", settings)
+        self.feed = SteppingClient(self.loop, self.path, 0, origin, self.responder, time.monotonic)
+
+    async def start_node(self):
+        if self.hub is not None:
+            await self.hub.stop()
+        self.hub = FeedHub(lambda pid: None)
+        await self.hub.start(self.path)
+
+    def set_store(self, history, *specs):
+        self.store, self.index = Store(), 0
+        for command in (StartHistory(history), *map(register, specs)):
+            self._apply(command)
+        self.hub.set_store(self.store)
+
+    def _apply(self, command):
+        self.index += 1
+        return self.store.apply(encode(command), Meta(self.index, 1, 1_700_000_000_000 + self.index)).group
+
+    def write(self, command):
+        self.hub.publish(self._apply(command))
+
+    def resolves(self):
+        replies = [self.responder.handle_datagram(query_packet(*question)) for question in QUESTIONS]
+        [result] = {bool(dnslib.DNSRecord.parse(reply).rr) for reply in replies}
+        return result
+
+    async def run(self):
+        """Step the worker until it is current and idle. Return whether the instance resolved, without repeats."""
+        seen, idle, end = [], 0, time.monotonic() + 30
+        while idle < 10:
+            assert time.monotonic() < end
+            await asyncio.sleep(0)
+            self.feed.tick()
+            self.feed.work() if self.feed.pending else self.loop.poll(0)
+            if self.feed.synced and [result := self.resolves()] != seen[-1:]:
+                seen.append(result)
+            is_current = (self.feed.history, self.feed.revision) == (self.store.history, self.store.revision)
+            idle = idle + 1 if is_current and self.hub.stats() and not self.feed.pending else 0
+        return seen
+
+
+def register(spec):
+    return Register(spec, True, None, True, 0, 0, 1000)
+
+
+@pytest.fixture(name="host")
+async def _host(tmp_path):
+    host = Host(tmp_path / "feed")
+    await host.start_node()
+    yield host
+    host.feed._disconnect("end of test")
+    await host.hub.stop()
+
+
+async def test_override_holds_for_new_worker_and_across_changes_and_stores(host):
+    host.hub.override(OVERRIDE)
+    host.set_store("h1", FAILED)
+    assert await host.run() == [True]
+    host.write(Deregister(*KEY))
+    assert await host.run() == [True]
+    host.set_store("h2", FAILED)
+    assert await host.run() == [True]
+    host.hub.override({})
+    assert (await host.run())[-1] is False
+
+
+async def test_override_is_written_at_once_and_only_if_it_differs(host, monkeypatch):
+    host.set_store("h1", LIVE)
+    assert await host.run() == [True]
+    received, decode = [], frames.decode_from_node
+    monkeypatch.setattr(frames, "decode_from_node", lambda body: received.append(decode(body)) or received[-1])
+    other = ("default", "db", "a")
+    for mapping in ({KEY: None}, {KEY: None}, {KEY: None, other: None}):
+        host.hub.override(mapping)
+    host.loop.poll(0)  # the node's event loop has not run
+    while host.feed.pending:
+        host.feed.work()
+    assert not host.resolves()
+    assert received == [frames.Overrides(((KEY, None),)), frames.Overrides(((other, None),))]
+
+
+async def test_override_that_ends_during_a_full_sync_does_not_uncover_the_old_view(host):
+    host.hub.override(OVERRIDE)
+    host.set_store("h1", FAILED)
+    await host.run()
+    host.set_store("h2", FAILED)
+    host.write(register(LIVE))
+    host.hub.override({})
+    assert await host.run() == [True]
+    assert not host.feed.zone.overridden
+
+
+@pytest.mark.parametrize("history", ["h1", "h2"])
+@pytest.mark.parametrize(
+    ("mapping", "writes", "expected"), [(OVERRIDE, (), True), ({}, (LIVE,), True), ({}, (), False), (None, (), False)]
+)
+async def test_restarted_node_replaces_the_overrides(host, history, mapping, writes, expected):
+    host.hub.override(OVERRIDE)
+    host.set_store("h1", FAILED)
+    await host.run()
+    await host.start_node()
+    assert await host.run() == [True], "the new process does not know its overrides yet"
+    await host.start_node()
+    if mapping is not None:
+        host.hub.override(mapping)
+    host.set_store(history, FAILED, *writes)
+    assert await host.run() == ([True] if expected else [True, False])
+    assert bool(host.feed.zone.overridden) == bool(mapping)
+
+
+async def test_node_without_a_store_replaces_the_overrides(host):
+    host.hub.override(OVERRIDE)
+    host.set_store("h1", FAILED)
+    await host.run()
+    await host.start_node()
+    host.hub.override({})
+    assert await host.run() == [True, False]
+
+
+async def test_older_worker_gets_no_overrides(host):
+    host.hub.override(OVERRIDE)
+    host.set_store("h1", FAILED)
+    reader, writer = await asyncio.open_unix_connection(host.path)
+    writer.write(frames.encode(frames.Hello(0, 0, format=frames.FORMAT)))
+    splitter, kinds = frames.Splitter(), set()
+    while frames.End not in kinds:
+        kinds |= {type(frames.decode_from_node(body)) for body in splitter.push(await reader.read(65536))}
+    writer.close()
+    assert frames.Overrides not in kinds
