@@ -213,6 +213,7 @@ READ_ARRIVALS_MAX: Final = 32  # read requests parsed in one turn
 READ_QUEUE_S_MAX: Final = 5.0  # a read that cannot start within this time is rejected
 READ_BODIES_BYTES_MAX: Final = 128 * 1024 * 1024  # of large responses being sent; equal bodies count once
 READ_STALL_S_MAX: Final = 2.0  # without progress; then a client may be disconnected to free that space
+WOKEN_ANSWERS_MAX: Final = 32  # blocking queries woken in one turn; each builds its response in about 0.1 ms
 LISTS_BYTES_MAX: Final = 4 * 1024 * 1024  # cached, encoded service listings
 SELECTIONS_BYTES_MAX: Final = 32 * 1024 * 1024  # cached candidates of large services, for /selection
 CONSUL_LISTS_BYTES_MAX: Final = 32 * 1024 * 1024  # cached, encoded instances of Consul's health and catalog lists

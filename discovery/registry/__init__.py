@@ -2,18 +2,30 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import logging
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from discovery.registry.service import Registry
 
 __all__ = ["Registry"]
 
+logger: Final = logging.getLogger(__name__)
+"""The parent of the loggers of this package."""
+
+# The names in :mod:`.service`, by their exported names. The constants were renamed after release 0.1.0.
+_SERVICE_NAMES: Final = {
+    "Registry": "Registry",
+    "TELL_S": "STATE_INTERVAL_S",
+    "CONSIDER_S": "CATCH_UP_POLL_S",
+    "FOUND_RETRY_S": "BOOTSTRAP_RETRY_S",
+}
+
 
 def __getattr__(name: str) -> Any:
     """Import ``Registry`` on first use, so that the other modules of this package do not load Raft."""
-    if name in __all__:
+    if name in _SERVICE_NAMES:
         from discovery.registry import service
 
-        return getattr(service, name)
+        return getattr(service, _SERVICE_NAMES[name])
     raise AttributeError(name)
