@@ -6,7 +6,7 @@ from typing import Final
 
 from discovery import limits
 from discovery.api import pages
-from discovery.api.agents import instance_checks
+from discovery.api.agents import instance_checks, instance_status
 from discovery.api.agents import routes as agents
 from discovery.api.edge import renewals
 from discovery.api.handlers import (
@@ -198,7 +198,7 @@ _API_ROUTES: Final = (
         _INSTANCE + "/status",
         {
             "PUT": Endpoint(
-                instances.put_status,
+                instance_status.put,
                 "write",
                 _LEASE_QUERY,
                 _JSON_BYTES_MAX,

@@ -135,7 +135,8 @@ def _consul_results(reader: CatalogReader, spec: Instance) -> tuple[ConsulNames 
         return None, []
     node = None if record.node == names.CLUSTER_NODE else reader.node(record.node)
     of_node = records.applicable(reader.checks_of_node(node), record) if node else ()
-    checks = [*reader.stored_checks(spec.service, spec.id), *of_node]
+    own = (check for check in reader.stored_checks(spec.service, spec.id) if not records.is_operator_check(check))
+    checks = [*own, *of_node]
     return ConsulNames(record.name, record.id, record.node), list(map(_consul_result, checks))
 
 

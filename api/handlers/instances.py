@@ -1,4 +1,4 @@
-"""Handlers for instances: registration, heartbeats, status, deregistration and lists."""
+"""Handlers for instances: registration, heartbeats, deregistration and lists."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from discovery.api.request.pagination import PAGE_QUERY, SCAN_STEP, SLICE, in_sl
 from discovery.api.schema import checks, codec, requests, resubmission, views
 from discovery.api.schema.responses import Heartbeats
 from discovery.api.schema.types import Body, Field, Kind, list_of
-from discovery.command import Deregister, DeregisterReason, Register, SetStatus, Written
+from discovery.command import Deregister, DeregisterReason, Register, Written
 from discovery.core import acl, sync_keys, validation
 from discovery.core.acl import AccessTarget
 from discovery.errors import FieldError, HolderConflict, NotFound
@@ -157,10 +157,8 @@ async def _remaining_ms(call: Call, result: Written, renewed: bool) -> int | Non
     return lease.ttl_ms if renewed else (await call.registry.remaining([lease.id])).get(lease.id)
 
 
-async def put_status(call: Call) -> web.StreamResponse:
-    """Set the status of an instance."""
-    names = _names(call)
-    result = await call.write(SetStatus(*names, requests.status_body(call.body), holder=call.lease_option()))
+async def status_response(call: Call, result: Written) -> web.StreamResponse:
+    """Return the instance after a change of its status."""
     assert result.instance is not None
     remaining_ms = await _remaining_ms(call, result, renewed=False)
     view = views.instance(result.instance, result.lease, remaining_ms, call.app.zone)

@@ -12,10 +12,11 @@ from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.catalog_reader import CatalogReader, ServiceEntry
 from discovery.api.consul.backend.catalog_writer import CatalogWriter, Registry
 from discovery.api.consul.protocol import check_definition, mirrored, names
-from discovery.api.consul.protocol.records import CheckRecord, check_at, key_of, worst
+from discovery.api.consul.protocol.records import CheckRecord, check_at, key_of
 from discovery.api.consul.protocol.request import ConsulError
 from discovery.checks.results import OUTPUT_CHARS_MAX, ConsulCheck, ConsulResult, Outcome
 from discovery.command import ReportChecks
+from discovery.core.health import worst
 from discovery.errors import ClientError
 from discovery.model import InstanceRecord, Verdict
 from discovery.store import Store

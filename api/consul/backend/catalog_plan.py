@@ -37,6 +37,7 @@ from discovery.api.consul.protocol.records import (
     instance_of,
     key_of,
     liveness_check,
+    operator_check,
     service_pointer,
 )
 from discovery.api.consul.protocol.request import reject
@@ -44,6 +45,7 @@ from discovery.api.request.context import new_lease_id, permission_error
 from discovery.command import Deregister, DeregisterReason, Register
 from discovery.core import acl, agents, feature_levels
 from discovery.core.acl import Access, AccessTarget
+from discovery.core.health import Hold
 from discovery.model import Instance, Port
 from discovery.store import Store
 
@@ -133,12 +135,25 @@ class CatalogPlan:
     def service(self, node: str, id: str) -> ServiceRecord | None:
         """Find a service that the client may read."""
         record = self._view.service(node, id)
-        return record if record is not None and self._visible(record.label) else None
+        if record is None or not self._visible(record.label):
+            return None
+        return None if self._is_orphan(record.label, instance_of(record)) else record
 
     def check(self, node: str, id: str) -> CheckRecord | None:
         """Find a check that the client may read."""
         check = self._view.check(node, id)
-        return check if check is not None and self._visible(check.label) else None
+        if check is None or not self._visible(check.label):
+            return None
+        return None if check.label and self._is_orphan(check.label, check.instance) else check
+
+    def _is_orphan(self, label: str, instance: str) -> bool:
+        """Return whether records have lost their instance, as after a deregistration through ``/api/v1``.
+
+        They count as absent until the leader removes them. Without atomic writes, every registration begins like that.
+        """
+        if self.level < feature_levels.ATOMIC or (label, instance) in self.instances.specs:
+            return False
+        return self.plan.instance(label, instance) is None
 
     # Nodes
 
@@ -269,6 +284,17 @@ class CatalogPlan:
             if check.id not in named and check.kind != MAINTENANCE:
                 self._delete_check(check)
 
+    def set_hold(self, record: ServiceRecord, hold: Hold | None) -> None:
+        """Start, change or end an operator's drain or maintenance. The service may be new in this plan."""
+        self.authorize_service(record)
+        location, check = (record.label, instance_of(record)), operator_check(record)
+        self.instances.drains[location] = hold == "draining"
+        self.instances.affected.add(location)
+        if hold == "maintenance":
+            self.plan.ensure(key_of(check), _encoded(check))  # without an ID key, so that clients cannot remove it
+        else:
+            self._drop_check(check)
+
     def _keep_health(self, record: ServiceRecord, mirror: Instance, registered: Collection[str]) -> None:
         """Carry over the health of a mirrored instance, apart from the checks that its registration lists."""
         for check in takeover.waiting_node_checks(self._view, record.node, mirror):
@@ -281,7 +307,8 @@ class CatalogPlan:
     def _previous(self, record: ServiceRecord, predecessor: ServiceRecord | None) -> ServiceRecord | None:
         """Return the entry that a registration updates, and remove any other entry that it replaces."""
         replaced = [entry for entry in (predecessor, self._view.service(record.node, record.id)) if entry is not None]
-        previous = next((entry for entry in replaced if entry.label == record.label), None)
+        same = (entry for entry in replaced if entry.label == record.label)
+        previous = next((entry for entry in same if not self._is_orphan(entry.label, instance_of(entry))), None)
         for entry in replaced:
             self.authorize_service(entry)
             if entry is not previous:
@@ -392,6 +419,13 @@ class CatalogPlan:
         else:
             self._remove_if_left(record.node)
 
+    def remove_orphan(self, label: str, instance: str) -> None:
+        """Remove the records of a service if its instance is gone."""
+        if self._is_orphan(label, instance) and (record := self._view.service_at(label, instance)) is not None:
+            self.remove_service(record)
+            if self.remainder is not None:
+                self.remainder = lambda catalog: catalog.remove_orphan(label, instance)
+
     def hand_over(self, record: ServiceRecord, node: NodeRecord, sync: str) -> Instance | None:
         """Remove a service, and leave a mirrored instance on ``node`` in its place. Return that instance."""
         stored = self.plan.instance(record.label, instance_of(record))
@@ -412,7 +446,8 @@ class CatalogPlan:
         stored = self._view.service_at(record.label, instance)
         if stored is None or stored.node != record.node:
             return True
-        self.plan.change(Deregister(names.NAMESPACE, record.label, instance, reason=reason, detail=detail))
+        if not self._is_orphan(record.label, instance):
+            self.plan.change(Deregister(names.NAMESPACE, record.label, instance, reason=reason, detail=detail))
         if not self._delete_checks(record.label, instance):
             return False
         self.plan.delete(names.key(names.SERVICES, record.label, instance))

@@ -21,14 +21,15 @@ from discovery.api.consul.protocol import check_definition, mirrored, names
 from discovery.api.consul.protocol.names import node_id
 from discovery.api.consul.protocol.records import (
     LIVENESS,
+    MAINTENANCE,
     CheckRecord,
     NodeRecord,
     ServiceRecord,
-    Status,
     applicable,
     check_at,
     check_by_id,
     instance_of,
+    is_operator_check,
     key_of,
     liveness_check,
     node_named,
@@ -38,7 +39,7 @@ from discovery.api.consul.protocol.records import (
 )
 from discovery.api.consul.protocol.request import ConsulRequest, local_address
 from discovery.config.validation import split_address
-from discovery.core import acl, consul_names
+from discovery.core import acl, consul_names, health
 from discovery.core.agents import LIVENESS_CHECK
 from discovery.model import InstanceRecord, is_host_name
 from discovery.raft.protocol.types import MemberStatus
@@ -48,12 +49,6 @@ from discovery.store import Store
 
 SERVER_SERVICE: Final = consul_names.SERVER_SERVICE  # the name of the service that lists the cluster members
 SERVER_PORT: Final = 8300
-_NATIVE_STATUS: Final[dict[str, Status]] = {
-    "ready": "passing",
-    "not_ready": "critical",
-    "draining": "critical",
-    "maintenance": "critical",
-}
 
 
 class ServiceEntry(msgspec.Struct, frozen=True):
@@ -352,27 +347,52 @@ class CatalogReader:
         Checks that clients added to the cluster node do not count. They describe one host, but that node has the
         services of many.
         """
+        return [*self.checks_of(entry), *self.node_checks_of(entry)]
+
+    def node_checks_of(self, entry: ServiceEntry) -> Sequence[CheckRecord]:
+        """Return the checks of a service's node that count for it."""
         if entry.is_mirrored:
-            return [*self.checks_of(entry), *mirrored.node(entry.instance.spec).check_records()]
+            return mirrored.node(entry.instance.spec).check_records()
         node = self.checks_of_node(entry.node)
-        node = node[:1] if entry.node.name == names.CLUSTER_NODE else node
-        return [*self.checks_of(entry), *applicable(node, entry.record)]
+        return applicable(node[:1] if entry.node.name == names.CLUSTER_NODE else node, entry.record)
 
     def checks_of(self, entry: ServiceEntry) -> list[CheckRecord]:
-        """Return the checks of a service, including a synthetic one if no other check shows its status."""
-        spec = entry.instance.spec
-        stored = mirrored.service_checks(spec) if entry.is_mirrored else self.stored_checks(spec.service, spec.id)
-        if mirrored.checks_explain_status(spec) if entry.is_mirrored else entry.record and spec.status != "draining":
-            return stored
-        status: Status = "warning" if spec.warning and spec.status == "ready" else _NATIVE_STATUS[spec.status]
-        check = f"service:{entry.id}" if entry.record is None else f"_service_drained:{entry.id}"
-        if entry.is_mirrored and stored:
-            check = f"_service_status:{entry.id}"
-        native = CheckRecord(
-            entry.node.name, check, spec.service, spec.id, f"Service '{entry.name}' check", status,
-            output=f"status {spec.status}", service_id=entry.id, service_name=entry.name, kind="ttl",
+        """Return the checks of a service, including a synthetic one if no other check shows its status.
+
+        A drain or an operator's maintenance gets the ID of Consul's service maintenance. Clients such as Fabio ignore
+        any other critical check while a second one passes.
+        """
+        spec, hold_id = entry.instance.spec, mirrored.SERVICE_MAINTENANCE + entry.id
+        checks = mirrored.service_checks(spec) if entry.is_mirrored else self.stored_checks(spec.service, spec.id)
+        hold = health.hold_of(spec.status)
+        if hold and all(check.id != hold_id for check in checks):
+            checks = [msgspec.structs.replace(c, id=hold_id) if is_operator_check(c) else c for c in checks]
+        if self._shows_status(entry, checks):
+            return checks
+        id, name, kind = f"_service_status:{entry.id}", f"Service '{entry.name}' check", "ttl"
+        if entry.record is None and not checks:
+            id = f"service:{entry.id}"
+        elif hold:
+            id, name, kind = hold_id, "Service Maintenance Mode", MAINTENANCE
+        synthetic = CheckRecord(
+            entry.node.name, id, spec.service, spec.id, name, health.as_check(spec.status, spec.warning),
+            output=f"status {spec.status}", service_id=entry.id, service_name=entry.name, kind=kind,
         )  # fmt: skip
-        return [native, *stored]
+        return [synthetic, *checks]
+
+    def _shows_status(self, entry: ServiceEntry, own: Sequence[CheckRecord]) -> bool:
+        """Return whether a Consul client can tell the status of a service from its own checks and its node's."""
+        spec = entry.instance.spec
+        if entry.is_mirrored:
+            return mirrored.checks_explain_status(spec)
+        if entry.record is None:
+            return False
+        if spec.status == "ready":
+            return True
+        checks = own if spec.status == "draining" else [*own, *self.node_checks_of(entry)]
+        if spec.status == "not_ready":
+            return any(check.status == "critical" for check in checks)
+        return any(check.kind == MAINTENANCE for check in checks)
 
     def stored_checks(self, label: str, instance: str) -> list[CheckRecord]:
         """Return the stored checks of an instance."""

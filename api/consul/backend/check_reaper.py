@@ -25,7 +25,7 @@ from discovery.command import Command, TxnDone, Written
 from discovery.core import feature_levels
 from discovery.errors import ClientError, Conflict, NotFound, RegistryError
 from discovery.lease.leadership import Leadership
-from discovery.model import Group, Instance, InstanceRecord
+from discovery.model import Change, Group, InstanceRecord
 from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.waiters import ChangeNotifier
 
@@ -94,8 +94,8 @@ class CheckReaper:
         for change in group.changes:
             if change.resource == "key" and change.name.startswith((names.ALIVE, names.CHECKS)):
                 self._queue_check(change.name, change.kind == "delete", group.revision)
-            elif isinstance(change.record, InstanceRecord) and change.namespace == names.NAMESPACE:
-                self._queue_instance(change.record.spec, group.revision)
+            elif change.resource == "instance" and change.namespace == names.NAMESPACE:
+                self._queue_instance(change, group.revision)
 
     def _queue_check(self, key: str, deleted: bool, revision: int) -> None:
         if key.startswith(names.CHECKS):
@@ -105,13 +105,11 @@ class CheckReaper:
             self._due[names.CHECKS + key.removeprefix(names.ALIVE)] = True
         self._wake.set()
 
-    def _queue_instance(self, spec: Instance, revision: int) -> None:
-        """Queue a Consul service that became ready.
-
-        If ``/api/v1`` ended its drain, its checks decide its status again.
-        """
-        if spec.status == "ready" and not self._is_registration(spec.service, spec.id, revision):
-            key = names.key(names.SERVICES, spec.service, spec.id)
+    def _queue_instance(self, change: Change, revision: int) -> None:
+        """Queue a Consul service whose instance was removed or became ready, perhaps through ``/api/v1``."""
+        is_ready = isinstance(change.record, InstanceRecord) and change.record.spec.status == "ready"
+        if change.kind == "delete" or (is_ready and not self._is_registration(change.service, change.name, revision)):
+            key = names.key(names.SERVICES, change.service, change.name)
             if self._registry.store.key(key) is not None:
                 self._due[key] = True
                 self._wake.set()
@@ -225,10 +223,16 @@ class CheckReaper:
             raise
 
     async def _reconcile(self, key: str) -> None:
-        """Make instance statuses match their checks, in case the node that changed a check crashed before doing so."""
+        """Make instances match their checks, and remove the records of those that are gone."""
         prefix = names.CHECKS if key.startswith(names.CHECKS) else names.SERVICES
         label, instance, *_ = [*names.parts(key, prefix), ""]
-        await self._writer().run(lambda catalog: catalog.instances.affected.add((label, instance)))
+
+        def reconcile(catalog: CatalogPlan) -> None:
+            catalog.instances.affected.add((label, instance))
+            if label:
+                catalog.remove_orphan(label, instance)
+
+        await self._writer().run(reconcile)
 
     async def _evaluate_check(self, key: str) -> None:
         await self._writer().run(lambda catalog: catalog.expire(key))

@@ -17,10 +17,10 @@ from discovery.api.consul.protocol.records import (
     ServiceRecord,
     applicable,
     instance_of,
-    instance_status,
+    state_of,
 )
 from discovery.command import Register, SetStatus
-from discovery.core import feature_levels, placement
+from discovery.core import feature_levels, health, placement
 from discovery.model import Instance
 
 NODE_SERVICES_PER_PLAN: Final = 256  # planning does not pause; removing this many takes about 0.1 s
@@ -35,12 +35,14 @@ class InstancePlan:
     Attributes:
         affected: (label, instance) whose status :meth:`finish` derives from checks; ("", node) for a node's services.
         specs: the instances that the plan registers, by label and instance, without their health.
+        drains: whether an operator drains an instance, for those whose drain starts or ends with the plan.
         resume_after: by node, the service ID key at which the previous plan stopped. It only affects the order.
     """
 
     def __init__(self, view: CatalogView, level: int, *, has_space: bool) -> None:
         self.affected: set[tuple[str, str]] = set()
         self.specs: dict[tuple[str, str], Instance] = {}
+        self.drains: dict[tuple[str, str], bool] = {}
         self.resume_after: dict[str, str] = {}
         self._view = view
         self._plan = view.plan
@@ -59,6 +61,17 @@ class InstancePlan:
         for label, node in sorted(self.affected):
             if not label and node != names.CLUSTER_NODE:
                 self._reconcile_node(node)
+
+    def state(self, record: ServiceRecord) -> health.State:
+        """Return the state that the plan gives to the instance of a service."""
+        return self._state(record, self._node_checks(record.node))
+
+    def _state(self, record: ServiceRecord, node_checks: Sequence[CheckRecord]) -> health.State:
+        location = (record.label, instance_of(record))
+        stored = self._plan.instance(*location)
+        draining = self.drains.get(location, stored is not None and stored.spec.status == "draining")
+        checks = [*map(self._view.current, self._view.checks_of(*location)), *applicable(node_checks, record)]
+        return state_of(checks, draining=draining)
 
     def _reconcile_node(self, node: str) -> None:
         node_checks, stored = self._node_checks(node), self._view.node(node)
@@ -86,15 +99,13 @@ class InstancePlan:
     def _instance_change(
         self, record: ServiceRecord, node_checks: Sequence[CheckRecord], node: NodeRecord | None
     ) -> Register | SetStatus | None:
-        """Return the command that makes an instance match its registration and checks. ``draining`` is preserved."""
+        """Return the command that makes an instance match its registration and checks."""
         location = (record.label, instance_of(record))
         stored = self._plan.instance(*location)
         spec = self.specs.get(location, stored.spec if stored else None)
         if spec is None:
             return None
-        checks = [*map(self._view.current, self._view.checks_of(*location)), *applicable(node_checks, record)]
-        status = "draining" if stored and stored.spec.status == "draining" else instance_status(checks)
-        warning = any(check.status == "warning" for check in checks)
+        status, warning = self._state(record, node_checks)
         spec = replace(spec, status=status, weight=record.warning if warning else record.passing)
         if spec.inherits_address:
             spec = replace(spec, addresses=catalog_instance.inherited_addresses(record, node) or spec.addresses)

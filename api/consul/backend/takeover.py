@@ -25,10 +25,9 @@ from discovery.api.consul.protocol.records import (
     Status,
     instance_of,
     key_of,
-    worst,
 )
 from discovery.api.request.context import new_lease_id
-from discovery.core import consul_names
+from discovery.core import consul_names, health
 from discovery.core.agents import LIVENESS_CHECK
 from discovery.model import Instance, Mirror, MirroredCheck
 
@@ -73,7 +72,7 @@ def inherit(check: CheckRecord, mirror: Instance) -> CheckRecord:
     """Return a new check with the status of the mirrored check of its ID, or else with that of the whole service."""
     if check.status != "critical" or mirror.status != "ready":
         return check
-    overall = "warning" if mirror.warning else worst([own.status for own in mirrored.service_checks(mirror)])
+    overall = "warning" if mirror.warning else health.worst(own.status for own in mirrored.service_checks(mirror))
     return replace(check, status=_statuses(mirror).get(check.id, overall), output=_OUTPUT)
 
 
@@ -118,8 +117,7 @@ def recall(plan: Plan, check: CheckRecord) -> CheckRecord:
 
 def handed_over(spec: Instance, record: ServiceRecord, node: NodeRecord, sync: str) -> Instance:
     """Return the mirrored instance that stands in for a registration, with one check for its current health."""
-    status: Status = "critical" if spec.status != "ready" else "warning" if spec.warning else "passing"
-    checks = (MirroredCheck("_handover", "Handover", status),)
+    checks = (MirroredCheck("_handover", "Handover", health.as_check(spec.status, spec.warning)),)
     return replace(
         spec,
         id=consul_names.mirror_id(node.name, record.id),

@@ -11,14 +11,16 @@ from uuid import UUID
 
 import msgspec
 
-from discovery import limits, model
+from discovery import limits
 from discovery.api.consul.protocol import names
+from discovery.core import health
 from discovery.core.agents import LIVENESS_CHECK, Locality
 from discovery.model import KeyRecord
 
-Status = Literal["passing", "warning", "critical"]
-STATUSES: Final[tuple[Status, ...]] = ("passing", "warning", "critical")
+Status = health.CheckStatus
+STATUSES: Final = health.CHECK_STATUSES
 MAINTENANCE: Final = "maintenance"
+_OPERATOR: Final = "_operator:"
 LIVENESS: Final = "serf"
 """The kind of an agent's ``serfHealth`` check. Like a TTL check it has a lease, but only its agent renews it."""
 LIVENESS_OUTPUT: Final = {"passing": "Agent alive and reachable", "critical": "Agent not live or unreachable"}
@@ -26,7 +28,6 @@ EXPIRED: Final = "TTL expired"
 ACTIVE_KINDS: Final = frozenset({"http", "tcp", "grpc", "alias"})
 LOCK_DELAY_MS_MAX: Final = 60_000
 """The same limit as in Consul."""
-_SEVERITY: Final[dict[str, int]] = {"passing": 0, "warning": 1, "critical": 2}
 
 
 class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -282,10 +283,13 @@ def applicable(node_checks: Sequence[CheckRecord], record: ServiceRecord | None)
     """
     if record is not None and record.local:
         return node_checks
-    failed = any(check.kind == LIVENESS and check.status == "critical" for check in node_checks)
-    if failed:
+    if _has_failed(node_checks):
         return [check for check in node_checks if check.kind != LIVENESS and check.locality == "remote"]
     return [check for check in node_checks if check.locality == "remote" or not _has_expired(check)]
+
+
+def _has_failed(checks: Iterable[CheckRecord]) -> bool:
+    return any(check.kind == LIVENESS and check.status == "critical" for check in checks)
 
 
 def _has_expired(check: CheckRecord) -> bool:
@@ -328,14 +332,31 @@ def liveness_check(node: str, *, alive: bool, kind: str = LIVENESS) -> CheckReco
     return CheckRecord(node, LIVENESS_CHECK, "", node, "Serf Health Status", status, output=output, kind=kind)
 
 
-def instance_status(checks: Iterable[CheckRecord]) -> model.Status:
-    """Derive an instance status from its checks. As in Consul, DNS includes instances that pass or warn."""
-    all_checks = list(checks)
-    if any(check.kind == MAINTENANCE for check in all_checks):
-        return "maintenance"
-    return "not_ready" if worst([check.status for check in all_checks]) == "critical" else "ready"
+def operator_check(record: ServiceRecord) -> CheckRecord:
+    """Return the check that keeps a service in an operator's maintenance.
+
+    It has an ID of its own, so that it and the maintenance that a Consul client sets end independently.
+    """
+    return CheckRecord(
+        record.node, _OPERATOR + record.id, record.label, instance_of(record), "Service Maintenance Mode",
+        notes="An operator has started this maintenance. End it with `discovery maintenance off`.",
+        service_id=record.id, service_name=record.name, kind=MAINTENANCE,
+    )  # fmt: skip
 
 
-def worst(statuses: list[Status]) -> Status:
-    """Return the worst status, or ``passing`` for an empty list."""
-    return max(statuses, key=_SEVERITY.__getitem__, default="passing")
+def is_operator_check(check: CheckRecord) -> bool:
+    """Return whether a check is an :func:`operator_check`."""
+    return check.kind == MAINTENANCE and check.id.startswith(_OPERATOR)
+
+
+def state_of(checks: Sequence[CheckRecord], *, draining: bool = False) -> health.State:
+    """Apply the health model to the checks that count for a service. A drain has no stored check."""
+    in_maintenance = any(check.kind == MAINTENANCE for check in checks)
+    return health.state(
+        (check.status for check in checks if check.kind != LIVENESS),
+        agent_failed=_has_failed(checks),
+        hold="draining" if draining else "maintenance" if in_maintenance else None,
+    )
+
+
+worst: Final = health.worst
