@@ -229,8 +229,8 @@ class Upstream:
             async with asyncio.timeout(request.attempt_s):
                 reply = await self._exchange(url + request.target, request)
                 location = reply.headers.get(hdrs.LOCATION, "")
-                # An edge of release 0.2 redirects to its node. The token must not leave TLS on the way.
-                if reply.status == 307 and location.startswith(("https://", url[:7])) and not _is_consumed(request):
+                may_follow = location.startswith(("http://", "https://")) and not client_tls.leaves_tls(url, location)
+                if reply.status == 307 and may_follow and not _is_consumed(request):  # from an edge of release 0.1.0
                     reply = await self._exchange(location, request)
                 return reply
         except TimeoutError:

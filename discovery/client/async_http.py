@@ -25,7 +25,7 @@ from discovery.client import protocol
 from discovery.client.protocol import Request, Stream
 from discovery.client.protocol import Unreachable as Unreachable
 from discovery.client.protocol import instance_path as instance_path
-from discovery.client.servers import server_url
+from discovery.client.servers import InvalidServer, redirect_origin, server_url
 from discovery.security import client_tls
 
 CONNECT_TIMEOUT_S: Final = 1.0
@@ -62,14 +62,6 @@ def describe_error(error: Exception) -> str:
     if isinstance(error, aiohttp.ClientConnectorError):
         return client_tls.describe_error(error.os_error)
     return str(error) or type(error).__name__
-
-
-def _origin(location: str) -> str:
-    """Return the origin of a redirect's URL. Raises :class:`aiohttp.ClientError` if it has none."""
-    try:
-        return str(URL(location).origin())
-    except ValueError as error:
-        raise aiohttp.ClientPayloadError(f"invalid redirect to {location!r}: {error}") from None
 
 
 def _decode(response: protocol.Response) -> Response:
@@ -171,7 +163,7 @@ class AsyncClient:
                 response = await self._exchange(url, request)
                 if expect_json and response.ok and response.body and not isinstance(_decode(response).value, dict):
                     raise aiohttp.ClientPayloadError("the response is not a JSON object; is this a discovery server?")
-            except (aiohttp.ClientError, OSError, TimeoutError) as error:
+            except (aiohttp.ClientError, OSError, TimeoutError, InvalidServer) as error:
                 reasons.append(f"{url}: {describe_error(error)}")
                 self._demote(url)
                 continue
@@ -195,7 +187,7 @@ class AsyncClient:
         """
         response = await self._request(url, url, request)
         if response.status == HTTPStatus.TEMPORARY_REDIRECT:
-            return await self._request(url, _origin(response.headers.get("location", "")), request)
+            return await self._request(url, redirect_origin(url, response.headers.get("location", "")), request)
         return response
 
     async def _request(self, server: str, url: str, request: Request | Stream) -> protocol.Response:

@@ -2,7 +2,8 @@
 
 A request moves to the next server after a connection error or status 502, 503 or 504. Writes carry an
 ``Idempotency-Key``, so retrying after an unknown outcome is safe (guarantee 7 in docs/guarantees.md). If an edge
-(a read-only replica) redirects a request to a node with 307, the request is repeated there, with the token.
+(a read-only replica) redirects a request to a node with 307, the request is repeated there, with the token. A
+redirect from HTTPS to HTTP is refused.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from discovery.client.protocol import path as path
 from discovery.client.protocol import with_query as with_query
 from discovery.client.servers import DEFAULT_SERVER as DEFAULT_SERVER
 from discovery.client.servers import InvalidServer as InvalidServer
-from discovery.client.servers import server_url
+from discovery.client.servers import redirect_origin, server_url
 from discovery.security import client_tls
 
 CONNECT_TIMEOUT_S: Final = 2.0
@@ -230,7 +231,7 @@ class Client:
                     method, path, body, request_headers, timeout_s or self.timeout_s, read_body
                 )
                 if response.status == http.client.TEMPORARY_REDIRECT:
-                    node = self._redirect_target(response.headers.get("location", ""))
+                    node = self._redirect_target(redirect_origin(connection.url, response.headers.get("location", "")))
                     response = node.request(method, path, body, request_headers, timeout_s or self.timeout_s, read_body)
             except (OSError, http.client.HTTPException, InvalidServer) as error:
                 reasons.append(f"{connection.url}: {connection.https_hint(error) or client_tls.describe_error(error)}")
@@ -243,12 +244,9 @@ class Client:
             return last_error
         raise Unreachable("no server answered\n" + "\n".join(f"  {reason}" for reason in reasons))
 
-    def _redirect_target(self, location: str) -> Connection:
+    def _redirect_target(self, origin: str) -> Connection:
         """Return the connection to the node that an edge redirects to."""
-        parts = urlsplit(location)
-        connection = self._redirect_targets.setdefault(
-            parts.netloc, Connection(f"{parts.scheme}://{parts.netloc}", self.tls_context)
-        )
+        connection = self._redirect_targets.setdefault(origin, Connection(origin, self.tls_context))
         if self._aborted:
             connection.abort()
         return connection

@@ -8,6 +8,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from discovery.core import inputs
+from discovery.security import client_tls
 
 DEFAULT_PORT: Final = 8500
 DEFAULT_SERVER: Final = f"http://127.0.0.1:{DEFAULT_PORT}"
@@ -34,6 +35,21 @@ def server_url(text: str) -> str:
     if parts is None or not text.strip("/ ") or text.rstrip().endswith("://") or not _PLAIN.fullmatch(text.strip()):
         raise InvalidServer(f"{text!r} is not a server URL: use http://HOST:PORT")
     return f"{parts.scheme}://{parts.netloc.lower()}{port}{parts.path}"
+
+
+def redirect_origin(url: str, location: str) -> str:
+    """Return the server at which to repeat a request that ``url`` has redirected. Raises :class:`InvalidServer`."""
+    try:
+        parts = urlsplit(location)
+        origin = server_url(f"{parts.scheme}://{parts.netloc}")
+    except ValueError:
+        raise InvalidServer(f"invalid redirect to {location!r}") from None
+    if client_tls.leaves_tls(url, origin):
+        raise InvalidServer(
+            f"refusing a redirect from HTTPS to {origin}, which would send the request in plain text: "
+            "give the edge an https:// URL with --follow, or send the request to a node"
+        )
+    return origin
 
 
 def split_servers(servers: str | Iterable[str]) -> list[str]:

@@ -152,6 +152,7 @@ class FeedClient:
         return self._session.get(
             self.url + path,
             params=query,
+            allow_redirects=False,
             headers=level | ({"Authorization": f"Bearer {token}"} if token else {}),
             ssl=self._tls_context() if self.url.startswith("https:") else True,
             timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=read_timeout_s),

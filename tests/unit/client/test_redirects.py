@@ -1,0 +1,75 @@
+"""No client follows a redirect from HTTPS to plain HTTP."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+
+import pytest
+
+from discovery.api.edge.upstream import Request, Upstream
+from discovery.client.async_http import AsyncClient
+from discovery.client.http import Client, Unreachable
+from discovery.client.watch import Watch, WatchRejected
+from discovery.edge.feed_client import FeedClient
+from discovery.edge.replica import Replica
+from discovery.feed.server import FeedHub
+from discovery.security import client_tls
+from harness.cluster.certificates import Authority
+from harness.fakes import http_server
+
+
+@pytest.fixture
+def secure(tmp_path, monkeypatch, server):
+    """A trusted HTTPS server that redirects every request to the plain ``server``."""
+    authority = Authority(tmp_path)
+    files = authority.files("n1")
+    authority.install(files, authority.issue("n1", "127.0.0.1"))
+    monkeypatch.setenv(client_tls.CA_VARIABLE, str(files.ca))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(files.cert, files.key)
+    with http_server.server(context) as stub:
+        stub.respond_with((307, {}, {"Location": f"{server.url}/x", "X-Registry-History": "h1"}))
+        yield stub
+    assert stub.requests
+    assert server.requests == []
+
+
+def test_blocking_client_refuses(secure) -> None:
+    with Client([secure.url], "t.secret") as client, pytest.raises(Unreachable, match="from HTTPS to"):
+        client.write("PUT", "/x", b"1")
+
+
+async def test_async_client_refuses(secure) -> None:
+    async with AsyncClient([secure.url], "t.secret") as client:
+        with pytest.raises(Unreachable, match="from HTTPS to"):
+            await client.send("GET", "/x")
+
+
+def test_watch_refuses(secure) -> None:
+    with pytest.raises(WatchRejected):
+        Watch([secure.url], "t.secret", {}, None, print).run()
+
+
+async def test_forwarder_refuses(secure) -> None:
+    async with contextlib.AsyncExitStack() as stack:
+        upstream = Upstream(lambda: [secure.url])
+        stack.push_async_callback(upstream.close)
+        assert (await upstream.send(Request("GET", "/x", {"Authorization": "Bearer t.secret"}))).status == 307
+
+
+async def test_feed_client_refuses(secure) -> None:
+    following = asyncio.ensure_future(FeedClient(Replica("e1", FeedHub()), [secure.url]).run())
+    async with asyncio.timeout(30):
+        while len(secure.requests) < 2:
+            await asyncio.sleep(0.01)
+    following.cancel()
+    await asyncio.wait([following])
+
+
+def test_redirect_within_https_is_followed(secure) -> None:
+    secure.respond_with((307, {}, {"Location": f"{secure.url.upper()}/x"}), (200, {}))
+    with Client([secure.url], "t.secret") as client:
+        assert client.get("/x").ok
+    assert [request.headers["Authorization"] for request in secure.requests] == ["Bearer t.secret"] * 2
