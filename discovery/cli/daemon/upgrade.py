@@ -6,6 +6,7 @@ supervisor and polls its progress file.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import time
@@ -17,6 +18,7 @@ import click
 
 from discovery.cli.common import options, output
 from discovery.cli.common.command import Command
+from discovery.cli.daemon import member_sessions
 from discovery.config.loader import load
 from discovery.errors import ConfigError, NotFound, RegistryError, Unavailable
 from discovery.supervisor import upgrade_status
@@ -79,6 +81,14 @@ def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) ->
     """Run the upgrade and return the progress before and after it. Raises RegistryError if it is rejected or fails."""
     daemon = _find_daemon(directory)
     before = upgrade_status.read(daemon)
+    with contextlib.ExitStack() as stack:
+        if before.version == member_sessions.RELEASE:
+            stack.enter_context(member_sessions.kept(daemon, directory, output.warn))
+        return before, _replace(daemon, before, deadline, report)
+
+
+def _replace(daemon: Daemon, before: Progress, deadline: float, report: Callable[[str], None]) -> Progress:
+    """Signal the supervisor, and return its progress once it has replaced its children."""
     try:
         os.kill(daemon.supervisor, signal.SIGUSR2)
     except PermissionError as error:
@@ -98,7 +108,7 @@ def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) ->
         if current.started > before.started and current.step == upgrade_status.STEP_IDLE:
             if current.node == before.node:
                 raise Unavailable("the daemon was stopped during the upgrade; nothing has changed")
-            return before, current
+            return current
         time.sleep(POLL_INTERVAL_S)
     step = STEP_DESCRIPTIONS.get(last.step, last.step)
     raise Unavailable(f"timed out waiting for the upgrade (current step: {step}); check the daemon's log")
