@@ -74,7 +74,8 @@ def _view(call: Call, store: Store, kind: str, name: str) -> SyncView | None:
     if not (leases or replicas or followers or record):
         return None
     mark = sync_keys.decode_stale(record.value) if record else None
-    keys = len(leases) + (record is not None and record.lease in leases)
+    others = (record, store.key(f"{prefix}{sync_keys.SOURCE}"))
+    keys = len(leases) + sum(key is not None and key.lease in leases for key in others)
     return {
         "sync": sync,
         "kind": kind,

@@ -7,6 +7,7 @@ An *owner* is the name that the replicas of one sync share. Its keys are below `
 ``replica/LEASE``           the namespaces that one replica mirrors; attached to that replica's lease
 ``connected/LEASE``         empty while a replica follows the source, or the parts that it follows; short lease
 ``stale``                   a :class:`Stale`, while no replica does; attached to a lease of the instances
+``source``                  the identity of the source, if it has one; attached to a lease of the instances
 ``service/NAMESPACE/NAME``  a *claim*: the settings that a Kubernetes sync wants for a service; no lease
 ==========================  ==========================================================================
 
@@ -35,7 +36,10 @@ LEASE: Final = "lease"
 REPLICA: Final = "replica"
 CONNECTED: Final = "connected"
 STALE: Final = "stale"
+SOURCE: Final = "source"
 CLAIM: Final = "service"
+NO_REPLICA: Final = "no replica of the sync is connected"
+"""The reason in a stale key that the leader has written for a site."""
 _YEAR_10000_S: Final = 253_402_300_800
 
 

@@ -1,4 +1,6 @@
-"""Remove the service settings of syncs that have died.
+"""Clean up after syncs that have died: mark their sites as stale, and remove their service settings.
+
+A replica that is dead or frozen cannot mark its site, so the leader does. The next connected replica removes the mark.
 
 Settings cannot have a lease, so a sync *claims* them with a key (:mod:`discovery.core.sync_keys`). Once it has no
 leased key left, the leader deletes its claims and sets each service to what the remaining claims want. It leaves alone
@@ -10,13 +12,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import msgspec
 
 from discovery import errors, model
-from discovery.command import Delete, DeleteService, SetService, Written
+from discovery.command import Delete, DeleteService, Put, SetService, Written
 from discovery.core import feature_levels, sync_keys
 from discovery.core.sync_keys import Settings
 from discovery.registry.service import Registry
@@ -26,14 +29,18 @@ logger: Final = logging.getLogger(__name__)
 
 ACTOR: Final = "sync-expiry"
 INTERVAL_S: Final = 1.0
+DISCONNECTED_S_MAX: Final = 5.0  # a site may have no connected replica for this long, as during a restart
 _PAGE: Final = 200  # keys examined before yielding to the event loop
 
 
 class SyncReaper:
-    """The part of a node that expires synced settings. Run :meth:`run` as a task."""
+    """The part of a node that cleans up after dead syncs. Run :meth:`run` as a task."""
 
-    def __init__(self, registry: Registry) -> None:
+    def __init__(self, registry: Registry, clock: Callable[[], float] = time.monotonic) -> None:
         self._registry = registry
+        self._clock = clock
+        self._term = 0
+        self._disconnected_at: dict[str, float] = {}  # by site; when this leader first saw no connected replica
         self._swept = ("", 0)  # the history and the index of the keys at the last sweep that left nothing to do
 
     async def run(self) -> None:
@@ -42,9 +49,28 @@ class SyncReaper:
             await asyncio.sleep(INTERVAL_S)
             try:
                 if self._registry.lead.ready:
+                    await self.mark_sites()
                     await self.sweep()
             except errors.RegistryError as error:
-                logger.debug("cannot expire synced settings: %s", error.detail)
+                logger.debug("cannot clean up after a sync: %s", error.detail)
+
+    async def mark_sites(self) -> None:
+        """Mark each site as stale that has had no connected replica for too long. Raises RegistryError."""
+        store, now, term = self._registry.store, self._clock(), self._registry.lead.term
+        known = self._disconnected_at if term == self._term else {}  # replicas cannot connect during an election
+        sites = (site for site in _owners(store, sync_keys.CLUSTER) if _lease_for_mark(store, site))
+        self._term, self._disconnected_at = term, {site: known.get(site, now) for site in sites}
+        for site, since in self._disconnected_at.items():
+            if now - since >= DISCONNECTED_S_MAX:
+                await self._mark(site, sync_keys.Stale(round(time.time() - (now - since), 3), sync_keys.NO_REPLICA))
+
+    async def _mark(self, site: str, mark: sync_keys.Stale) -> None:
+        await self._registry.barrier()  # a deposed leader must not act on its old state
+        if lease := _lease_for_mark(self._registry.store, site):
+            put = Put(sync_keys.stale_key(sync_keys.site_sync(site)), msgspec.json.encode(mark), lease, if_revision=0)
+            with contextlib.suppress(errors.ClientError, errors.Overloaded):  # a full quota must not stop the sweep
+                await self._registry.write(put, actor=ACTOR)
+                logger.warning("no replica of the sync of site %s is connected; marking the site as stale", site)
 
     async def sweep(self) -> None:
         """Release the claims of every dead sync. Raises RegistryError, after which it is safe to retry."""
@@ -99,13 +125,22 @@ class SyncReaper:
                 await self._registry.write(DeleteService(spec.namespace, spec.name, revision), actor=ACTOR)
 
 
-def _owners(store: Store) -> Iterator[str]:
-    """Yield the owners that have keys, reading one key of each."""
+def _lease_for_mark(store: Store, site: str) -> int:
+    """Return the lease for a site's stale key, or 0 if the site has a connected replica, that key, or no sync."""
+    prefix = sync_keys.prefix(site, sync_keys.CLUSTER)
+    if site in store.stale_sites or store.keys(f"{prefix}{sync_keys.CONNECTED}/", None, 1):
+        return 0
+    keys = (key for part in (sync_keys.LEASE, sync_keys.REPLICA) for key in store.keys(f"{prefix}{part}/", None, 1))
+    return next((record.lease for _, record in keys), 0)
+
+
+def _owners(store: Store, kind: str = sync_keys.KUBERNETES) -> Iterator[str]:
+    """Yield the owners of a kind that have keys, reading one key of each."""
     after = None
-    while found := store.keys(sync_keys.ROOT, after, 1):
-        owner, kind, _ = sync_keys.split(found[0][0])
-        after = max(found[0][0], f"{sync_keys.prefix(owner)}~") if kind else found[0][0]
-        if kind and after != found[0][0]:
+    while found := store.keys(f"{sync_keys.ALL}{kind}/", after, 1):
+        owner, part, _ = sync_keys.split(found[0][0])
+        after = max(found[0][0], f"{sync_keys.prefix(owner, kind)}~") if part else found[0][0]
+        if part and after != found[0][0]:
             yield owner
 
 

@@ -227,6 +227,46 @@ def test_restored_source_replaces_the_mirror(east: Node, west: Node, log: Path) 
         assert "the source was restored or replaced" in log.read_text()
 
 
+def test_second_source_is_refused_unless_replacing(
+    east: Node, west: Node, log: Path, tmp_path: Path
+) -> None:
+    put(east, "two", "a", A)
+    with running(site_node(tmp_path, "east")) as (twin,):  # the same datacenter, but another cluster
+        put(twin, "two", "b", B)
+        with running_sync(log, *options(east.url, west, "two")):
+            wait_for_mirror(west, "two@two", {"a": A})
+            revision = instances(west, "two@two")["a"]["revision"]
+            for flags in ((), ("--dry-run",)):
+                result = sync_once(*options(twin.url, west, "two"), *flags)
+                assert (result.returncode, "mirrors another source" in result.stderr) == (1, True), result.stderr
+            assert {id: view["revision"] for id, view in instances(west, "two@two").items()} == {"a": revision}
+        remedy = result.stderr.split("`")[1].split()[1:]
+        subprocess.run([PROGRAM, *remedy, "--server", west.url], check=True, capture_output=True, timeout=WAIT_S)
+        assert sync_once(*options(twin.url, west, "two")).returncode == 0
+        assert list(instances(west, "two@two")) == ["b"]
+
+
+def test_site_of_a_frozen_sync_is_tried_last_until_the_sync_resumes(east: Node, west: Node, log: Path) -> None:
+    def observed() -> tuple[object, ...]:
+        [view] = [view for view in west.request("GET", "syncs").json()["syncs"] if view["name"] == "frozen"]
+        selection = west.request("GET", "namespaces/order/services/web/selection").json()
+        known_leader = west.request("GET", "/v1/catalog/services?dc=frozen").headers["x-consul-knownleader"]
+        return west.query("web.order").addresses, selection["site"], view["stale"], view["instances"], known_leader
+
+    put(east, "order", "a", A)
+    mirror = {"address": B, "ttl": None, "mirror": {"sync": "cluster/next"}}
+    assert west.request("PUT", "namespaces/order@next/services/web/instances/b", mirror).status == 201
+    assert west.request("PUT", "namespaces/order/services/web", {"failover": ["frozen", "next"]}).status == 201
+    with running_sync(log, *options(east.url, west, "order")[:-1], "frozen", "--ttl", "10m") as sync:
+        wait_for_mirror(west, "order@frozen", {"a": A})
+        current = ([A], "frozen", False, 1, "true")
+        eventually(lambda: observed() == current, WAIT_S, "the first site")
+        sync.send_signal(signal.SIGSTOP)
+        eventually(lambda: observed() == ([B], "next", True, 1, "false"), WAIT_S, "the next site")
+        sync.send_signal(signal.SIGCONT)
+        eventually(lambda: observed() == current, WAIT_S, "the first site again")
+
+
 def test_killed_sync_catches_up_on_a_service_of_several_pages(east: Node, west: Node, log: Path) -> None:
     expected = {f"i{number:04}": f"10.1.{number >> 8}.{number & 255}" for number in range(1050)}
     items = [

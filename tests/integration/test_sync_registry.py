@@ -135,6 +135,9 @@ class FixedAdapter:
     def coverage(self) -> Coverage:
         return Coverage((self._namespace,))
 
+    def identity(self) -> None:
+        return None
+
     def scopes(self) -> list[str]:
         return ["all"]
 

@@ -13,7 +13,7 @@ from discovery.sync.cluster import convert
 from discovery.sync.cluster.follower import Follower
 from discovery.sync.cluster.remote import Identity, Remote, parsing
 from discovery.sync.engine.adapter import Record, Sink
-from discovery.sync.engine.model import Coverage, Key, SourceUnavailable, printable
+from discovery.sync.engine.model import Coverage, Key, SourceIdentity, SourceUnavailable, printable
 
 logger: Final = logging.getLogger(__name__)
 
@@ -34,6 +34,11 @@ class ClusterAdapter:
     def scopes(self) -> Sequence[str]:
         """Return the namespaces of the source."""
         return tuple(self._followers)
+
+    def identity(self) -> SourceIdentity | None:
+        """Return the datacenter and the history of the source."""
+        source = self._remote.verified
+        return source and SourceIdentity.of(source.site, [source.history], self._remote.urls)
 
     def follow(self, scope: str, sink: Sink, stopped: threading.Event) -> None:
         """Follow a namespace until ``stopped`` is set. Raises SourceUnavailable."""

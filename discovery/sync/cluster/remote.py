@@ -67,6 +67,7 @@ class Remote:
 
     Attributes:
         verify: raises SourceUnavailable if a server belongs to the wrong cluster.
+        verified: the identity at the last server that was selected.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class Remote:
         self._token, self._token_file = token, token_file
         self._tls_context = tls_context
         self.verify: Callable[[Identity], object] = lambda _: None
+        self.verified: Identity | None = None
         self._is_source = is_source
         self._read_lock = threading.Lock()
         self._reader: tuple[Client, Server] | None = None
@@ -125,19 +127,20 @@ class Remote:
 
     def select(self, namespace: str, urls: Sequence[str]) -> Server:
         """Return the first of ``urls`` to prove that it is current. Raises SourceUnavailable."""
-        return next(_results(urls, lambda url: self._check(url, namespace)))
+        server, self.verified = next(_results(urls, lambda url: self._check(url, namespace)))
+        return server
 
     def current(self, namespace: str, urls: Sequence[str]) -> list[str]:
         """Return all of ``urls`` that are current. Raises SourceUnavailable if none is."""
-        return [server.url for server in _results(urls, lambda url: self._check(url, namespace))]
+        return [server.url for server, _ in _results(urls, lambda url: self._check(url, namespace))]
 
-    def _check(self, url: str, namespace: str) -> Server:
+    def _check(self, url: str, namespace: str) -> tuple[Server, Identity]:
         with self.client(url) as client:
             identity = self._identify(client)
             server = Server(url, identity.history, "true" if identity.site else None)
             self.probe(client, server, namespace)
             self.verify(identity)
-            return server
+            return server, identity
 
     def probe(self, client: Client, server: Server, namespace: str) -> int:
         """Check that a server is current, and return the revision of the namespace. Raises SourceUnavailable."""

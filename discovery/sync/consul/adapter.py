@@ -20,7 +20,7 @@ from discovery.sync.consul.client import ConsulClient, Response
 from discovery.sync.consul.convert import Selection
 from discovery.sync.consul.objects import HealthEntry
 from discovery.sync.engine.adapter import Record, Sink
-from discovery.sync.engine.model import Coverage, Key, SourceUnavailable
+from discovery.sync.engine.model import Coverage, Key, SourceIdentity, SourceUnavailable
 
 _DIGEST_SUFFIX: Final = re.compile(r"-[0-9a-f]{8}$")
 _SERVICE_NAMES: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
@@ -42,6 +42,10 @@ class ConsulAdapter:
     def scopes(self) -> Sequence[str]:
         """Return the only scope."""
         return ("the Consul catalog",)
+
+    def identity(self) -> SourceIdentity | None:
+        """Return the datacenter and the node IDs of its servers."""
+        return self._client.identity
 
     def follow(self, scope: str, sink: Sink, stopped: threading.Event) -> None:
         """Report the catalog and its changes until ``stopped`` is set. Raises SourceUnavailable."""

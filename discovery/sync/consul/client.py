@@ -18,7 +18,7 @@ import msgspec
 
 from discovery import __version__, limits
 from discovery.security import client_tls
-from discovery.sync.engine.model import SourceUnavailable
+from discovery.sync.engine.model import SourceIdentity, SourceUnavailable
 from discovery.system import user_files
 
 TOKEN_VARIABLE: Final = "CONSUL_HTTP_TOKEN"  # noqa: S105
@@ -40,6 +40,12 @@ class _Authorization(msgspec.Struct, rename="pascal"):
     allow: bool
 
 
+class _Server(msgspec.Struct, rename="pascal"):
+    id: str = msgspec.field(name="ID", default="")
+    datacenter: str = ""
+
+
+_SERVERS: Final = msgspec.json.Decoder(list[_Server])
 _AUTHORIZATIONS: Final = msgspec.json.Decoder(list[_Authorization])
 
 
@@ -99,12 +105,16 @@ class ConsulClient:
     Args:
         urls: servers or agents of one datacenter, as ``http://HOST:PORT`` or ``https://HOST:PORT``.
         tls: returns the TLS context. It is called again after a connection has failed, so that files can be renewed.
+
+    Attributes:
+        identity: the datacenter and its servers as of the last probe, once the token has been allowed to read them.
     """
 
     def __init__(
         self, urls: Sequence[str], token: Callable[[], str] = lambda: "",
         tls: Callable[[], ssl.SSLContext] = ssl.create_default_context,
     ) -> None:  # fmt: skip
+        self.identity: SourceIdentity | None = None
         self._urls = [url.rstrip("/") for url in urls]
         self._current = 0
         self._token = token
@@ -197,6 +207,10 @@ class ConsulClient:
     def _probe(self) -> tuple[int, bytes]:
         """Check the leader and the token, which a blocked query does not. Return the address and the servers."""
         body = self.get(_PROBE_PATH, timeout_s=PROBE_TIMEOUT_S).body
+        with contextlib.suppress(msgspec.DecodeError):  # the watch reports a server that is not Consul
+            if servers := _SERVERS.decode(body):
+                ids = (f"{server.datacenter}/{server.id}" for server in servers if server.id)
+                self.identity = SourceIdentity.of(servers[0].datacenter, ids, self._urls)
         return self._current, body
 
     def _start(self, path: str, params: Params, accept: Collection[int]) -> queue.SimpleQueue[Response | Exception]:

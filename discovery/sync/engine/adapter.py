@@ -12,7 +12,7 @@ from typing import Protocol
 
 import msgspec
 
-from discovery.sync.engine.model import Body, Coverage, Key
+from discovery.sync.engine.model import Body, Coverage, Key, SourceIdentity
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
@@ -71,6 +71,12 @@ class Adapter(Protocol):
 
     def scopes(self) -> Sequence[str]:
         """Return the names of the parts of the source that are followed separately, such as key prefixes."""
+
+    def identity(self) -> SourceIdentity | None:
+        """Return the identity of the source, or ``None`` if it has none or has not responded yet. No I/O.
+
+        It must be known before the first entry of that source is reported.
+        """
 
     def follow(self, scope: str, sink: Sink, stopped: threading.Event) -> None:
         """Load a scope and report its changes until ``stopped`` is set. Each scope has its own thread.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final, Protocol
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -54,6 +55,26 @@ class InstanceEvent(msgspec.Struct, frozen=True, gc=False):
     def is_removal(self) -> bool:
         """Whether the instance is certain to be gone. ``check_failed`` can also be a change of its status."""
         return self.kind in ("deregistered", "expired", "revoked")
+
+
+class SourceIdentity(msgspec.Struct, frozen=True):
+    """The properties that distinguish one source from another.
+
+    Args:
+        name: its datacenter, if it has one. Several sources may have the same.
+        ids: values that no other source has. A restore may change them.
+        addresses: ``HOST:PORT`` of its servers, as the replicas reach them.
+    """
+
+    name: str = ""
+    ids: tuple[str, ...] = ()
+    addresses: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, name: str, ids: Iterable[str], urls: Iterable[str]) -> SourceIdentity:
+        """Return the identity of the source at these URLs."""
+        addresses = {urlsplit(url).netloc.rpartition("@")[2].lower() for url in urls}
+        return cls(name, tuple(sorted(set(filter(None, ids)))), tuple(sorted(addresses)))
 
 
 class SourceHealth(msgspec.Struct, frozen=True):

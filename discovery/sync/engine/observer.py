@@ -14,7 +14,7 @@ import msgspec
 
 from discovery.client.protocol import Response
 from discovery.core import sync_keys
-from discovery.sync.engine.model import Coverage, InstanceEvent, Key
+from discovery.sync.engine.model import Coverage, InstanceEvent, Key, SourceIdentity
 from discovery.sync.engine.registry import Registry
 
 
@@ -52,6 +52,7 @@ class Observer:
         connected: the leases of the replicas that follow the source.
         partial: the parts of the source that each partly connected replica follows, by its lease.
         stale: the value of the stale key, if it exists.
+        source, source_revision: the stored identity of the source, and the revision of its key or 0.
     """
 
     def __init__(self, registry: Registry) -> None:
@@ -61,6 +62,8 @@ class Observer:
         self.connected: set[str] = set()
         self.partial: dict[str, frozenset[str]] = {}
         self.stale: sync_keys.Stale | None = None
+        self.source: SourceIdentity | None = None
+        self.source_revision = 0
         self._registry = registry
         self._owner = registry.owner
         own = self._owner.prefix
@@ -90,14 +93,14 @@ class Observer:
         """Stop reading the events so far. The next poll reports them as missed."""
         self._events_revision = None
 
-    def refresh_keys(self) -> int:
-        """Read the sync keys again if any has changed. Return the registry's revision."""
+    def refresh_keys(self, *, force: bool = False) -> int:
+        """Read the sync keys again if any has changed, or if ``force`` is set. Return the registry's revision."""
         responses = self._probe()
         history = responses[0].headers["x-registry-history"]
         position = (self._scope, *(response.headers["x-registry-index"] for response in responses))
         if history != self._history:
             self._events_revision = None
-        if (history, position) != (self._history, self._position):
+        if force or (history, position) != (self._history, self._position):
             self._read_keys()
             self._history, self._position = history, position
         return int(responses[0].json()["revision"])
@@ -130,6 +133,7 @@ class Observer:
         leases: dict[int, str] = {}
         claimants: dict[Key, dict[str, int]] = {}
         self.connected, self.partial, self.stale = set(), {}, None
+        self.source, self.source_revision = None, 0
         for item in items:
             owner, kind, name = sync_keys.split(item["key"])
             if service := sync_keys.claimed_service(item["key"]):
@@ -141,11 +145,18 @@ class Observer:
                 self._add_follower(item["lease"], base64.b64decode(item["value_base64"]))
             elif item["key"] == sync_keys.stale_key(self._owner.sync):
                 self.stale = sync_keys.decode_stale(base64.b64decode(item["value_base64"])) or _UNDATED
+            elif item["key"] == f"{self._owner.prefix}{sync_keys.SOURCE}":
+                self._set_source(base64.b64decode(item["value_base64"]), item["revision"])
         for key in claimants.keys() | self.claimants.keys():
             if self.claimants.get(key) != claimants.get(key):
                 self._changes.claims.add(key)
         self.leases, self.claimants = leases, claimants
         self._set_replicas(items)
+
+    def _set_source(self, value: bytes, revision: int) -> None:
+        self.source_revision = revision
+        with contextlib.suppress(ValueError, msgspec.DecodeError):  # not written by a sync
+            self.source = msgspec.json.decode(value, type=SourceIdentity)
 
     def _add_follower(self, lease: str, parts: bytes) -> None:
         if not parts:

@@ -39,6 +39,7 @@ from discovery.sync.engine.model import (
     Owner,
     Source,
     SourceHealth,
+    SourceIdentity,
     SourceUnavailable,
     Version,
 )
@@ -64,6 +65,7 @@ from discovery.sync.engine.registry import (
 )
 from discovery.sync.engine.request_pool import RequestPool
 from discovery.sync.engine.settings import Settings as SyncSettings
+from discovery.sync.engine.source_claim import SourceClaim
 from discovery.sync.engine.staleness import Staleness
 from discovery.sync.engine.telemetry import Telemetry
 from discovery.sync.engine.trust import Trust
@@ -109,6 +111,7 @@ class Reconciler:
         self._observer = Observer(self._registry)
         self._leases = Leases(self._registry, self._observer, settings.ttl_s, clock, self._on_lease_lost)
         self._staleness = Staleness(self._registry, self._observer, self._leases, settings, clock, wall_clock)
+        self._claim = SourceClaim(self._registry, self._observer, self._leases, clock)
         self._trust = Trust()
         self._backoff = SourceBackoff()
         # Where both states of a service come from.
@@ -161,6 +164,7 @@ class Reconciler:
     def preview(self) -> Iterator[tuple[Key, Plan, list[str]]]:
         """Yield the plan for each service and its problems, without any write. The source must be loaded."""
         self._observer.refresh_keys()
+        self._claim.verify(self._identity())
         self._leases.adopt()
         self._leases.renew_at = math.inf
         self._resync(reload=True)
@@ -200,6 +204,7 @@ class Reconciler:
         Raises:
             TemporaryError: if the registry is unavailable. It is safe to retry.
             PermanentError: if the registry rejects a request that is not about one service.
+            SourceConflict: if the sync mirrors another source.
         """
         self._keep_alive()
         if self._clock() >= self._poll_at:
@@ -238,6 +243,9 @@ class Reconciler:
     def _covers(self, namespace: str) -> bool:
         return self._owner.may_write(namespace) and self._source.coverage().includes(namespace)
 
+    def _identity(self) -> SourceIdentity | None:
+        return self._source.identity() if isinstance(self._source, AdapterSource) else None
+
     def _is_standing_by(self) -> bool:
         """Return whether the work is left to a connected replica. A Kubernetes replica may watch other namespaces."""
         return self._staleness.standing_by and isinstance(self._states, Backlog)
@@ -249,6 +257,7 @@ class Reconciler:
         if self._is_standing_by():
             self._observer.skip_events()
         changes = self._observer.take_changes()
+        self._claim.verify(self._identity())
         try:
             self._leases.adopt()  # before the events, which hide the instances that a lost lease held
         finally:
@@ -283,6 +292,7 @@ class Reconciler:
     def _check_source(self) -> None:
         """Update the stale mark, and compare all services if a part of the source has been loaded or withdrawn."""
         health, was_standing_by = self._source.health(), self._is_standing_by()
+        self._claim.hold(self._identity())
         try:
             self._staleness.update(health)
         finally:
@@ -440,6 +450,7 @@ class Reconciler:
 
     def _decide(self, key: Key, cached: DesiredState, actual: ActualState, *, may_defer: bool) -> None:
         """Write a service from the cache, confirm it with the source first, or wait."""
+        self._claim.hold(self._identity())  # the cache may have been loaded since the last poll
         self._trust.suspect(self.pauses.tick())
         trusted = self._trust.allows_cache(key, actual.version, self._clock())
         withdrawn = cached.withdrawn or actual.ids == actual.withdrawn

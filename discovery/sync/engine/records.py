@@ -13,7 +13,16 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 
 from discovery.sync.engine.adapter import Adapter, Entry, Malformed, Record, Unreadable
 from discovery.sync.engine.bodies import Packed, normalize
-from discovery.sync.engine.model import Coverage, Key, Owner, SourceHealth, SourceUnavailable, printable, unpack
+from discovery.sync.engine.model import (
+    Coverage,
+    Key,
+    Owner,
+    SourceHealth,
+    SourceIdentity,
+    SourceUnavailable,
+    printable,
+    unpack,
+)
 from discovery.sync.engine.tasks import supervise
 from discovery.sync.engine.telemetry import WatchStatus, watch_metrics
 from discovery.sync.engine.work_queue import WorkQueue
@@ -221,6 +230,10 @@ class AdapterSource:
     def coverage(self) -> Coverage:
         """Return the namespaces that the adapter writes."""
         return self._adapter.coverage()
+
+    def identity(self) -> SourceIdentity | None:
+        """Return the identity of the source from which the cached records are."""
+        return self._adapter.identity()
 
     def health(self) -> SourceHealth:
         """Return how many scopes are loaded, and why one is not followed."""

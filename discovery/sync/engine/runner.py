@@ -21,6 +21,7 @@ from discovery.sync.engine.records import AdapterSource
 from discovery.sync.engine.registry import PermanentError, TemporaryError
 from discovery.sync.engine.request_pool import RequestPool
 from discovery.sync.engine.settings import Settings
+from discovery.sync.engine.source_claim import SourceConflict
 from discovery.sync.engine.tasks import Task, TaskContext
 from discovery.sync.engine.telemetry import Telemetry
 from discovery.sync.engine.work_queue import WorkQueue
@@ -76,6 +77,8 @@ def run(
                 telemetry.progress()
                 if not has_tasks() or stopped.wait(_TICK_S):
                     break
+        except SourceConflict as error:
+            raise SyncError(str(error)) from error
         finally:
             _stop_tasks(contexts, threads)
         if settings.once:

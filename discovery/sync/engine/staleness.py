@@ -2,7 +2,7 @@
 
 A replica that follows its source holds a ``connected`` key with a short lease. One that is cut off and finds no such
 key creates the stale key, and only a connected replica deletes it. The stale key has a shared lease, so it survives a
-restart and ends with the data.
+restart and ends with the data. The leader creates it for a site whose replicas are dead or frozen.
 
 A replica that follows only some parts lists them in its ``connected`` key. The sync is then stale, but no replica
 expires those parts.
@@ -76,6 +76,8 @@ class Staleness:
             self._alone_at = self.since = None
         elif self._observer.stale is not None:
             self.since = self._observer.stale.since
+            if health.outage and self._observer.stale.reason == sync_keys.NO_REPLICA:
+                self._mark(health.outage, replace=True)
         elif health.outage:
             self._mark(health.outage)
         previous, self.expired = self.expired, self._expired_parts(health)
@@ -133,7 +135,8 @@ class Staleness:
             logger.info("the sync is no longer stale")
             self._observer.stale = None
 
-    def _mark(self, reason: str) -> None:
+    def _mark(self, reason: str, *, replace: bool = False) -> None:
+        """Create the stale key, or replace one that the leader has written without knowing the reason."""
         now = self._clock()
         self._alone_at = now if self._alone_at is None else self._alone_at
         if now - self._alone_at < GRACE_S or now < self._retry_at:
@@ -141,7 +144,7 @@ class Staleness:
         since = self._wall_clock() - (now - self._alone_at) if self.since is None else self.since
         mark = sync_keys.Stale(round(since, 3), reason)
         with self._tolerating_rejection():
-            path = f"{self._path}?lease={self._leases.any()}&if_revision=0"
+            path = f"{self._path}?lease={self._leases.any()}{'' if replace else '&if_revision=0'}"
             if self._registry.request("PUT", path, msgspec.json.encode(mark), allow=(404, 412)).ok:
                 logger.warning("no replica reaches the source; keeping its last state, marked as stale")
                 self.since, self._observer.stale = mark.since, mark

@@ -12,7 +12,7 @@ from typing import Final
 
 from discovery import limits
 from discovery.sync.engine.adapter import Record, Sink
-from discovery.sync.engine.model import Coverage, Key, SourceUnavailable
+from discovery.sync.engine.model import Coverage, Key, SourceIdentity, SourceUnavailable
 from discovery.sync.etcd import client
 from discovery.sync.etcd.client import EtcdError, Header, KeyValue, Login, Member, WatchResult
 from discovery.sync.etcd.convert import Change, Keyspace, Layout
@@ -40,6 +40,7 @@ class EtcdAdapter:
         self._login = login
         self._current = 0
         self._member: Member | None = None
+        self._identity: SourceIdentity | None = None
         self._users: list[Member] = []  # one item for each thread that uses a member
         self._lock = threading.Lock()
 
@@ -51,13 +52,20 @@ class EtcdAdapter:
         """Return the prefix of the keys."""
         return (self._layout.root,)
 
+    def identity(self) -> SourceIdentity | None:
+        """Return the cluster ID as of the last listing."""
+        return self._identity
+
+    def _identify(self, cluster_id: str) -> None:
+        self._identity = SourceIdentity.of("", [cluster_id], self._urls)
+
     def follow(self, scope: str, sink: Sink, stopped: threading.Event) -> None:
         """Follow the keys until all members have failed in a row."""
         failures: list[str] = []
         while not stopped.is_set():
             with self._using(self._connect()) as member:
                 self._member = member
-                follower = _Follower(member, self._layout, sink)
+                follower = _Follower(member, self._layout, sink, self._identify)
                 try:
                     follower.run(stopped)
                     continue
@@ -103,12 +111,16 @@ class EtcdAdapter:
 class _Follower:
     """One listing from one member, and the watches that continue it.
 
+    Args:
+        identify: called with the cluster ID before the listing.
+
     Attributes:
         was_stable: a watch still worked :data:`IDLE_S` after the listing, so the member is worth another attempt.
     """
 
-    def __init__(self, member: Member, layout: Layout, sink: Sink) -> None:
+    def __init__(self, member: Member, layout: Layout, sink: Sink, identify: Callable[[str], None]) -> None:
         self._member = member
+        self._identify = identify
         self._root = layout.root
         self._keys = client.prefix_range(layout.root)
         self._keyspace = Keyspace(layout)
@@ -131,6 +143,7 @@ class _Follower:
     def _list(self) -> None:
         header = self._probe()
         self._cluster_id, self._revision = header.cluster_id, header.revision
+        self._identify(header.cluster_id)
         entries, _ = self._keyspace.apply(self._listing())
         self._sink.replace(entries)
         self._listed_at = time.monotonic()

@@ -47,6 +47,9 @@ class ZooKeeperAdapter:
         """Return one scope, so that all paths share a session."""
         return ("zookeeper",)
 
+    def identity(self) -> None:
+        """Return nothing, because ZooKeeper gives its clients no ID of the ensemble."""
+
     def follow(self, scope: str, sink: Sink, stopped: threading.Event) -> None:
         """Read all paths, and then each znode that changes, until the connection ends."""
         changed: queue.SimpleQueue[Any] = queue.SimpleQueue()  # paths, and the events of waiting readers

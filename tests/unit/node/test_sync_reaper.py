@@ -1,4 +1,4 @@
-"""The expiry of synced service settings, against the real state machine."""
+"""The cleanup after dead syncs, against the real state machine."""
 
 from __future__ import annotations
 
@@ -25,11 +25,12 @@ class Leader:
     """A leader with a virtual service that the dead sync ``blue`` has claimed."""
 
     def __init__(self) -> None:
-        self.store, self.lead = Store(), SimpleNamespace(ready=True)
+        self.store, self.lead = Store(), SimpleNamespace(ready=True, term=1)
         self.on_barrier = lambda: None
         self.level = feature_levels.LEVEL
         self._indexes = itertools.count(1)
-        self.reaper = SyncReaper(self)
+        self.now = 0.0
+        self.reaper = SyncReaper(self, lambda: self.now)
         self.apply(command.StartHistory("h1"))
         self.apply(command.Put(CLAIM, sync_keys.encode_claim(sync_keys.Settings("virtual", VIRTUAL.virtual_ips))))
         self.apply(command.SetService(VIRTUAL))
@@ -166,3 +167,47 @@ def test_policy_written_just_before_the_deletion_stays(leader: Leader, monkeypat
 def test_settings_are_deleted_below_feature_level_10(leader: Leader) -> None:
     leader.level = feature_levels.NAMES
     assert leader.sweep() == (None, False)
+
+
+# Sites
+
+
+def attach(leader: Leader, key: str, lease: int) -> None:
+    leader.apply(command.Grant(lease, 10_000))
+    leader.apply(command.Put(f"sync/cluster/{key}", b"", lease))
+
+
+def stale_after(leader: Leader, seconds: int) -> set[str]:
+    """Run the reaper once a second, and return the stale sites."""
+    for _ in range(seconds):
+        asyncio.run(leader.reaper.mark_sites())
+        leader.now += 1
+    return set(leader.store.stale_sites)
+
+
+@pytest.mark.parametrize("key", ["lease/0", "replica/1"])
+def test_site_without_a_connected_replica_is_stale_until_its_data_ends(leader: Leader, key: str) -> None:
+    for lease, name in enumerate((f"east/{key}", "east/connected/2", "west/lease/0", "west/connected/4"), 1):
+        attach(leader, name, lease)
+    assert stale_after(leader, 30) == set()
+    leader.apply(command.Revoke(2))
+    assert stale_after(leader, 6) == {"east"}
+    leader.apply(command.Revoke(1))
+    assert (stale_after(leader, 30), leader.store.keys("sync/cluster/east/")) == (set(), [])
+
+
+def test_short_restarts_and_elections_do_not_mark_a_site(leader: Leader) -> None:
+    attach(leader, "east/lease/0", 1)
+    assert stale_after(leader, 4) == set()
+    attach(leader, "east/connected/2", 2)
+    assert stale_after(leader, 1) == set()
+    leader.apply(command.Revoke(2))
+    assert stale_after(leader, 4) == set()
+    leader.now, leader.lead.term = leader.now + 60, 2
+    assert stale_after(leader, 4) == set()
+
+
+def test_replica_that_connects_during_the_barrier_prevents_the_mark(leader: Leader) -> None:
+    attach(leader, "east/lease/0", 1)
+    leader.on_barrier = lambda: attach(leader, "east/connected/2", 2)
+    assert stale_after(leader, 10) == set()

@@ -16,11 +16,12 @@ from discovery.client.protocol import Response
 from discovery.core import sync_keys
 from discovery.sync.engine import backlog, leases, tasks
 from discovery.sync.engine.adapter import Malformed, Record, Sink
-from discovery.sync.engine.model import Coverage, Key, Owner, SourceUnavailable
+from discovery.sync.engine.model import Coverage, Key, Owner, SourceIdentity, SourceUnavailable
 from discovery.sync.engine.reconciler import Reconciler
 from discovery.sync.engine.records import AdapterSource
 from discovery.sync.engine.registry import PermanentError, TemporaryError
 from discovery.sync.engine.settings import Settings
+from discovery.sync.engine.source_claim import SourceConflict
 from discovery.sync.engine.staleness import CONNECTED_TTL_S
 from discovery.sync.engine.work_queue import WorkQueue
 from harness.cluster.nodes import eventually
@@ -52,6 +53,7 @@ class Replica:
     def __init__(self, world: World, owner: Owner) -> None:
         self.down: set[str] = set()
         self.lagging = self.paused = False
+        self.identified_as: SourceIdentity | None = None
         self.sent: list[str] = []
         self.before_request: Callable[[str], object] = lambda request: None
         self._world = world
@@ -61,6 +63,9 @@ class Replica:
 
     def coverage(self) -> Coverage:
         return Coverage(("default",))
+
+    def identity(self) -> SourceIdentity | None:
+        return self.identified_as
 
     def scopes(self) -> Sequence[str]:
         return SCOPES
@@ -617,3 +622,87 @@ def test_two_replicas_match_the_source_within_3_s_of_each_fault(world: World, se
     world.replicas.clear()
     world.run(TTL_S, TTL_S)
     assert (marks, world.mirrored(), world.registry.store.keys("")) == ([None], {}, [])
+
+
+def test_replica_adds_its_reason_to_the_leaders_mark_and_removes_it_once_connected(world: World) -> None:
+    mark = f'{{"since": 0.5, "reason": "{sync_keys.NO_REPLICA}"}}'
+    world.registry.apply(command.Put(sync_keys.stale_key(OWNER.sync), mark.encode()))
+    replica = world.start("web", "db")
+    world.run(3)
+    assert world.stale() == sync_keys.Stale(0.5, "web: refused")
+    replica.down.clear()
+    world.run(1)
+    assert world.stale() is None
+
+
+# The identity of the source
+
+FIRST = SourceIdentity("dc1", ("h1",), ("a:1", "b:1"))
+
+
+def start_at(world: World, identity: SourceIdentity | None) -> Replica:
+    replica = world.start()
+    replica.identified_as = identity
+    return replica
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        SourceIdentity("dc1", ("h2",), ("c:1",)),
+        SourceIdentity("dc2", ("h2",), ("a:1",)),
+        SourceIdentity("dc2", (), ("c:1",)),
+        SourceIdentity("", ("h2",), ("c:1",)),
+    ],
+)
+@pytest.mark.parametrize("is_late", [False, True], ids=["at once", "between polls"])
+def test_other_source_is_refused_before_it_writes(world: World, other: SourceIdentity, is_late: bool) -> None:
+    world.put(record("a"))
+    start_at(world, FIRST)
+    world.run(2)
+    world.replicas.clear()
+    world.entries = {"web/b": record("b", 2)}
+    second = start_at(world, None)
+    if is_late:
+        second.reconciler.step(0)
+    second.identified_as = other
+    with pytest.raises(SourceConflict, match="kv delete sync/etcd/old/source"):
+        second.work()
+    assert world.mirrored() == {"a": 1}
+
+
+def test_replicas_at_other_servers_follow_a_restore_without_rewriting_the_identity(world: World) -> None:
+    replicas = [start_at(world, SourceIdentity("dc1", ("h1",), (address,))) for address in ("a:1", "b:1")]
+    world.run(2)
+    for replica in reversed(replicas):
+        replica.identified_as = SourceIdentity("dc1", ("h2",), replica.identified_as.addresses)
+        world.run(2)
+    start_at(world, SourceIdentity("renamed", ("h2",), ("c:1",)))
+    world.put(record("a"))
+    world.run(2)
+    revision = world.registry.store.revision
+    world.run(20)
+    assert (world.mirrored(), world.registry.store.revision) == ({"a": 1}, revision)
+
+
+def test_first_of_two_sources_that_start_together_wins(world: World) -> None:
+    first, second = start_at(world, FIRST), start_at(world, SourceIdentity("dc2", ("h2",), ("c:1",)))
+    second.before_request = lambda request: "/source?" in request and first.work()
+    with pytest.raises(SourceConflict, match="dc1 at a:1, b:1, not dc2 at c:1"):
+        second.work()
+
+
+@pytest.mark.parametrize("way", ["key deleted", "data expired"])
+def test_source_can_be_replaced(world: World, way: str) -> None:
+    world.put(record("a"))
+    start_at(world, FIRST)
+    world.run(2)
+    world.replicas.clear()
+    if way == "key deleted":
+        world.registry.apply(command.Delete("sync/etcd/old/source"))
+    else:
+        world.run(TTL_S + 1)
+    world.entries = {"web/b": record("b", 2)}
+    start_at(world, SourceIdentity("dc2", ("h2",), ("c:1",)))
+    world.run(2)
+    assert world.mirrored() == {"b": 2}
