@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,7 +20,7 @@ class Edge(Node):
 
     def command(self) -> list[str]:
         """Return the ``discovery edge`` command line."""
-        argv = [*self.prefix, str(Path(sys.executable).with_name("discovery")), "edge", "--id", self.id]
+        argv = [*self.prefix, str(self.program), "edge", "--id", self.id]
         argv += ["--data-dir", str(self.data), "--dns-workers", str(self.workers)]
         argv += ["--http", f"{self.host}:{self.http_port}", "--dns", f"{self.host}:{self.dns_port}"]
         for url in self.follow:

@@ -129,6 +129,7 @@ class Node:
     options: Sequence[str] = ()
     prefix: Sequence[str] = ()
     host: str = HOST
+    program: Path = field(default=Path(sys.executable).with_name("discovery"), kw_only=True)
     process: subprocess.Popen[bytes] | None = None
     starts: int = 0
 
@@ -154,7 +155,7 @@ class Node:
 
     def command(self) -> list[str]:
         """Return the ``discovery serve`` command line."""
-        argv = [*self.prefix, str(Path(sys.executable).with_name("discovery")), "serve", "--id", self.id]
+        argv = [*self.prefix, str(self.program), "serve", "--id", self.id]
         argv += ["--data-dir", str(self.data)]
         argv += [
             "--http",

@@ -1,0 +1,248 @@
+"""What the clients of a fleet may expect, from what they did and what happened to their hosts. No I/O.
+
+The model states guarantee 12 of ``docs/guarantees.md`` and shares no code with the daemon. An expectation is ``True``,
+``False``, or ``None`` if the guarantee allows both.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+TTL_S: Final = 8
+NOTICE_S: Final = 3.0
+"""The time that a busy agent gets to act on an event. It only delays the check that a dead entry stays dead."""
+PROBES_S: Final = 3.0
+"""The time until a check of a closed port has reached its failure threshold."""
+SHORT_OUTAGE_S: Final = 6.0
+"""An agent that is back within this time has not failed."""
+
+
+class Kind(enum.StrEnum):
+    """The ways to register an entry and keep it alive."""
+
+    PLAIN = "plain"  # Consul service without a check
+    TCP = "tcp"  # Consul service with a check of a local port
+    TTL = "ttl"  # Consul service whose client reports regularly
+    REAPED = "reaped"  # the same with DeregisterCriticalServiceAfter
+    REPORTED = "reported"  # Consul service with a long TTL, whose client reports only changes
+    HEARTBEAT = "heartbeat"  # native instance with its own lease
+    PROBED = "probed"  # native instance with a check of a local port
+    LEASED = "leased"  # the same with a TTL, which the agent renews
+    PERMANENT = "permanent"  # native instance with neither
+    SHARED = "shared"  # native instance on a separately granted lease
+
+
+CONSUL: Final = frozenset({Kind.PLAIN, Kind.TCP, Kind.TTL, Kind.REAPED, Kind.REPORTED})
+LISTENING: Final = frozenset({Kind.TCP, Kind.PROBED, Kind.LEASED})
+BEATING: Final = frozenset({Kind.TTL, Kind.REAPED, Kind.HEARTBEAT, Kind.SHARED})
+REPORTING: Final = frozenset({Kind.TTL, Kind.REAPED, Kind.REPORTED})
+EXPIRING: Final = frozenset({Kind.REAPED, Kind.HEARTBEAT, Kind.LEASED, Kind.SHARED})
+"""The registry removes these some time after their application has stopped."""
+UNCHECKED: Final = frozenset({Kind.PLAIN, Kind.PERMANENT})
+UNRECORDED: Final = frozenset({Kind.PERMANENT, Kind.SHARED})
+"""These belong to the registry and not to the agent."""
+
+
+class Action(enum.StrEnum):
+    """What a client or an operator does to an entry."""
+
+    REGISTER = "register"
+    DEREGISTER = "deregister"
+    START = "start"  # open the port, or report a pass and keep reporting
+    STOP = "stop"  # close the port, or fall silent
+    FAIL = "fail"  # report a failure and fall silent
+    PAUSE = "pause"  # the client starts Consul's service maintenance
+    UNPAUSE = "unpause"
+    DRAIN = "drain"
+    MAINTAIN = "maintain"
+    RELEASE = "release"  # end a drain or maintenance
+    REMOVE = "remove"
+
+
+OPERATOR: Final = frozenset({Action.DRAIN, Action.MAINTAIN, Action.RELEASE, Action.REMOVE})
+_REVIVING: Final = frozenset({Action.REGISTER, Action.START, Action.UNPAUSE, Action.RELEASE})
+
+
+@dataclass
+class Entry:
+    """One service instance. Its address is unique, and identifies it in every interface."""
+
+    id: str
+    kind: Kind
+    host: str
+    service: str
+    address: str
+    port: int
+    registered: bool = False
+    up: bool = False  # its application passes its check or sends heartbeats
+    held: bool = False  # by an operator's drain or maintenance
+    paused: bool = False
+    unknown: bool = False  # a fault may or may not have removed it
+    report_unknown: bool = False  # a fault may or may not have voided its last report
+    pending: Action | None = None  # sent and not yet acknowledged
+    registrations: int = 0
+    dead_from: float = math.inf  # from then on, it must not reappear
+    epoch: int = 0  # rises whenever it may reappear
+    unsettled: bool = True  # a change that makes it visible may still be on its way to some host
+    operated: bool = False  # an operator has changed it since the hosts last agreed
+    pinned: bool = False  # its own host, which is cut off, must not stop resolving it
+
+    @property
+    def alive(self) -> bool | None:
+        """Whether it must be in DNS and in the lists of healthy instances."""
+        if self.pending:
+            return None
+        if not self.registered or self.held or self.paused or not self.up:
+            return False
+        return None if self.unknown or self.report_unknown else True
+
+    def listed(self, *, expired: bool) -> bool | None:
+        """Return whether it must be registered. ``expired`` says that the TTLs of stopped applications have passed."""
+        if not self.registered:
+            return False
+        if self.kind in EXPIRING and not self.up:
+            return False if expired else None
+        if self.kind is Kind.REAPED and (self.paused or self.held):
+            return None
+        return None if self.unknown else True
+
+    @property
+    def alive_on_cut_host(self) -> bool | None:
+        """Whether its host resolves it during a cut. That host misses operators' changes and expires no lease."""
+        lease_only = self.kind is Kind.SHARED or (self.kind is Kind.HEARTBEAT and not self.up)
+        return None if self.operated or lease_only else self.alive
+
+    def must_stay_dead(self, now: float) -> bool:
+        """Return whether a host that does not resolve it at ``now`` may never resolve it again."""
+        return self.alive is False and not self.unsettled and now >= self.dead_from
+
+    def may_reappear(self) -> None:
+        """Allow it to become visible until the hosts agree again."""
+        self.unsettled = True
+        self.epoch += 1
+
+    def begin(self, action: Action) -> None:
+        """Record that an action is about to start."""
+        overruled = (self.held or not self.registered) and not self.operated and action is Action.START
+        if action in _REVIVING and not overruled:
+            self.may_reappear()
+        self.pending, self.pinned = action, False
+        self.operated |= action in OPERATOR
+
+    def complete(self, action: Action, now: float) -> None:
+        """Record that an action was acknowledged."""
+        self.pending = None
+        match action:
+            case Action.REGISTER:
+                self.registered = self.up = True
+                self.held = self.paused = self.unknown = self.report_unknown = False
+                self.registrations += 1
+            case Action.DEREGISTER:
+                self.registered = self.up = False
+            case Action.REMOVE:
+                self.registered = False
+            case Action.START | Action.STOP | Action.FAIL:
+                self.up, self.report_unknown = action is Action.START, False
+            case Action.PAUSE | Action.UNPAUSE:
+                self.paused = action is Action.PAUSE
+            case Action.DRAIN | Action.MAINTAIN | Action.RELEASE:
+                self.held = action is not Action.RELEASE
+        self._date_death(now + (self._lingers_s if action is Action.STOP else 0))
+
+    def lose(self, now: float) -> None:
+        """Record that its application, its lease or its last report is lost."""
+        self.up = self.pinned = False
+        self._date_death(now)
+
+    @property
+    def _lingers_s(self) -> float:
+        return TTL_S if self.kind in BEATING else PROBES_S
+
+    def _date_death(self, moment: float) -> None:
+        self.dead_from = min(self.dead_from, moment + NOTICE_S) if self.alive is False else math.inf
+
+
+@dataclass(frozen=True)
+class _Saved:
+    registered: bool = False
+    held: bool = False
+    registrations: int = 0
+
+
+@dataclass
+class Model:
+    """All entries, and the effects of faults on them."""
+
+    entries: dict[str, Entry] = field(default_factory=dict)
+    _backup: dict[str, _Saved] = field(default_factory=dict)
+
+    def __iter__(self) -> Iterator[Entry]:
+        return iter(list(self.entries.values()))
+
+    def on(self, host: str) -> list[Entry]:
+        """Return the entries of a host."""
+        return [entry for entry in self if entry.host == host]
+
+    def settle(self, now: float) -> None:
+        """Record that all hosts agree with the model."""
+        for entry in self:
+            entry.unsettled = entry.operated = entry.pinned = False
+            entry.dead_from = min(entry.dead_from, now + TTL_S) if entry.alive is False else math.inf
+
+    def pin(self, host: str) -> None:
+        """Require a host that is cut off to keep resolving its live entries."""
+        for entry in self.on(host):
+            entry.pinned = entry.alive_on_cut_host is True
+
+    def agent_failed(self, host: str, now: float, *, running: bool) -> None:
+        """Record that the lease of an agent has expired. ``running`` says that the agent was only cut off."""
+        for entry in self.on(host):
+            if entry.kind is Kind.SHARED or (entry.kind is Kind.REPORTED and not running):
+                entry.lose(now)
+
+    def agent_returned(self, host: str, outage_s: float) -> None:
+        """Record the end of a kill or freeze during which the agent was not seen to fail."""
+        for entry in self.on(host):
+            entry.report_unknown |= entry.kind is Kind.REPORTED and outage_s > SHORT_OUTAGE_S
+
+    def power_off(self, host: str, now: float) -> None:
+        """Record that all applications of a host have died with their agent."""
+        for entry in self.on(host):
+            if entry.kind not in UNCHECKED:
+                entry.lose(now)
+
+    def forget(self, host: str) -> None:
+        """Record that an agent has lost its data directory. It cannot bring back what expires in its absence."""
+        for entry in self.on(host):
+            entry.unknown |= entry.kind in EXPIRING
+
+    def replace(self, host: str, now: float) -> None:
+        """Record that another host has taken the name and address of one that was powered off."""
+        for entry in self.on(host):
+            if entry.kind in CONSUL:
+                entry.registered = False
+                entry.lose(now)
+
+    def back_up(self) -> None:
+        """Record a backup."""
+        self._backup = {entry.id: _Saved(entry.registered, entry.held, entry.registrations) for entry in self}
+
+    def restore(self) -> None:
+        """Record a restore of the last backup."""
+        for entry in self:
+            saved = self._backup.get(entry.id, _Saved())
+            entry.may_reappear()
+            if entry.kind in UNRECORDED:
+                entry.registered, entry.held = saved.registered, saved.held
+                entry.up |= entry.kind is Kind.PERMANENT
+                entry.operated, entry.pinned = True, False
+            elif saved.registered and saved.held and not entry.held:
+                entry.operated, entry.pinned = True, False
+                if saved.registrations == entry.registrations:
+                    entry.held = True
+                else:
+                    entry.unknown = True

@@ -1,0 +1,251 @@
+"""Derive the operations and faults of a fleet test from a seed. No I/O."""
+
+from __future__ import annotations
+
+import enum
+import random
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from harness.consul.deployment import NAMES, SERVERS
+from harness.fleet.model import (
+    CONSUL,
+    EXPIRING,
+    LISTENING,
+    OPERATOR,
+    REPORTING,
+    UNCHECKED,
+    Action,
+    Entry,
+    Kind,
+    Model,
+)
+
+NODES: Final = NAMES[:SERVERS]
+EDGES: Final = NAMES[SERVERS:]
+SHARED_SERVICES: Final = ("web", "db", "mq")
+
+
+class FaultKind(enum.StrEnum):
+    """What happens to a host."""
+
+    CUT = "cut"
+    DEAF = "deaf"  # it sends and does not receive
+    MUTE = "mute"  # it receives and does not send
+    LINK = "link"  # it loses its link to one node
+    FREEZE = "freeze"  # its agent stops, and its applications keep running
+    KILL = "kill"  # the same
+    RECREATE = "recreate"  # the agent is killed, and starts with an empty data directory
+    REBOOT = "reboot"
+    REPLACE = "replace"  # another host takes its name and address
+
+
+ISOLATING: Final = frozenset({FaultKind.CUT, FaultKind.DEAF, FaultKind.MUTE})
+POWER_OFF: Final = frozenset({FaultKind.REBOOT, FaultKind.REPLACE})
+WIPING: Final = frozenset({FaultKind.RECREATE, FaultKind.REPLACE})
+
+
+@dataclass(frozen=True)
+class Operation:
+    """An action on an entry. An operator sends it from the host ``via``, through either API if both offer it."""
+
+    action: Action
+    entry: str
+    via: str = ""
+    consul: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.action} {self.entry}" + (f" via {self.via}" if self.via else "") + " (Consul)" * self.consul
+
+
+@dataclass(frozen=True)
+class Fault:
+    """A fault of a host. ``peer`` is the other end of a link, and ``restarted`` lists what starts after a reboot."""
+
+    kind: FaultKind
+    host: str
+    peer: str = ""
+    restarted: Sequence[str] = ()
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.host} {self.peer}".strip()
+
+
+@dataclass(frozen=True)
+class Contest:
+    """A lock that one host holds when the faults start, and that another host wants."""
+
+    holder: str
+    rival: str
+    consul: bool
+
+
+@dataclass
+class Round:
+    """Operations on a healthy fleet, then simultaneous faults with more operations, then the heal.
+
+    Args:
+        brief_s: how long the faults last. If 0, they last until their agents have failed.
+        early: the operations at the start of the faults.
+        late: the operations just before the heal.
+        restore: whether a backup from before ``quiet`` is restored at the start of the faults.
+    """
+
+    quiet: Sequence[Operation] = ()
+    faults: Sequence[Fault] = ()
+    brief_s: float = 0.0
+    early: Sequence[Operation] = ()
+    late: Sequence[Operation] = ()
+    contests: Sequence[Contest] = ()
+    restore: bool = False
+
+
+@dataclass
+class Plan:
+    """The entries, none of them registered yet, and what happens to them."""
+
+    entries: list[Entry] = field(default_factory=list)
+    setup: list[Operation] = field(default_factory=list)
+    rounds: list[Round] = field(default_factory=list)
+
+    def add(self, kind: Kind, host: str, service: str) -> Entry:
+        """Add an entry with a unique ID, address and port."""
+        number = len(self.entries) + 1
+        address = f"10.9.{number // 250}.{number % 250}"
+        self.entries.append(Entry(f"{host}-{kind}-{number}", kind, host, service, address, 7000 + number))
+        return self.entries[-1]
+
+
+def generate(seed: int, rounds: int) -> Plan:
+    """Return the plan of a seed. Its first rounds do not depend on ``rounds``."""
+    planner = _Planner(random.Random(seed))  # noqa: S311 -- no secret
+    for number in range(rounds):
+        planner.add_round(first=number == 0)
+    return planner.plan
+
+
+def possible(entry: Entry) -> list[Action]:
+    """Return the actions on an entry whose effect the guarantees define."""
+    if not entry.registered:
+        return [] if entry.kind is Kind.SHARED else [Action.REGISTER]
+    actions = [Action.DEREGISTER, Action.REMOVE]
+    if entry.unknown or (entry.kind in EXPIRING and not entry.up):
+        return actions
+    if entry.kind is not Kind.REAPED:  # both count as critical, for which the registry may remove it
+        actions += [Action.RELEASE] * 4 if entry.held else [Action.DRAIN, Action.MAINTAIN]
+        if entry.kind in CONSUL:
+            actions += [Action.UNPAUSE] * 4 if entry.paused else [Action.PAUSE]
+    if not entry.up:
+        return actions + [Action.START] * 6
+    if entry.kind in REPORTING:
+        actions += [Action.FAIL] * 3
+    if entry.kind not in UNCHECKED and entry.kind is not Kind.REPORTED:
+        actions += [Action.STOP] * 3
+    return actions
+
+
+class _Planner:
+    """A generator that follows its own plan in a model, so that it chooses operations that make sense."""
+
+    def __init__(self, rng: random.Random) -> None:
+        self._rng = rng
+        self._model = Model()
+        self.plan = Plan()
+        for host in NAMES:
+            for kind in list(Kind) if host in EDGES else rng.sample(list(Kind), 7):
+                self.plan.setup.append(self._register_new(kind, host))
+
+    def add_round(self, *, first: bool) -> None:
+        rng, step = self._rng, Round()
+        step.restore = not first and rng.random() < 0.35
+        step.brief_s = round(rng.uniform(1, 7), 1) if not first and rng.random() < 0.4 else 0.0
+        faults = self._faults(step)
+        faulty = [fault.host for fault in faults]
+        healthy = [host for host in NAMES if host not in faulty]
+        if step.restore:
+            self._model.back_up()
+        if not first:
+            step.quiet = [self._register_new(rng.choice(list(Kind)), rng.choice(NAMES)) for _ in range(6)]
+            step.quiet += self._operations(12, NAMES, NAMES)
+        if step.restore:
+            self._model.restore()
+        off = [fault.host for fault in faults if fault.kind in POWER_OFF]
+        for host in off:
+            self._model.power_off(host, 0)
+        # Until the hosts have reconciled a restore, a write may not find its entry.
+        operators = [] if step.restore else healthy
+        step.early = self._operations(3 * len(faulty), faulty, operators, off)
+        step.early += self._operations(3, healthy, operators)
+        step.late = self._operations(2 * len(faulty), faulty, operators, off)
+        step.faults = [self._end(fault, failed=not step.brief_s) for fault in faults]
+        step.contests = [] if step.restore else self._contests(faults, healthy)
+        self.plan.rounds.append(step)
+
+    def _faults(self, step: Round) -> list[Fault]:
+        """Choose faults. Only brief ones may cost the quorum."""
+        rng = self._rng
+        lose_quorum = step.brief_s and not step.restore and rng.random() < 0.5
+        hosts = rng.sample(NODES, 2 if lose_quorum else rng.choice((0, 1, 1, 1)))
+        hosts += rng.sample(EDGES, rng.choice((0, 1) if step.restore else (1, 2, 2)))
+        faults = []
+        for host in hosts:
+            kinds = [kind for kind in FaultKind if kind not in WIPING or (host in EDGES and not step.restore)]
+            kind = rng.choice([*kinds, FaultKind.CUT, FaultKind.REBOOT])
+            peer = rng.choice([node for node in NODES if node != host]) if kind is FaultKind.LINK else ""
+            faults.append(Fault(kind, host, peer))
+        return faults
+
+    def _end(self, fault: Fault, *, failed: bool) -> Fault:
+        """Apply the outcome of a fault to the model, and choose the applications that start after a reboot."""
+        if failed and fault.kind is not FaultKind.LINK:
+            self._model.agent_failed(fault.host, 0, running=fault.kind in ISOLATING)
+        if fault.kind is FaultKind.RECREATE:
+            self._model.forget(fault.host)
+        if fault.kind is FaultKind.REPLACE:
+            self._model.replace(fault.host, 0)
+        if fault.kind is not FaultKind.REBOOT:
+            return fault
+        entries = [entry for entry in self._model.on(fault.host) if entry.kind in LISTENING and entry.registered]
+        restarted = [entry for entry in entries if entry.kind not in EXPIRING and self._rng.random() < 0.5]
+        for entry in restarted:
+            entry.complete(Action.START, 0)
+        return replace(fault, restarted=[entry.id for entry in restarted])
+
+    def _contests(self, faults: Sequence[Fault], healthy: Sequence[str]) -> list[Contest]:
+        """Choose locks. The holder of a lock cannot learn anything from a frozen agent."""
+        holders = [fault.host for fault in faults if fault.kind is not FaultKind.FREEZE]
+        return [
+            Contest(holder, self._rng.choice(healthy), consul)
+            for holder in [*holders, self._rng.choice(healthy)]
+            for consul in (True, False)
+        ]
+
+    def _register_new(self, kind: Kind, host: str) -> Operation:
+        own_service = self._rng.random() < 0.2
+        entry = replace(self.plan.add(kind, host, f"only-{host}" if own_service else self._rng.choice(SHARED_SERVICES)))
+        self._model.entries[entry.id] = entry
+        entry.complete(Action.REGISTER, 0)
+        return Operation(Action.REGISTER, entry.id)
+
+    def _operations(
+        self, count: int, hosts: Sequence[str], operators: Sequence[str], off: Sequence[str] = ()
+    ) -> list[Operation]:
+        """Choose up to ``count`` operations on the entries of ``hosts``. The hosts in ``off`` have no clients."""
+        rng, operations = self._rng, []
+        entries = [entry for entry in self._model if entry.host in hosts]
+        for entry in rng.choices(entries, k=count) if entries else ():
+            others = [host for host in operators if host != entry.host]
+            local = [Action.START, Action.STOP, Action.FAIL] + [Action.DEREGISTER] * (entry.kind in CONSUL)
+            actions = [
+                action
+                for action in possible(entry)
+                if (others if action in OPERATOR else entry.host not in off and (operators or action in local))
+            ]
+            if actions:
+                action = rng.choice(actions)
+                via = rng.choice(others) if action in OPERATOR else ""
+                consul = action is Action.REMOVE and entry.kind in CONSUL and rng.random() < 0.5
+                operations.append(Operation(action, entry.id, via, consul))
+                entry.complete(action, 0)
+        return operations

@@ -1,0 +1,103 @@
+"""The fleet test's plans are reproducible, and its checks notice what they must."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+
+from harness.fleet.model import Action, Entry, Kind, Model
+from harness.fleet.plan import FaultKind, generate
+from harness.fleet.views import View, Watcher, differences
+
+ADDRESS = "10.9.0.1"
+
+
+def registered(kind):
+    entry = Entry("a", kind, "n4", "web", ADDRESS, 7001)
+    model = Model({"a": entry})
+    act(entry, Action.REGISTER)
+    model.settle(0)
+    return model, entry
+
+
+def act(entry, action, now=0):
+    entry.begin(action)
+    entry.complete(action, now)
+
+
+def violations(model, host, answers, start=100):
+    """Show a watcher one answer a second: ``+`` with the entry, and ``-`` without it."""
+    found = []
+    watcher = Watcher(model, threading.RLock(), found.append)
+    for second, answer in enumerate(answers, start):
+        watcher.observe(host, "web", [ADDRESS] * (answer == "+"), second, {"a"})
+    return found
+
+
+def test_seed_determines_the_plan():
+    assert generate(7, 3) == generate(7, 3) != generate(8, 3)
+    assert generate(7, 2).rounds == generate(7, 3).rounds[:2]
+
+
+def test_default_seeds_cover_every_fault_and_action():
+    rounds = [step for seed in range(1, 31) for step in generate(seed, 3).rounds]
+    assert {fault.kind for step in rounds for fault in step.faults} == set(FaultKind)
+    assert {operation.action for step in rounds for operation in [*step.early, *step.late]} == set(Action)
+    assert {(step.restore, bool(step.brief_s)) for step in rounds} == {(a, b) for a in (0, 1) for b in (0, 1)}
+
+
+@pytest.mark.parametrize(("answers", "count"), [("++--", 0), ("+-+-", 1)])
+def test_dead_entry_may_linger_but_not_reappear(answers, count):
+    model, entry = registered(Kind.TCP)
+    act(entry, Action.STOP)
+    assert len(violations(model, "n1", answers)) == count
+
+
+def test_silent_instance_may_return_within_its_ttl():
+    model, entry = registered(Kind.HEARTBEAT)
+    act(entry, Action.STOP)
+    assert not violations(model, "n1", "-+", start=1)
+    assert violations(model, "n1", "-+", start=20)
+
+
+def test_passing_check_does_not_excuse_a_drained_entry():
+    model, entry = registered(Kind.TCP)
+    act(entry, Action.STOP)
+    act(entry, Action.DRAIN)
+    model.settle(0)
+    act(entry, Action.START)
+    assert violations(model, "n1", "-+")
+
+
+def test_only_the_cut_host_must_keep_resolving_its_entry():
+    model, _ = registered(Kind.TTL)
+    model.pin("n4")
+    assert not violations(model, "n1", "+-+")
+    assert violations(model, "n4", "+-+")
+
+
+@pytest.mark.parametrize(("kind", "alive"), [(Kind.PLAIN, False), (Kind.PERMANENT, True)])
+def test_restore_rolls_back_only_what_no_agent_records(kind, alive):
+    model, entry = registered(kind)
+    model.back_up()
+    act(entry, Action.DEREGISTER)
+    model.restore()
+    assert entry.alive is alive
+
+
+@pytest.mark.parametrize("unknown", [False, True])
+def test_interface_that_disagrees_is_named_even_if_both_outcomes_are_allowed(unknown):
+    model, entry = registered(Kind.HEARTBEAT)
+    entry.unknown = unknown
+    view = View(("history", 1), {"DNS": set(), "API": {ADDRESS}}, {"list": {ADDRESS}}, leases={ADDRESS: "L"})
+    (line,) = differences(model, {"n1": view}, {"a": "L"}, expired=False)
+    assert line.endswith("in n1 DNS")
+
+
+def test_another_lease_is_a_difference():
+    model, _ = registered(Kind.HEARTBEAT)
+    view = View(("history", 1), {"DNS": {ADDRESS}}, {"list": {ADDRESS}}, leases={ADDRESS: "new"})
+    assert differences(model, {"n1": view}, {"a": "old"}, expired=False) == [
+        "a must have the lease 'old', but has ['new']"
+    ]
