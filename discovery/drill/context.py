@@ -15,7 +15,8 @@ from discovery.drill.cluster import ClusterError, TargetCluster
 from discovery.drill.expiry_workload import ExpiringGroup, watch_removal
 from discovery.drill.fault_injector import FaultInjector, InjectionError
 from discovery.drill.faults import Fault, confirm
-from discovery.drill.plan import UNDO
+from discovery.drill.plan import UNDO, Plan
+from discovery.drill.report.edge import EdgeObservations
 from discovery.drill.report.evaluation import Observations, Removal, lateness_goal
 from discovery.drill.report.observations import LeaderTerm, Mark, ReadCounts, Span
 from discovery.drill.workload import DnsProbe, Instances, Writers, running
@@ -81,6 +82,7 @@ class ScenarioLog:
     expiring: int = 0
     reads: dict[str, ReadCounts] = field(default_factory=dict)
     elections: int = 0
+    edges: list[EdgeObservations] = field(default_factory=list)
 
 
 class DrillContext:
@@ -89,6 +91,7 @@ class DrillContext:
     Args:
         run_id: a unique id that prefixes the names of everything this drill creates.
         progress: called with each progress line.
+        plan: the parsed ``--config`` file, if there is one.
     """
 
     def __init__(
@@ -98,7 +101,9 @@ class DrillContext:
         scale: Scale,
         run_id: str,
         progress: Callable[[str], None],
+        plan: Plan | None = None,
     ) -> None:
+        self.plan = plan
         self.target, self.injector, self.scale, self.run_id = target, injector, scale, run_id
         self._progress = progress
         self._started = time.monotonic()
@@ -316,6 +321,7 @@ class DrillContext:
             max((stall for moment, stall in self._stalls if span.contains(moment)), default=0.0),
             log.reads,
             log.elections,
+            log.edges,
         )
 
     async def _false_evictions(self, log: ScenarioLog) -> list[str]:

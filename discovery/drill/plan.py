@@ -7,6 +7,9 @@
     [nodes.n1]                    # overrides for one node
     kill = ["ssh", "10.0.0.1", "…"]
     dns = "10.0.0.1:53"           # if the address in the catalog is not reachable from here
+    [edge]                        # the edge on this host
+    partition = "sudo nft -f /etc/discovery/cut-edge.nft"
+    heal = "sudo nft delete table inet drill"
 """
 
 from __future__ import annotations
@@ -45,6 +48,20 @@ class Node(Commands, frozen=True, forbid_unknown_fields=True):
     dns: str = ""
 
 
+class Edge(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The commands and addresses of the edge on the drill's host. ``{id}`` is replaced by its name."""
+
+    partition: CommandLine
+    heal: CommandLine
+    http: str = "http://127.0.0.1:8500"
+    dns: str = "127.0.0.1:8600"
+
+    def __post_init__(self) -> None:
+        for line in (self.partition, self.heal):
+            if not (shlex.split(line) if isinstance(line, str) else line):
+                raise ValueError("partition and heal must not be empty")
+
+
 class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The plan file. ``timeout`` limits each command, in seconds. ``zone`` overrides the zone in the catalog."""
 
@@ -52,6 +69,7 @@ class Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     nodes: dict[str, Node] = {}
     timeout: float = 60.0
     zone: str = ""
+    edge: Edge | None = None
 
     def command(self, action: str, node: str) -> list[str] | None:
         """Return the command for an action on a node, or ``None`` if there is none."""

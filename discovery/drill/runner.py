@@ -74,6 +74,11 @@ class Selection:
         return any(scenario.actions for scenario in self.scenarios)
 
     @property
+    def cuts_edge(self) -> bool:
+        """Whether a scenario partitions the edge on this host."""
+        return any(scenario.cuts_edge for scenario in self.scenarios)
+
+    @property
     def floods(self) -> bool:
         """Whether a scenario overloads the nodes with requests."""
         return any(scenario.floods for scenario in self.scenarios)
@@ -101,7 +106,7 @@ async def run_drill(
         confirm(selection)
         run_id = secrets.token_hex(3)
         async with _drill_lock(target, run_id, progress):
-            context = DrillContext(target, selection.injector, options.scale, run_id, progress)
+            context = DrillContext(target, selection.injector, options.scale, run_id, progress, options.plan)
             return await _run_scenarios(options, selection, context, stop)
 
 
@@ -112,10 +117,9 @@ def select_scenarios(options: DrillOptions, target: TargetCluster) -> Selection:
         InvalidPlan: an explicitly named scenario cannot run, or an injector is needed and none is available.
     """
     names = list(SCENARIOS) if "all" in options.names else list(dict.fromkeys(options.names))
-    injector, injector_error = (
-        _select_injector(options, target) if any(SCENARIOS[name].actions for name in names) else (None, "")
-    )
-    reasons = {name: _skip_reason(SCENARIOS[name], target, injector, injector_error) for name in names}
+    injects = any(SCENARIOS[name].actions or (SCENARIOS[name].cuts_edge and options.plan) for name in names)
+    injector, injector_error = _select_injector(options, target) if injects else (None, "")
+    reasons = {name: _skip_reason(SCENARIOS[name], options, target, injector, injector_error) for name in names}
     if errors := [f"{name}: {reason}" for name, reason in reasons.items() if reason and name in options.names]:
         raise InvalidPlan("; ".join(errors))
     if injector is None and injector_error:
@@ -134,10 +138,18 @@ def _select_injector(options: DrillOptions, target: TargetCluster) -> tuple[Faul
         return None, f"this is not a `discovery dev` cluster ({error}): pass --config with commands to kill its nodes"
 
 
-def _skip_reason(scenario: Scenario, target: TargetCluster, injector: FaultInjector | None, injector_error: str) -> str:
+def _skip_reason(
+    scenario: Scenario,
+    options: DrillOptions,
+    target: TargetCluster,
+    injector: FaultInjector | None,
+    injector_error: str,
+) -> str:
     """Return the reason why a scenario cannot run on this cluster, or an empty string if it can."""
     if len(target.nodes) < scenario.min_nodes:
         return f"needs {scenario.min_nodes} nodes, the cluster has {len(target.nodes)}"
+    if scenario.cuts_edge and not (options.plan and options.plan.edge):
+        return "needs a --config file with an [edge] section"
     if scenario.actions and injector is None:
         return injector_error
     for node in target.nodes:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from discovery.drill.context import DrillContext, ScenarioFunction
+from discovery.drill.edge_partition import edge_partition
 from discovery.drill.storm import LargeService
 
 SMALL_GROUP_SIZE: Final = 5
@@ -25,6 +26,7 @@ class Scenario:
         actions: the injector actions that it needs for every node.
         min_nodes: the minimum cluster size.
         floods: whether it overloads the nodes, which needs confirmation as ``actions`` do.
+        cuts_edge: whether it partitions the edge on this host, which also needs confirmation.
     """
 
     name: str
@@ -34,6 +36,7 @@ class Scenario:
     actions: frozenset[str] = frozenset()
     min_nodes: int = 3
     floods: bool = False
+    cuts_edge: bool = False
 
 
 async def _leader_kill(context: DrillContext) -> None:
@@ -192,6 +195,16 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
             "should see no interruption.",
             _rolling_restart,
             frozenset({"stop", "start"}),
+        ),
+        Scenario(
+            "edge-partition",
+            "Edge partition",
+            "An edge was cut off from the nodes until it had failed as an agent, while a client on its host held a "
+            "lock and three of five instances died. The holder must stop before the lock moves. The live instances "
+            "must resolve at the edge throughout and return to all nodes by themselves, and the dead ones must not.",
+            edge_partition,
+            min_nodes=1,
+            cuts_edge=True,
         ),
     )
 }

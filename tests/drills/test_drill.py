@@ -53,7 +53,7 @@ def test_all_runs_possible_scenarios_reports_and_cleans_up(
     assert report["answers"] > 1000
     assert re.search(r"kill the leader n\d", err), "progress goes to stderr"
     page = (tmp_path / "r.html").read_text()
-    assert re.findall(r'<section id="([a-z-]+)"', page) == [*SCENARIOS, "partition"]
+    assert re.findall(r'<section id="([a-z-]+)"', page) == [*SCENARIOS, "partition", "edge-partition"]
     assert page.count('role="img"') == len(SCENARIOS)
     assert procfile_cluster.healthy()
     assert drill_leftovers(procfile_cluster.cluster.nodes[0]) == ([], [])

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 SCENARIO_NAMES: Final = (
     "leader-kill", "leader-pause", "partition", "node-kill", "heartbeat-stop", "mass-expiry", "read-storm",
-    "rolling-restart", "all",
+    "rolling-restart", "edge-partition", "all",
 )  # fmt: skip
 STDOUT: Final = Path("-")
 MASS_MAX: Final = 20_000  # instances that expire at once in mass-expiry
@@ -47,9 +47,9 @@ For any other cluster, list the commands in a plan file; {id} stands for the nod
   start = "ssh {id} sudo systemctl start discovery"
   discovery drill leader-kill node-kill --config drill.toml --server http://10.0.0.1:8500
 
-The drill writes only keys under drill/, instances in the namespace drill and, for read-storm, one service
-default/drill-storm-*, and removes them afterwards. It fails if an injected fault has no visible effect. On Ctrl-C,
-SIGTERM or SIGHUP it restores the nodes and reports what it has measured so far.
+The drill writes only keys under drill/, instances in the namespace drill and services default/drill-*, and
+removes them afterwards. It fails if an injected fault has no visible effect. On Ctrl-C, SIGTERM or
+SIGHUP it restores the nodes and reports what it has measured so far.
 
 Exit codes: 0 all scenarios passed; 1 a scenario failed, the cluster was not healthy, or the drill was interrupted;
 2 usage error.""",
@@ -121,6 +121,7 @@ def drill(scenarios: Sequence[str], **flags: Any) -> None:
       mass-expiry      Stop the heartbeats of many instances at once
       read-storm       Flood the native and Consul APIs with reads
       rolling-restart  Restart all nodes, one at a time
+      edge-partition   Cut the edge on this host off from the nodes
       all              Run every scenario that is possible on this cluster
     """  # noqa: D301 -- \b is click's marker for preformatted text
     from discovery.drill.cluster import ClusterError
@@ -212,7 +213,7 @@ def _confirm(selection: Selection, yes: bool) -> None:
     click.echo(f"The cluster of {nodes} is healthy.", err=True)
     for result in selection.skipped:
         click.echo(f"Skipping {result.name}: {result.skipped}", err=True)
-    if yes or not (selection.injects_faults or selection.floods):
+    if yes or not (selection.injects_faults or selection.cuts_edge or selection.floods):
         return
     if selection.injects_faults:
         assert selection.injector is not None
@@ -220,6 +221,8 @@ def _confirm(selection: Selection, yes: bool) -> None:
         click.echo(
             f"Its nodes will be killed, frozen or restarted ({names}) using {selection.injector.description}.", err=True
         )
+    if selection.cuts_edge:
+        click.echo("The edge on this host will be cut off: its services will leave DNS and lose their locks.", err=True)
     if selection.floods:
         click.echo("Its nodes will be flooded with reads, which delays the reads of other clients.", err=True)
     if not sys.stdin.isatty():

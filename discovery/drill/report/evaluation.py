@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import Final
 
+from discovery.drill.report.edge import EdgeObservations
 from discovery.drill.report.observations import (
     NO_ANSWER,
     SERVFAIL,
@@ -36,7 +37,9 @@ WRITE_GAP_S_GOALS: Final[Mapping[str, float]] = {  # longest pause in writes, by
     "mass-expiry": 0.25,
     "read-storm": 0.5,
     "rolling-restart": 0.1,
+    "edge-partition": 0.25,
 }
+RETURN_S_GOAL: Final = 5.0
 ELECTION_LATENESS_S_GOAL: Final = 1.5  # the leader is killed 1 s after the instances' last heartbeat
 STORM_LATENESS_S_GOAL: Final = 1.0
 MASS_LATENESS_S_GOALS: Final = ((5_000, 0.3), (1_000_000, 1.0))  # (maximum instance count, lateness goal)
@@ -116,6 +119,7 @@ class Observations:
         stall_s: the longest stall of the drill's own process.
         reads: the outcomes of a read storm, by URL.
         elections: how far the Raft term advanced.
+        edges: the partitions of an edge.
     """
 
     span: Span
@@ -131,6 +135,7 @@ class Observations:
     stall_s: float = 0.0
     reads: Mapping[str, ReadCounts] = field(default_factory=dict)
     elections: int = 0
+    edges: Sequence[EdgeObservations] = ()
 
 
 def evaluate(scenario: str, observations: Observations, limits: Limits) -> list[Measure]:
@@ -145,6 +150,8 @@ def evaluate(scenario: str, observations: Observations, limits: Limits) -> list[
         measures += _lateness(scenario, observations, limits)
     if observations.reads:
         measures += _storm_measures(observations)
+    if observations.edges:
+        measures += _edge_measures(observations.edges, limits)
     stall = "shorter pauses may be caused by the drill itself"
     return [
         *measures,
@@ -203,6 +210,19 @@ def _storm_measures(observations: Observations) -> list[Measure]:
         Measure("elections", "Leader elections", observations.elections, "", 0, 0),
         Measure("failed_reads", "Failed reads", sum(counts.failed for counts in reads), "", 0, 0, errors),
         Measure("answered_reads", "Answered reads", sum(counts.answered for counts in reads), detail=deferred),
+    ]
+
+
+def _edge_measures(edges: Sequence[EdgeObservations], limits: Limits) -> list[Measure]:
+    delays = [delay for edge in edges if (delay := edge.return_delay_s()) is not None]
+    slowest, limit = max(delays) if len(delays) == len(edges) else None, limits.resolve(None, RETURN_S_GOAL)
+    missing = [name for edge in edges for name in edge.missing_at_edge()]
+    overlaps = ["the first holder had not stopped when the second started" for edge in edges if edge.two_holders()]
+    return [
+        Measure("return_delay", "Return of live instances after the heal", slowest, "s", RETURN_S_GOAL, limit),
+        _must_be_zero("missing_at_edge", "Live instances missing from the edge's answers", missing),
+        _must_be_zero("dead_instances", "Dead instances in DNS", [name for edge in edges for name in edge.undead()]),
+        _must_be_zero("lock_overlaps", "Locks with two holders", overlaps),
     ]
 
 

@@ -8,6 +8,7 @@ from discovery.drill.report.evaluation import Measure
 from discovery.drill.report.model import FAILED, PASSED, SKIPPED, Report, Result
 
 VERDICT_LABELS = {PASSED: "PASSED ", FAILED: "FAILED ", SKIPPED: "skipped"}
+FIGURES = {"write_gap": "write pause", "dns_gap": "DNS pause", "lateness": "eviction delay", "return_delay": "return"}
 
 
 def summary(report: Report) -> str:
@@ -47,7 +48,7 @@ def _figures(result: Result) -> str:
     if result.skipped:
         return printable(result.skipped)
     parts = []
-    for key, label in (("write_gap", "write pause"), ("dns_gap", "DNS pause"), ("lateness", "eviction delay")):
+    for key, label in FIGURES.items():
         measures = [m for m in result.measures if m.key.partition(".")[0] == key and m.limit is not None]
         if measures:
             worst = max(measures, key=lambda m: float("inf") if m.value is None else m.value)

@@ -62,7 +62,7 @@ def drill_leftovers(node: Node) -> tuple[list[str], list[str]]:
     """Return the non-empty services and the keys that a drill should have removed."""
     services = node.request("GET", "namespaces/drill/services").json()["services"]
     default = node.request("GET", "namespaces/default/services").json()["services"]
-    services += [item for item in default if item["name"].startswith("drill-storm-")]
+    services += [item for item in default if item["name"].startswith("drill-")]
     keys = node.request("GET", "kv/drill?prefix=true").json()["items"]
     return [item["name"] for item in services if item["instances"]], [item["key"] for item in keys]
 

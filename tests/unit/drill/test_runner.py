@@ -50,12 +50,32 @@ def test_all_selects_scenarios_that_have_commands() -> None:
         "leader-pause": "no command configured to pause or resume n1",
         "partition": "no command configured to heal or partition n1",
         "rolling-restart": "no command configured to stop n1",
+        "edge-partition": "needs a --config file with an [edge] section",
     }
 
 
 def test_named_scenario_that_cannot_run_is_an_error() -> None:
     with pytest.raises(InvalidPlan, match="partition: no command configured"):
         select("leader-kill", "partition")
+
+
+def test_edge_partition_needs_only_the_commands_of_the_edge() -> None:
+    plan = parse("[edge]\npartition = 'true'\nheal = 'true'\n")
+    assert select("edge-partition", plan=plan, nodes=1) == (["edge-partition"], {})
+    with pytest.raises(InvalidPlan, match=r"edge-partition: needs a --config file with an \[edge\] section"):
+        select("edge-partition", plan=None)
+
+
+@pytest.mark.parametrize(
+    ("section", "message"),
+    [
+        ("partition = 'true'", "missing required field `heal`"),
+        ("partition = 'true'\nheal = ''", "must not be empty"),
+    ],
+)
+def test_invalid_edge_section_is_refused(section: str, message: str) -> None:
+    with pytest.raises(InvalidPlan, match=message):
+        parse(f"[edge]\n{section}\n")
 
 
 def test_node_faults_need_three_nodes() -> None:
