@@ -13,13 +13,12 @@ import heapq
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from typing import Final, Protocol
+from typing import Protocol
 
+from discovery import limits
 from discovery.model import Group
 from discovery.registry.topics import Topic, TopicIndex, index_of
 from discovery.store import Store
-
-WAKES_PER_ITERATION: Final = 32  # each woken waiter then builds a response, in about 0.1 ms
 
 
 class ChangeListener(Protocol):
@@ -223,7 +222,7 @@ class ChangeNotifier:
         if self._pauses:
             return
         due = self._due
-        for _ in range(min(WAKES_PER_ITERATION, len(due))):
+        for _ in range(min(limits.WOKEN_ANSWERS_MAX, len(due))):
             waiter = due.popleft()
             if not waiter.future.done():
                 waiter.future.set_result(not self.closed)

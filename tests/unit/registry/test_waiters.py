@@ -12,7 +12,7 @@ from discovery.command import Command, Delete, Meta, Put, Register, StartHistory
 from discovery.model import Group, Instance
 from discovery.registry import topics
 from discovery.registry.topics import Topic
-from discovery.registry.waiters import WAKES_PER_ITERATION, ChangeNotifier
+from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
 
 LONG_S = 30.0
@@ -103,11 +103,11 @@ async def test_waiter_with_future_index_is_not_woken_early(node: NotifyingStore)
 
 async def test_thousands_of_waiters_are_woken_in_batches(node: NotifyingStore) -> None:
     revision = node.put("a")
-    tasks = [start_waiter(node, topics.key("a"), revision) for _ in range(WAKES_PER_ITERATION * 40)]
+    tasks = [start_waiter(node, topics.key("a"), revision) for _ in range(limits.WOKEN_ANSWERS_MAX * 40)]
     await run_loop()
     node.put("a")
     await run_loop(3)
-    assert 0 < sum(task.done() for task in tasks) <= 3 * WAKES_PER_ITERATION
+    assert 0 < sum(task.done() for task in tasks) <= 3 * limits.WOKEN_ANSWERS_MAX
     assert all(await asyncio.gather(*tasks))
 
 
