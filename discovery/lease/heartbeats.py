@@ -4,6 +4,8 @@ Heartbeats never enter the log. Every response, including "no such instance", wa
 confirms the leader, as in ReadIndex) that starts after the renewal. Any later leader therefore starts its clocks after
 the heartbeat (docs/guarantees.md, guarantee 5). One round serves all heartbeats received before it.
 
+A follower that knows no leader sends its batches through a peer, so that one broken link does not expire its leases.
+
 The result of a heartbeat is a number: the TTL in milliseconds, ``PERMANENT``, ``MISSING`` or ``CONFLICT``.
 """
 
@@ -18,6 +20,7 @@ from typing import Any, Final
 import msgspec
 
 from discovery import limits
+from discovery.core import feature_levels
 from discovery.errors import InvalidInput, NotApplied, Overloaded, RegistryError
 from discovery.lease.batcher import Batcher
 from discovery.lease.checkpoints import Checkpointer
@@ -38,6 +41,8 @@ ROUND_S: Final = 0.01  # the same for leadership rounds
 RETRY_S: Final = 0.05
 BATCH_THRESHOLD: Final = 32
 KIND: Final = "heartbeat"
+RELAY_KIND: Final = "heartbeat-relay"
+RELAY_CONTACT_MS: Final = 500  # a voter without a leader hears from its peers with every pre-vote attempt
 
 Beat = tuple[str, str, str, int]
 """Namespace, service, instance ID and the client's lease (0 for any). With empty names, it renews the lease itself."""
@@ -118,8 +123,10 @@ class HeartbeatService:
         self._batch = _Batch()
         self._forward_batcher = Batcher(self.flush, BATCH_S, BATCH_THRESHOLD)
         self._waiting = 0
+        self._relay_turn = 0
         self._tasks: dict[asyncio.Task[None], None] = {}
         raft.on_request(KIND, self._handle_forwarded)
+        raft.on_request(RELAY_KIND, self._handle_relayed)
         raft.before_round(self.flush)
 
     async def beat(self, items: Sequence[Beat], records: Records | None = None) -> list[int]:
@@ -313,12 +320,30 @@ class HeartbeatService:
             return
         self._forward_batcher.reset()
         batch, self._batch = self._batch, _Batch()
-        leader = self._leadership.leader
-        if leader is None or leader == self._leadership.node:
+        peer, kind = (self._leadership.leader, KIND) if self._leadership.leader else (self._relay(), RELAY_KIND)
+        if peer is None or peer == self._leadership.node:
             _fail(batch, NotApplied("no leader is known"))
             return
-        response = self._raft.request(leader, KIND, _encoder.encode(batch.items), limits.HEARTBEAT_TIMEOUT_S)
+        response = self._raft.request(peer, kind, _encoder.encode(batch.items), limits.HEARTBEAT_TIMEOUT_S)
         self._spawn(self._distribute(batch, response))
+
+    def _relay(self) -> str | None:
+        """Return a peer that may still reach the leader. A node that is cut off from all has none."""
+        status = self._raft.status()
+        if status.level < feature_levels.CONVERGENCE:
+            return None
+        peers = [member for member in status.members if member.alive and member.id != status.node]
+        if status.member_role == "voter":
+            peers = [
+                peer for peer in peers if peer.last_contact_ms is not None and peer.last_contact_ms < RELAY_CONTACT_MS
+            ]
+        return peers[self._relay_turn % len(peers)].id if peers else None
+
+    async def _handle_relayed(self, peer: str, payload: bytes) -> bytes:
+        """Pass on the batch of a peer that knows no leader. It is never relayed twice."""
+        if self._leadership.leader is None:
+            raise NotApplied(f"{self._leadership.node} knows no leader either")
+        return await self._raft.request(self._leadership.leader, KIND, payload, limits.HEARTBEAT_TIMEOUT_S)
 
     async def _distribute(self, batch: _Batch, response: asyncio.Future[bytes]) -> None:
         try:
@@ -326,6 +351,7 @@ class HeartbeatService:
             if len(results) != len(batch.items):
                 raise NotApplied("the leader returned the wrong number of heartbeat results")
         except RegistryError as error:
+            self._relay_turn += 1
             _fail(batch, NotApplied(f"failed to forward heartbeats to the leader: {error.detail}"))
             return
         except msgspec.MsgspecError as error:

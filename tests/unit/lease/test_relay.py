@@ -1,0 +1,47 @@
+"""A follower without a link to the leader renews its leases through a peer."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from discovery.core import feature_levels
+from discovery.errors import NotApplied
+
+
+def cut(first, second) -> None:
+    """Drop all messages between two nodes, and keep their connection open."""
+    for node, peer in ((first, second), (second, first)):
+        transport = node.raft._peers.transport
+        transport.send = lambda to, frames, send=transport.send, peer=peer: to == peer.name or send(to, frames)
+
+
+async def cut_off_follower(cluster, leader, followers, register, until, level):
+    nodes = await cluster(3, level)
+    await until(lambda: all(node.registry.level == level for node in nodes))
+    follower = followers(nodes)[0]
+    await follower.registry.write(register("a", 60_000, lease=7))
+    cut(leader(nodes), follower)
+    await until(lambda: follower.registry.lead.leader is None)
+    return follower
+
+
+async def test_heartbeats_go_through_the_third_node(cluster, leader, followers, register, until) -> None:
+    follower = await cut_off_follower(cluster, leader, followers, register, until, feature_levels.LEVEL)
+    result = None
+    async with asyncio.timeout(20):
+        while result is None:
+            try:
+                result = await follower.registry.heartbeat([("default", "web", id, 0) for id in "ab"])
+            except NotApplied:  # it has not heard from the third node yet
+                await asyncio.sleep(0.05)
+    assert (result.ttls, result.missing) == ([60_000, None], [("default", "web", "b")])
+    assert follower.registry.lead.leader is None
+
+
+async def test_nothing_is_relayed_to_an_older_release(cluster, leader, followers, register, until) -> None:
+    follower = await cut_off_follower(cluster, leader, followers, register, until, feature_levels.SITES)
+    await asyncio.sleep(0.3)  # for the first pre-vote responses
+    with pytest.raises(NotApplied, match="no leader is known"):
+        await follower.registry.renew_lease(7)
