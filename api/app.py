@@ -44,6 +44,7 @@ from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.context import CLIENT, JSON, REVISION, Call, Registry, Resolver
 from discovery.api.request.list_cache import ListCache
+from discovery.api.request.quorum import QuorumMonitor
 from discovery.api.request.reads import ReadPipeline
 from discovery.api.request.router import Endpoint, Route, Router
 from discovery.api.routes import ROUTES
@@ -66,6 +67,7 @@ _NODE: Final = istr("X-Registry-Node")
 _NOSNIFF: Final = istr("X-Content-Type-Options")
 _CSP: Final = istr("Content-Security-Policy")
 _ABSOLUTE: Final = re.compile(r"https?://([^/?#]*)(.*)", re.IGNORECASE)
+_ELECTION_MS: Final = 500
 _CONSISTENCY: Final = frozenset({"consistency"})
 _READ: Final = _CONSISTENCY | blocking.QUERY
 _VISIBLE: Final = frozenset({"visible"})
@@ -125,6 +127,7 @@ class App:
         self.backups = 0  # downloads in progress
         self.restoring = False
         self.long_polls: Final = blocking.LongPolls()
+        self.quorum: Final = QuorumMonitor(registry)
         self._common_headers: Final[dict[str, str]] = {
             _NODE: registry.node_id,
             _NOSNIFF: "nosniff",
@@ -275,8 +278,14 @@ class App:
             return self.authorizer
         if headers.get(_HISTORY, call.store.history) != call.store.history:
             raise NotApplied("the edge has the state of another cluster, or one from before a restore; see its log")
+        if call.request.method not in ("GET", "HEAD") and self._is_cut_off():
+            raise NotApplied("this node has no leader, and nothing was changed; retry")
         call.forwarded = await callers.forwarded_caller(call, trusted)
         return self._stricter_authorizers.get(headers.get(callers.ANONYMOUS, ""), self.authorizer)
+
+    def _is_cut_off(self) -> bool:
+        """Return whether an edge does better to try another node than to wait here for a leader."""
+        return not self.registry.has_leader() and self.registry.staleness_ms() >= _ELECTION_MS
 
     def _no_route(self, method: str, path: str, query: str) -> web.Response:
         if method == "OPTIONS" and path == "*":  # the server as a whole (RFC 9110 section 9.3.7)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import nullcontext
 from typing import Final
 
 from aiohttp import HttpVersion11, hdrs, web
@@ -10,7 +11,7 @@ from aiohttp import HttpVersion11, hdrs, web
 from discovery import limits
 from discovery.api.handlers import kv, service_sites
 from discovery.api.http.server import Connection
-from discovery.api.request import blocking
+from discovery.api.request import blocking, quorum
 from discovery.api.request.context import REVISION, Call
 from discovery.api.schema import codec, requests
 from discovery.api.watch.encoding import Format
@@ -54,6 +55,7 @@ async def stream_changes(
         call.app.long_polls.track(connection.peer),
         call.app.watches.watcher(topic, format, connection, since, call.store.history) as watcher,
         call.app.on_token_invalid(call, lambda: watcher.terminate("token", "the token has expired or was revoked")),
+        call.app.quorum.on_loss(lambda: watcher.terminate("quorum", quorum.LOST)) if call.strong else nullcontext(),
     ):
         response = call.app.stream(headers[hdrs.CONTENT_TYPE], {**_headers(call, topic), **headers})
         response.force_close()

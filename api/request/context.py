@@ -23,6 +23,7 @@ from discovery.api.http.body import Uploads
 from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
 from discovery.api.request.list_cache import ListCache
+from discovery.api.request.quorum import QuorumMonitor
 from discovery.api.schema import codec
 from discovery.api.schema.views import ConsulView
 from discovery.api.watch.manager import WatchManager
@@ -160,6 +161,10 @@ class Application(Protocol):
     @property
     def long_polls(self) -> LongPolls:
         """The counter of blocking queries and watches."""
+
+    @property
+    def quorum(self) -> QuorumMonitor:
+        """The consistent reads that are waiting."""
 
     @property
     def candidate_cache(self) -> CandidateCache:

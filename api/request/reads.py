@@ -5,6 +5,7 @@ Handlers are unaware of these steps. They only read the state and build a respon
 
 from __future__ import annotations
 
+import contextlib
 import re
 from typing import Final
 
@@ -57,14 +58,13 @@ class ReadPipeline:
         consistency = call.option("consistency")
         if consistency not in (None, "stale", "strong"):
             reject("consistency", "must be stale or strong", consistency)
-        waited = False
-        if not blocking.QUERY.isdisjoint(call.query) and endpoint.topic is not None:
-            unshared = consistency == "strong" or hdrs.IF_NONE_MATCH in call.request.headers
-            waited = await blocking.wait(call, endpoint.topic(call), None if unshared else key)
-            call.app.recheck_token(call)
-        if consistency == "strong":
+        blocks = not blocking.QUERY.isdisjoint(call.query) and endpoint.topic is not None
+        if consistency != "strong":
+            return blocks and await _wait(call, endpoint, None if hdrs.IF_NONE_MATCH in call.request.headers else key)
+        async with call.app.quorum.required() if blocks else contextlib.nullcontext():
+            waited = blocks and await _wait(call, endpoint, None)
             await call.registry.barrier()
-            call.strong = True
+        call.strong = True
         return waited
 
     async def _read_within_budget(self, call: Call, endpoint: Endpoint, woken: bool) -> web.StreamResponse:
@@ -99,6 +99,12 @@ class ReadPipeline:
         if tag not in _TAG.findall(header):
             return None
         return call.app.respond(304, None, "", {**call.read_headers(index), hdrs.ETAG: f'W/"{tag}"'})
+
+
+async def _wait(call: Call, endpoint: Endpoint, key: Key | None) -> bool:
+    waited = await blocking.wait(call, endpoint.topic(call), key)
+    call.app.recheck_token(call)
+    return waited
 
 
 def _key(call: Call, endpoint: Endpoint) -> Key | None:

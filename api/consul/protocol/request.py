@@ -11,6 +11,7 @@ limits the time that reads take per event loop iteration. The *coalescer* lets i
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
@@ -207,13 +208,20 @@ class ConsulRequest:
             reject("Cannot specify ?stale with ?consistent, conflicting semantics.")
         consistent = self.flag("consistent") or consistent
         woken = False
-        if index:
-            key = self._coalescing_key() if is_shareable(self.call.request) and not consistent else None
-            woken = await catch_up(self.call, index, wait_s) and await wait_for_change(
-                self.call, watched, index, wait_s, key
-            )
-            self.call.app.recheck_token(self.call)
-        await self.admit(consistent=consistent, woken=woken)
+        async with self._quorum():
+            if index:
+                key = self._coalescing_key() if is_shareable(self.call.request) and not consistent else None
+                woken = await catch_up(self.call, index, wait_s) and await wait_for_change(
+                    self.call, watched, index, wait_s, key
+                )
+                self.call.app.recheck_token(self.call)
+            if consistent:
+                await self.call.registry.barrier()
+        await self.admit(woken=woken and not consistent)
+
+    def _quorum(self) -> contextlib.AbstractAsyncContextManager[None]:
+        """Return a context in which a ``?consistent`` read fails soon after the quorum is lost."""
+        return self.call.app.quorum.required() if self.flag("consistent") else contextlib.nullcontext()
 
     async def admit(self, *, consistent: bool = False, woken: bool = False) -> None:
         """Wait for the read budget, after a read barrier if ``consistent``.
@@ -224,7 +232,7 @@ class ConsulRequest:
         call = self.call
         if consistent:
             await call.registry.barrier()
-        self.shared = await call.app.coalescer.admit(call.request, self._coalescing_key, woken and not consistent)
+        self.shared = await call.app.coalescer.admit(call.request, self._coalescing_key, woken)
         call.app.recheck_token(call)
 
     async def wait_until_differs(
@@ -245,7 +253,8 @@ class ConsulRequest:
             left_s = end - clock()
             if result[0] != known or left_s <= 0 or self.call.registry.waiting.closed:
                 return result
-            await wait_for_change(self.call, watched, revision, left_s)
+            async with self._quorum():
+                await wait_for_change(self.call, watched, revision, left_s)
 
     def _wait_s(self) -> float:
         wait_ms = duration_ms("wait", self.param("wait")) if self.param("wait") else WAIT_MS_DEFAULT
