@@ -32,6 +32,7 @@ from discovery.api.consul.backend.owner_index import Kind
 from discovery.api.consul.backend.ownership import Action
 from discovery.api.consul.backend.plan import Plan
 from discovery.api.consul.protocol import check_definition, known_fields, names, parsing
+from discovery.api.consul.protocol.fence import OUTDATED_STATUS, Fence
 from discovery.api.consul.protocol.filter import parse
 from discovery.api.consul.protocol.filter_fields import CHECK, SERVICE
 from discovery.api.consul.protocol.mirrored import NODE_MAINTENANCE, SERVICE_MAINTENANCE
@@ -43,6 +44,7 @@ from discovery.api.consul.protocol.records import (
     Status,
     encode,
     instance_of,
+    key_of,
     worst,
 )
 from discovery.api.consul.protocol.request import (
@@ -314,16 +316,31 @@ async def deregister_check(request: ConsulRequest) -> web.Response:
 
 async def _report(request: ConsulRequest, status: Status, output: str) -> web.Response:
     """Record the result of a TTL check. Repeating the same result only renews the TTL and changes no index."""
-    id = request.call.parameters["id"]
+    id, fence = request.call.parameters["id"], Fence.of(request.call.request.headers)
 
     def operation(catalog: CatalogPlan) -> None:
         check = _check(request, catalog, id, "disrupt" if status == "critical" else "keep_alive")
         catalog.report(check, status, output[:OUTPUT_CHARS_MAX])
         if check.node not in (names.CLUSTER_NODE, request.call.caller.agent):
             catalog.detach(check)
+        if fence is not None:
+            _apply_fence(catalog, check, fence)
 
     await catalog_writer(request).heartbeat(operation)
     return request.respond_empty()
+
+
+def _apply_fence(catalog: CatalogPlan, check: CheckRecord, fence: Fence) -> None:
+    """Add a fence to a planned update. The plan has read the check's record, so its revision guards the batch."""
+    plan, key = catalog.plan, key_of(check)
+    record = plan.key(key)
+    if check.modify <= fence.unsettled and record is not None and record.mod_revision:  # 0 if the plan writes it
+        plan.put(key, record.value)
+        output = plan.key(names.output_key(key))
+        if output is not None and output.mod_revision >= check.modify:  # a newer record would hide it
+            plan.put(names.output_key(key), output.value)
+    if check.modify > fence.known and not plan.empty:
+        reject("The check has changed since the edge sent this update", OUTDATED_STATUS)
 
 
 async def pass_check(request: ConsulRequest) -> web.Response:

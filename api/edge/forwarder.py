@@ -16,12 +16,14 @@ from aiohttp import hdrs, web
 from discovery import limits
 from discovery.api.auth import CONSUL_PREFIX, Authorizer, EdgeRegistry, request_token
 from discovery.api.caller import ANONYMOUS
+from discovery.api.consul.protocol.fence import Fence
 from discovery.api.consul.protocol.request import TEXT, problem_text
 from discovery.api.edge import renewals
 from discovery.api.edge.batching import Batcher, Credentials
+from discovery.api.edge.fences import CheckFences
 from discovery.api.edge.identity import Identity, is_relayed
 from discovery.api.edge.routes import require_copy
-from discovery.api.edge.upstream import ATTEMPT_TIMEOUT_S, HISTORY, Reply, Request, Upload, Upstream
+from discovery.api.edge.upstream import ATTEMPT_TIMEOUT_S, HISTORY, REPEATED, Reply, Request, Upload, Upstream
 from discovery.api.http import problem
 from discovery.api.http.body import read_body, stream_body
 from discovery.api.http.server import Connection
@@ -54,8 +56,9 @@ TOKENS: Final = frozenset({"tokens", "token"})
 _AGENT_SCOPED: Final = ("consul_agent_service", "consul_agent_check", "consul_agent_maintenance")
 _CREDENTIALS: Final = (hdrs.AUTHORIZATION.lower(), ANONYMOUS.lower())
 _NOT_RELAYED: Final = frozenset(
-    {"connection", "content-length", "date", "keep-alive", "server", "transfer-encoding", "x-registry-node"}
-)
+    {"connection", "content-length", "date", "keep-alive", "server", "transfer-encoding", "x-registry-node",
+     REPEATED.lower()}
+)  # fmt: skip
 
 _Beat = tuple[str, ...]
 
@@ -109,6 +112,7 @@ class Forwarder:
         self._identity: Final = Identity(anonymous, authorizer, link.token, local_token)
         self._heartbeats: Final = Batcher(self._send_heartbeats)
         self._renewals: Final = Batcher(self._send_renewals)
+        self._fences: Final = CheckFences(lambda: registry.store)
         self._blocking_reads = 0
 
     async def forward(self, route: Route, endpoint: Endpoint, call: Call) -> web.StreamResponse:
@@ -120,7 +124,7 @@ class Forwarder:
             if (renewed := await self._renew_in_batch(route, call, headers)) is not None:
                 return call.heartbeat_response(renewed)
             request = await self._request(route, endpoint, call, headers)
-            reply = await (self._send_blocking(call, request) if _blocks(call) else self._link.upstream.send(request))
+            reply = await self._send(route, call, request)
         except ServerError as error:
             if not call.request.raw_path.startswith(CONSUL_PREFIX):
                 raise
@@ -185,6 +189,7 @@ class Forwarder:
             streams=is_backup and method == "GET",
             history=self._history,
             is_renewal=is_renewal,
+            needs_leader=method not in ("GET", "HEAD") and not is_renewal and not is_backup,
         )
 
     def _history(self) -> str:
@@ -207,6 +212,22 @@ class Forwarder:
             raise NotApplied("this edge has not registered as an agent yet, and nothing was changed; retry")
         # As remote clients of one node, two hosts would overwrite each other's IDs.
         raise Forbidden(f"this edge cannot accept /v1/agent writes, because it is not an agent: {registration.refusal}")
+
+    async def _send(self, route: Route, call: Call, request: Request) -> Reply:
+        if _blocks(call):
+            async with call.app.quorum.required() if _is_consistent(call) else contextlib.nullcontext():
+                return await self._send_blocking(call, request)
+        if route.name not in CHECK_UPDATES or self._registry.level < feature_levels.CONVERGENCE:
+            return await self._link.upstream.send(request)
+
+        def send_fenced(fence: Fence) -> Awaitable[Reply]:
+            return self._link.upstream.send(
+                msgspec.structs.replace(request, headers={**request.headers, **fence.headers})
+            )
+
+        if is_relayed(call) and (received := Fence.of(call.request.headers)) is not None:
+            return await send_fenced(received)
+        return await self._fences.send(call.parameters["id"], send_fenced)
 
     async def _send_blocking(self, call: Call, request: Request) -> Reply:
         """Forward a blocking query, and give up when its client disconnects or the edge shuts down."""
@@ -304,6 +325,10 @@ def _blocks(call: Call) -> bool:
     )
 
 
+def _is_consistent(call: Call) -> bool:
+    return any(part.startswith(("consistent", "consistency=strong")) for part in call.raw_query.split("&"))
+
+
 def _target(raw: str) -> str:
     """Return the path and query, also of an absolute target, with any raw non-ASCII bytes percent-encoded."""
     if not raw.startswith("/"):
@@ -319,6 +344,8 @@ def _relay(call: Call, reply: Reply) -> web.Response:
     response = call.app.respond(reply.status, reply.body or None, "")
     response.headers.popall(hdrs.CONTENT_TYPE, None)
     response.headers.update(_relayed_headers(reply))
+    if reply.is_repeat and is_relayed(call):
+        response.headers[REPEATED] = "true"
     return response
 
 

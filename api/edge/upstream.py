@@ -11,7 +11,7 @@ import contextlib
 import socket
 import ssl
 import struct
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 import aiohttp
@@ -24,10 +24,14 @@ from discovery.errors import BY_CODE, NotApplied, OutcomeUnknown, Overloaded, Re
 from discovery.security import client_tls
 
 HISTORY: Final = "X-Registry-History"
+REPEATED: Final = "X-Registry-Repeated"
+"""Tells an edge that the edge which it follows has repeated its request."""
 CONNECT_TIMEOUT_S: Final = 1.5
 ATTEMPT_TIMEOUT_S: Final = limits.WRITE_TIMEOUT_S + 2 * limits.VISIBLE_TIMEOUT_S + 3
 """Longer than a node takes to answer a write, so that the client gets the node's own verdict."""
 FIRST_ROUND_S_MAX: Final = 10.0  # to look for a node that accepts a connection
+PROBE_INTERVAL_S: Final = 0.5  # a node is probed while a write has waited for it this long
+SILENCE_S_MAX: Final = 3.0  # as for the feed
 PAUSE_S_MIN: Final = 0.05
 PAUSE_S_MAX: Final = 0.5
 IDLE_S_MAX: Final = 30.0  # far below the node's limit, so that a node does not close a connection as it is reused
@@ -74,6 +78,7 @@ class Request(msgspec.Struct, frozen=True):
         streams: the body of a 200 response is not buffered.
         history: returns the history ID that the node must have; empty for any.
         is_renewal: a lease depends on it, so it does not queue behind other requests.
+        needs_leader: an attempt ends early if the node is silent or without a leader, and there are other nodes.
     """
 
     method: str
@@ -86,15 +91,26 @@ class Request(msgspec.Struct, frozen=True):
     streams: bool = False
     history: Callable[[], str] = str
     is_renewal: bool = False
+    needs_leader: bool = False
+
+
+_PROBE: Final = Request("GET", "/readyz?for=reads", {})
+_NO_LEADER: Final = b'"field":"leader"'  # in the problem document of a probe
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """The response of a node. With a ``stream``, the body is still to be read, and the receiver must close it."""
+    """The response of a node.
+
+    Args:
+        stream: the body is still to be read, and the receiver must close it.
+        is_repeat: an earlier attempt had an unknown outcome.
+    """
 
     status: int
     headers: Mapping[str, str]
     body: bytes
     stream: aiohttp.ClientResponse | None = None
+    is_repeat: bool = False
 
     @property
     def not_applied(self) -> bool:
@@ -171,6 +187,8 @@ class Upstream:
         self._urls = urls
         self._avoid_s = avoid_s
         self._failed_at: dict[str, float] = {}
+        self._waiting: dict[str, dict[asyncio.Timeout, None]] = {}  # the attempts that need a leader, by node
+        self._probes: dict[str, asyncio.Task[None]] = {}
         self._session: aiohttp.ClientSession | None = None
         self._renewals, self._others = _Lane(), _Lane()
         self._tls: tuple[float, ssl.SSLContext] | None = None
@@ -180,6 +198,8 @@ class Upstream:
     async def close(self) -> None:
         """Close all connections. Later requests are not applied."""
         self._closed = True
+        for task in self._probes.values():
+            task.cancel()
         if self._session is not None:
             await self._session.close()
 
@@ -206,10 +226,10 @@ class Upstream:
                     return attempts.give_up()
                 raise
             for url in urls:
-                outcome = await self._attempt(url, request)
+                outcome = await self._attempt(url, request, watched=request.needs_leader and len(urls) > 1)
                 if isinstance(outcome, Reply) and not attempts.is_failure(outcome):
                     self._failed_at.pop(url, None)
-                    return outcome
+                    return msgspec.structs.replace(outcome, is_repeat=True) if attempts.maybe_applied else outcome
                 self._failed_at[url] = clock()
                 patience_s = request.retry_s if isinstance(outcome, Reply) else max(request.retry_s, FIRST_ROUND_S_MAX)
                 if not attempts.record(url, outcome) or clock() - started >= patience_s:
@@ -224,19 +244,63 @@ class Upstream:
         recent = {url: at for url, at in self._failed_at.items() if now - at < self._avoid_s}
         return sorted(self._urls(), key=lambda url: recent.get(url, float("-inf")))
 
-    async def _attempt(self, url: str, request: Request) -> Reply | _Failure:
+    async def _attempt(self, url: str, request: Request, *, watched: bool) -> Reply | _Failure:
+        deadline = asyncio.get_running_loop().time() + request.attempt_s
         try:
-            async with asyncio.timeout(request.attempt_s):
-                reply = await self._exchange(url + request.target, request)
-                location = reply.headers.get(hdrs.LOCATION, "")
-                may_follow = location.startswith(("http://", "https://")) and not client_tls.leaves_tls(url, location)
-                if reply.status == 307 and may_follow and not _is_consumed(request):  # from an edge of release 0.1.0
-                    reply = await self._exchange(location, request)
-                return reply
+            async with asyncio.timeout_at(deadline) as timeout:
+                with self._watching(url, timeout) if watched else contextlib.nullcontext():
+                    return await self._exchange_with_redirect(url, request)
         except TimeoutError:
+            if timeout.when() != deadline:
+                return _Failure(f"silent or without a leader for {SILENCE_S_MAX:g} s", sent=True)
             return _Failure(f"no response within {request.attempt_s:g} s", sent=True)
         except _Failure as failure:
             return failure
+
+    @contextlib.contextmanager
+    def _watching(self, url: str, timeout: asyncio.Timeout) -> Iterator[None]:
+        """Expire the timeout if the node fails within the block."""
+        waiting = self._waiting.setdefault(url, {})
+        waiting[timeout] = None
+        if url not in self._probes or self._probes[url].done():
+            self._probes[url] = asyncio.create_task(self._probe(url, waiting), name=f"probe {url}")
+        try:
+            yield
+        finally:
+            del waiting[timeout]
+
+    async def _probe(self, url: str, waiting: dict[asyncio.Timeout, None]) -> None:
+        """Tell a slow node from a failed one. A node whose attempts all end quickly gets no probe."""
+        while waiting:
+            oldest = next(iter(waiting))
+            await asyncio.sleep(PROBE_INTERVAL_S)
+            if oldest in waiting and not await self._finds_leader(url):
+                for timeout in waiting:
+                    if not timeout.expired():
+                        timeout.reschedule(0)
+
+    async def _finds_leader(self, url: str) -> bool:
+        """Return whether the node shows within :data:`SILENCE_S_MAX` that it is running and knows a leader."""
+        clock = asyncio.get_running_loop().time
+        self._failed_at[url] = clock()  # new requests try the other nodes first
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(SILENCE_S_MAX):
+                while True:
+                    with contextlib.suppress(_Failure):  # a node that is shutting down still finishes its requests
+                        if _NO_LEADER not in (await self._exchange(url + _PROBE.target, _PROBE)).body:
+                            self._failed_at.pop(url, None)
+                            return True
+                    await asyncio.sleep(PROBE_INTERVAL_S)
+        return False
+
+    async def _exchange_with_redirect(self, url: str, request: Request) -> Reply:
+        """Send the request, and follow the redirect of an edge of release 0.1.0 to its node. Raises _Failure."""
+        reply = await self._exchange(url + request.target, request)
+        location = reply.headers.get(hdrs.LOCATION, "")
+        may_follow = location.startswith(("http://", "https://")) and not client_tls.leaves_tls(url, location)
+        if reply.status == 307 and may_follow and not _is_consumed(request):
+            return await self._exchange(location, request)
+        return reply
 
     async def _exchange(self, url: str, request: Request) -> Reply:
         """Send the request once. Raises _Failure."""
@@ -265,7 +329,7 @@ class Upstream:
             raise OSError("this edge is shutting down")
         if self._session is None:
             self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=IDLE_S_MAX, socket_factory=_new_socket),
+                connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=IDLE_S_MAX, socket_factory=new_socket),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 timeout=aiohttp.ClientTimeout(total=None, connect=CONNECT_TIMEOUT_S),
                 auto_decompress=False,
@@ -336,7 +400,7 @@ async def _read(response: aiohttp.ClientResponse, request: Request) -> Reply:
             body += chunk
             if len(body) > RESPONSE_BYTES_MAX:
                 raise _Failure("the response is too large", sent=True)
-    return Reply(response.status, response.headers, bytes(body))
+    return Reply(response.status, response.headers, bytes(body), is_repeat=REPEATED in response.headers)
 
 
 async def _never_repeat(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
@@ -358,7 +422,7 @@ def _failure_of(error: Exception) -> _Failure:
     return _Failure(f"the connection failed ({type(error).__name__})", sent=True)
 
 
-def _new_socket(address: aiohttp.AddrInfoType) -> socket.socket:
+def new_socket(address: aiohttp.AddrInfoType) -> socket.socket:
     """Return a socket that notices within seconds if the node's host vanishes.
 
     Closing it discards unsent data, so that an abandoned request does not arrive when a partition heals.

@@ -21,6 +21,7 @@ from typing import Final, NoReturn
 import aiohttp
 
 from discovery import limits
+from discovery.api.edge.upstream import new_socket
 from discovery.client.async_http import describe_error
 from discovery.core import feature_levels
 from discovery.edge.replica import Replica
@@ -34,7 +35,9 @@ logger: Final = logging.getLogger(__name__)
 
 PATH: Final = "/api/v1/feed"
 CLUSTER_PATH: Final = "/api/v1/cluster"
-CONNECT_TIMEOUT_S: Final = 2.0
+CONNECT_TIMEOUT_S: Final = (1.5, 2.0)
+"""It ends before the kernel slows its retransmission of SYN, and is random so that the edges of a site drift apart."""
+HEDGE_S: Final = 0.5  # a strong read also asks the next node after this time
 READ_TIMEOUT_S: Final = 3.0  # a node sends its state every second
 SNAPSHOT_READ_TIMEOUT_S: Final = 30.0
 RETRY_S_MIN: Final = 0.1
@@ -77,6 +80,11 @@ class FeedClient:
         self._refused_histories: dict[str, str] = {}  # the last one, by node URL
         self._session: aiohttp.ClientSession | None = None
         self._made_contact = False
+        self._following_timeout: asyncio.Timeout | None = None
+        self._successor = ""
+        self._next_read: asyncio.Task[int] | None = None
+        self._reading_done = asyncio.Event()
+        self._reading_done.set()
         self.needs_snapshot = False
         self._warned_at = float("-inf")
         self._tls: tuple[float, ssl.SSLContext] | None = None
@@ -93,9 +101,11 @@ class FeedClient:
         Raises ConfigError if the cluster serves another zone and no state is known.
         """
         delay_s = RETRY_S_MIN
-        async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as self._session:
+        clock = asyncio.get_running_loop().time
+        connector = aiohttp.TCPConnector(limit=0, socket_factory=new_socket)
+        async with aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.DummyCookieJar()) as self._session:
             while True:
-                reasons = []
+                reasons, started = [], clock()
                 self._made_contact = False
                 for _ in self._urls:
                     reasons.append(f"{self.url}: {await self._attempt()}")
@@ -104,7 +114,9 @@ class FeedClient:
                         break
                 delay_s = RETRY_S_MIN if self._made_contact else min(2 * delay_s, RETRY_S_MAX)
                 self._log_failures(reasons)
-                await asyncio.sleep(delay_s * random.random())  # noqa: S311 -- jitter, so that edges do not reconnect all at once
+                # The jitter keeps edges from reconnecting all at once. Attempts that timed out have waited enough.
+                waited_s = 0.0 if self._made_contact else clock() - started
+                await asyncio.sleep(max(0.0, delay_s * random.random() - waited_s))  # noqa: S311
 
     def _log_failures(self, reasons: Sequence[str]) -> None:
         """Log why the feed ended. While no node can be followed, warn at intervals."""
@@ -129,7 +141,8 @@ class FeedClient:
     def _next_node(self) -> None:
         if len(self._urls) > 1:
             self.switches += 1
-        self._urls.append(self._urls.pop(0))
+        steps = self._urls.index(self._successor) if self._successor else 1
+        self._urls, self._successor = self._urls[steps:] + self._urls[:steps], ""
         self.url = self._urls[0]
 
     async def _attempt(self) -> str:
@@ -139,23 +152,24 @@ class FeedClient:
                 if self.needs_snapshot or not self._replica.store.history or not await self._follow_changes():
                     await self._load_snapshot()
         except _FAILURES as error:
-            return describe_error(error)
+            return f"it is behind {self._successor}" if self._successor else describe_error(error)
         finally:
             self.following = False
 
     def _get(
-        self, query: dict[str, str], read_timeout_s: float, path: str = PATH, *, anonymous: bool = False
+        self, query: dict[str, str], read_timeout_s: float, path: str = PATH, *, url: str = "", anonymous: bool = False
     ) -> contextlib.AbstractAsyncContextManager[aiohttp.ClientResponse]:
         assert self._session is not None
         token = user_files.read_token(self._token_file) if self._token_file and not anonymous else ""
         level = {edge_frames.LEVEL_HEADER: str(feature_levels.supported())}
+        url, connect_s = url or self.url, random.uniform(*CONNECT_TIMEOUT_S)  # noqa: S311 -- jitter
         return self._session.get(
-            self.url + path,
+            url + path,
             params=query,
             allow_redirects=False,
             headers=level | ({"Authorization": f"Bearer {token}"} if token else {}),
-            ssl=self._tls_context() if self.url.startswith("https:") else True,
-            timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S, sock_read=read_timeout_s),
+            ssl=self._tls_context() if url.startswith("https:") else True,
+            timeout=aiohttp.ClientTimeout(total=None, sock_connect=connect_s, sock_read=read_timeout_s),
         )
 
     def _tls_context(self) -> ssl.SSLContext:
@@ -182,6 +196,13 @@ class FeedClient:
 
     async def _follow_changes(self) -> bool:
         """Apply changes as they arrive. Return false if the node has compacted changes that the replica lacks."""
+        try:
+            async with asyncio.timeout(None) as self._following_timeout:
+                return await self._read_changes()
+        finally:
+            self._following_timeout = None
+
+    async def _read_changes(self) -> bool:
         store = self._replica.store
         async with self._get({"history": store.history, "since": str(store.revision)}, READ_TIMEOUT_S) as response:
             if response.status == 410:
@@ -286,15 +307,66 @@ class FeedClient:
     # Strong reads
 
     async def latest_revision(self) -> int:
-        """Return a revision that includes every write acknowledged before this call. Raises Unavailable."""
+        """Return a revision that includes every write acknowledged before this call. Raises Unavailable.
+
+        All calls that arrive while the nodes are being asked share the next request.
+        """
+        if self._next_read is None:
+            self._next_read = asyncio.create_task(self._read_revision(), name="strong read")
+            self._next_read.add_done_callback(lambda task: task.cancelled() or task.exception())  # all may have left
+        return await asyncio.shield(self._next_read)
+
+    async def _read_revision(self) -> int:
+        """Ask the current node, and then one more whenever a node fails or is slow. The first revision counts."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(HEDGE_S):  # a request that hangs must not hold up later ones
+                await self._reading_done.wait()
+        self._next_read, done = None, asyncio.Event()
+        self._reading_done = done
+        urls, reasons = list(self._urls), dict.fromkeys(self._urls, "timed out")
+        asking: dict[asyncio.Task[int | str], str] = {}
         try:
-            async with self._get({"consistency": "strong"}, limits.BARRIER_TIMEOUT_S, CLUSTER_PATH) as response:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(limits.BARRIER_TIMEOUT_S):
+                    while urls or asking:
+                        if urls:
+                            asking[asyncio.create_task(self._revision_at(urls[0]))] = urls[0]
+                            del urls[0]
+                        ended, _ = await asyncio.wait(asking, timeout=HEDGE_S, return_when=asyncio.FIRST_COMPLETED)
+                        for task in ended:
+                            url, result = asking.pop(task), task.result()
+                            if isinstance(result, int):
+                                self._on_revision(url, result)
+                                return result
+                            reasons[url] = result
+        finally:
+            done.set()
+            for task in asking:
+                task.cancel()
+        details = "; ".join(f"{url}: {reason}" for url, reason in reasons.items())
+        raise Unavailable(f"cannot confirm the latest revision with any node: {details}")
+
+    async def _revision_at(self, url: str) -> int | str:
+        """Return the revision of a strong read at a node, or the reason why it failed."""
+        try:
+            async with self._get(
+                {"consistency": "strong"}, limits.BARRIER_TIMEOUT_S, CLUSTER_PATH, url=url
+            ) as response:
                 await _check_response(response)
                 if response.headers["X-Registry-History"] != self._replica.store.history:
-                    raise FollowError("the node's history ID differs from this edge's (another cluster, or a restore)")
+                    return "the node's history ID differs from this edge's (another cluster, or a restore)"
+                await response.read()  # so that the connection is reused
                 return int(response.headers["X-Registry-Revision"])
         except _FAILURES as error:
-            raise Unavailable(f"cannot confirm the latest revision with {self.url}: {describe_error(error)}") from None
+            return describe_error(error)
+
+    def _on_revision(self, url: str, revision: int) -> None:
+        """Follow the node that has confirmed a revision if the current one has neither confirmed nor sent it."""
+        timeout = self._following_timeout
+        is_needed = url != self.url and revision > self._replica.store.revision
+        if is_needed and timeout is not None and not timeout.expired():
+            self._successor = url
+            timeout.reschedule(0)
 
 
 async def _check_response(response: aiohttp.ClientResponse) -> None:

@@ -20,10 +20,11 @@ from discovery.api.edge import forwarder, upstream
 from discovery.api.edge.forwarder import Link
 from discovery.api.edge.routes import is_forwarded
 from discovery.api.edge.upstream import Upstream
+from discovery.api.http import problem
 from discovery.api.routes import ROUTES
 from discovery.command import PutToken
 from discovery.core.agents import AgentInfo
-from discovery.errors import NotApplied, OutcomeUnknown
+from discovery.errors import FieldError, NotApplied, OutcomeUnknown, Unavailable
 from discovery.security import tokens
 
 INSTANCES = "/api/v1/namespaces/default/services/web/instances"
@@ -32,6 +33,11 @@ NO_AGENT = SimpleNamespace(registered=False, refusal="give it a token")
 OK = b"HTTP/1.1 200 OK\r\nX-Registry-History: h1\r\nX-Registry-Revision: 1\r\nContent-Length: 4\r\n\r\ntrue"
 NO_LEADER = b"HTTP/1.1 500 No\r\nX-Registry-History: h1\r\nRetry-After: 1\r\nContent-Length: 9\r\n\r\nno leader"
 UNKNOWN = b"HTTP/1.1 500 No\r\nX-Registry-History: h1\r\nContent-Length: 7\r\n\r\nunknown"
+_NOT_READY = problem.body(Unavailable("not ready", (FieldError("leader", "no leader is known"),)))
+LEADERLESS = b"HTTP/1.1 503 No\r\nX-Registry-History: h1\r\nContent-Length: %d\r\n\r\n%b" % (
+    len(_NOT_READY),
+    _NOT_READY,
+)
 
 
 def url(server: Any) -> str:
@@ -80,10 +86,12 @@ async def scripted_node(response: bytes | None) -> AsyncIterator[Any]:
                     await reader.readuntil(b"0\r\n\r\n")
                 if script.response == b"":
                     return
-                writer.write(script.response or b"")
+                writer.write((script.probe_response if "/readyz" in heads[-1] else script.response) or b"")
 
     server = await asyncio.start_server(handle, "127.0.0.1", 0)
-    script = SimpleNamespace(port=server.sockets[0].getsockname()[1], heads=heads, response=response)
+    script = SimpleNamespace(
+        port=server.sockets[0].getsockname()[1], heads=heads, response=response, probe_response=None
+    )
     async with server:
         yield script
 
@@ -227,6 +235,43 @@ async def test_write_that_may_have_been_applied_is_not_repeated(edge, monkeypatc
 async def test_only_a_repeatable_request_survives_a_broken_connection(edge, method, path, headers, status) -> None:
     async with scripted_node(b"") as first, scripted_node(OK) as second, edge(url(first), url(second)) as client:
         assert (await client.request(method, path, None, headers)).status == status
+
+
+@pytest.mark.parametrize("probe_response", [None, LEADERLESS], ids=["silent", "leaderless"])
+async def test_write_stops_waiting_for_a_failed_node(edge, monkeypatch, probe_response) -> None:
+    monkeypatch.setattr(upstream, "PROBE_INTERVAL_S", 0.1)
+    monkeypatch.setattr(upstream, "SILENCE_S_MAX", 0.3)
+    async with scripted_node(None) as failed, scripted_node(OK) as other, edge(url(failed), url(other)) as client:
+        failed.probe_response = probe_response
+        keyed, plain = await asyncio.gather(
+            client.request("PUT", "/api/v1/kv/a", b"1", {"Idempotency-Key": "k"}),
+            client.request("PUT", "/api/v1/kv/b", b"1"),
+        )
+    assert (keyed.status, plain.status, len(other.heads)) == (200, 504, 1)
+    assert "silent or without a leader" in plain.json["detail"]
+
+
+async def test_write_keeps_waiting_for_a_slow_node(registry, client, edge, dead, monkeypatch) -> None:
+    monkeypatch.setattr(upstream, "PROBE_INTERVAL_S", 0.02)
+    write, commits = registry.write, asyncio.Event()
+
+    async def slow_write(*args, **options):
+        await commits.wait()
+        return await write(*args, **options)
+
+    registry.write = slow_write
+    async with edge(url(client), dead) as local:
+        response = asyncio.ensure_future(local.request("PUT", "/api/v1/kv/a", b"1"))
+        while local.server.app.link.upstream.requests < 5:
+            await asyncio.sleep(0.01)
+        commits.set()
+        assert (await response).status < 300
+
+
+async def test_node_without_a_leader_leaves_a_write_to_the_next_node(registry, client) -> None:
+    registry.has_leader, registry.stale_ms = lambda: False, 1_000
+    response = await client.remote("10.0.0.9").request("PUT", "/api/v1/kv/a", b"1")
+    assert (response.status, response.json["type"]) == (503, "/problems/not-applied")
 
 
 async def test_waiting_requests_are_bounded(edge: Any, monkeypatch: pytest.MonkeyPatch) -> None:
