@@ -103,6 +103,7 @@ IDEMPOTENCY_KEYS_MAX: Final = 65_536
 IDEMPOTENCY_AGE_MS: Final = 750_000  # in log time, so at least ten minutes of real time
 IDEMPOTENCY_BYTES_MAX: Final = 64 * 1024 * 1024
 IDEMPOTENCY_RESERVE_PERCENT: Final = 25  # extra capacity for revocations, deregistrations and failure reports
+IDEMPOTENCY_OVERFLOW_PERCENT: Final = 50  # extra capacity for clients without a token that did not fill the table
 IDEMPOTENCY_DIGEST_BYTES_MAX: Final = 64
 TXN_RESULT_BYTES_MAX: Final = 900 * 1024
 TXN_ROW_BYTES: Final = 256  # overhead counted per key, because even empty keys cost time

@@ -6,7 +6,6 @@ import base64
 import functools
 import json
 import math
-import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Generic, NamedTuple, Protocol
@@ -23,6 +22,7 @@ from discovery.client.protocol import (
     Sleep,
     T,
     Unreachable,
+    new_idempotency_key,
     path,
     retry_delay_s,
     with_query,
@@ -102,7 +102,7 @@ class Operations:
             RequestRejected: the status is an error that is not in ``allow``.
             Unavailable: the timeout has passed.
         """
-        headers = {"Idempotency-Key": uuid.uuid4().hex} if keyed and method != "GET" else {}
+        headers = {"Idempotency-Key": new_idempotency_key()} if keyed and method != "GET" else {}
         request = Request(method, target, body, headers, min(self.server_timeout_s, self.timeout_s), start_at)
         deadline, failures = self.clock() + self.timeout_s, 0
         while True:

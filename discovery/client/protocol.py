@@ -7,6 +7,7 @@ returns its result. A runner performs each of these and sends back the response,
 from __future__ import annotations
 
 import json
+import uuid
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias, TypeVar
@@ -18,9 +19,15 @@ HEARTBEATS_PER_TTL: Final = 3
 RETRY_S_MIN: Final = 0.1
 RETRY_S_MAX: Final = 2.0
 LINE_BYTES_MAX: Final = 4 * 1024 * 1024  # of one line in a stream; a value of 512 KiB takes about 700 KiB
+_CLIENT_NAME: Final = uuid.uuid4().hex[:12]
 
 T = TypeVar("T")
 Clock: TypeAlias = Callable[[], float]
+
+
+def new_idempotency_key() -> str:
+    """Return a unique key that names this process, so that it is accepted when another has filled the table."""
+    return f"client:{_CLIENT_NAME}:{uuid.uuid4().hex}"
 
 
 class Unreachable(Exception):

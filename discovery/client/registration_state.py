@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import json
 import math
-import uuid
 from collections.abc import Callable, Mapping
 from typing import Final, Literal, TypeAlias
 
@@ -29,6 +28,7 @@ from discovery.client.protocol import (
     Response,
     Sleep,
     Unreachable,
+    new_idempotency_key,
     retry_delay_s,
     with_query,
 )
@@ -184,7 +184,7 @@ class RegistrationState:
             return self._on_register_response(self._conflict)
         self._conflict = None
         body = json.dumps(self._body if status is None else {**self._body, "status": status}).encode()
-        self._attempt_key = self._attempt_key or uuid.uuid4().hex
+        self._attempt_key = self._attempt_key or new_idempotency_key()
         timeout_s = min(max(self.interval_s, 2.0), REGISTER_TIMEOUT_S_MAX)
         headers = {"Idempotency-Key": f"{self._attempt_key}-{status}"}
         # Name the lost lease, so that the server recognizes the previous holder and keeps a status that an operator

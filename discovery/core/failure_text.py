@@ -12,7 +12,7 @@ from typing import Final
 
 from discovery.command import Failure
 from discovery.core import acl
-from discovery.errors import FieldError, RegistryError, from_code
+from discovery.errors import FieldError, Overloaded, RegistryError, from_code
 
 SNAPSHOT_REMEDY: Final = "use an intact copy from another node or a backup (docs/recovery.md)"
 
@@ -78,6 +78,11 @@ def reword(text: str) -> str:
 
 
 def to_exception(failure: Failure) -> RegistryError:
-    """Return the exception that reports a failure to the client."""
+    """Return the exception that reports a failure to the client.
+
+    A full quota always names a field. Clients tell it from an overloaded node in that way.
+    """
+    if failure.code == Overloaded.code and not failure.field:  # the idempotency table
+        failure = Failure(failure.code, failure.detail, "Idempotency-Key")
     fields = (FieldError(failure.field, reword(failure.rule)),) if failure.field else ()
     return from_code(failure.code, reword(failure.detail), fields)

@@ -172,7 +172,7 @@ class Store:
         stored = table.find(request, ctx.time_ms, ctx.level)
         if stored is not None:
             return Outcome(stored)
-        if refusal := table.refusal(command, ctx.owner, ctx.level):
+        if refusal := table.refusal(command, request.key, ctx.owner, ctx.level):
             if ctx.level < feature_levels.QUOTAS or not is_essential(command, self._tables.catalog):
                 return Outcome(refusal)
             if not table.has_reserve(ctx.owner):

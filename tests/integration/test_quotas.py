@@ -1,4 +1,4 @@
-"""One token writes until it is refused, on a real node with the default limits. Other clients keep working."""
+"""One client writes until it is refused, on a real node with the default limits. Other clients keep working."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Cluster, HttpResponse, Node, eventually
+from discovery.client import Client
+from harness.cluster.nodes import Cluster, HttpResponse, Node, eventually, running_cluster
 
 PROGRAM = str(Path(sys.executable).with_name("discovery"))
 INSTANCES = "/api/v1/namespaces/team-a/services/web/instances"
@@ -68,6 +69,31 @@ def test_token_that_floods_the_idempotency_table_can_be_found_and_revoked(start:
     assert b"idempotency_bytes" in quotas
     assert b"team-a" not in metrics + quotas
     operate(node, "tokens", "revoke", "team-a")
+
+
+def test_bulk_registrations_that_fill_the_idempotency_table_stop_no_other_client(tmp_path: Path) -> None:
+    items = [{"namespace": "bulk", "service": "web", "id": str(number), "body": LARGE} for number in range(50)]
+    with running_cluster(tmp_path, 1) as cluster:
+        node = cluster.leader()
+        for number in range(25):
+            key = {"Idempotency-Key": str(number)}
+            response = node.request("POST", "registrations", {"instances": items}, headers=key, timeout_s=60)
+            assert response.status == 200, response.body
+        assert {result["status"] for result in response.json()["results"]} == {503}
+        for name, *rest in (("register",), ("run", "--", "true")):
+            command = [PROGRAM, name, "web", "--address", "10.0.0.2", "--server", node.url, *rest]
+            result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+            assert (result.returncode, "Idempotency" in result.stderr) == (0, False), result.stderr
+        with Client([node.url]) as client, client.register("api", address="10.0.0.4"):
+            assert node.query("api.default").addresses == ["10.0.0.4"]
+
+
+def test_single_requests_that_fill_the_idempotency_table_do_not_stop_the_library(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, 1) as cluster, Client(cluster.urls) as client:
+        node = cluster.leader()
+        fill(lambda n: node.request("PUT", f"{INSTANCES}/0", LARGE, headers={"Idempotency-Key": str(n)}), 1_100)
+        with client.register("api", address="10.0.0.4"):
+            assert node.query("api.default").addresses == ["10.0.0.4"]
 
 
 @pytest.mark.long

@@ -227,9 +227,7 @@ def test_restored_source_replaces_the_mirror(east: Node, west: Node, log: Path) 
         assert "the source was restored or replaced" in log.read_text()
 
 
-def test_second_source_is_refused_unless_replacing(
-    east: Node, west: Node, log: Path, tmp_path: Path
-) -> None:
+def test_second_source_is_refused_unless_replacing(east: Node, west: Node, log: Path, tmp_path: Path) -> None:
     put(east, "two", "a", A)
     with running(site_node(tmp_path, "east")) as (twin,):  # the same datacenter, but another cluster
         put(twin, "two", "b", B)

@@ -3,8 +3,10 @@
 The table is replicated and expires by *log time* (the timestamps of Raft entries), so every node drops an entry at the
 same log position. Log time can run up to 25% fast, so results are kept 25% longer than the guaranteed ten minutes.
 
-Each result is charged to its *owner*, the token that sent the request, in the quota ledger. Failure texts are
-replicated state and must not change; :mod:`discovery.core.failure_text` rewords them for users.
+Each result is charged to its *owner*, the token that sent the request, in the quota ledger. Without tokens,
+results are counted by :func:`client_of`, so that a client which fills the table does not stop the others.
+
+Failure texts are replicated state and must not change; :mod:`discovery.core.failure_text` rewords them for users.
 """
 
 from __future__ import annotations
@@ -53,6 +55,17 @@ _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[Result] = msgspec.msgpack.Decoder(Result)
 
 
+def client_of(key: str) -> str:
+    """Return the client that a key is counted for if it has no owner.
+
+    A key ``client:NAME:…`` names its client. The items of all bulk registrations count as one client, and so do all
+    other keys. The sender's address would not tell the processes of one host apart.
+    """
+    if key.startswith("client:"):
+        return key[: key.find(":", len("client:")) + 1]
+    return "bulk" if " " in key else ""
+
+
 def canonical_result(result: Result) -> Result:
     """Return a result in the form that is stored and counted (see :func:`discovery.model.canonical_record`)."""
     if isinstance(result, Written) and result.instance is not None:
@@ -98,10 +111,11 @@ def is_essential(command: Command, catalog: Catalog) -> bool:
 class IdempotencyTable:
     """Results by Idempotency-Key, oldest first."""
 
-    __slots__ = ("_ledger", "bytes", "order", "results")
+    __slots__ = ("_clients", "_ledger", "bytes", "order", "results")
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
+        self._clients: dict[str, tuple[int, int]] = {}  # the number and bytes of the results, by client_of()
         self.results: dict[str, StoredResult] = {}
         self.order: deque[str] = deque()
         self.bytes = 0
@@ -131,8 +145,27 @@ class IdempotencyTable:
             return Failure("invalid_input", f"the digest of the request {rule}", "digest", rule)
         return None
 
-    def refusal(self, command: Command, owner: str, level: int) -> Failure | None:
+    def refusal(self, command: Command, key: str, owner: str, level: int) -> Failure | None:
         """Return the failure if the table, or the owner's share of it, cannot take the result of a new request."""
+        failure = self._over_limit(command, owner, level)
+        if failure and not owner and level >= feature_levels.CONVERGENCE and self._fits_overflow(command, key):
+            return None
+        return failure
+
+    def _fits_overflow(self, command: Command, key: str) -> bool:
+        """Return whether a key's client is within its share of the limits plus the overflow.
+
+        The client that has filled the table is not. The overflow exceeds the reserve, which that client can fill too.
+        """
+        count, size = self._clients.get(client_of(key), (0, 0))
+        percent = 100 + limits.IDEMPOTENCY_OVERFLOW_PERCENT
+        keys_max = limits.IDEMPOTENCY_KEYS_MAX * percent // 100
+        bytes_max = limits.IDEMPOTENCY_BYTES_MAX * percent // 100
+        if _has_large_result(command) and size >= limits.IDEMPOTENCY_BYTES_MAX // 2:
+            return False
+        return count < share(keys_max, len(self.results), count) and size < share(bytes_max, self.bytes, size)
+
+    def _over_limit(self, command: Command, owner: str, level: int) -> Failure | None:
         keys_max, bytes_max = limits.IDEMPOTENCY_KEYS_MAX, limits.IDEMPOTENCY_BYTES_MAX
         if len(self.results) >= keys_max or self.bytes >= bytes_max:
             return _FULL
@@ -192,7 +225,14 @@ class IdempotencyTable:
         """Add the newest entry."""
         self.results[key] = stored
         self.order.append(key)
-        self.bytes += len(stored.result)
+        self._count(key, 1, len(stored.result))
+
+    def _count(self, key: str, count: int, size: int) -> None:
+        self.bytes += size
+        client = client_of(key)
+        old_count, old_size = self._clients.pop(client, (0, 0))
+        if old_count + count:
+            self._clients[client] = old_count + count, old_size + size
 
     def load(self, entries: Iterable[tuple[str, StoredResult]]) -> None:
         """Add the entries of a snapshot, oldest first."""
@@ -203,5 +243,5 @@ class IdempotencyTable:
         while self.order and self.results[self.order[0]].time_ms <= oldest:
             key = self.order.popleft()
             size = len(self.results.pop(key).result)
-            self.bytes -= size
+            self._count(key, -1, -size)
             self._ledger.remove(IDEMPOTENCY_KEYS, key, size)

@@ -174,6 +174,12 @@ async def test_full_quota_fails_only_new_instances(client: Any, monkeypatch: pyt
     assert statuses(await post(client, [item(id) for id in "bcdea"])) == [201, 503, 503, 503, 200]
 
 
+async def test_full_idempotency_table_fails_only_its_items(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "IDEMPOTENCY_KEYS_MAX", 5)
+    response = await post(client, [item(id) for id in "abcdef"], {"Idempotency-Key": "k"})
+    assert statuses(response) == [201, 201, 201, 201, 503, 503]
+
+
 async def test_repetition_with_an_idempotency_key_applies_only_the_missing_items(client: Any, registry: Any) -> None:
     items, key = [item(id, if_revision=0) for id in "abc"], {"Idempotency-Key": "k"}
     fail_after(registry, 3, OutcomeUnknown("timed out"))

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from discovery import limits
-from discovery.command import Compare, Delete, Failure, Get, Put, SetStatus, Txn
+from discovery.command import Compare, Delete, Failure, Get, Idempotency, Meta, Put, Revoke, SetStatus, Txn, encode
+from discovery.core import feature_levels
 from discovery.store import Store
 
 
@@ -126,3 +129,39 @@ def test_keys_survive_snapshot(log):
     first = log(Put("a", b""), "key-1")
     log.store = Store.load(log.store.snapshot().chunks())
     assert log(Put("a", b""), "key-1") == first
+
+
+FLOODS = {"bulk": "0af3 {}", "plain": "{}", "named": "client:flood:{}"}
+
+
+@pytest.mark.parametrize("flood", FLOODS)
+@pytest.mark.parametrize(
+    "command", [Put("a", b""), Revoke(7), Txn((), (Put("a", b""), Get("a")), ())], ids=["put", "essential", "read"]
+)
+@pytest.mark.parametrize(("limit", "value"), [("IDEMPOTENCY_KEYS_MAX", 40), ("IDEMPOTENCY_BYTES_MAX", 4_000)])
+def test_client_that_fills_the_table_stops_no_other(log, monkeypatch, flood, command, limit, value):
+    monkeypatch.setattr(limits, limit, value)
+    first, *_ = [log(command, FLOODS[flood].format(number)) for number in range(500)]
+    log.store = Store.load(log.store.snapshot().chunks())
+    assert log(Txn((), (Put("a", b""), Get("a")), ()), FLOODS[flood].format("more")).code == "overloaded"
+    for key in (form.format("other") for name, form in FLOODS.items() if name != flood):
+        result = log(Txn((), (Put("b", b""), Get("b")), ()), key)
+        assert result.succeeded
+        assert log(Txn((), (Put("b", b""), Get("b")), ()), key) == result
+    assert log(command, FLOODS[flood].format(0)) == first
+
+
+def test_any_number_of_clients_cannot_exceed_the_raised_limit(log, monkeypatch):
+    monkeypatch.setattr(limits, "IDEMPOTENCY_KEYS_MAX", 40)
+    for _ in range(2):
+        results = [log(Put("a", b""), f"client:{number}:1") for number in range(200)]
+        assert 40 < sum(not isinstance(result, Failure) for result in results) <= 60
+        log.time_ms += limits.IDEMPOTENCY_AGE_MS
+
+
+def test_full_table_refuses_all_clients_below_level_12(monkeypatch):
+    monkeypatch.setattr(limits, "IDEMPOTENCY_KEYS_MAX", 4)
+    store = Store()
+    for index, key in enumerate((*"1234", "client:other:1"), 1):
+        outcome = store.apply(encode(Put("a", b""), Idempotency(key, b"")), Meta(index, 1, 1, feature_levels.SITES))
+    assert outcome.result.code == "overloaded"
