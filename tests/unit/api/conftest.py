@@ -23,8 +23,8 @@ from discovery.api.http.server import Server
 from discovery.command import Command, Failure, Idempotency, Meta, Put, StartHistory, TxnDone, Written, encode
 from discovery.core import feature_levels
 from discovery.core.agents import NEW_CLUSTER, SETTINGS_KEY, AgentInfo, ClusterSettings, Locality
+from discovery.core.failure_text import to_exception
 from discovery.core.zones import Zones
-from discovery.errors import FieldError
 from discovery.feed.frames import Sample
 from discovery.lease.heartbeats import Beat, Records
 from discovery.model import Lease, Token
@@ -127,8 +127,7 @@ class FakeRegistry:
             raise errors.TooLarge("the command is too large")
         result = self._apply(data)
         if isinstance(result, Failure):
-            faults = (FieldError(result.field, result.rule),) if result.field else ()
-            raise errors.from_code(result.code, result.detail, faults)
+            raise to_exception(result)
         return result
 
     async def visible(self, result: Written | TxnDone, *, cluster: bool = False) -> tuple[bool, list[str]]:
