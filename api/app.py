@@ -39,6 +39,7 @@ from discovery.api.http.raw_response import RawEncoder, has_bytes_body, is_keep_
 from discovery.api.http.request_guard import RateLimiter, RequestGuard, UnknownHost
 from discovery.api.http.server import Connection, Runner, Server, client_of
 from discovery.api.join.authority import Authority
+from discovery.api.local_clients import Host, with_record
 from discovery.api.request import blocking
 from discovery.api.request.candidate_cache import CandidateCache
 from discovery.api.request.coalescing import Coalescer
@@ -92,6 +93,7 @@ class Settings(msgspec.Struct, frozen=True):
         link: makes this an edge, and connects it to the nodes. It takes precedence over ``elsewhere``.
         reload: reloads the configuration as SIGHUP does.
         authority: the cluster's CA, with which hosts join; ``None`` without its key.
+        host: the agent's record of what the clients on its host have registered.
     """
 
     zone: str = "cluster.local"
@@ -107,6 +109,7 @@ class Settings(msgspec.Struct, frozen=True):
     link: Link | None = None
     reload: Callable[[], Awaitable[None]] | None = None
     authority: Authority | None = None
+    host: Host | None = None
 
 
 class App:
@@ -162,6 +165,8 @@ class App:
         if self.link is not None:
             forwarder = Forwarder(self.link, registry, settings.anonymous, self.authorizer, settings.own)
             routes = edge_routes(routes, forwarder)
+        if settings.host is not None:
+            routes = with_record(routes, settings.host)
         self._router: Final = Router(map(audited, routes))
         self._now: Final = now
 

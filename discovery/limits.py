@@ -74,6 +74,8 @@ HISTORY_CHARS_MAX: Final = 64  # a history ID, which names one sequence of revis
 # Total state
 INSTANCES_MAX: Final = 1_000_000
 DRAINS_RETAINED_MAX: Final = 10_000  # drains of instances that lost their lease
+DEPARTURES_MAX: Final = 10_000  # deregistrations remembered for live agents, and as many for failed ones
+HOST_ENTRIES_MAX: Final = 2_000  # services and node checks in an agent's record, and as many removed ones
 DRAIN_RETENTION_MS: Final = 7 * 24 * 3_600_000
 SERVICES_MAX: Final = 250_000
 ALIASES_MAX: Final = 100_000  # of all services together

@@ -166,6 +166,8 @@ AGENT: Final = Body(
         "url": Field(_LINE, "The URL of its API"),
         "version": Field(_LINE, "Its release"),
         "locality": Field(Kind(_locality, TEXT.schema), "REGION/ZONE, REGION or empty"),
+        "record": Field(_LINE, "The ID of the record of its host's services"),
+        "boot": Field(_LINE, "The ID of its host's current boot"),
         "datacenter": Field(_LINE, "Must be the cluster's datacenter"),
     }
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from discovery import limits
-from discovery.api.agents import check_results, membership, settings
+from discovery.api.agents import check_results, corrections, membership, settings
 from discovery.api.request.router import Endpoint, Route
 from discovery.core.agents import ClusterSettings, Registration
 from discovery.registry import topics
@@ -66,6 +66,21 @@ ROUTES: Final = (
                 body_max=check_results.BODY_BYTES_MAX,
                 body=check_results.BODY,
                 responses={200: check_results.Receipt},
+                permission="register",
+                scope="each",
+            )
+        },
+    ),
+    Route(
+        "agent_corrections",
+        "/api/v1/agents/{name}/corrections",
+        {
+            "POST": Endpoint(
+                corrections.post,
+                "write",
+                body_max=limits.HTTP_BATCH_BYTES_MAX,
+                body=corrections.BODY,
+                responses={200: corrections.Receipt},
                 permission="register",
                 scope="each",
             )

@@ -63,6 +63,7 @@ from discovery.errors import PreconditionFailed
 from discovery.model import Instance, Mirror
 
 OUTPUT_CHARS_MAX: Final = 4096  # same limit as Consul
+_REPORTED: Final[dict[str, Status]] = {"pass": "passing", "warn": "warning", "fail": "critical"}
 _CATALOG_FIELDS: Final = frozenset({"CreateIndex", "ModifyIndex", "Proxy", "Connect"})
 
 
@@ -314,13 +315,22 @@ async def deregister_check(request: ConsulRequest) -> web.Response:
     return request.respond_empty()
 
 
-async def _report(request: ConsulRequest, status: Status, output: str) -> web.Response:
+def report_of(request: ConsulRequest, verb: str, body: bytes) -> tuple[Status, str]:
+    """Return the status and output of a ``pass``, ``warn``, ``fail`` or ``update``. Raises ConsulError."""
+    if verb != "update":
+        return _REPORTED[verb], request.param("note")[:OUTPUT_CHARS_MAX]
+    fields = decode_object(body, known_fields.CHECK_UPDATE)
+    return parsing.status(string_field(fields, "Status")), string_field(fields, "Output")[:OUTPUT_CHARS_MAX]
+
+
+async def _report(request: ConsulRequest, verb: str) -> web.Response:
     """Record the result of a TTL check. Repeating the same result only renews the TTL and changes no index."""
     id, fence = request.call.parameters["id"], Fence.of(request.call.request.headers)
+    status, output = report_of(request, verb, await request.raw_body() if verb == "update" else b"")
 
     def operation(catalog: CatalogPlan) -> None:
         check = _check(request, catalog, id, "disrupt" if status == "critical" else "keep_alive")
-        catalog.report(check, status, output[:OUTPUT_CHARS_MAX])
+        catalog.report(check, status, output)
         if check.node not in (names.CLUSTER_NODE, request.call.caller.agent):
             catalog.detach(check)
         if fence is not None:
@@ -345,23 +355,22 @@ def _apply_fence(catalog: CatalogPlan, check: CheckRecord, fence: Fence) -> None
 
 async def pass_check(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/agent/check/pass/{id}?note=``."""
-    return await _report(request, "passing", request.param("note"))
+    return await _report(request, "pass")
 
 
 async def warn_check(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/agent/check/warn/{id}?note=``."""
-    return await _report(request, "warning", request.param("note"))
+    return await _report(request, "warn")
 
 
 async def fail_check(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/agent/check/fail/{id}?note=``."""
-    return await _report(request, "critical", request.param("note"))
+    return await _report(request, "fail")
 
 
 async def update_check(request: ConsulRequest) -> web.Response:
     """Handle ``PUT /v1/agent/check/update/{id}`` with the body ``{"Status", "Output"}``."""
-    fields = decode_object(await request.raw_body(), known_fields.CHECK_UPDATE)
-    return await _report(request, parsing.status(string_field(fields, "Status")), string_field(fields, "Output"))
+    return await _report(request, "update")
 
 
 # Service health for load balancers, reported in the HTTP status. It never describes another agent's service.

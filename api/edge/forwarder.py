@@ -171,7 +171,7 @@ class Forwarder:
         if is_backup and method == "PUT":
             body = Upload(stream_body(call.request))
         elif endpoint.kind == "plain" and method not in ("GET", "HEAD"):
-            body = await read_body(call.app.bodies, call.request, limits.HTTP_BATCH_BYTES_MAX)
+            body = call.body or await read_body(call.app.bodies, call.request, limits.HTTP_BATCH_BYTES_MAX)
         is_agent = not is_relayed(call) and await self._is_agent(route, call)
         is_renewal = _is_renewal(route, call) or route.name in CHECK_UPDATES
         has_key = call.has_idempotency_key and route.name in HONOR_IDEMPOTENCY_KEY

@@ -20,10 +20,10 @@ from discovery.checks import live_nodes
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.evaluator import Evaluator
 from discovery.checks.live_nodes import LiveEdges, LiveNodes
-from discovery.checks.results import ConsulCheck, Outcome, Report
+from discovery.checks.results import ConsulCheck, Outcome, Report, Status
 from discovery.checks.scheduler import Probe, Scheduler
 from discovery.checks.scripts import Scripts
-from discovery.checks.subjects import CheckedConsul, CheckedInstance, consul_key
+from discovery.checks.subjects import CheckedConsul, CheckedInstance, Key, consul_key
 from discovery.errors import RegistryError
 from discovery.feed.frames import Sample
 from discovery.lease.leadership import BackgroundTasks
@@ -105,6 +105,9 @@ class Runner:
         allowlist: consulted before every connection, because another agent may have validated the registration.
         fatal: called with the name and exception of a background task that failed. It ends the process.
         clock: returns monotonic seconds.
+
+    Attributes:
+        on_result: called after each probe of this agent's own checks, with the status of its subject.
     """
 
     def __init__(
@@ -135,6 +138,7 @@ class Runner:
         self._probes: dict[asyncio.Task[None], None] = {}
         self._results = {(kind, result): 0 for kind in (*CHECK_TYPES, "script") for result in (PASSED, FAILED)}
         self._needs_reload = True
+        self.on_result: Callable[[Key, Status], None] = lambda key, status: None
         state.waiting.listeners.append(self)
 
     async def start(self) -> None:
@@ -171,6 +175,11 @@ class Runner:
         if not isinstance(subject, CheckedInstance) or subject.revision != record.mod_revision:
             return []
         return subject.outcomes()
+
+    def prove(self, key: Key) -> bool:
+        """Probe a subject soon, and let that decide its status. Return whether this agent runs its checks."""
+        self._wake.set()
+        return not self._needs_reload and self._scheduler.prove(key, self._clock())
 
     # Change notifications
 
@@ -307,7 +316,9 @@ class Runner:
             outcome = Outcome("critical", "internal error")
         if outcome is not None:
             self._results[kind, FAILED if outcome.status == "critical" else PASSED] += 1
-        self._scheduler.record_result(probe, outcome, self._clock())
+        status = self._scheduler.record_result(probe, outcome, self._clock())
+        if status is not None and probe.subject.home == self._state.node_id:
+            self.on_result(probe.subject.key, status)
         if self._scheduler.has_results:
             self._results_ready.set()
 

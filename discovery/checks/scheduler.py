@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from discovery import limits
 from discovery.checks.assignment import assigned_node, first_probe_s, next_probe_s
 from discovery.checks.concurrency import ProbeLimiter
-from discovery.checks.results import OUTPUT_CHARS_MAX, ConsulCheck, ConsulResult, Outcome, Renewal, Report
+from discovery.checks.results import OUTPUT_CHARS_MAX, ConsulCheck, ConsulResult, Outcome, Renewal, Report, Status
 from discovery.checks.subjects import CheckedConsul, CheckedInstance, Key, Subject, consul_key
 from discovery.model import Check, InstanceRecord, Verdict
 
@@ -151,9 +151,17 @@ class Scheduler:
                 self._renewing[key] = subject
                 subject.renew_at_s = now  # its previous agent may have failed a while ago
 
-    def _assign(self, subject: Subject, now: float) -> None:
+    def prove(self, key: Key, now: float) -> bool:
+        """Discard the results of a subject and let its next probes decide. Return whether this agent runs them."""
+        subject = self.assigned.get(key)
+        if subject is not None:
+            self._unassign(subject)
+            self._assign(subject, now, proving=True)
+        return subject is not None
+
+    def _assign(self, subject: Subject, now: float, *, proving: bool = False) -> None:
         self.assigned[subject.key] = subject
-        delay_s = subject.start()
+        delay_s = subject.start(proving=proving)
         for position, check in enumerate(subject.checks):
             self._schedule(subject, position, first_probe_s(now, min(check.interval_ms / 1000, delay_s), subject.hash))
 
@@ -226,16 +234,18 @@ class Scheduler:
         """Whether there are results to submit."""
         return bool(self._pending)
 
-    def record_result(self, probe: Probe, outcome: Outcome | None, now: float) -> None:
-        """Record the outcome of a probe, or ``None`` if it says nothing about the subject."""
+    def record_result(self, probe: Probe, outcome: Outcome | None, now: float) -> Status | None:
+        """Record the outcome of a probe, or ``None`` if it says nothing. Return the subject's status, if known."""
         subject = probe.subject
         self._limiter.release(*subject.owner)
         if probe.generation != subject.generation:
-            return
+            return None
         self._schedule(subject, probe.position, next_probe_s(now, probe.check.interval_ms / 1000, subject.hash))
-        if outcome is not None:
-            subject.observe(probe.position, outcome, now)
-            self._evaluate(subject, now)
+        if outcome is None:
+            return None
+        subject.observe(probe.position, outcome, now)
+        self._evaluate(subject, now)
+        return subject.status
 
     def _evaluate(self, subject: Subject, now: float) -> None:
         self._pending.pop(subject.key, None)

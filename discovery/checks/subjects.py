@@ -1,7 +1,7 @@
 """The things that the scheduler checks, and how probe results become changes of their stored status. No I/O.
 
-A *subject* is a native instance with all its checks, or one Consul check. An agent always starts
-from the stored status, so neither a restart nor a takeover changes it.
+A *subject* is a native instance with all its checks, or one Consul check. An agent starts from the stored status, so
+that neither a restart nor a takeover changes it, unless the subject has to *prove* itself: then the next probes decide.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import msgspec
 from discovery.checks.assignment import FIRST_PROBE_S_MAX, instance_hash
 from discovery.checks.results import ConsulCheck, ConsulResult, Outcome, Status
 from discovery.core import consul_names
+from discovery.core.health import worst
 from discovery.model import Check, InstanceRecord, Verdict
 
 Key = tuple[str, str, str]
@@ -106,7 +107,16 @@ class CheckedInstance(_Subject):
         renew_at_s: when to renew the lease next.
     """
 
-    __slots__ = ("_last_failure", "_last_warning", "_outputs", "record", "renew_at_s", "ttl_ms")
+    __slots__ = (
+        "_is_proving",
+        "_last_failure",
+        "_last_warning",
+        "_outputs",
+        "_undecided",
+        "record",
+        "renew_at_s",
+        "ttl_ms",
+    )
 
     def __init__(self, record: InstanceRecord, ttl_ms: int) -> None:
         spec = record.spec
@@ -118,6 +128,8 @@ class CheckedInstance(_Subject):
         self.renew_at_s = 0.0
         self._last_failure = self._last_warning = ""
         self._outputs: list[str | None] = []
+        self._undecided: tuple[int, ...] = ()  # the checks whose results have not reached a threshold
+        self._is_proving = False
 
     @property
     def revision(self) -> int:
@@ -138,17 +150,27 @@ class CheckedInstance(_Subject):
         """Take note that the lease has its full TTL."""
         self.renew_at_s = now + self.ttl_ms / 1000 / RENEWALS_PER_TTL
 
-    def start(self) -> float:
-        """Start from the stored status. Return the longest delay of the first probes."""
+    def start(self, *, proving: bool = False) -> float:
+        """Start from the stored status, or as failing until the next pass. Return the longest delay of the probes."""
         spec = self.record.spec
-        self.health = [Health(spec.status != "not_ready", warning=spec.warning) for _ in self.checks]
+        stored = Health(spec.status != "not_ready", warning=spec.warning)
+        self.health = [Health(False, check.successes - 1) if proving else stored for check in self.checks]
         self._outputs = [None] * len(self.checks)
+        self._undecided, self._is_proving = tuple(range(len(self.checks))), proving
         self.failing_since_s = None
-        return FIRST_PROBE_S_MAX
+        return NEW_CHECK_PROBE_S_MAX if proving else FIRST_PROBE_S_MAX
+
+    @property
+    def status(self) -> Status | None:
+        """The worst status of its checks, or ``None`` while one of them only repeats the stored status."""
+        return None if self._undecided else worst(health.status for health in self.health)
 
     def observe(self, position: int, outcome: Outcome, now: float) -> None:
         """Count the result of a probe."""
-        self.health[position] = self.health[position].after(self.checks[position], outcome.status)
+        check = self.checks[position]
+        health = self.health[position] = self.health[position].after(check, outcome.status)
+        if self._undecided and (self._is_proving or health.failed(check) or health.passes >= check.successes):
+            self._undecided = tuple(other for other in self._undecided if other != position)
         self._outputs[position] = outcome.output
         self._note_failure(now)
         if outcome.status == "critical":
@@ -163,6 +185,8 @@ class CheckedInstance(_Subject):
 
     def evaluate(self, now: float) -> Verdict | None:
         """Return a verdict if the stored status does not match the checks."""
+        if self._is_proving and self._undecided:
+            return None
         spec = self.record.spec
         pairs = list(zip(self.health, self.checks, strict=True))
         remove = any(health.failed(check) and check.on_failure == "deregister" for health, check in pairs)
@@ -205,12 +229,17 @@ class CheckedConsul(_Subject):
         """Return the target of the check."""
         return self.record.check.target
 
-    def start(self) -> float:
+    @property
+    def status(self) -> Status | None:
+        """The status of the check, or ``None`` while that only repeats the stored one."""
+        return None if self._output is None else self.health[0].status
+
+    def start(self, *, proving: bool = False) -> float:
         """Start from the stored status. Return the longest delay of the first probe.
 
-        As in Consul, the thresholds do not apply to the first result of a new check.
+        The thresholds do not apply to the first result of a check that has to prove itself or, as in Consul, is new.
         """
-        record, is_new = self.record, not self.record.output
+        record, is_new = self.record, proving or not self.record.output
         counts = (record.check.successes - 1, record.check.failures - 1) if is_new else (0, 0)
         self.health = [Health(record.status != "critical", *counts, record.status == "warning")]
         self.failing_since_s = self._output = self._write_output_at_s = None

@@ -24,7 +24,7 @@ TTL_MS: Final = 12_000
 """The TTL of a liveness lease. A new leader restarts it, so with an election a dead host is detected within 15 s."""
 HEARTBEAT_S: Final = 3.0
 FILE_CLIENT: Final = "0.0.0.0"  # noqa: S104
-"""The client address with which an edge forwards the definitions in its own files. No connection has it."""
+"""The client address with which an edge sends its own definitions and corrections. No connection has it."""
 LOCALITY_RULE: Final = "must be REGION or REGION/ZONE, each a DNS label, such as eu-west/a"
 
 Role = Literal["node", "edge"]
@@ -46,6 +46,8 @@ class AgentInfo(msgspec.Struct, frozen=True):
         id: a UUID that tells two agents of one name apart; empty to derive it from the name.
         url: the advertised URL of its API.
         locality: ``REGION/ZONE``, ``REGION`` or empty.
+        record, boot: the IDs of its host record and of the host's current boot. If both differ from the registered
+            ones, the host was replaced. Empty for an agent that keeps no record.
     """
 
     name: str
@@ -57,6 +59,8 @@ class AgentInfo(msgspec.Struct, frozen=True):
     version: str = ""
     datacenter: str = consul_names.DATACENTER
     locality: str = ""
+    record: str = ""
+    boot: str = ""
 
     @property
     def position(self) -> Position:

@@ -1,1 +1,4 @@
-"""Service and check definitions from the files of an agent. See ``docs/guides/service-files.md``."""
+"""The services of an agent's host: those in its files, and those that its clients registered.
+
+See ``docs/guides/service-files.md`` and ``docs/guides/agents.md``.
+"""

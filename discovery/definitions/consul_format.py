@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
+from discovery.api.agents.entries import Kind, Name
 from discovery.api.consul.protocol import check_definition, known_fields, names, parsing
 from discovery.api.consul.protocol.request import ConsulError, fold_keys, reject, string_field
 from discovery.checks.results import Script
 from discovery.core.agents import LIVENESS_CHECK
-from discovery.definitions.model import Definition, InvalidFile, Kind, Name
+from discovery.definitions.model import Definition, InvalidFile
 
 _KINDS: Final[dict[str, Kind]] = {"service": "service", "services": "service", "check": "check", "checks": "check"}
 _OBJECTS: Final = ("meta", "weights", "header", "taggedaddresses", "locality", "connect", "proxy", "sidecarservice")

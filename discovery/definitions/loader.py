@@ -11,8 +11,9 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from discovery.api.agents.entries import Name
 from discovery.definitions import consul_format, toml_format
-from discovery.definitions.model import Definition, Directory, InvalidFile, Name
+from discovery.definitions.model import Definition, Directory, InvalidFile
 
 SUFFIXES: Final = (".json", ".hcl", ".toml")
 FILES_MAX: Final = 1_000

@@ -2,24 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal, NamedTuple
+from typing import Any
 
 import msgspec
 
+from discovery.api.agents.entries import Name
 from discovery.checks.results import Script
-
-Kind = Literal["service", "check"]
-
-
-class Name(NamedTuple):
-    """The identity of a service or check on its agent."""
-
-    kind: Kind
-    id: str
-
-    def __str__(self) -> str:
-        """Describe it for the log."""
-        return f"{self.kind} {self.id!r}"
 
 
 class Definition(msgspec.Struct, frozen=True):

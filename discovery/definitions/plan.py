@@ -11,10 +11,11 @@ from typing import Final
 
 import msgspec
 
+from discovery.api.agents.entries import Name
 from discovery.api.consul.protocol import names, records
 from discovery.api.consul.protocol.records import CheckRecord, ServiceRecord
 from discovery.core import agents, consul_names
-from discovery.definitions.model import Definition, Name
+from discovery.definitions.model import Definition
 from discovery.model import KeyRecord
 from discovery.store import Store
 

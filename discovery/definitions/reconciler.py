@@ -1,4 +1,4 @@
-"""Keep the services and checks of an agent's files registered, and remove those that the files do not define."""
+"""Make the registry agree with an agent's host: with its service files, and with its record."""
 
 from __future__ import annotations
 
@@ -6,14 +6,16 @@ import asyncio
 import contextlib
 import itertools
 import logging
-from collections.abc import Awaitable, Callable, Iterator
-from typing import Final, Protocol
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final, Protocol, TypeVar
 
+from discovery.api.agents.entries import Correction, Name, Outcome
 from discovery.api.consul.protocol.request import ConsulError
 from discovery.checks.scripts import Scripts
 from discovery.core.agents import AgentInfo
 from discovery.definitions import plan
-from discovery.definitions.model import Definition, Directory, Name
+from discovery.definitions.host import Host
+from discovery.definitions.model import Definition, Directory
 from discovery.errors import ClientError, ConfigError, OutcomeUnknown, Overloaded, RegistryError
 from discovery.store import Store
 
@@ -21,6 +23,8 @@ log: Final = logging.getLogger(__name__)
 
 POLL_S: Final = 1.0
 STARTUP_POLL_S: Final = 0.1
+"""The pause until the first pass has succeeded, and while the agent is out of contact."""
+PASS_INTERVAL_S: Final = 0.02
 REFUSAL_RETRY_S: Final = 10.0
 SCAN_INTERVAL_S: Final = 300.0
 """A scan of the store also finds a registration that timed out, and was applied after its file had been removed."""
@@ -28,6 +32,7 @@ OUTAGE_WARNING_S: Final = 30.0
 RELOAD_WAIT_S: Final = 10.0
 CONCURRENT_REGISTRATIONS_MAX: Final = 16
 _IGNORED_KEYS_SHOWN: Final = 30
+T = TypeVar("T")
 
 
 class Transport(Protocol):
@@ -49,17 +54,23 @@ class Transport(Protocol):
     async def deregister(self, name: Name, token: str) -> None:
         """Remove an entry if it exists and is still from this agent's files."""
 
+    async def correct(self, correction: Correction, token: str) -> Outcome:
+        """Apply a correction, also before the agent has registered, and wait until the local state shows it."""
+
 
 class Reconciler:
-    """The definitions of one agent. Run :meth:`run` as a task.
+    """The sender of one agent's definitions and corrections. Run :meth:`run` as a task.
 
     Args:
-        load: reads the directory; called in a thread.
+        load: reads the directory; called in a thread. ``None`` if the agent has none.
         scripts: receives the commands of script checks.
     """
 
-    def __init__(self, load: Callable[[], Directory], transport: Transport, scripts: Scripts) -> None:
+    def __init__(
+        self, load: Callable[[], Directory] | None, host: Host, transport: Transport, scripts: Scripts
+    ) -> None:
         self._load = load
+        self._host = host
         self._transport = transport
         self._scripts = scripts
         self._directory: Directory | None = None
@@ -70,15 +81,22 @@ class Reconciler:
         self._scan_at_s = 0.0
         self._tokens: dict[Name, str] = {}  # outlive their definitions until these are deregistered
         self._refusals: dict[Name, tuple[str, float]] = {}  # the logged reason, and when to try again
-        self._reload_requested = asyncio.Event()
+        self._over_quota: dict[Name, float] = {}  # when to send their corrections again
+        self._reload_requested = False
         self._reloaded = asyncio.Event()
-        scripts.complete = False
+        self._wake = asyncio.Event()
+        host.wake = self._wake.set
+        scripts.complete = load is None
         self.reload()
 
     def reload(self) -> None:
         """Read the directory again soon."""
+        if self._load is None:
+            self._reloaded.set()
+            return
         self._reloaded.clear()
-        self._reload_requested.set()
+        self._reload_requested = True
+        self._wake.set()
 
     async def wait_reloaded(self) -> None:
         """Wait until the directory has been read and, unless there is an outage, applied.
@@ -102,22 +120,25 @@ class Reconciler:
         clock = asyncio.get_running_loop().time
         warn_at_s = clock() + OUTAGE_WARNING_S
         while True:
-            if self._reload_requested.is_set():
-                self._reload_requested.clear()
+            self._wake.clear()
+            if self._reload_requested and self._load is not None:
+                self._reload_requested = False
                 self._accept(await asyncio.to_thread(self._load))
             try:
                 await self.reconcile(clock())
                 warn_at_s = clock() + OUTAGE_WARNING_S
             except RegistryError as error:
-                if clock() >= warn_at_s:
+                if clock() >= warn_at_s and self._load is not None:
                     log.warning("cannot apply the service files, will retry: %s", error.detail)
                     warn_at_s = float("inf")
-            if not self._reload_requested.is_set():
+            if not self._reload_requested:
                 self._reloaded.set()
-            is_starting = self._view is None and clock() < warn_at_s < float("inf")
+            is_starting = self._load is not None and self._view is None and clock() < warn_at_s < float("inf")
+            is_apart = self._host.is_enabled and not self._host.record.in_contact
+            await asyncio.sleep(PASS_INTERVAL_S)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(STARTUP_POLL_S if is_starting else POLL_S):
-                    await self._reload_requested.wait()
+                async with asyncio.timeout(STARTUP_POLL_S if is_starting or is_apart else POLL_S):
+                    await self._wake.wait()
 
     def _accept(self, directory: Directory) -> None:
         """Adopt what was read. With an invalid file, that happens only at start-up, and then nothing is removed."""
@@ -137,18 +158,57 @@ class Reconciler:
 
     async def reconcile(self, now: float) -> None:
         """Register and remove whatever is due. Raises RegistryError during an outage."""
-        assert self._directory is not None
-        transport, definitions = self._transport, self._directory.definitions
+        host = self._host
+        if host.may_regain_contact:
+            await self._transport.catch_up()
+            host.regain_contact()
+        self._over_quota = {name: retry_at_s for name, retry_at_s in self._over_quota.items() if now < retry_at_s}
+        due = [correction for correction in host.corrections() if correction.name not in self._over_quota]
+        await _send_all(due, lambda correction: correction.action, lambda correction: self._correct(correction, now))
+        if self._directory is not None:
+            await self._apply_files(self._directory, now)
+
+    # The record
+
+    async def send_removals(self) -> None:
+        """Send the deregistrations that the agent has accepted. Call this before it registers, which would revive them.
+
+        Raises RegistryError during an outage.
+        """
+        due = [item for item in self._host.record.removals() if item.history == self._transport.store.history]
+        await _send_all(due, lambda correction: correction.action, lambda correction: self._correct(correction, 0.0))
+
+    async def _correct(self, correction: Correction, now: float) -> None:
+        """Send a correction. After a refusal the agent gives up the entry, so that its client learns of the loss."""
+        host, name = self._host, correction.name
+        async with host.correcting(correction) as is_due:
+            if not is_due:
+                return
+            sent_s, token = host.clock(), host.token(name) if correction.action == "restore" else ""
+            outcome: Outcome | None = None
+            try:
+                outcome = await self._transport.correct(correction, token)
+            except (ConsulError, ClientError) as error:
+                reason = error.text if isinstance(error, ConsulError) else error.detail
+                log.warning("cannot %s %s for this host, leaving it to its client: %s", correction.action, name, reason)
+            host.corrected(correction, outcome, sent_s)
+        if outcome == "full":
+            self._over_quota[name] = now + REFUSAL_RETRY_S
+        elif outcome == "done" and correction.action != "report":
+            log.info("%s %s to match this host", "restored" if correction.action == "restore" else "removed", name)
+
+    # The files
+
+    async def _apply_files(self, directory: Directory, now: float) -> None:
+        transport, definitions = self._transport, directory.definitions
         view = plan.View.of(transport.store, transport.agent())
         if view != self._view or now >= self._scan_at_s:
-            await self._scan(self._directory, view)
+            await self._scan(directory, view)
             self._scan_at_s = now + SCAN_INTERVAL_S
         due = [item for item in definitions if self._is_due(view, item)]
         released = plan.released(transport.store, view, due)
-        for batch in _batches([item for item in due if item.name in self._unsent or item.service_id not in released]):
-            outcomes = await asyncio.gather(*(self._send(item, now) for item in batch), return_exceptions=True)
-            for error in filter(None, outcomes):
-                raise error
+        due = [item for item in due if item.name in self._unsent or item.service_id not in released]
+        await _send_all(due, lambda item: item.name.kind, lambda item: self._send(item, now))  # services, then checks
         for name in sorted(self._obsolete, reverse=True):  # services first, so that none is left without its checks
             if await self._attempt(name, f"deregister {name}, which no file defines", self._deregister, name, now):
                 self._obsolete.discard(name)
@@ -221,8 +281,9 @@ class Reconciler:
         log.info("deregistered %s, which no file defines", name)
 
 
-def _batches(definitions: list[Definition]) -> Iterator[list[Definition]]:
-    """Yield the definitions to send concurrently, so that they share Raft entries. A check waits for its service."""
-    for _, group in itertools.groupby(definitions, lambda definition: definition.name.kind):
+async def _send_all(items: Iterable[T], phase: Callable[[T], str], send: Callable[[T], Awaitable[None]]) -> None:
+    """Send the adjacent items of a phase concurrently, so that they share Raft entries. Raises the first error."""
+    for _, group in itertools.groupby(items, phase):
         while batch := list(itertools.islice(group, CONCURRENT_REGISTRATIONS_MAX)):
-            yield batch
+            for error in filter(None, await asyncio.gather(*map(send, batch), return_exceptions=True)):
+                raise error

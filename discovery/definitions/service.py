@@ -1,4 +1,4 @@
-"""The service files of a node or an edge, which may have none."""
+"""The parts with which a node or an edge keeps the services of its host registered."""
 
 from __future__ import annotations
 
@@ -6,38 +6,42 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 
-from discovery.checks.scripts import Scripts
+from discovery.checks.runner import Runner
 from discovery.config.schema import Config
 from discovery.definitions import loader
+from discovery.definitions.host import Host
 from discovery.definitions.reconciler import Reconciler, Transport
+from discovery.lease.leadership import BackgroundTasks
 
 
-class ServiceFiles:
-    """A :class:`Reconciler` for ``services_dir``. Without that option, it does nothing.
+class LocalServices:
+    """A :class:`Reconciler` for the agent's record and its ``services_dir``, connected to its checks.
 
     Args:
-        reload_config: asks the supervisor to reload, which leads to a call of :meth:`reload`.
+        reload_config: asks the supervisor to reload, which leads to a call of :meth:`Reconciler.reload`.
     """
 
     def __init__(
-        self, config: Config, transport: Transport, scripts: Scripts, reload_config: Callable[[], Awaitable[None]]
+        self,
+        config: Config,
+        host: Host,
+        transport: Transport,
+        checks: Runner,
+        reload_config: Callable[[], Awaitable[None]],
     ) -> None:
-        load = partial(loader.load, Path(config.services_dir), config.datacenter)
-        self._reconciler = Reconciler(load, transport, scripts) if config.services_dir else None
+        load = partial(loader.load, Path(config.services_dir), config.datacenter) if config.services_dir else None
+        self.reconciler = Reconciler(load, host, transport, checks.scripts)
+        self._host = host
         self._reload_config = reload_config
+        host.prove, checks.on_result = checks.prove, host.probed
 
-    async def run(self) -> None:
-        """Keep the definitions registered until canceled."""
-        if self._reconciler is not None:
-            await self._reconciler.run()
-
-    def reload(self) -> None:
-        """Read the files again after SIGHUP."""
-        if self._reconciler is not None:
-            self._reconciler.reload()
+    def start(self, tasks: BackgroundTasks) -> None:
+        """Start the background tasks."""
+        tasks.spawn("reconciler", self.reconciler.run())
+        tasks.spawn("host record", self._host.watch())
+        tasks.spawn("saving the host record", self._host.save_regularly())
 
     async def request_reload(self) -> None:
         """Reload the configuration and the files for a client of the API. Raises ConfigError, OutcomeUnknown."""
         await self._reload_config()
-        if self._reconciler is not None:
-            await self._reconciler.wait_reloaded()
+        await self.reconciler.wait_reloaded()

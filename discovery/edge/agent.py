@@ -108,8 +108,8 @@ class ClusterClient:
     async def register(self, agent: AgentInfo) -> str:
         """Register the agent and return its registration. Raises RegistryError."""
         fields = msgspec.structs.asdict(agent)
-        if not agent.locality:
-            del fields["locality"]  # nodes before release 0.6 reject the field
+        if not agent.record:
+            del fields["record"], fields["boot"]  # nodes of release 0.7 reject the fields
         body = await self._send("PUT", f"/api/v1/agents/{agent.name}", msgspec.json.encode(fields))
         try:
             return msgspec.json.decode(body, type=Registration).registration

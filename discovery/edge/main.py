@@ -33,10 +33,12 @@ from discovery.api.edge.upstream import Upstream
 from discovery.config.schema import Config
 from discovery.core import feature_levels
 from discovery.core.agents import AgentInfo
-from discovery.definitions.service import ServiceFiles
+from discovery.definitions import record_file
+from discovery.definitions.host import Host
+from discovery.definitions.service import LocalServices
 from discovery.edge import agent, checks
 from discovery.edge.feed_client import FeedClient
-from discovery.edge.local_files import EdgeTransport
+from discovery.edge.local_services import EdgeTransport
 from discovery.edge.replica import Replica
 from discovery.errors import ConfigError, CorruptData, NotApplied
 from discovery.feed import edge_frames
@@ -230,7 +232,10 @@ class Edge:
         self._cluster = agent.ClusterClient(
             config.edge.follow, self._feed_client.is_usable, self._token, lambda: self._replica.store.revision
         )
-        self._frontend.set_agent(msgspec.structs.replace(self._frontend.agent, id=agent.load_id(Path(config.data_dir))))
+        file = record_file.RecordFile(Path(config.data_dir), config.id, record_file.boot_id())
+        self._host = Host(file, self._replica, self._hub.override, self._token)
+        description = msgspec.structs.replace(self._frontend.agent, id=agent.load_id(Path(config.data_dir)))
+        self._frontend.set_agent(self._host.identify(description))
         self._has_address = bool(config.agent.address)
         self._agent_loop = AgentLoop(self._describe, self._cluster)
         self._checks = checks.create(self._replica, config, self._address, self._post_results, self._on_fatal)
@@ -239,8 +244,9 @@ class Edge:
             self._replica, self._upstream, self._agent_loop, lambda: self._frontend.agent, self._token,
             lambda: self._feed_client.following and self._feed_client.synced.is_set(),
         )  # fmt: skip
-        self._files = ServiceFiles(config, transport, self._checks.scripts, control.request_reload)
-        self._frontend.request_reload = self._files.request_reload
+        self._services = LocalServices(config, self._host, transport, self._checks, control.request_reload)
+        self._agent_loop.prepare = self._services.reconciler.send_removals
+        self._frontend.request_reload = self._services.request_reload
         self._xds = self._xds_server() if settings.xds_fds else None
 
     def _xds_server(self) -> XdsServer:
@@ -292,7 +298,7 @@ class Edge:
         self._tasks.spawn("freshness", self._publish_freshness_loop())
         self._tasks.spawn("cluster changes", self._register_on_change_loop())
         self._tasks.spawn("api", self._start_api())
-        self._tasks.spawn("service files", self._files.run())
+        self._services.start(self._tasks)
         self._tasks.spawn("saving", self._save_loop())
         gc.collect()
         gc.freeze()
@@ -308,7 +314,7 @@ class Edge:
         if self._frontend.cert_reloader is not None:
             self._frontend.cert_reloader.request_reload()
         self._frontend.reload(settings, "edge")
-        self._files.reload()
+        self._services.reconciler.reload()
 
     def _samples(self) -> Iterator[Sample]:
         client = self._feed_client
@@ -353,7 +359,7 @@ class Edge:
                 await self._feed_client.synced.wait()
         has_certificate = bool(os.environ.get(client_tls.CERT_VARIABLE))
         link = Link(self._upstream, self._agent_loop, self._token, self._replica.caught_up, has_certificate)
-        await self._frontend.start(streams=self._xds, link=link)
+        await self._frontend.start(streams=self._xds, link=link, record=self._host)
         if self._xds is not None:
             listeners = [socket.socket(fileno=fd) for fd in self._settings.xds_fds]
             await self._xds.start(listeners, self._frontend.tls_context())
@@ -376,7 +382,8 @@ class Edge:
         self._tasks.cancel()
         await self._frontend.finish_requests()
         self._cluster_tasks.cancel()
-        await asyncio.gather(self._state_file.save(self._replica), self._agent_loop.renew_last(), self._checks.stop())
+        saving = (self._state_file.save(self._replica), self._host.save())
+        await asyncio.gather(*saving, self._agent_loop.renew_last(), self._checks.stop())
         await self._cluster.close()
         await self._hub.stop()
         self._control.close()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from discovery.api.consul.backend import agent_membership
@@ -43,8 +43,9 @@ class NodeAgent:
         registry.consensus().on_request(_DATACENTER, lambda peer, payload: agent.datacenter.encode())
         registry.waiting.listeners.append(self)
 
-    def start(self) -> None:
-        """Register as soon as the feature level allows it, and keep renewing."""
+    def start(self, prepare: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Register as soon as the feature level allows it, and keep renewing. See :attr:`AgentLoop.prepare`."""
+        self._loop.prepare = prepare
         self._tasks.spawn("agent", self._loop.run())
 
     async def stop(self) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final, Protocol
 
 import msgspec
@@ -31,7 +31,7 @@ RETRY_S: Final = 0.25
 RETRY_S_MAX: Final = 1.0
 UNSUPPORTED_RETRY_S: Final = 10.0
 """The pause after a refusal that only an operator can resolve."""
-LOCALITY_RETRY_RENEWALS: Final = 3
+RECORD_RETRY_RENEWALS: Final = 3
 LAST_RENEWAL_TIMEOUT_S: Final = 1.0
 READY_WAIT_S: Final = 2.0
 
@@ -53,6 +53,7 @@ class AgentLoop:
         describe: returns the description, or ``None`` while it is too early to register. A change is registered.
 
     Attributes:
+        prepare: awaited before each registration. It raises RegistryError to postpone that.
         refusal: why the cluster refuses this agent, with the remedy; empty if it does not.
     """
 
@@ -61,9 +62,10 @@ class AgentLoop:
         self._transport = transport
         self._agent: AgentInfo | None = None
         self._registration = ""
-        self._locality_retry_in = 0  # renewals; 0 if the locality is registered
+        self._record_retry_in = 0  # renewals; 0 if the ID of the record is registered
         self._decided = asyncio.Event()
         self._wake = asyncio.Event()
+        self.prepare: Callable[[], Awaitable[None]] | None = None
         self.refusal = ""
 
     @property
@@ -116,11 +118,13 @@ class AgentLoop:
         if self._registration and agent == self._agent:
             try:
                 await self._transport.renew(agent.name, self._registration)
-                await self._retry_locality(agent)
+                await self._retry_record(agent)
                 return HEARTBEAT_S
             except NotFound:
                 logger.info("the registration of agent %s was lost; registering again", agent.name)
                 self._registration = ""
+        if self.prepare is not None:
+            await self.prepare()
         self._registration, self._agent = await self._register(agent), agent
         self.refusal = ""
         self._decided.set()
@@ -128,26 +132,25 @@ class AgentLoop:
         return HEARTBEAT_S
 
     async def _register(self, agent: AgentInfo) -> str:
-        """Register the agent, and leave out its locality if the node is of a release that rejects the field."""
-        self._locality_retry_in = 0
+        """Register the agent, and leave out the ID of its record if the node is of a release that rejects it."""
+        self._record_retry_in = 0
         try:
             return await self._transport.register(agent)
         except InvalidInput:
-            if not agent.locality:
+            if not agent.record:
                 raise
-        registration = await self._transport.register(msgspec.structs.replace(agent, locality=""))
-        logger.warning("the cluster does not accept this agent's locality yet; upgrade its nodes")
-        self._locality_retry_in = LOCALITY_RETRY_RENEWALS
+        registration = await self._transport.register(msgspec.structs.replace(agent, record="", boot=""))
+        self._record_retry_in = RECORD_RETRY_RENEWALS
         return registration
 
-    async def _retry_locality(self, agent: AgentInfo) -> None:
-        """Offer the locality again after every few renewals, if the cluster has rejected it."""
-        if self._locality_retry_in != 1:
-            self._locality_retry_in = max(0, self._locality_retry_in - 1)
+    async def _retry_record(self, agent: AgentInfo) -> None:
+        """Offer the ID of the record again after every few renewals, if the cluster has rejected it."""
+        if self._record_retry_in != 1:
+            self._record_retry_in = max(0, self._record_retry_in - 1)
             return
-        self._locality_retry_in = LOCALITY_RETRY_RENEWALS
+        self._record_retry_in = RECORD_RETRY_RENEWALS
         with contextlib.suppress(InvalidInput):
-            self._registration, self._locality_retry_in = await self._transport.register(agent), 0
+            self._registration, self._record_retry_in = await self._transport.register(agent), 0
 
     def _on_refusal(self, error: RegistryError) -> float:
         """Log a refusal once, and return the seconds until the next attempt."""

@@ -23,6 +23,7 @@ from discovery.api.http import tls
 from discovery.api.http.request_guard import zone_patterns
 from discovery.api.http.server import Server
 from discovery.api.join.authority import Authority
+from discovery.api.local_clients import Host
 from discovery.api.request.context import Registry
 from discovery.checks.allowlist import Allowlist
 from discovery.config.schema import AUTO, Config
@@ -85,6 +86,7 @@ class Frontend:
         streams: XdsStats | None = None,
         link: Link | None = None,
         authority: Authority | None = None,
+        record: Host | None = None,
     ) -> None:
         """Serve on the sockets inherited from the supervisor. The arguments are passed to :mod:`discovery.api.app`."""
         config = self._settings.config
@@ -97,6 +99,7 @@ class Frontend:
             allowed=allowlist,
             link=link,
             authority=authority,
+            host=record,
             reload=self.request_reload,
             names=accepted_names(self._settings) | host.names(),
             agent=self.agent,

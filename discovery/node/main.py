@@ -29,7 +29,9 @@ from discovery.api.consul.backend.check_reaper import CheckReaper
 from discovery.config.schema import Config
 from discovery.config.validation import read_secret
 from discovery.core.feature_levels import UnsupportedFeatureLevel, supported
-from discovery.definitions.service import ServiceFiles
+from discovery.definitions import record_file
+from discovery.definitions.host import Host
+from discovery.definitions.service import LocalServices
 from discovery.dns.zone.settings import Settings as DnsSettings
 from discovery.errors import ConfigError, CorruptData, DiskFull
 from discovery.feed.connection import reject_update
@@ -43,8 +45,8 @@ from discovery.node.certificates import Certificates
 from discovery.node.control import Control, WorkerList
 from discovery.node.dns_updates import UpdateHandler
 from discovery.node.frontend import Frontend, report_liveness
+from discovery.node.local_services import NodeTransport
 from discovery.node.relocation import Relocator
-from discovery.node.service_files import NodeTransport
 from discovery.node.sync_reaper import SyncReaper
 from discovery.raft.core.syncobj_patch import verify_source
 from discovery.raft.driver import abort_process
@@ -91,20 +93,23 @@ class Node:
         self._bootstrap = Bootstrap(self._registry, self._raft, Path(settings.config.data_dir), settings.config.restore)
         self._self_registration = _create_self_registration(settings, self._registry)
         self._frontend = Frontend(settings, self._registry, self._certificates.renewer)
+        file = record_file.RecordFile(Path(settings.config.data_dir), settings.config.id, record_file.boot_id())
+        self._host = Host(file, self._registry, self._hub.override)
+        self._frontend.set_agent(self._host.identify(self._frontend.agent))
         self._agent = NodeAgent(self._registry, self._frontend.agent, abort_process)
         self._checks = checks.create(
             self._registry, settings.config, lambda: self._frontend.agent.address, abort_process
         )
         self._registry.samples.append(self._checks.samples)
-        self._files = self._service_files()
-        self._frontend.request_reload = self._files.request_reload
+        self._services = self._local_services()
+        self._frontend.request_reload = self._services.request_reload
         self._xds = self._xds_server() if settings.xds_fds else None
 
-    def _service_files(self) -> ServiceFiles:
+    def _local_services(self) -> LocalServices:
         config = self._settings.config
         authorizer = auth.make_authorizer(self._registry, config.http.anonymous, self._frontend.local_token)
         transport = NodeTransport(self._registry, self._frontend.agent, self._checks.allowlist, authorizer)
-        return ServiceFiles(config, transport, self._checks.scripts, self._control.request_reload)
+        return LocalServices(config, self._host, transport, self._checks, self._control.request_reload)
 
     def _open_raft(self, config: RaftConfig) -> Raft:
         """Open the Raft node, waiting briefly for a killed predecessor to release the data directory."""
@@ -147,7 +152,7 @@ class Node:
             self._spawn("backups", backups.run())
         if self._self_registration is not None:
             self._spawn("self-registration", self._self_registration.run())
-        self._spawn("service files", self._files.run())
+        self._services.start(self._tasks)
         self._spawn("consul", CheckReaper(self._registry).run())
         self._spawn("locality", Relocator(self._registry).run())
         self._spawn("sync settings", SyncReaper(self._registry).run())
@@ -174,12 +179,14 @@ class Node:
         self._control.listen(self._set_workers, self._reload)
         await self._raft.start([socket.socket(fileno=settings.raft_fd)])
         await self._registry.start()
-        self._agent.start()  # early, because its lease has been running since the last process stopped
+        # early, because its lease has been running since the last process stopped
+        self._agent.start(self._services.reconciler.send_removals)
         # start only now, because reading the data directory has no time limit
         self._spawn("liveness", report_liveness(self._liveness))
         if self._raft.cluster:  # a new node starts its API at once, so that the API can report what it is waiting for
             await self._registry.current.wait()
-        await self._frontend.start(self._checks.allowlist, self._xds, authority=self._certificates.authority)
+        authority = self._certificates.authority
+        await self._frontend.start(self._checks.allowlist, self._xds, authority=authority, record=self._host)
         if self._xds is not None:
             await self._xds.start([socket.socket(fileno=fd) for fd in settings.xds_fds], self._frontend.tls_context())
             self._spawn("xds", self._xds.watch())
@@ -203,7 +210,7 @@ class Node:
             self._certificates.renewer.request_check()
         self._reload_certificates()
         self._frontend.reload(settings, "node")
-        self._files.reload()
+        self._services.reconciler.reload()
 
     def _xds_server(self) -> XdsServer:
         # imported at start-up, and only if xDS is enabled, because HTTP/2 costs memory
@@ -239,7 +246,7 @@ class Node:
         if self._self_registration is not None:
             await self._self_registration.leave()
         await self._frontend.finish_requests()
-        await self._agent.stop()
+        await asyncio.gather(self._agent.stop(), self._host.save())
         await self._checks.stop()  # late, because other nodes take over the checks only once this one is gone
         await self._raft.stop()
         await self._registry.stop()

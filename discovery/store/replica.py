@@ -29,12 +29,14 @@ class SideData(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     Args:
         events_floor: events up to this revision have been dropped.
+        granted: those of the leases that a client granted separately.
     """
 
     leases: tuple[LeaseTtl, ...] = ()
     brakes: tuple[BrakeState, ...] = ()
     events: tuple[Event, ...] = ()
     events_floor: int = 0
+    granted: tuple[int, ...] = ()
 
 
 def side_data(tables: Tables, groups: Sequence[Group]) -> SideData:
@@ -50,7 +52,8 @@ def side_data(tables: Tables, groups: Sequence[Group]) -> SideData:
             if isinstance(record, InstanceRecord | KeyRecord) and record.lease in tables.leases.records:
                 leases[record.lease] = tables.leases.records[record.lease].ttl_ms
     held = tuple((*key, held) for key, held in brakes.items())
-    return SideData(tuple(leases.items()), held, _events(tables, groups), tables.events.floor)
+    granted = tuple(lease for lease in leases if not tables.leases.records[lease].implicit)
+    return SideData(tuple(leases.items()), held, _events(tables, groups), tables.events.floor, granted)
 
 
 def _events(tables: Tables, groups: Sequence[Group]) -> tuple[Event, ...]:
@@ -77,9 +80,10 @@ def follow(tables: Tables, groups: Iterable[Group], side: SideData) -> list[Grou
     Raises:
         CorruptData: a group is missing or deletes a record that does not exist. The state must then be discarded.
     """
+    granted = set(side.granted)
     for lease, ttl_ms in side.leases:
         if lease not in tables.leases.records or tables.leases.records[lease].ttl_ms != ttl_ms:
-            tables.leases.replace(lease, tables.interner.ttls.intern(ttl_ms, []), implicit=True)
+            tables.leases.replace(lease, tables.interner.ttls.intern(ttl_ms, []), implicit=lease not in granted)
     if side.events_floor > tables.revision:
         tables.events.floor = side.events_floor
     tables.events.extend(list(side.events))

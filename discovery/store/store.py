@@ -33,6 +33,7 @@ from discovery.store.snapshot import reader
 from discovery.store.snapshot.writer import Snapshot
 from discovery.store.tables.agent_records import lease_agent
 from discovery.store.tables.brakes import policy_of
+from discovery.store.tables.departures import Cause
 from discovery.store.tables.idempotency import is_essential, is_read_only
 from discovery.store.tables.leases import LeaseRecord
 from discovery.store.tables.state import Tables
@@ -114,6 +115,11 @@ class Store:
     def restored(self) -> bool:
         """Whether the history started with a restore."""
         return self._tables.base > 0
+
+    @property
+    def base(self) -> int:
+        """The first revision of a restored or recovered history, or 0. Records up to it predate that history."""
+        return self._tables.base
 
     @property
     def revision(self) -> int:
@@ -234,6 +240,14 @@ class Store:
         """Return the instances that fail with an agent, sorted by namespace, service and ID."""
         table = self._tables.catalog
         return [record for names in sorted(table.local.get(agent, ())) if (record := table.instance(*names))]
+
+    def departure(self, spec: Instance) -> Cause | None:
+        """Return how a removed instance departed, if its agent must know. Edges do not have this."""
+        return self._tables.departures.cause(spec)
+
+    def is_drained(self, spec: Instance) -> bool:
+        """Return whether an operator's status applies to an instance with a lease, also a lost one."""
+        return (spec.namespace, spec.service, spec.id) in self._tables.drains
 
     def service(self, namespace: str, service: str) -> ServiceRecord | None:
         """Return the service's settings, or ``None``."""

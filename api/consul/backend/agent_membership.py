@@ -102,7 +102,8 @@ def plan_registration(catalog: CatalogPlan, node: NodeRecord, members: Collectio
     """Plan a registration. Raises Conflict.
 
     Returns:
-        False if the plan only removes the local services of the name's previous host, which must not come back to life.
+        False if the plan only prepares the registration. It removes the local services of the name's previous host, or
+        withdraws the check results from before a failure or a reboot. Neither must come back to life with the agent.
     """
     holder = node_named(node.name, catalog.plan.key(names.key(names.NODES, node.name)))
     alive = catalog.plan.key(liveness_key(node.name)) is not None
@@ -112,8 +113,13 @@ def plan_registration(catalog: CatalogPlan, node: NodeRecord, members: Collectio
         raise Conflict(
             f"the cluster has {limits.AGENTS_MAX} agents: remove failed ones with DELETE /api/v1/agents/NAME"
         )
-    if holder is not None and holder.role and holder.address != node.address and not _is_same_host(node, holder):
-        catalog.remove_local_services(node.name)
+    if holder is not None and holder.role:
+        has_rebooted = bool(node.boot and holder.boot) and node.boot != holder.boot
+        has_moved = holder.address != node.address and not _is_same_host(node, holder)
+        if has_moved or (has_rebooted and node.record != holder.record):
+            catalog.remove_local_services(node.name)
+        elif node.record and catalog.level >= feature_levels.CONVERGENCE and (has_rebooted or not alive):
+            catalog.distrust_checks(node.name)
         if not catalog.plan.empty:
             return False
     catalog.put_agent(node, TTL_MS)
@@ -131,7 +137,7 @@ async def register(registry: Registry, agent: AgentInfo, actor: str) -> str:
     id = agent.id or names.node_id(agent.name)
     node = NodeRecord(
         agent.name, address, id, meta=agent.meta, role=agent.role, url=agent.url, version=agent.version,
-        locality=placement.to_consul(agent.locality),
+        locality=placement.to_consul(agent.locality), record=agent.record, boot=agent.boot,
     )  # fmt: skip
     await registry.barrier()
     status = registry.status()

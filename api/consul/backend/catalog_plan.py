@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from discovery import limits, model
 from discovery.api.consul.backend import catalog_instance, takeover
 from discovery.api.consul.backend.catalog_view import CatalogView, lease_key, needs_lease
-from discovery.api.consul.backend.instance_plan import InstancePlan
+from discovery.api.consul.backend.instance_plan import NODE_SERVICES_PER_PLAN, InstancePlan
 from discovery.api.consul.backend.owner_index import Kind, OwnerIndex
 from discovery.api.consul.backend.ownership import Owner, endpoint, is_default_id
 from discovery.api.consul.backend.plan import Plan
@@ -28,6 +28,7 @@ from discovery.api.consul.protocol.records import (
     ACTIVE_KINDS,
     LIVENESS,
     MAINTENANCE,
+    UNPROVEN,
     CheckRecord,
     NodeRecord,
     ServiceRecord,
@@ -35,6 +36,7 @@ from discovery.api.consul.protocol.records import (
     check_at,
     encode,
     instance_of,
+    is_maintained_by,
     key_of,
     liveness_check,
     operator_check,
@@ -49,6 +51,7 @@ from discovery.core.health import Hold
 from discovery.model import Instance, Port
 from discovery.store import Store
 
+AGENT_GONE: Final = "its agent was removed or replaced"
 FORMER_OWNER_TTL_MS: Final = 600_000  # covers repeated deregistrations and the heartbeats that are still to come
 
 
@@ -197,7 +200,9 @@ class CatalogPlan:
         """Return whether all removals fit into the plan."""
         self.plan.keys(names.service_ids_prefix(node))  # guards against a concurrent registration on this node
         records = (record for record in self._view.services_of(node) if record.local or not only_local)
-        return all(self.instances.has_capacity() and self._remove_service(record) for record in records)
+        # The agent may yet return with its record, so its services must not count as deregistered.
+        cause: tuple[DeregisterReason, str] = ("check_failed", AGENT_GONE) if only_local else ("deregistered", "")
+        return all(self.instances.has_capacity() and self._remove_service(record, *cause) for record in records)
 
     # Agents. The caller of these methods checks permissions.
 
@@ -217,13 +222,25 @@ class CatalogPlan:
         if not (self._remove_services(name, only_local=True) and self._delete_checks("", name)):
             self.remainder = lambda catalog: catalog.remove_agent(name)
         elif (node := self.node(name)) is not None:
-            self._write_node(replace(node, role="", url="", version="", left=True), node)
+            self._write_node(replace(node, role="", url="", version="", record="", boot="", left=True), node)
             self._remove_if_left(name)
 
     def remove_local_services(self, name: str) -> None:
         """Remove the services that an agent's local clients registered."""
         if not self._remove_services(name, only_local=True):
             self.remainder = lambda catalog: catalog.remove_local_services(name)
+
+    def distrust_checks(self, name: str) -> None:
+        """Make the checks that an agent's host maintains critical, as far as they fit, until they have a new result."""
+        stored = CatalogView(Plan(self.plan.store))  # checks that stay as they are must not fill the plan with guards
+        services = ((record.label, instance_of(record)) for record in stored.services_of(name) if record.local)
+        for location in (("", name), *services):
+            for check in stored.checks_of(*location):
+                if self.plan.full or len(self.instances.affected) >= NODE_SERVICES_PER_PLAN:
+                    return
+                if is_maintained_by(check, name) and stored.current(check).status != "critical":
+                    self.plan.key(key_of(check))
+                    self._write_check(replace(check, status="critical", output=UNPROVEN, lease=0))
 
     def _remove_if_left(self, name: str) -> None:
         """Remove the node of a removed agent once it has no services."""
@@ -556,6 +573,15 @@ class CatalogPlan:
         if check.kind != "ttl":
             reject(f'CheckID "{check.id}" does not have associated TTL')
         self._write_result(check, self._leased(replace(check, status=status), check), output)
+
+    def replay(self, check: CheckRecord, status: Status, output: str) -> None:
+        """Record a report that an agent accepted for a TTL check.
+
+        It always gives the check a new revision, so that no earlier report can take effect after it.
+        """
+        updated = replace(check, status=status, output=output if self._store_outputs else "")
+        self.plan.delete(key_of(check))
+        self._write_check(self._leased(updated, check))
 
     def record_result(self, check: CheckRecord, status: Status, output: str) -> bool:
         """Record the result of an active check. A new output alone wakes no blocking query.

@@ -25,6 +25,7 @@ LIVENESS: Final = "serf"
 """The kind of an agent's ``serfHealth`` check. Like a TTL check it has a lease, but only its agent renews it."""
 LIVENESS_OUTPUT: Final = {"passing": "Agent alive and reachable", "critical": "Agent not live or unreachable"}
 EXPIRED: Final = "TTL expired"
+UNPROVEN: Final = "Waiting for a new result after the failure of the agent"
 ACTIVE_KINDS: Final = frozenset({"http", "tcp", "grpc", "alias"})
 LOCK_DELAY_MS_MAX: Final = 60_000
 """The same limit as in Consul."""
@@ -40,6 +41,7 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         left: the agent was removed. Its node lasts as long as it has services of remote clients.
         external: ``catalog/register`` created it at feature level 8. Older nodes show a passing ``serfHealth``.
         locality: in Consul's JSON form.
+        record, boot: as in :class:`discovery.core.agents.AgentInfo`.
         create, modify: the revisions of the key, filled in by :func:`read`.
     """
 
@@ -54,6 +56,8 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     left: bool = False
     external: bool = False
     locality: dict[str, str] = {}
+    record: str = ""
+    boot: str = ""
     create: int = 1
     modify: int = 1
 
@@ -288,12 +292,19 @@ def applicable(node_checks: Sequence[CheckRecord], record: ServiceRecord | None)
     return [check for check in node_checks if check.locality == "remote" or not _has_expired(check)]
 
 
+def is_maintained_by(check: CheckRecord, agent: str) -> bool:
+    """Return whether the results of a check come from an agent's host: it runs the check, or its clients report."""
+    if check.kind == "ttl":
+        return bool(check.label) or check.locality != "remote"
+    return check.agent == agent and (bool(check.label) or check.locality != "remote")
+
+
 def _has_failed(checks: Iterable[CheckRecord]) -> bool:
     return any(check.kind == LIVENESS and check.status == "critical" for check in checks)
 
 
 def _has_expired(check: CheckRecord) -> bool:
-    return (check.kind, check.status, check.output) == ("ttl", "critical", EXPIRED)
+    return check.status == "critical" and (check.output == UNPROVEN or (check.kind, check.output) == ("ttl", EXPIRED))
 
 
 def service_at(label: str, instance: str, stored: KeyRecord | None) -> ServiceRecord | None:

@@ -187,7 +187,7 @@ class ConsulRequest:
 
     async def raw_body(self, max_bytes: int = limits.HTTP_BODY_BYTES_MAX) -> bytes:
         """Read the body as bytes."""
-        return await read_body(self.call.app.bodies, self.call.request, max_bytes)
+        return self.call.body or await read_body(self.call.app.bodies, self.call.request, max_bytes)
 
     async def body(
         self, max_bytes: int = limits.HTTP_BODY_BYTES_MAX, *, known: KnownFields | None = None

@@ -19,6 +19,7 @@ from discovery.model import OWN_SERVICE, Instance, InstanceRecord, Service, Serv
 from discovery.store.apply.context import ApplyContext, check_revision, invalid, limit_reached, unknown_lease
 from discovery.store.apply.quotas import Growth, fits_any_registration
 from discovery.store.tables.catalog import ServiceState
+from discovery.store.tables.departures import INVOLUNTARY
 from discovery.store.tables.drains import Drain
 
 
@@ -264,6 +265,8 @@ def deregister(ctx: ApplyContext, command: Deregister) -> Result:
         return refusal
     if record is None:
         ctx.tables.drains.discard(names)
+        if ctx.level >= feature_levels.CONVERGENCE and command.reason not in INVOLUNTARY:
+            ctx.tables.departures.on_missing(*names)
         return ctx.written(dns=ctx.tables.catalog.index(ctx.tables.log.floor, *names))
     ctx.remove_instance(record, command.reason, None, command.detail)
     if record.lease:

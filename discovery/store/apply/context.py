@@ -23,6 +23,7 @@ import msgspec
 from discovery import limits
 from discovery.command import Failure, LeaseEffect, Written
 from discovery.core import feature_levels, sites
+from discovery.core.agents import liveness_key
 from discovery.core.validation import summary
 from discovery.errors import FieldError
 from discovery.model import (
@@ -115,6 +116,7 @@ class ApplyContext:
         if self.owner and self._catalog.find(spec.namespace, spec.service) is None:
             self._ledger.add(("services", spec.namespace, ""), spec.service, self.owner)
         before, after = self._catalog.put_instance(record)
+        self.tables.departures.on_registration(spec)
         if self.owner or self._ledger.owners:
             self._ledger.put(("instances", spec.namespace, spec.service), spec.id, self.owner, before, after)
         self._changes.append(Change("put", "instance", spec.namespace, spec.service, spec.id, record))
@@ -128,6 +130,9 @@ class ApplyContext:
         spec = record.spec
         size = self._catalog.remove_instance(record, self.revision)
         self.tables.drains.on_removal((spec.namespace, spec.service, spec.id), kind, self.time_ms)
+        if self.level >= feature_levels.CONVERGENCE and spec.agent and not spec.is_mirrored:
+            agent_failed = liveness_key(spec.agent) not in self.tables.keys.records
+            self.tables.departures.on_removal(spec, kind, agent_failed=agent_failed)
         if self._ledger.owners:
             self._ledger.remove(("instances", spec.namespace, spec.service), spec.id, size)
             if self._catalog.find(spec.namespace, spec.service) is None:

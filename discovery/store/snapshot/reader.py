@@ -33,6 +33,7 @@ from discovery.store.snapshot.writer import (
 )
 from discovery.store.tables.catalog import ServiceState, instance_size, settings_size
 from discovery.store.tables.changelog import ChangeLog
+from discovery.store.tables.departures import Departure
 from discovery.store.tables.drains import Drain
 from discovery.store.tables.interning import LoadInterner
 from discovery.store.tables.leases import LeaseRecord
@@ -107,6 +108,7 @@ class Loader:
             "tokens": self._tokens,
             "drains": self._drains,
             "owners": self._owners,
+            "departures": self._departures,
         }
 
     def load_rows(self, section: str, raw: msgspec.Raw) -> None:
@@ -253,6 +255,10 @@ class Loader:
                 return name, len(tables.idempotency.results[name].result)
             case _:
                 return name, len(tables.keys.records[name].value) + len(name)
+
+    def _departures(self, rows: list[Departure]) -> None:
+        for departure in rows:
+            self.tables.departures.put(departure)
 
     def _drains(self, rows: list[Drain]) -> None:
         for drain in rows:

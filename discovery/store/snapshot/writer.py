@@ -28,6 +28,7 @@ from discovery.model import (
     canonical_settings,
 )
 from discovery.store.tables.agent_records import is_own_key
+from discovery.store.tables.departures import Departure
 from discovery.store.tables.drains import Drain
 from discovery.store.tables.idempotency import StoredResult
 from discovery.store.tables.leases import LeaseRecord
@@ -106,10 +107,11 @@ SECTIONS: Final[dict[str, Any]] = {
     "tokens": Token,
     "drains": Drain,  # draining and maintenance statuses set by operators
     "owners": OwnerRow,  # the token that each record is charged to
+    "departures": Departure,  # the removals that agents must not undo
 }
 CONTENT: Final = ("namespaces", "services", "leases", "instances", "keys", "tokens", "drains")
 """The sections in a backup: the current data, without changes and events."""
-NODE_ONLY: Final = frozenset({"dedup", "drains", "staged", "owners"})
+NODE_ONLY: Final = frozenset({"dedup", "departures", "drains", "staged", "owners"})
 """The sections that are not sent to edges (read-only replicas)."""
 
 
@@ -118,6 +120,7 @@ class Snapshot:
 
     __slots__ = (
         "_brakes",
+        "_departures",
         "_drains",
         "_events",
         "_groups",
@@ -159,6 +162,7 @@ class Snapshot:
         self._owners = tables.ledger.copy_owners()
         self._staged: list[StagedRow] = _staged_rows(tables.staged)
         self._drains = tables.drains.rows()
+        self._departures = tables.departures.rows()
         self._tokens = [tables.tokens[name] for name in sorted(tables.tokens)]
         self._brakes: list[BrakeRow] = [
             (*key, brake.losses.copy(), sorted(brake.held.items()))
@@ -297,6 +301,7 @@ class Snapshot:
             "tokens": self._tokens,
             "drains": self._drains,
             "owners": owner_rows(self._owners, ordered),
+            "departures": self._departures,
         }
 
 

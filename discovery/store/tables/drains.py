@@ -49,6 +49,9 @@ class Drains:
         self._retained: dict[InstanceKey, Drain] = {}  # the instance lost its lease; oldest first
         self._retained_by_owner: dict[str, dict[InstanceKey, None]] = {}
 
+    def __contains__(self, key: InstanceKey) -> bool:
+        return key in self._registered or key in self._retained
+
     def rows(self) -> list[Drain]:
         """Return all drains, in an order from which :meth:`put` rebuilds the same table."""
         return [*self._registered.values(), *self._retained.values()]

@@ -8,6 +8,7 @@ from discovery.model import Group, Token
 from discovery.store.tables.brakes import Brakes
 from discovery.store.tables.catalog import Catalog
 from discovery.store.tables.changelog import ChangeLog, EventLog
+from discovery.store.tables.departures import Departures
 from discovery.store.tables.drains import Drains
 from discovery.store.tables.idempotency import IdempotencyTable
 from discovery.store.tables.interning import Interner
@@ -57,6 +58,7 @@ class Tables:
         base: the revision at which a backup was restored. Everything counts as changed at that revision.
         brakes: expired leases that are kept to preserve a service's ``min_healthy``.
         drains: ``draining`` and ``maintenance`` statuses set by operators.
+        departures: the removals that agents must not undo.
         ledger: the token that each record is charged to, for quotas.
         staged: a restore in progress.
     """
@@ -65,6 +67,7 @@ class Tables:
         "base",
         "brakes",
         "catalog",
+        "departures",
         "drains",
         "events",
         "history",
@@ -92,6 +95,7 @@ class Tables:
         self.leases = Leases()
         self.brakes = Brakes()
         self.drains = Drains()
+        self.departures = Departures()
         self.log = ChangeLog()
         self.events = EventLog()
         self.ledger = Ledger()

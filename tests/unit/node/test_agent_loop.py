@@ -94,20 +94,20 @@ async def test_readiness_does_not_hang_on_registration(monkeypatch: pytest.Monke
     assert (cluster.loop.registered, cluster.calls.empty()) == (False, True)
 
 
-async def test_locality_is_left_out_until_the_cluster_accepts_it() -> None:
+async def test_record_id_is_left_out_until_the_cluster_accepts_it() -> None:
     class OldCluster(Cluster):
         is_old = True
 
         async def register(self, agent: AgentInfo) -> str:
-            self._record(f"register {agent.locality}")
-            if self.is_old and agent.locality:
-                raise errors.InvalidInput("locality is not a known field")
-            return agent.locality or "none"
+            self._record(f"register {agent.record}")
+            if self.is_old and agent.record:
+                raise errors.InvalidInput("record is not a known field")
+            return agent.record or "none"
 
     cluster = OldCluster()
-    cluster.agent = AgentInfo("h4", "10.0.0.4", locality="eu/a")
-    renewals = ["renew none"] * agent_loop.LOCALITY_RETRY_RENEWALS
-    assert await cluster.run(len(renewals) + 3) == ["register eu/a", "register ", *renewals, "register eu/a"]
+    cluster.agent = AgentInfo("h4", "10.0.0.4", record="r1", boot="b1")
+    renewals = ["renew none"] * agent_loop.RECORD_RETRY_RENEWALS
+    assert await cluster.run(len(renewals) + 3) == ["register r1", "register ", *renewals, "register r1"]
     assert (cluster.loop.registered, cluster.loop.refusal) == (True, "")
     cluster.is_old = False
-    assert await cluster.run(len(renewals) + 6) == [*renewals, "register eu/a", *["renew eu/a"] * 5]
+    assert await cluster.run(len(renewals) + 6) == [*renewals, "register r1", *["renew r1"] * 5]

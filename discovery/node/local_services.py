@@ -1,4 +1,4 @@
-"""Register the service files of a node through its own registry."""
+"""Send the definitions and corrections of a node's host to its own registry."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from discovery.api import auth
+from discovery.api.agents import corrections
+from discovery.api.agents.entries import Correction, Name, Outcome
 from discovery.api.consul.agent_scope import AgentScope
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.catalog_writer import CatalogWriter
@@ -16,7 +18,7 @@ from discovery.api.consul.protocol.request import reject
 from discovery.checks.allowlist import Allowlist
 from discovery.core import acl, feature_levels
 from discovery.core.agents import AgentInfo, Caller
-from discovery.definitions.model import Definition, Name
+from discovery.definitions.model import Definition
 from discovery.definitions.plan import View
 from discovery.errors import NotApplied
 from discovery.node.frontend import LOOPBACK
@@ -89,6 +91,10 @@ class NodeTransport:
                     catalog.remove_service(record)
 
         await self._write(operation, "", per_agent=False)  # that scope covers both nodes
+
+    async def correct(self, correction: Correction, token: str) -> Outcome:
+        """Apply a correction. This node has authorized the entry before, so it needs no token."""
+        return await corrections.apply(self._registry, correction, self._caller, acl.FULL, self._agent.address)
 
     def _admit(self, check: CheckRecord) -> CheckRecord:
         level = self._registry.status().level

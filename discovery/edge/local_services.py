@@ -1,4 +1,4 @@
-"""Register the service files of an edge: it sends the requests that it would forward for a client on its host."""
+"""Send the definitions and corrections of an edge's host to a node, as it would forward a client's requests."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ import msgspec
 from aiohttp import hdrs
 
 from discovery import limits
+from discovery.api.agents.corrections import Receipt
+from discovery.api.agents.entries import Correction, Name, Outcome
 from discovery.api.caller import AGENT, AGENT_TOKEN, HOPS
 from discovery.api.consul.protocol.request import ConsulError
 from discovery.api.edge.upstream import HISTORY, Reply, Request, Upstream
 from discovery.api.request.context import CLIENT, REVISION
 from discovery.core.agents import FILE_CLIENT, AgentInfo
-from discovery.definitions.model import Definition, Name
+from discovery.definitions.model import Definition
 from discovery.edge.replica import Replica
 from discovery.errors import NotApplied
 from discovery.node.agent_loop import AgentLoop
@@ -63,31 +65,44 @@ class EdgeTransport:
         return self._describe()
 
     async def catch_up(self) -> None:
-        """Raise NotApplied unless the copy is current."""
+        """Wait until the copy is current. Raises NotApplied or Unavailable."""
         if not (self._is_following() and self._replica.staleness_ms() < limits.STALE_AFTER_S * 1000):
             raise NotApplied("this edge is not in sync with a node")
+        await self._replica.barrier()
 
     async def register(self, definition: Definition) -> None:
         """Register a service or a check."""
-        path = f"{definition.name.kind}/register"
-        await self._confirm(await self._send(path, msgspec.json.encode(definition.body), definition.token))
+        path = f"/v1/agent/{definition.name.kind}/register"
+        await self._confirm(await self._send("PUT", path, msgspec.json.encode(definition.body), definition.token))
 
     async def deregister(self, name: Name, token: str) -> None:
         """Remove an entry if it exists and is still from this edge's files."""
-        reply = await self._send(f"{name.kind}/deregister/{quote(name.id, safe='')}", b"", token)
+        reply = await self._send("PUT", f"/v1/agent/{name.kind}/deregister/{quote(name.id, safe='')}", b"", token)
         if reply.status != 404:
             await self._confirm(reply)
 
-    async def _send(self, path: str, body: bytes, token: str) -> Reply:
+    async def correct(self, correction: Correction, token: str) -> Outcome:
+        """Apply a correction."""
+        path = f"/api/v1/agents/{self._describe().name}/corrections"
+        reply = await self._send("POST", path, msgspec.json.encode(correction), token)
+        if reply.status >= 300:
+            error = reply.error()
+            raise NotApplied(error.detail) if reply.status in (408, 429) else error
+        await self._confirm(reply)
+        try:
+            return msgspec.json.decode(reply.body, type=Receipt).outcome
+        except msgspec.MsgspecError as error:
+            raise NotApplied(f"cannot decode the node's response: {error}") from None
+
+    async def _send(self, method: str, target: str, body: bytes, token: str) -> Reply:
         own = self._token()
-        headers: dict[str, str] = {CLIENT: f"{FILE_CLIENT} host", AGENT: self.agent().name, HOPS: self._hop}
+        headers: dict[str, str] = {CLIENT: f"{FILE_CLIENT} host", AGENT: self._describe().name, HOPS: self._hop}
         if own:
             headers[AGENT_TOKEN] = own
         if token or own:
             headers[hdrs.AUTHORIZATION] = f"Bearer {token or own}"
-        target = f"/v1/agent/{path}"
         return await self._upstream.send(
-            Request("PUT", target, headers, body, repeatable=True, history=lambda: self.store.history)
+            Request(method, target, headers, body, repeatable=True, history=lambda: self.store.history)
         )
 
     async def _confirm(self, reply: Reply) -> None:

@@ -1,0 +1,259 @@
+"""Apply the corrections with which an agent makes the registry agree with its host.
+
+An agent may remove its own entries and report their checks. To restore one, it needs the permission of the client that
+registered it, and the entry must not have been deregistered (:mod:`discovery.store.tables.departures`).
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from aiohttp import web
+from msgspec.structs import replace
+
+from discovery.api.agents import entries
+from discovery.api.agents.entries import Correction, Entry, Outcome
+from discovery.api.consul.backend.catalog_plan import CatalogPlan
+from discovery.api.consul.backend.catalog_writer import CatalogWriter, Registry
+from discovery.api.consul.protocol import names, records
+from discovery.api.consul.protocol.parsing import ServiceRegistration
+from discovery.api.consul.protocol.records import MAINTENANCE, CheckRecord, ServiceRecord
+from discovery.api.consul.protocol.request import ConsulError
+from discovery.api.request.context import JSON, VISIBLE, Call, permission_error
+from discovery.api.schema import codec, requests
+from discovery.api.schema.types import ANYTHING, TEXT, Body, Field, choice
+from discovery.command import Deregister, Register
+from discovery.core import acl, feature_levels
+from discovery.core.agents import FILE_CLIENT, Caller
+from discovery.core.health import Hold, hold_of
+from discovery.errors import Conflict, Forbidden, Overloaded, PreconditionFailed
+from discovery.lease.leadership import require_level
+from discovery.model import Instance, InstanceRecord
+
+_DETAIL: Final = "its host no longer has it"
+_decode: Final = msgspec.json.Decoder(Correction).decode
+
+
+class Receipt(msgspec.Struct):
+    """The outcome of a correction."""
+
+    outcome: Outcome
+
+
+async def post(call: Call) -> web.StreamResponse:
+    """Restore, remove or report an entry of an edge's host. Only that edge sends this."""
+    name, caller = requests.label("name", call.parameters["name"]), call.caller
+    BODY.read(call.body)
+    try:
+        correction = _decode(call.body)
+        msgspec.msgpack.encode(correction)  # numbers must fit into a command
+    except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:
+        codec.reject("body", "is malformed", str(error))
+    if (caller.agent, caller.address, caller.locality) != (name, FILE_CLIENT, "host"):
+        raise Forbidden(f"only the edge {name} itself may send its corrections")
+    try:
+        outcome = await apply(call.registry, correction, caller, call.access, call.actor)
+    except ConsulError as error:
+        raise Conflict(error.text) from None
+    return call.app.respond(200, codec.encode(Receipt(outcome)), JSON, {VISIBLE: "true"})
+
+
+async def apply(registry: Registry, correction: Correction, agent: Caller, access: acl.Access, actor: str) -> Outcome:
+    """Apply a correction, unless the entry has changed. It may be repeated.
+
+    Args:
+        access: the permissions of the client that registered the entry.
+
+    Raises:
+        RegistryError, ConsulError: as for a registration.
+    """
+    require_level(registry.status(), feature_levels.CONVERGENCE)
+    await registry.barrier()
+    try:
+        if correction.name.kind == "instance":
+            return await _correct_instance(registry, correction, agent.agent, access, actor)
+        writer = CatalogWriter(registry, actor, access if correction.action == "restore" else acl.FULL)
+        return await writer.run(lambda catalog: _plan(catalog, correction, agent))
+    except PreconditionFailed:
+        return "changed"
+    except Overloaded as error:
+        if not error.errors:  # only a quota names a field
+            raise
+        return "full"
+
+
+def _is_current(correction: Correction, history: str, stored: Entry | None, agent: str) -> bool:
+    """Return whether a correction is based on the stored entry, and may change it."""
+    if (correction.history, correction.created) != (history, 0 if stored is None else stored.created):
+        return False
+    return correction.action == "restore" or (stored is not None and stored.belongs_to(agent))
+
+
+def _require_own(correction: Correction, agent: str) -> None:
+    """Raise InvalidInput unless the entry to restore has the correction's name and belongs to the agent."""
+    entry, name = correction.entry, correction.name
+    if entry.instance is None:
+        is_valid = [("check", check.id, check.label) for check in entry.checks] == [(*name, "")] and not entry.service
+    elif (service := entry.service) is None:
+        is_valid = name == name.of_instance(*entries.location_of(entry.instance.spec))
+    else:
+        is_valid = name == ("service", service.id) and service.label == names.label(service.name)
+        is_valid = is_valid and service.node in (agent, names.CLUSTER_NODE) and bool(entry.instance.spec.addresses)
+    if not (is_valid and entry.belongs_to(agent)):
+        codec.reject("entry", f"must be the named entry, and belong to agent {agent}")
+
+
+# Native instances
+
+
+async def _correct_instance(
+    registry: Registry, correction: Correction, agent: str, access: acl.Access, actor: str
+) -> Outcome:
+    store = registry.store
+    stored = entries.read(store, agent, correction.name)
+    if not _is_current(correction, store.history, stored, agent):
+        return "changed"
+    old = None if stored is None else stored.instance
+    if correction.action != "restore":
+        if old is not None and correction.action == "remove":
+            removal = Deregister(*entries.location_of(old.spec), if_revision=old.mod_revision, detail=_DETAIL)
+            await registry.write(removal, actor=actor)
+        return "done"
+    _require_own(correction, agent)
+    record = correction.entry.instance
+    assert record is not None
+    _authorize(record.spec, access)
+    departure = None if old else store.departure(record.spec)
+    if departure == "deregistered":
+        return "gone"
+    # The store applies an operator's drain of a leased instance by itself, and keeps the given status for its end.
+    hold = None if record.lease and store.is_drained(record.spec) else departure or _known_hold(correction, old)
+    await registry.write(_registration(record, correction.entry.ttl_ms, hold, old), actor=actor)
+    return "done"
+
+
+def _authorize(spec: Instance, access: acl.Access) -> None:
+    needed: list[tuple[acl.Permission, acl.AccessTarget]] = [
+        ("register", acl.AccessTarget(spec.namespace, spec.service))
+    ]
+    checks = spec.checks.items if spec.checks else ()
+    needed += [("read", acl.AccessTarget(*check.alias[:2])) for check in checks if check.alias is not None]
+    for permission, target in needed:
+        if not access.allows(permission, target):
+            raise permission_error(access, permission, str(target))
+
+
+def _known_hold(correction: Correction, old: InstanceRecord | None) -> Hold | None:
+    """Return the hold that the backup has, or else the one that the agent saw before the restore."""
+    recorded = correction.entry.instance if correction.is_inherited else None
+    return next((hold for record in (old, recorded) if record and (hold := hold_of(record.spec.status))), None)
+
+
+def _registration(record: InstanceRecord, ttl_ms: int, hold: Hold | None, old: InstanceRecord | None) -> Register:
+    """Return the command that restores an instance under the lease ID that its client knows."""
+    spec = record.spec
+    status = "ready" if hold_of(spec.status) else spec.status
+    if spec.checks is not None:
+        status = "ready" if old is not None and old.spec.status == "ready" else "not_ready"  # until they pass
+    return Register(
+        replace(spec, status=hold or status),
+        status_given=True,
+        ttl_ms=ttl_ms if record.lease else None,
+        ttl_given=True,
+        join=0,
+        holder=record.lease,
+        new_lease=record.lease,
+        if_revision=0 if old is None else old.mod_revision,
+    )
+
+
+# Consul services and checks
+
+
+def _plan(catalog: CatalogPlan, correction: Correction, agent: Caller) -> Outcome:
+    store, name = catalog.plan.store, correction.name
+    stored = entries.read(store, agent.agent, name)
+    if not _is_current(correction, store.history, stored, agent.agent):
+        return "changed"
+    if correction.action == "restore":
+        _require_own(correction, agent.agent)
+        if (service := correction.entry.service) is not None:
+            return _restore_service(catalog, correction, service, agent, stored)
+        catalog.put_check(_placed(correction.entry.checks[0], agent.agent, None, agent))
+        return "done"
+    assert stored is not None
+    if correction.action == "report":
+        return _report(catalog, correction.entry.checks, stored)
+    if stored.service is not None:
+        catalog.remove_service(stored.service, detail=_DETAIL)
+    else:
+        catalog.remove_check(stored.checks[0])
+    return "done"
+
+
+def _report(catalog: CatalogPlan, reports: tuple[CheckRecord, ...], stored: Entry) -> Outcome:
+    checks = {(check.id, check.modify): check for check in stored.checks if check.kind == "ttl"}
+    pairs = [(checks.get((report.id, report.modify)), report) for report in reports]
+    if not all(check is not None and catalog.unchanged(check) for check, _ in pairs):
+        return "changed"
+    for check, report in pairs:
+        assert check is not None
+        catalog.replay(check, report.status, report.output)
+    return "done"
+
+
+def _restore_service(
+    catalog: CatalogPlan, correction: Correction, service: ServiceRecord, agent: Caller, stored: Entry | None
+) -> Outcome:
+    entry = correction.entry
+    assert entry.instance is not None
+    spec = entry.instance.spec
+    departure = None if stored else catalog.plan.store.departure(spec)
+    if departure == "deregistered":
+        return "gone"
+    service = replace(service, origin=agent.agent_address, file_agent="")
+    checks = tuple(
+        _placed(check, service.node, service, agent) for check in entry.checks if not records.is_operator_check(check)
+    )
+    address, port = "" if service.inherits_address else spec.addresses[0], spec.ports[0].port if spec.ports else 0
+    catalog.put_service(ServiceRegistration(service, address, port, checks, agent), replace_checks=True)
+    hold = _operator_hold(entry) if correction.is_inherited and not (stored and _operator_hold(stored)) else None
+    others = (*checks, *entries.checks_of(catalog.plan.store, "", service.node))
+    if departure == "draining" or (departure and not any(check.kind == MAINTENANCE for check in others)):
+        hold = departure
+    elif departure:
+        hold = _operator_hold(entry)  # the status alone does not tell whose maintenance it was
+    if hold is not None and (restored := catalog.service(service.node, service.id)) is not None:
+        catalog.set_hold(restored, hold)
+    return "done"
+
+
+def _operator_hold(entry: Entry) -> Hold | None:
+    if entry.instance is not None and entry.instance.spec.status == "draining":
+        return "draining"
+    return "maintenance" if any(map(records.is_operator_check, entry.checks)) else None
+
+
+def _placed(check: CheckRecord, node: str, service: ServiceRecord | None, agent: Caller) -> CheckRecord:
+    """Return a check as part of the agent's service or node. One that an agent runs is critical until it passes."""
+    if check.kind == records.LIVENESS:
+        codec.reject("entry", "must not contain the agent's liveness check")
+    check = replace(check, node=node, label="", instance=node, service_id="", lease=0, create=1, modify=1)
+    if service is not None:
+        check = replace(check, label=service.label, service_id=service.id)
+    if check.origin:
+        check = replace(check, origin=agent.agent_address)
+    return replace(check, agent=agent.agent, status="critical", output="") if check.agent else check
+
+
+BODY: Final = Body(
+    {
+        "action": Field(choice("restore", "remove", "report"), required=True),
+        "name": Field(ANYTHING, "[kind, ID]", required=True),
+        "history": Field(TEXT, "The history that the edge follows", required=True),
+        "created": Field(ANYTHING, "The revision at which the stored entry was created, or 0 if there is none"),
+        "entry": Field(ANYTHING, "The entry in the edge's record"),
+        "is_inherited": Field(ANYTHING, "Whether that entry is from an earlier history"),
+    }
+)

@@ -1,0 +1,273 @@
+"""Tell an agent's record what the clients on its host ask for, and answer for the registry when that is out of reach.
+
+This wraps the handlers of a node, and the forwarding of an edge. The agent accepts a TTL report or a Consul
+deregistration by itself only for a recorded entry, and only from a client that the cluster would accept.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import AbstractAsyncContextManager
+from functools import partial, update_wrapper
+from typing import Final, Protocol
+
+import msgspec
+from aiohttp import hdrs, web
+from msgspec import structs
+
+from discovery import limits
+from discovery.api.agents.entries import Location, Name
+from discovery.api.auth import request_token
+from discovery.api.consul.agent import report_of
+from discovery.api.consul.protocol import names
+from discovery.api.consul.protocol.request import ConsulError, ConsulRequest, decode_object, string_field
+from discovery.api.http.body import read_body
+from discovery.api.http.server import Connection
+from discovery.api.request.context import CLIENT, Call
+from discovery.api.request.router import Route
+from discovery.api.schema import codec
+from discovery.core.acl import AccessTarget
+from discovery.core.health import CheckStatus
+from discovery.errors import NotApplied, NotFound, ServerError
+
+Handler = Callable[[Call], Awaitable[web.StreamResponse]]
+
+
+class Host(Protocol):
+    """The agent's record; see :class:`discovery.definitions.host.Host` for the methods."""
+
+    @property
+    def clock(self) -> Callable[[], float]: ...
+    @property
+    def is_cut_off(self) -> bool: ...
+    @property
+    def is_settled(self) -> bool: ...
+    @property
+    def was_paused(self) -> bool: ...
+    def ttl_check(self, id: str) -> Name | None: ...
+    def service_of(self, name: Name) -> str | None: ...
+    def is_from_file(self, name: Name) -> bool: ...
+    def knows_token(self, name: Name, token: str) -> bool: ...
+    def must_queue(self, name: Name) -> bool: ...
+    def requesting(self, name: Name) -> AbstractAsyncContextManager[None]: ...
+    def registered(self, name: Name, token: str, at_s: float) -> None: ...
+    def reported(self, id: str, status: CheckStatus, output: str, token: str, at_s: float) -> None: ...
+    async def accept_report(self, id: str, status: CheckStatus, output: str, at_s: float) -> bool: ...
+    async def withdraw(self, name: Name) -> None: ...
+    def renewing(self, name: Name, lease: int, token: str, *, is_active: bool = True) -> bool: ...
+    async def wait_restored(self, location: Location) -> bool: ...
+
+
+def with_record(routes: Iterable[Route], host: Host) -> Iterator[Route]:
+    """Yield the routes, with those that concern the record wrapped."""
+    for route in routes:
+        methods = dict(route.methods)
+        for method, endpoint in route.methods.items():
+            if wrapper := _WRAPPERS.get((method, route.name)):
+                handler = update_wrapper(partial(wrapper, host, endpoint.handler), endpoint.handler)
+                methods[method] = structs.replace(endpoint, handler=handler)
+        yield structs.replace(route, methods=methods)
+
+
+def _is_local(call: Call) -> bool:
+    return CLIENT not in call.request.headers and call.caller.is_local
+
+
+def _has_left(call: Call) -> bool:
+    connection = call.request.protocol
+    return isinstance(connection, Connection) and connection.is_abandoned()
+
+
+def _require_waiting_client(host: Host, call: Call) -> None:
+    """Drop a sign of life that waited for a paused agent. Its client may have died since. Raises NotApplied."""
+    if host.was_paused and _has_left(call):
+        raise NotApplied("the client has stopped waiting for this request")
+
+
+def _may_speak_for(host: Host, call: Call, name: Name) -> bool:
+    """Return whether the cluster would let the client change a recorded Consul entry."""
+    label = host.service_of(name)
+    if label is None or not call.access.allows("register", AccessTarget(names.NAMESPACE, label or None)):
+        return False
+    return host.knows_token(name, request_token(call))
+
+
+async def _read_body(call: Call) -> bytes:
+    call.body = await read_body(call.app.bodies, call.request, limits.HTTP_BODY_BYTES_MAX)
+    return call.body
+
+
+# Registrations
+
+
+async def _register(host: Host, handler: Handler, call: Call, name: Name) -> web.StreamResponse:
+    started_s = host.clock()
+    async with host.requesting(name):
+        response = await handler(call)
+        if response.status < 300:
+            host.registered(name, request_token(call), started_s)
+    return response
+
+
+async def _register_consul(is_check: bool, host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+    if not _is_local(call):
+        return await handler(call)
+    try:
+        fields = decode_object(await _read_body(call))
+        service_id = string_field(fields, "ServiceID") if is_check else ""
+        own_id = string_field(fields, "ID") or (is_check and string_field(fields, "CheckID"))
+        name = Name("check" if is_check and not service_id else "service", service_id or own_id or fields["name"])
+    except (ConsulError, KeyError):
+        return await handler(call)  # it reports the error
+    return await _register(host, handler, call, name) if isinstance(name.id, str) else await handler(call)
+
+
+async def _register_instance(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+    return await (
+        _register(host, handler, call, Name.of_instance(*_location(call))) if _is_local(call) else handler(call)
+    )
+
+
+class _Named(msgspec.Struct):
+    namespace: str
+    service: str
+    id: str
+
+
+class _Registrations(msgspec.Struct):
+    instances: list[_Named]
+
+
+class _Heartbeats(msgspec.Struct):
+    instances: list[list[str]]
+
+
+_decode_registrations: Final = msgspec.json.Decoder(_Registrations).decode
+_decode_heartbeats: Final = msgspec.json.Decoder(_Heartbeats).decode
+
+
+async def _register_instances(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+    started_s, revision = host.clock(), call.store.revision
+    response = await handler(call)
+    if response.status < 300 and _is_local(call):
+        for item in _decode_registrations(call.body).instances:
+            location = (codec.ascii_lower(item.namespace), codec.ascii_lower(item.service), item.id)
+            if (record := call.store.instance(*location)) is not None and record.mod_revision > revision:
+                host.registered(Name.of_instance(*location), request_token(call), started_s)
+    return response
+
+
+# Consul checks and services
+
+
+async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+    id, started_s = call.parameters["id"], host.clock()
+    if (name := host.ttl_check(id)) is None or not _is_local(call):
+        return await handler(call)
+    try:
+        status, output = report_of(ConsulRequest(call), verb, await _read_body(call) if verb == "update" else b"")
+    except ConsulError:
+        return await handler(call)  # it reports the error
+    if status != "critical":
+        _require_waiting_client(host, call)
+    if not (_may_speak_for(host, call, name) and host.must_queue(name)):
+        async with host.requesting(name):
+            response = await handler(call)
+            if response.status < 300:
+                host.reported(id, status, output, request_token(call), started_s)
+        if not ((response.status == 404 or response.status >= 500) and _may_speak_for(host, call, name)):
+            return response
+    if await host.accept_report(id, status, output, started_s):
+        return ConsulRequest(call).respond_empty()
+    return await handler(call)
+
+
+async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+    name = Name("service", call.parameters["id"])
+    if "mirror" in call.raw_query or not _is_local(call) or host.is_from_file(name):
+        return await handler(call)
+    if not (host.is_cut_off and _may_speak_for(host, call, name)):
+        async with host.requesting(name):
+            response = await handler(call)
+            if not ((response.status == 404 or response.status >= 500) and _may_speak_for(host, call, name)):
+                return response
+            await host.withdraw(name)
+        if response.status >= 500 and hdrs.RETRY_AFTER not in response.headers:
+            return response  # the request may yet be applied, even after a new registration
+    else:
+        await host.withdraw(name)
+    return ConsulRequest(call).respond_empty()
+
+
+# Native leases
+
+
+def _location(call: Call) -> Location:
+    parameters = call.parameters
+    return codec.ascii_lower(parameters["namespace"]), codec.ascii_lower(parameters["service"]), parameters["id"]
+
+
+def _note_renewal(host: Host, call: Call, location: Location, lease: int, *, is_active: bool = True) -> bool:
+    if host.is_settled or not (_is_local(call) and call.access.allows("register", AccessTarget(*location[:2]))):
+        return False
+    return host.renewing(Name.of_instance(*location), lease, request_token(call), is_active=is_active)
+
+
+async def _heartbeat(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+    """Renew a lease. If that fails, the attempt still shows that the client is alive."""
+    if not host.is_settled or host.was_paused:
+        _require_waiting_client(host, call)
+        _note_renewal(host, call, _location(call), call.lease_option())
+    try:
+        response = await handler(call)
+    except (NotFound, ServerError) as error:
+        if not await _is_restored(host, call, error.status):
+            raise
+    else:
+        if response.status < 300 or not await _is_restored(host, call, response.status):
+            return response
+    try:
+        return await handler(call)
+    except NotFound:
+        raise NotApplied("this agent is still restoring the instance; retry") from None
+
+
+async def _is_restored(host: Host, call: Call, status: int) -> bool:
+    """Note a heartbeat that failed. If the registry has lost its instance, wait for the agent to restore that."""
+    is_noted = (status == 404 or status >= 500) and not _has_left(call)
+    is_noted = is_noted and _note_renewal(host, call, _location(call), call.lease_option())
+    return is_noted and status == 404 and await host.wait_restored(_location(call))
+
+
+async def _heartbeats(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+    """Renew many leases. A client that sends batches registers a missing instance again by itself."""
+    _require_waiting_client(host, call)
+    try:
+        return await handler(call)
+    finally:
+        if not host.is_settled:
+            with contextlib.suppress(msgspec.MsgspecError, ValueError):
+                for namespace, service, id, *lease in _decode_heartbeats(call.body).instances:
+                    _note_renewal(host, call, (namespace, service, id), int(lease[0], 16) if lease else 0)
+
+
+async def _deregister_instance(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+    """Deregister an instance. Even if that fails, its client has stopped renewing."""
+    location = _location(call)
+    _note_renewal(host, call, location, call.lease_option(), is_active=False)
+    async with host.requesting(Name.of_instance(*location)):
+        return await handler(call)
+
+
+_WRAPPERS: Final[dict[tuple[str, str], Callable[[Host, Handler, Call], Awaitable[web.StreamResponse]]]] = {
+    ("PUT", "consul_agent_service_register"): partial(_register_consul, False),
+    ("PUT", "consul_agent_check_register"): partial(_register_consul, True),
+    ("PUT", "consul_agent_service_deregister"): _deregister_service,
+    **{("PUT", f"consul_agent_check_{verb}"): partial(_report, verb) for verb in ("pass", "warn", "fail", "update")},
+    ("PUT", "instance"): _register_instance,
+    ("POST", "registrations"): _register_instances,
+    ("PUT", "heartbeat"): _heartbeat,
+    ("POST", "heartbeats"): _heartbeats,
+    ("DELETE", "instance"): _deregister_instance,
+}

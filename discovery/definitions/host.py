@@ -1,0 +1,375 @@
+"""Keep an agent's record of its host current, save it, and let the host's DNS and clients use it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hmac
+import logging
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Mapping
+from typing import Final, Protocol
+
+from msgspec.structs import replace
+
+from discovery import limits
+from discovery.api.agents.entries import Correction, Location, Name, Outcome
+from discovery.checks.subjects import Key
+from discovery.core import feature_levels
+from discovery.core.agents import AgentInfo
+from discovery.core.health import CheckStatus
+from discovery.definitions.record import HostRecord
+from discovery.definitions.record_file import RecordFile
+from discovery.model import Group, InstanceRecord
+from discovery.registry.waiters import ChangeNotifier
+from discovery.security import tokens
+from discovery.store import Store
+
+log: Final = logging.getLogger(__name__)
+
+TICK_S: Final = 0.25
+PAUSE_S: Final = 2.0
+"""A longer time between two ticks means that the process was paused."""
+SAVE_INTERVAL_S: Final = 2.0
+SAVE_WAIT_S: Final = 2.0
+DELIVERY_WAIT_S: Final = 3.0
+DELIVERY_POLL_S: Final = 0.02
+
+
+class State(Protocol):
+    """The part of a node's registry or an edge's replica that the host uses."""
+
+    store: Store
+    waiting: ChangeNotifier
+
+    @property
+    def level(self) -> int:
+        """The feature level in force."""
+
+    def staleness_ms(self) -> int:
+        """Return the time since the last contact with a leader."""
+
+
+def _uptime_s() -> float:
+    return time.clock_gettime(time.CLOCK_BOOTTIME)  # unlike the monotonic clock, it runs during a suspend
+
+
+class Host:
+    """The running form of a :class:`HostRecord`. Run :meth:`watch` and :meth:`save_regularly` as tasks.
+
+    Args:
+        override: sets the instances that the host's DNS serves instead of the store's.
+        own_token: returns an edge's own token. It is ``None`` on a node, which needs no tokens.
+
+    Attributes:
+        prove: probes a check anew, and returns whether this agent runs it.
+        wake: asks for the corrections to be sent.
+    """
+
+    def __init__(
+        self,
+        file: RecordFile,
+        state: State,
+        override: Callable[[Mapping[Location, InstanceRecord | None]], None],
+        own_token: Callable[[], str] | None = None,
+        clock: Callable[[], float] = _uptime_s,
+    ) -> None:
+        self._file: Final = file
+        self._state: Final = state
+        self._override: Final = override
+        self._own_token: Final = own_token
+        self.clock: Final = clock
+        self.record: Final[HostRecord] = file.open_record(clock())
+        self.prove: Callable[[Key], bool] = lambda key: False
+        self.wake: Callable[[], None] = lambda: None
+        self._tokens = file.tokens
+        self._requests: Final[Counter[Name]] = Counter()
+        self._corrections: Final[dict[Name, asyncio.Event]] = {}
+        self._ticked_s = self._resumed_s = clock()
+        self._has_overrides = True
+        self._is_publishing = False
+        self._saved_version = self.record.version
+        self._saving: Final = asyncio.Lock()
+        self._warned_full = False
+        state.waiting.listeners.append(self)
+        self._publish()
+
+    def identify(self, agent: AgentInfo) -> AgentInfo:
+        """Return the description of the agent with the IDs of its record and its boot."""
+        return replace(agent, record=self.record.id, boot=self.record.boot)
+
+    # Change notifications
+
+    def applied(self, group: Group) -> None:
+        """Mirror the changes of one revision."""
+        record = self.record
+        before = (record.version, record.in_contact)
+        record.applied(self._state.store, group, self.clock())
+        if (record.version, record.in_contact) != before:
+            self._changed()
+
+    def replaced(self) -> None:
+        """Compare everything again after the store was replaced."""
+        self.record.replaced(self.clock())
+        self._publish()
+        self.wake()
+
+    def closed(self) -> None:
+        """Do nothing: the agent calls :meth:`save` later."""
+
+    def probed(self, key: Key, status: CheckStatus) -> None:
+        """Note the result of an active check."""
+        version = self.record.version
+        self.record.probed(key, status, self.clock())
+        if self.record.version != version:
+            self._changed()
+
+    def _changed(self) -> None:
+        if self.record.is_settled and not self._has_overrides:
+            return
+        self.wake()
+        if not self._is_publishing:  # an edge that catches up applies thousands of revisions in a row
+            self._is_publishing = True
+            asyncio.get_running_loop().call_soon(self._publish)
+
+    def _publish(self) -> None:
+        self._is_publishing = False
+        overrides = self.record.overrides(self._state.store, self.clock())
+        self._has_overrides = bool(overrides)
+        self._override(overrides)
+
+    # Background tasks
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the agent has had no contact with a leader for a while."""
+        return self._state.staleness_ms() >= limits.STALE_AFTER_S * 1000
+
+    async def watch(self) -> None:
+        """Notice cuts and pauses, and let TTL checks run out in the host's DNS, until canceled."""
+        while True:
+            self._notice_pause()
+            record = self.record
+            if record.in_contact and self.is_cut_off:
+                record.lose_contact(self.clock())
+                self.wake()
+            if not record.is_settled or self._has_overrides:
+                self._refresh()
+            if record.is_full and not self._warned_full:
+                self._warned_full = True
+                log.warning(
+                    "this host has more than %d services, so the others need their clients to register them again "
+                    "after a fault",
+                    limits.HOST_ENTRIES_MAX,
+                )
+            await asyncio.sleep(TICK_S)
+
+    def _refresh(self) -> None:
+        self.record.request_probes(self.prove)
+        self._publish()
+
+    def _notice_pause(self) -> None:
+        now = self.clock()
+        paused_s, self._ticked_s = now - self._ticked_s, now
+        if paused_s > PAUSE_S:
+            self._resumed_s = now
+            self.record.resume(now, paused_s)
+            self._refresh()
+            self.wake()
+
+    async def save_regularly(self) -> None:
+        """Save the record, or note that the agent still runs, until canceled."""
+        while True:
+            await asyncio.sleep(SAVE_INTERVAL_S)
+            await self._save()
+
+    async def save(self) -> None:
+        """Save the record now. A disk that hangs delays the caller only briefly."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(SAVE_WAIT_S):
+                await asyncio.shield(self._save())
+
+    async def _save(self) -> None:
+        async with self._saving:
+            record, version = self.record, self.record.version
+            if version != self._saved_version:
+                self._tokens = {name: token for name, token in self._tokens.items() if name in record.items}
+                storable = {token for token in set(self._tokens.values()) if self._may_store(token)}
+                data = self._file.encode(record, {n: token for n, token in self._tokens.items() if token in storable})
+                if await asyncio.to_thread(self._file.write, data):
+                    self._saved_version = version
+            elif record.items:
+                await asyncio.to_thread(self._file.touch)
+
+    def _may_store(self, text: str) -> bool:
+        """Return false for the token of an operator, which must not stay on every host where it was used."""
+        name, dot, _ = text.partition(".")
+        table, digest = self._state.store.token_table, tokens.imported_digest(text)
+        token = table.get(name) if dot else next((token for token in table.values() if token.digest == digest), None)
+        return not text or (token is not None and not any(rule.startswith("operate") for rule in token.rules))
+
+    # For the reconciler
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether the cluster accepts corrections."""
+        return self._state.level >= feature_levels.CONVERGENCE
+
+    @property
+    def may_regain_contact(self) -> bool:
+        """Whether the agent is out of contact, and nothing shows that it must stay so."""
+        record = self.record
+        return not (record.in_contact or self.is_cut_off) and self.is_enabled and record.is_alive_in(self._state.store)
+
+    def regain_contact(self) -> None:
+        """Compare the record with the store, which has just caught up."""
+        self._notice_pause()
+        if self.record.regain_contact(self._state.store, self.clock()):
+            self._refresh()
+
+    def corrections(self) -> list[Correction]:
+        """Return the corrections that are due."""
+        self._notice_pause()
+        due = self.record.corrections(self._state.store, self.clock()) if self.record.in_contact else []
+        if due or self._has_overrides:
+            self._refresh()
+        return due
+
+    @contextlib.asynccontextmanager
+    async def correcting(self, correction: Correction) -> AsyncIterator[bool]:
+        """Keep clients' requests for an entry waiting within the block. Yield false to skip the correction."""
+        name = correction.name
+        if self._requests[name] or name in self._corrections or not self.record.still_wants(correction):
+            yield False
+            return
+        done = self._corrections[name] = asyncio.Event()
+        try:
+            yield True
+        finally:
+            del self._corrections[name]
+            done.set()
+
+    def corrected(self, correction: Correction, outcome: Outcome | None, sent_s: float) -> None:
+        """Take note of the outcome of a correction. ``None`` means that it was refused."""
+        self.record.corrected(self._state.store, correction, outcome, sent_s)
+        self._changed()
+
+    def token(self, name: Name) -> str:
+        """Return the token with which to restore an entry; empty for the agent's own."""
+        token = self._tokens.get(name, "")
+        return "" if "@" in token.partition(".")[0] else token  # no node knows an edge's local token
+
+    # For the API: see discovery.api.local_clients
+
+    @property
+    def was_paused(self) -> bool:
+        """Whether requests may have waited for this process, and outlived their clients."""
+        self._notice_pause()
+        return self.clock() - self._resumed_s < PAUSE_S
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether no entry is in doubt."""
+        return self.record.is_settled
+
+    def ttl_check(self, id: str) -> Name | None:
+        """Return the recorded entry that has a TTL check."""
+        return self.record.ttl_check(id)
+
+    def service_of(self, name: Name) -> str | None:
+        """Return the service of a recorded Consul entry; empty for a node check."""
+        item = self.record.items.get(name)
+        return None if item is None else item.entry.service.label if item.entry.service else ""
+
+    def is_from_file(self, name: Name) -> bool:
+        """Return whether a service file defines a recorded entry."""
+        return name in self.record.items and self.record.items[name].entry.is_from_file
+
+    def knows_token(self, name: Name, token: str) -> bool:
+        """Return whether the cluster last accepted this token for an entry. A node has checked the token itself."""
+        if self._own_token is None:
+            return True
+        known = self._tokens.get(name, self._own_token())
+        return hmac.compare_digest(known.encode(errors="replace"), token.encode(errors="replace"))
+
+    def must_queue(self, name: Name) -> bool:
+        """Return whether a report for an entry cannot go to the registry directly."""
+        return self.is_cut_off or name in self._corrections or self.record.is_behind(name)
+
+    @contextlib.asynccontextmanager
+    async def requesting(self, name: Name) -> AsyncIterator[None]:
+        """Keep corrections of an entry out of the block, in which a client's request changes it."""
+        self._requests[name] += 1
+        try:
+            if (done := self._corrections.get(name)) is not None:
+                await done.wait()
+            yield
+        finally:
+            self._requests[name] -= 1
+            if not self._requests[name]:
+                del self._requests[name]
+
+    def _accept_token(self, name: Name, token: str) -> None:
+        has_room = name in self.record.items or len(self._tokens) < 2 * limits.HOST_ENTRIES_MAX
+        if self._own_token is not None and self._tokens.get(name) != token and has_room:
+            self._tokens[name] = token
+            self.record.version += 1
+
+    def registered(self, name: Name, token: str, at_s: float) -> None:
+        """Note a registration that the registry has acknowledged."""
+        self.record.registered(self._state.store, name, at_s)
+        self._accept_token(name, token)
+        self._changed()
+
+    def reported(self, id: str, status: CheckStatus, output: str, token: str, at_s: float) -> None:
+        """Note a report that the registry has acknowledged."""
+        if (name := self.record.ttl_check(id)) is not None:
+            self.record.report(id, status, output, at_s, is_acknowledged=True)
+            self._accept_token(name, token)
+            if self._has_overrides:
+                self._publish()
+
+    async def accept_report(self, id: str, status: CheckStatus, output: str, at_s: float) -> bool:
+        """Take responsibility for a report. Return false if its check turns out to be gone."""
+        if (name := self.record.ttl_check(id)) is not None:
+            version = self.record.version
+            self.record.report(id, status, output, at_s, is_acknowledged=False)
+            self._publish()
+            if self.record.version != version:
+                await self.save()
+            await self._wait_for_delivery(lambda: name not in self.record.items or not self.record.is_behind(name))
+        return self.record.ttl_check(id) is not None
+
+    async def withdraw(self, name: Name) -> None:
+        """Take responsibility for a deregistration."""
+        self.record.withdraw(name)
+        self._publish()
+        self.wake()
+        await self.save()
+
+    def renewing(self, name: Name, lease: int, token: str, *, is_active: bool = True) -> bool:
+        """Note that a client tries to renew a lease, or has stopped. Return whether its instance may be restored."""
+        if name in self._tokens and not self.knows_token(name, token):
+            return False
+        if not self.record.renewing(name, lease, self.clock() if is_active else None):
+            return False
+        self._accept_token(name, token)  # it gives no permission before a node has checked it
+        return True
+
+    async def wait_restored(self, location: Location) -> bool:
+        """Wait briefly for an instance to be restored, and return whether the store has it."""
+        name, state = Name.of_instance(*location), self._state
+
+        def is_decided() -> bool:
+            record = self.record
+            return name not in record.items or (record.in_contact and state.store.instance(*location) is not None)
+
+        await self._wait_for_delivery(is_decided, during_cut=True)
+        return name in self.record.items
+
+    async def _wait_for_delivery(self, is_done: Callable[[], bool], *, during_cut: bool = False) -> None:
+        self.wake()
+        deadline_s = self.clock() + DELIVERY_WAIT_S
+        while not is_done() and (during_cut or not self.is_cut_off) and self.clock() < deadline_s:  # noqa: ASYNC110
+            await asyncio.sleep(DELIVERY_POLL_S)

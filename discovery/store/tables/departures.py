@@ -1,0 +1,86 @@
+"""Departures: the removed instances that their agents must not bring back as they remember them.
+
+An agent restores what the registry lost while the two were apart. It cannot tell an expiry from a deregistration that
+it missed, or know that an operator drained the instance first. The store therefore remembers both, from feature level
+12, until the instance is registered again. Departures belong to one history and are not in backups.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+import msgspec
+
+from discovery import limits
+from discovery.core.health import Hold, hold_of
+from discovery.model import EventKind, Instance
+
+Cause = Literal["deregistered"] | Hold
+DepartureKey = tuple[str, str, str, str]
+"""The namespace, service and ID of an instance, and its Consul node. Another node can reuse the ID."""
+INVOLUNTARY: Final = ("expired", "check_failed")
+"""The reasons for a removal that no client or operator asked for."""
+
+
+class Departure(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A deregistration, or the status with which an instance was removed involuntarily.
+
+    Args:
+        unseen: its agent had failed or is unknown. These have a limit of their own, so that the routine
+            deregistrations on other hosts do not displace them.
+    """
+
+    key: DepartureKey
+    cause: Cause
+    unseen: bool
+
+
+class Departures:
+    """The most recent departures."""
+
+    __slots__ = ("_seen", "_unseen")
+
+    def __init__(self) -> None:
+        self._seen: dict[DepartureKey, Departure] = {}  # oldest first
+        self._unseen: dict[DepartureKey, Departure] = {}
+
+    def rows(self) -> list[Departure]:
+        """Return all departures, in an order from which :meth:`put` rebuilds the same table."""
+        return [*self._seen.values(), *self._unseen.values()]
+
+    def put(self, departure: Departure) -> None:
+        """Add or replace a departure, and forget the oldest of its kind if there are too many."""
+        self._discard(departure.key)
+        table = self._unseen if departure.unseen else self._seen
+        table[departure.key] = departure
+        if len(table) > limits.DEPARTURES_MAX:
+            del table[next(iter(table))]
+
+    def _discard(self, key: DepartureKey) -> None:
+        self._seen.pop(key, None)
+        self._unseen.pop(key, None)
+
+    def cause(self, spec: Instance) -> Cause | None:
+        """Return how an instance departed, or ``None`` if it was in service and nobody asked for its removal."""
+        found = (self._seen.get(key) or self._unseen.get(key) for key in _keys(spec))
+        return next((departure.cause for departure in found if departure is not None), None)
+
+    def on_registration(self, spec: Instance) -> None:
+        """Forget the departure of an instance that exists again."""
+        if (self._seen or self._unseen) and spec.mirror is None:
+            for key in _keys(spec):
+                self._discard(key)
+
+    def on_removal(self, spec: Instance, reason: EventKind, *, agent_failed: bool) -> None:
+        """Remember the removal of an instance that has an agent, unless that agent may undo it."""
+        cause: Cause | None = hold_of(spec.status) if reason in INVOLUNTARY else "deregistered"
+        if cause is not None:
+            self.put(Departure(_keys(spec)[-1], cause, agent_failed))
+
+    def on_missing(self, namespace: str, service: str, id: str) -> None:
+        """Remember the deregistration of an instance that does not exist. It may have expired a moment ago."""
+        self.put(Departure((namespace, service, id, ""), "deregistered", unseen=True))
+
+
+def _keys(spec: Instance) -> tuple[DepartureKey, DepartureKey]:
+    return (spec.namespace, spec.service, spec.id, ""), (spec.namespace, spec.service, spec.id, spec.node)
