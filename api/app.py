@@ -58,6 +58,7 @@ from discovery.core import acl
 from discovery.core.agents import AgentInfo, Caller
 from discovery.errors import Forbidden, MethodNotAllowed, NotApplied, NotFound, RegistryError, Unauthorized
 from discovery.model import Instance, Token
+from discovery.registry import forwarded
 from discovery.registry.metrics import Exposition, HttpCounters, ReadCounts, XdsStats
 
 log: Final = logging.getLogger(__name__)
@@ -187,6 +188,11 @@ class App:
             match = self._router.match(path)
             if match is None:
                 response = self._no_route(request.method, path, query)
+            elif CLIENT in request.headers:
+                route, connection = match[0].name, request.protocol
+                assert isinstance(connection, Connection)
+                with forwarded.serving(forwarded.ForwardedRequest(started, connection.is_abandoned)):
+                    response = await self._dispatch(request, match[0], match[1], query)
             else:
                 route = match[0].name
                 response = await self._dispatch(request, match[0], match[1], query)

@@ -21,6 +21,7 @@ from yarl import URL
 
 from discovery import limits
 from discovery.errors import BY_CODE, NotApplied, OutcomeUnknown, Overloaded, RegistryError
+from discovery.registry import forwarded
 from discovery.security import client_tls
 
 HISTORY: Final = "X-Registry-History"
@@ -31,7 +32,7 @@ ATTEMPT_TIMEOUT_S: Final = limits.WRITE_TIMEOUT_S + 2 * limits.VISIBLE_TIMEOUT_S
 """Longer than a node takes to answer a write, so that the client gets the node's own verdict."""
 FIRST_ROUND_S_MAX: Final = 10.0  # to look for a node that accepts a connection
 PROBE_INTERVAL_S: Final = 0.5  # a node is probed while a write has waited for it this long
-SILENCE_S_MAX: Final = 3.0  # as for the feed
+SILENCE_S_MAX: Final = forwarded.PATIENCE_S
 PAUSE_S_MIN: Final = 0.05
 PAUSE_S_MAX: Final = 0.5
 IDLE_S_MAX: Final = 30.0  # far below the node's limit, so that a node does not close a connection as it is reused

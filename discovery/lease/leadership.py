@@ -22,7 +22,7 @@ TICK_S: Final = 0.05
 class Consensus(Protocol):
     """The part of :class:`discovery.raft.node.Raft` that the registry uses."""
 
-    async def propose(self, command: bytes, timeout_s: float, term: int | None = None) -> Any:
+    async def propose(self, command: bytes, timeout_s: float, term: int | None = None, *, send_s: float = ...) -> Any:
         """Replicate a command and return its result. Raises NotApplied or OutcomeUnknown."""
 
     async def confirm(self) -> int:

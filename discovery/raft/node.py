@@ -164,7 +164,9 @@ class Raft:
 
     # -- operations ---------------------------------------------------------------------------------------------------
 
-    async def propose(self, command: bytes, timeout_s: float, term: int | None = None) -> Any:
+    async def propose(
+        self, command: bytes, timeout_s: float, term: int | None = None, *, send_s: float = float("inf")
+    ) -> Any:
         """Replicate a command, and return the result of ``machine.apply`` once it is durable on a majority.
 
         Args:
@@ -172,6 +174,7 @@ class Raft:
             timeout_s: how long to try.
             term: binds the command to this node's leadership of that term. It is never forwarded, and any change of
                 role or term drops it.
+            send_s: how long it may wait to be sent to a leader.
 
         Raises:
             NotApplied: it was definitely not applied (no leader in time, leadership changed, or the queue is full).
@@ -181,7 +184,8 @@ class Raft:
         future = self._calls.create(
             timeout_s, OutcomeUnknown, "timed out writing to the Raft log; the write may still be applied"
         )
-        engine.propose(future, command, time.monotonic() + timeout_s, term)
+        now = time.monotonic()
+        engine.propose(future, command, now + timeout_s, term, now + send_s)
         driver.wake()
         return await self._calls.wait(future)
 

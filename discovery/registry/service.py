@@ -42,6 +42,7 @@ from discovery.lease.heartbeats import MISSING, Beat, HeartbeatResult, Heartbeat
 from discovery.lease.leadership import BackgroundTasks, Consensus, Leadership, log_task_failure, require_feature_level
 from discovery.model import Lease, lease_text
 from discovery.raft.protocol.types import RaftStatus, Role
+from discovery.registry import forwarded
 from discovery.registry.agent_contacts import AgentContacts
 from discovery.registry.disk_health import DiskHealth
 from discovery.registry.readiness import Freshness, Problem, problems
@@ -106,6 +107,7 @@ class Registry:
         self._raft: Consensus | None = None
         self._level = feature_levels.BASE
         self._started_at = float("inf")
+        self._leader_since = float("-inf")
         self.current = asyncio.Event()
         self._feeding = False  # whether changes are being sent to the DNS workers
         self._catch_up_check: asyncio.Handle | None = None
@@ -233,6 +235,8 @@ class Registry:
         promoted = ready and (not leadership.ready or leadership.term != term)
         if promoted or not ready:
             self._carryover.step_down()
+        if leader is not None and leader != leadership.leader:
+            self._leader_since = self._clock()
         leadership.update(leader, term, ready)
         if not ready:
             self._demote()
@@ -315,7 +319,11 @@ class Registry:
         if len(data) > limits.COMMAND_BYTES_MAX:
             raise TooLarge(f"the command has {len(data)} bytes, at most {limits.COMMAND_BYTES_MAX} are allowed")
         with self._disk_health.annotate_errors():
-            result = await raft.propose(data, timeout_s)
+            if (request := forwarded.current()) is None:
+                result = await raft.propose(data, timeout_s)
+            else:
+                request.check(self._leader_since)
+                result = await raft.propose(data, timeout_s, send_s=forwarded.PATIENCE_S)
         if isinstance(result, Failure):
             raise to_exception(result)
         assert isinstance(result, Written | TxnDone)

@@ -224,9 +224,11 @@ class Engine:
         """Queue a lost connection. If the peer closed it, its process may be dead."""
         self._inbox.append((self._on_disconnected, (peer, closed_by_peer)))
 
-    def propose(self, token: Hashable, command: bytes, deadline: float, term: int | None = None) -> None:
+    def propose(
+        self, token: Hashable, command: bytes, deadline: float, term: int | None = None, send_by: float = float("inf")
+    ) -> None:
         """Replicate a command. The result appears in ``Output.resolved``."""
-        self._proposals.submit(token, command, deadline, term)
+        self._proposals.submit(token, command, deadline, term, send_by)
         self._step_again = True
 
     def confirm(self, token: Hashable) -> None:
@@ -421,7 +423,7 @@ class Engine:
 
     def _forward(self, leader: str) -> None:
         core = self._core
-        while items := self._proposals.take(core.term, self._settings.batch_bytes):
+        while items := self._proposals.take(core.term, self._settings.batch_bytes, frozen.now):
             core.outbox.early.append((leader, messages.Propose(core.term, tuple(items))))
 
     def _expire(self) -> None:
@@ -529,7 +531,7 @@ class Engine:
         while budget > 0 and (proposals.has_queued or len(forwarded)):
             items = forwarded.take(entry_limit // 2)
             used_bytes = sum(len(item[1]) + entries.ITEM_BYTES for item in items) if items else 0
-            self._append_packed(items + proposals.take(core.term, entry_limit - used_bytes))
+            self._append_packed(items + proposals.take(core.term, entry_limit - used_bytes, frozen.now))
             if items:  # a follower's client waits until that follower learns of the commit
                 self._replication.announce_promptly(core.last_index)
             budget -= entry_limit
@@ -577,7 +579,7 @@ class Engine:
         self._changes.empty_nodes.pop(peer, None)
         self._update_connected()
         if core.state != LEADER and core.leader == peer:
-            if items := self._proposals.resend(core.term):
+            if items := self._proposals.resend(core.term, frozen.now):
                 core.outbox.early += [(peer, messages.Propose(core.term, part)) for part in self._split_items(items)]
         elif core.leader is None and core.leader_contact_at < 0 and core.connected_voters() >= core.majority:
             self._prevote.start_soon()  # no leader was seen since startup: do not wait for a full election timeout

@@ -15,6 +15,7 @@ Hazard numbers refer to ``docs/internals/raft.md``.
 from __future__ import annotations
 
 import heapq
+import math
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable
 from typing import Final
@@ -36,6 +37,7 @@ class Proposal(msgspec.Struct, eq=False):
 
     Attributes:
         bound_term: the only term in which it may be appended; ``None`` for any term.
+        send_by: after this time no copy is sent any more. One that was sent earlier may still be applied.
         sent_term: the term of the leader it was sent to; 0 if no copy can be in any log.
         copies: the number of copies that were sent and not refused.
     """
@@ -44,6 +46,7 @@ class Proposal(msgspec.Struct, eq=False):
     command: bytes
     deadline: float
     bound_term: int | None
+    send_by: float = math.inf
     wire_id: bytes = b""
     sent_term: int = 0
     copies: int = 0
@@ -70,7 +73,9 @@ class Proposals:
     def __len__(self) -> int:
         return self._count
 
-    def submit(self, token: Hashable, command: bytes, deadline: float, bound_term: int | None) -> None:
+    def submit(
+        self, token: Hashable, command: bytes, deadline: float, bound_term: int | None, send_by: float = math.inf
+    ) -> None:
         """Queue a command, or reject it at once if it is too large or the queue is full."""
         if len(command) + ITEM_BYTES > self._settings.entry_bytes:
             self.resolved.append((token, TooLarge(f"a command of {len(command)} bytes is too large for a log entry")))
@@ -78,7 +83,7 @@ class Proposals:
         if self._count >= self._settings.waiting_max or self._bytes > self._settings.waiting_bytes_max:
             self.resolved.append((token, Overloaded("too many writes are waiting for the Raft log; retry later")))
             return
-        proposal = Proposal(token, command, deadline, bound_term)
+        proposal = Proposal(token, command, deadline, bound_term, send_by)
         self._count += 1
         self._bytes += len(command)
         self._queue.append(proposal)
@@ -99,7 +104,7 @@ class Proposals:
         """Whether any command is waiting to be sent."""
         return bool(self._queue)
 
-    def take(self, term: int, bytes_max: int) -> list[Item]:
+    def take(self, term: int, bytes_max: int, now: float = -math.inf) -> list[Item]:
         """Return up to about ``bytes_max`` bytes of queued commands for the leader of ``term``; mark them in flight."""
         items: list[Item] = []
         queue, in_flight = self._queue, self._in_flight
@@ -109,6 +114,9 @@ class Proposals:
                 self._bound_queued -= 1
             if proposal.done:
                 continue
+            if now > proposal.send_by:
+                self._resolve(proposal, NotApplied(f"{NO_LEADER}; nothing was written"))
+                continue
             self._counter += 1
             wire_id = self._process_id + self._counter.to_bytes(8, "big")
             proposal.wire_id, proposal.sent_term, proposal.copies = wire_id, term, 1
@@ -117,11 +125,11 @@ class Proposals:
             bytes_max -= len(proposal.command) + ITEM_BYTES
         return items
 
-    def resend(self, term: int) -> list[Item]:
+    def resend(self, term: int, now: float = -math.inf) -> list[Item]:
         """Return the commands in flight to the leader of ``term``, in their original order, after a reconnect."""
         items = []
         for proposal in self._in_flight.values():
-            if proposal.sent_term == term:
+            if proposal.sent_term == term and now <= proposal.send_by:
                 proposal.copies += 1
                 items.append((proposal.wire_id, proposal.command))
         return items

@@ -375,13 +375,16 @@ class EngineAPI(Protocol):
     def disconnected(self, peer: str, closed_by_peer: bool = True) -> None:
         """Report a lost connection. If the peer closed it, its process may be dead."""
 
-    def propose(self, token: Hashable, command: bytes, deadline: float, term: int | None = None) -> None:
+    def propose(
+        self, token: Hashable, command: bytes, deadline: float, term: int | None = None, send_by: float = float("inf")
+    ) -> None:
         """Replicate a command. The result appears in ``Output.resolved`` under ``token``.
 
         Args:
             token: identifies the result.
             command: at most COMMAND_BYTES_MAX bytes.
             deadline: the ``clock`` time at which it fails with OutcomeUnknown, or NotApplied if that is certain.
+            send_by: the ``clock`` time after which it is no longer sent to a leader.
             term: binds the command to this node's leadership of that term. It is never forwarded, and any change of
                 role or term fails it with NotApplied.
         """

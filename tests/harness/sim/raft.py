@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -30,8 +31,11 @@ class SimRaft:
         self._calls = PendingCalls()
         self.rpc = Rpc(node.name, self._send)
 
-    async def propose(self, command: bytes, timeout_s: float, term: int | None = None) -> Any:
+    async def propose(
+        self, command: bytes, timeout_s: float, term: int | None = None, *, send_s: float = math.inf
+    ) -> Any:
         """Replicate a command and return its result."""
+        assert send_s == math.inf, "no simulated write comes from an edge"
         future = self._calls.create(timeout_s, OutcomeUnknown, "the proposal timed out")
         self._node.propose(command, partial(_resolve, future), term, timeout_s)
         return await self._calls.wait(future)

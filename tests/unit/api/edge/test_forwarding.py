@@ -216,7 +216,7 @@ async def test_write_that_may_have_been_applied_is_not_repeated(edge, monkeypatc
         response = await client.request("PUT", "/v1/session/create?token=a.secret")
     assert (response.status, response.headers["Content-Type"][:10] == "text/plain" or failure == UNKNOWN) == (500, True)
     assert ("Retry-After" in response.headers, b"secret" in response.body) == (False, False)
-    assert (len(first.heads), second.heads) == (2, [])
+    assert (sum(head.startswith("PUT") for head in first.heads), second.heads) == (2, [])
 
 
 @pytest.mark.parametrize(

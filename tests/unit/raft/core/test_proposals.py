@@ -6,7 +6,7 @@ import tracemalloc
 
 import pytest
 
-from discovery.errors import OutcomeUnknown
+from discovery.errors import NotApplied, OutcomeUnknown
 from discovery.raft.core.proposals import Proposals
 from discovery.raft.protocol.types import Settings
 
@@ -65,3 +65,14 @@ def test_expired_unsent_proposals_are_released():
     tracemalloc.stop()
     assert retained < 200_000
     assert not proposals.has_queued
+
+
+def test_proposal_is_not_sent_after_its_time_for_sending():
+    proposals = Proposals(b"12345678", Settings())
+    proposals.submit("sent", b"a", 10.0, None, 3.0)
+    assert len(proposals.take(1, 1 << 20, 2.0)) == len(proposals.resend(1, 2.5)) == 1
+    assert (proposals.resend(1, 4.0), proposals.resolved) == ([], []), "its first copy may still be applied"
+    proposals.on_term_applied(2)
+    proposals.submit("unbounded", b"b", 10.0, None)
+    assert [command for _, command in proposals.take(2, 1 << 20, 4.0)] == [b"b"]
+    assert [(token, type(result)) for token, result in proposals.resolved] == [("sent", NotApplied)]

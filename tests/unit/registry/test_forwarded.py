@@ -1,0 +1,55 @@
+"""A node does not propose a write after the edge that forwarded it has given up."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+
+import pytest
+
+from discovery.api import Settings, make_app, serve
+from discovery.command import Put
+from discovery.errors import NotApplied
+from discovery.registry import forwarded
+from discovery.registry.forwarded import ForwardedRequest
+
+
+async def test_write_is_dropped_if_the_edge_leaves_while_the_node_works_on_it(node, until) -> None:
+    registry, listener = node.registry, socket.create_server(("127.0.0.1", 0))
+    server = make_app(registry, resolver=None, settings=Settings())
+    runner = await serve(server, [listener], shutdown_timeout_s=0.2)
+    write, outcomes, started, resumed = registry.write, [], asyncio.Event(), asyncio.Event()
+
+    async def paused_write(*args, **options):
+        started.set()
+        await resumed.wait()
+        try:
+            return await write(*args, **options)
+        finally:
+            outcomes.append(registry.store.key("a"))
+
+    registry.write = paused_write
+    try:
+        with socket.create_connection(listener.getsockname()) as edge:
+            edge.sendall(b"PUT /api/v1/kv/a HTTP/1.1\r\nHost: localhost\r\nX-Registry-Client: 10.0.0.9 remote\r\n\r\n")
+            await asyncio.wait_for(started.wait(), 30)
+        resumed.set()
+        await until(lambda: outcomes)
+    finally:
+        await runner.cleanup()
+    assert outcomes == [None]
+
+
+async def test_write_is_dropped_if_it_waited_long_for_the_leader(node) -> None:
+    with forwarded.serving(ForwardedRequest(time.monotonic() - 600, bool)), pytest.raises(NotApplied, match="too long"):
+        await node.registry.write(Put("a", b""))
+    with forwarded.serving(ForwardedRequest(time.monotonic(), bool)):
+        await node.registry.write(Put("b", b""))
+    assert [key for key, _ in node.registry.store.keys("")] == ["b"]
+
+
+async def test_task_that_outlives_the_request_may_write(node) -> None:
+    with forwarded.serving(ForwardedRequest(time.monotonic(), lambda: True)):
+        write = asyncio.ensure_future(node.registry.write(Put("a", b"")))
+    assert (await write).changed
