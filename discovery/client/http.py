@@ -13,7 +13,6 @@ import http.client
 import json
 import socket
 import ssl
-import uuid
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -24,7 +23,7 @@ from discovery.client.protocol import API as API
 from discovery.client.protocol import ENCODING_ERRORS as ENCODING_ERRORS
 from discovery.client.protocol import Response as Response
 from discovery.client.protocol import Unreachable as Unreachable
-from discovery.client.protocol import content_type
+from discovery.client.protocol import content_type, new_idempotency_key
 from discovery.client.protocol import path as path
 from discovery.client.protocol import with_query as with_query
 from discovery.client.servers import DEFAULT_SERVER as DEFAULT_SERVER
@@ -193,7 +192,7 @@ class Client:
         """
         if body is not None and not isinstance(body, bytes):
             body = json.dumps(body, ensure_ascii=False).encode(errors=ENCODING_ERRORS)
-        return self.send(method, path, body, {"Idempotency-Key": uuid.uuid4().hex})
+        return self.send(method, path, body, {"Idempotency-Key": new_idempotency_key()})
 
     def send(
         self,

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from discovery.client.http import Client, InvalidServer, Unreachable, path, with_query
+from discovery.store.tables.idempotency import client_of
 from harness.cluster.certificates import Authority
 from harness.fakes import http_server
 
@@ -102,7 +103,9 @@ def test_separate_writes_have_different_idempotency_keys(make_client, server) ->
     client = make_client(server.url)
     client.write("PUT", "/x", b"1")
     client.write("PUT", "/x", b"1")
-    assert len({request.headers["Idempotency-Key"] for request in server.requests}) == 2
+    keys = {request.headers["Idempotency-Key"] for request in server.requests}
+    assert len(keys) == 2
+    assert [client.startswith("client:") for client in set(map(client_of, keys))] == [True]
 
 
 def test_last_error_response_is_returned_when_all_servers_fail(make_client, server) -> None:
