@@ -102,8 +102,8 @@ def cut_holders(site, node):
         assert [program.process.poll() for program in first.values()] == [None] * len(first)
         isolate(site, *cut_off.values())
         cut_at = time.time()
-        eventually(lambda: all(map(work_times, second.values())), WAIT_S, "the second holders")
-        time.sleep(0.5)  # a first holder that still runs writes another line
+        # After several lines of the second holder, a first holder that still runs has written another one.
+        eventually(lambda: all(len(work_times(program)) > 5 for program in second.values()), WAIT_S, "the successors")
         site.network.heal()
         with ThreadPoolExecutor() as pool:
             healed_at = time.time()
@@ -152,7 +152,7 @@ def test_follower_keeps_its_sessions_without_a_link_to_the_leader(site) -> None:
     end = time.monotonic() + 2 * AGENT_TTL_S
     while time.monotonic() < end:
         follower.request("PUT", f"/v1/session/renew/{session}", timeout_s=WAIT_S)
-        time.sleep(1)
+        time.sleep(0.2)
     assert [found["ID"] for found in leader.call("GET", f"/v1/session/info/{session}")] == [session]
     assert leader.call("GET", f"/v1/health/node/{follower.name}")[0]["Status"] == "passing"
 

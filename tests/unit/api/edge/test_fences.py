@@ -23,7 +23,6 @@ async def hosts(registry, agent_scope, client, node, monkeypatch):
     """Two nodes with one state, of which one is paused within each request, and a way to start edges."""
     registry.level = registry.apply_level = feature_levels.LEVEL
     monkeypatch.setattr(forwarder, "RENEWAL_ATTEMPT_S", 1.0)
-    monkeypatch.setattr(forwarder, "RETRY_S", 0.0)
     local = await client.add_edge("e1", "10.0.0.4")
     await local.request("PUT", "/v1/agent/service/register", {"Name": "web", "Check": {"CheckID": "c", "TTL": "10m"}})
     slow, resumed = copy.copy(registry), asyncio.Event()
@@ -74,7 +73,7 @@ async def report(edge, result):
 async def test_repeated_update_does_not_undo_a_later_one(hosts, client, chained, later, expected) -> None:
     edge, urls = await hosts.edge(hosts.paused, client)
     if chained:
-        edge, _ = await hosts.edge(edge, edge)
+        edge, _ = await hosts.edge(edge)
     assert await report(edge, "pass/c?note=a") == 200
     del urls[0]
     assert await report(edge, later) == 200
@@ -83,7 +82,10 @@ async def test_repeated_update_does_not_undo_a_later_one(hosts, client, chained,
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_abandoned_update_does_not_undo_a_later_one_that_changes_nothing(hosts, client, restarts) -> None:
+async def test_abandoned_update_does_not_undo_a_later_one_that_changes_nothing(
+    hosts, client, monkeypatch, restarts
+) -> None:
+    monkeypatch.setattr(forwarder, "RETRY_S", 0.0)
     edge, urls = await hosts.edge(client)
     assert [await report(edge, f"fail/c?note={note}") for note in ("first", "down")] == [200, 200]
     urls[:] = [f"http://127.0.0.1:{hosts.paused.port}"]
