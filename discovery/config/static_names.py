@@ -98,7 +98,7 @@ def _collecting(errors: list[FileError]) -> Iterator[None]:
 
 def _read(path: str) -> str:
     file = user_files.expand(path)
-    if os.path.exists(file) and not os.path.isfile(file):  # a pipe would block the supervisor
+    if os.path.exists(file) and not os.path.isfile(file):  # a pipe would block the reader
         raise InvalidFile(path, "must be a regular file")
     return user_files.read_text(path, max_bytes=limits.DNS_STATIC_FILE_BYTES_MAX, errors="surrogateescape")
 

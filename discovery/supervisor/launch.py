@@ -161,6 +161,14 @@ def spawn(arguments: Sequence[str], fds: Sequence[int]) -> subprocess.Popen[byte
     )
 
 
+def load_static_records(config: Config) -> bytes:
+    """Return the snapshot of the hosts files and zone files. Raises ConfigError if one has become invalid."""
+    try:
+        return static_names.load(config).snapshot if config.dns.hosts_files or config.dns.zone_files else b""
+    except (OSError, user_files.InvalidFile) as error:
+        raise ConfigError(f"cannot load the static DNS records: {error}") from error
+
+
 class Launcher:
     """Builds the command lines of one supervisor's children."""
 
@@ -179,21 +187,15 @@ class Launcher:
         self._static_file = directory / STATIC_FILE
         self._snapshot = b""
 
-    def save_static_records(self, config: Config) -> bool:
-        """Save the records of the hosts files and zone files for the children. Return whether they have changed.
-
-        Raises:
-            ConfigError: a file has become invalid since it was validated, or the records cannot be saved.
-        """
+    def save_static_records(self, snapshot: bytes) -> bool:
+        """Save the static records for the children. Return whether they have changed. Raises ConfigError."""
         try:
-            has_files = config.dns.hosts_files or config.dns.zone_files
-            snapshot = static_names.load(config).snapshot if has_files else b""
             has_changed = snapshot != self._snapshot or (bool(snapshot) and not self._static_file.exists())
             if snapshot and has_changed:
                 temporary = self._static_file.with_suffix(".new")
                 temporary.write_bytes(snapshot)
                 temporary.replace(self._static_file)
-        except (OSError, user_files.InvalidFile) as error:
+        except OSError as error:
             raise ConfigError(f"cannot save the static DNS records: {error}") from error
         self._snapshot = snapshot
         return has_changed

@@ -25,12 +25,12 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from discovery import __version__
-from discovery.config import reload
 from discovery.config.schema import Config
 from discovery.errors import ConfigError, CorruptData
 from discovery.supervisor import launch, upgrade, upgrade_status, watchdog
 from discovery.supervisor.child import Child
 from discovery.supervisor.children import Children
+from discovery.supervisor.config_reader import ConfigReader, Reading
 from discovery.supervisor.sockets import adopt, check_upgrade_exposure, effective_config, open_sockets
 from discovery.system import log, process, sd_notify
 
@@ -72,7 +72,7 @@ def serve(config: Config, reread: Callable[[], Config] | None = None) -> int:
         try:
             launcher = launch.Launcher(effective_config(sockets.addresses(), config), sockets, directory.path)
             try:
-                launcher.save_static_records(config)
+                launcher.save_static_records(launch.load_static_records(config))
             except ConfigError as error:
                 if handover is None:
                     logger.error("cannot start the daemon: %s", error.detail)
@@ -125,6 +125,7 @@ class Supervisor:
     ) -> None:
         self._reread = reread
         self._reload_requested = self._workers_outdated = False
+        self._reader: ConfigReader | None = None
         self._launcher = launcher
         self._signals = signals
         self._directory_fd = directory_fd
@@ -238,6 +239,7 @@ class Supervisor:
         Once the node closes its sockets, new connections are refused.
         """
         self._phase, self._deadline = "draining", time.monotonic() + DRAIN_TIMEOUT_S
+        self._cancel_reading()  # the reader has copies of the sockets
         for child in self._children.all():
             child.due = None
         for sock in (*self._launcher.sockets.http, *self._launcher.sockets.raft, *self._launcher.sockets.xds):
@@ -249,6 +251,7 @@ class Supervisor:
 
     def _stop_workers(self) -> None:
         self._phase, self._deadline = "stopping", time.monotonic() + STOP_TIMEOUT_S
+        self._cancel_reading()
         for child in self._children.all():
             child.due = None
             if child is not self._children.node:
@@ -272,26 +275,37 @@ class Supervisor:
     def _reload(self) -> None:
         """Handle a pending SIGHUP once no upgrade is in progress, and then replace the workers one at a time."""
         upgrading = self._preflight is not None or (self._rollout is not None and self._rollout.is_upgrade)
-        if self._reload_requested and not upgrading:
+        if self._reload_requested and not upgrading and self._reader is None and self._phase == "running":
             self._reload_requested = False
-            self._reload_config()
+            try:
+                self._reader = ConfigReader(self._launcher.config, self._reread)
+            except OSError as error:
+                self._fail_reload(f"cannot start a process to read the files: {error}")
         if self._workers_outdated and self._rollout is None and self._children.node_ready:
             self._workers_outdated = False
             self._rollout = self._children.restart_for_reload()
 
-    def _reload_config(self) -> None:
-        """Reload the configuration. The node process reloads its certificates even if this fails."""
+    def _cancel_reading(self) -> None:
+        """Stop reading the configuration, and leave the reload pending."""
+        if self._reader is not None:
+            self._reader.cancel()
+            self._reader, self._reload_requested = None, True
+
+    def _fail_reload(self, reason: str) -> None:
+        """Keep the configuration. The node process still reloads its certificates."""
+        logger.error("SIGHUP: reload failed, keeping the current configuration: %s", reason)
+        self._children.notify_node(reload={}, reload_error=reason[:1000])
+
+    def _apply_reading(self, reading: Reading) -> None:
+        """Switch to the configuration that the reader has loaded."""
+        change = reading.change
+        if change is None:
+            self._fail_reload(reading.error)
+            return
         try:
-            change = reload.compare(self._launcher.config, self._reread())
-            has_new_records = self._launcher.save_static_records(change.config)
-        except Exception as error:  # no error in the file may take DNS down
-            detail = error.detail if isinstance(error, ConfigError) else ""
-            logger.error(
-                "SIGHUP: reload failed, keeping the current configuration: %s",
-                detail or repr(error),
-                exc_info=not detail,
-            )
-            self._children.notify_node(reload={}, reload_error=detail[:1000] or "internal error; see the log")
+            has_new_records = self._launcher.save_static_records(reading.static_records)
+        except ConfigError as error:
+            self._fail_reload(error.detail)
             return
         if has_new_records:
             change = change.with_new_records()
@@ -309,6 +323,7 @@ class Supervisor:
         if self._phase != "running" or not self._children.ready or busy:
             self._progress.reject("the node is starting, stopping, reloading or already upgrading; try again later")
             return
+        self._cancel_reading()
         self._progress.start("SIGUSR2: running the preflight check of the installed version")
         preflight = upgrade.Preflight(self._launcher.sockets.addresses())
         try:
@@ -367,6 +382,9 @@ class Supervisor:
             code = os.waitstatus_to_exitcode(status)
             if self._preflight is not None and self._preflight.pid == pid:
                 self._on_preflight_exit(code)
+            if (reader := self._reader) is not None and reader.pid == pid:
+                self._reader = None
+                self._apply_reading(reader.finish(code))
             child = self._children.find(pid)
             if child is not None:
                 self._on_child_exit(child, code)

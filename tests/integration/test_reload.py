@@ -78,3 +78,19 @@ def test_reload_of_an_invalid_file_logs_the_error_and_changes_nothing(node: Node
     file.write_text("[dns]\nttl = 5\n")
     send_sighup(node, "SIGHUP: no option changed; reloading TLS certificates, if configured")
     assert {*node.worker_processes(), node.node_process()} == processes
+
+
+def test_worker_is_restarted_and_node_can_stop_while_a_reload_reads_its_files(node: Node, file: Path) -> None:
+    file.unlink()
+    os.mkfifo(file)  # reading lasts until the test closes it
+    os.kill(node.supervisor, signal.SIGHUP)
+    with file.open("w") as pipe:
+        workers = node.worker_processes()
+        os.kill(workers[0], signal.SIGKILL)
+        eventually(lambda: set(node.worker_processes()) - set(workers), TIMEOUT_S, "a new worker")
+        pipe.write("[dns]\nttl = 2\n")
+    eventually(lambda: "reload complete" in node.log(), TIMEOUT_S)
+    os.kill(node.supervisor, signal.SIGHUP)
+    with file.open("w"):
+        os.kill(node.supervisor, signal.SIGTERM)
+        assert node.process.wait(TIMEOUT_S) == 0

@@ -19,7 +19,7 @@ from discovery.config.loader import load
 from discovery.core.feature_levels import LEVEL
 from discovery.raft.protocol.identity import Identity
 from discovery.raft.storage.data_dir import FORMAT, DataDirectory
-from discovery.supervisor import launch, upgrade
+from discovery.supervisor import config_reader, launch, upgrade
 from discovery.supervisor.child import Child
 from discovery.supervisor.main import Supervisor, serve
 from discovery.system import log
@@ -341,7 +341,27 @@ def test_unexpected_error_during_reload_keeps_the_daemon_running(
 
     supervisor = factory.supervisor()
     monkeypatch.setattr(supervisor, "_reread", reread)
-    supervisor._reload_config()
-    assert "SIGHUP: reload failed, keeping the current configuration: ZeroDivisionError()" in caplog.text
-    assert "Traceback" in caplog.text
+    supervisor._reload_requested = True
+    supervisor._reload()
+    reap_reader(supervisor)
+    assert "SIGHUP: reload failed, keeping the current configuration: internal error: Traceback" in caplog.text
+    assert "ZeroDivisionError" in caplog.text
+    close(supervisor)
+
+
+def reap_reader(supervisor: Supervisor) -> None:
+    """Wait for the reader alone, because the test process may have other children."""
+    reader, supervisor._reader = supervisor._reader, None
+    supervisor._apply_reading(reader.finish(os.waitstatus_to_exitcode(os.waitpid(reader.pid, 0)[1])))
+
+
+def test_reload_that_hangs_times_out(
+    factory: Factory, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(config_reader, "TIMEOUT_S", 1)
+    supervisor = factory.supervisor()
+    supervisor._reread, supervisor._reload_requested = lambda: time.sleep(60), True
+    supervisor._reload()
+    reap_reader(supervisor)
+    assert "reading the files timed out after 1 s" in caplog.text
     close(supervisor)
