@@ -26,13 +26,14 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 import discovery
-from discovery.dns.forward.handler import DeferringServer, ForwardHandler
+from discovery.dns.forward.handler import ForwardHandler
 from discovery.dns.primary.handler import TsigHandler
 from discovery.dns.primary.journal import JournaledZone
 from discovery.dns.primary.keyring import KeyFiles
 from discovery.dns.primary.notify import Notifier
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.cookies import Cookies
+from discovery.dns.server.deferred import DeferringServer, IndexWaiter
 from discovery.dns.server.feed_client import FeedClient
 from discovery.dns.server.network_responder import make_responder
 from discovery.dns.server.rate_limit import RateLimitedServer, RateLimiter
@@ -55,7 +56,7 @@ REPORT_INTERVAL_S: Final = 1.0
 # How long the first worker keeps its ports closed while it waits for the first sync. A closed port makes clients retry
 # or fail over, whereas SERVFAIL makes nginx and others give up.
 SYNC_S_MAX: Final = 3.0
-FORWARD_LINGER_S: Final = 1.0  # how long shutdown waits for upstream responses
+LINGER_S: Final = 1.0  # how long shutdown waits for upstream responses and for indexes
 COOKIE_SECRET_BYTES: Final = 32
 _GC_THRESHOLD: Final = 50_000  # allocations; the worker's data has no cycles, so a collection frees almost nothing
 
@@ -83,13 +84,14 @@ class Worker:
         self.forwarding: ForwardHandler | None = None
         if settings.forward:
             self.forwarding = ForwardHandler(self.loop, self.responder, origin, options.listen, time.monotonic)
-            self.tcp.defer = self.forwarding.handle_stream
+        self._waiter = IndexWaiter(self.responder, self.forwarding, time.monotonic)
+        self.tcp.defer = self._waiter.handle_stream
         self.tsig_handler: TsigHandler | None = None
         self.keys = KeyFiles(settings.tsig_keys)
         clocks = (time.monotonic, time.time)
         if settings.tsig_keys:
             self.tsig_handler = TsigHandler(
-                self.responder, self.keys.keys, options.zone.lower(), lambda: self.feed.zone, *clocks, self.forwarding,
+                self.responder, self.keys.keys, options.zone.lower(), lambda: self.feed.zone, *clocks, self._waiter,
                 self.feed.update, settings.update_keys,
             )  # fmt: skip
             self.tcp.defer = self.tsig_handler.handle_stream
@@ -150,10 +152,13 @@ class Worker:
             wait_s = min(wait_s, self.notifier.tick(self.feed.zone.serial))
         if not self.udp:
             wait_s = min(wait_s, max(0.0, self._listen_deadline - time.monotonic()))
-        busy = self.feed.pending or (self.tsig_handler is not None and self.tsig_handler.pending)
+        busy = (
+            self.feed.pending or self._waiter.pending or (self.tsig_handler is not None and self.tsig_handler.pending)
+        )
         self.loop.poll(0 if busy else min(wait_s, self._report_at - time.monotonic()))
         if self.feed.pending:
             self.feed.work()
+        self._waiter.work()
         if self.tsig_handler is not None:
             self.tsig_handler.work()
         if not self.udp and (self.feed.node_waits_for_acks or time.monotonic() >= self._listen_deadline):
@@ -177,12 +182,11 @@ class Worker:
         if self.udp:
             return
         batched = self.responder.settings.udp_batches
+        only_postponed = self.tsig_handler is None and self.forwarding is None
         for host, port in self.options.listen:
-            handler = self.tsig_handler or self.forwarding
-            deferring = DeferringServer(handler) if handler is not None else None
+            deferring = DeferringServer(self.tsig_handler or self._waiter, only_postponed=only_postponed)
             self.udp.append(UdpSocket(self.loop, host, port, self._udp_server(host, deferring), batched=batched))
-            if deferring is not None:
-                deferring.sock = self.udp[-1].sock
+            deferring.sock = self.udp[-1].sock
         for fd in self.options.tcp_fd:
             self.tcp.listen(fd)
         if self.encrypted is not None:
@@ -190,12 +194,11 @@ class Worker:
         self.feed.mark_bound()
         log.info("DNS worker is listening", extra={"synced": self.feed.synced})
 
-    def _udp_server(self, host: str, deferring: DeferringServer | None) -> Server:
+    def _udp_server(self, host: str, server: Server) -> Server:
         """Return the server for one UDP address.
 
         Only loopback clients reach a loopback address, so it needs no rate limiter if loopback is exempt.
         """
-        server = deferring or self.responder
         settings = self.responder.settings
         address = ipaddress.ip_address(host)
         is_exempt = address.is_loopback and any(address in ipaddress.ip_network(own) for own in settings.rate_exempt)
@@ -203,9 +206,9 @@ class Worker:
         return RateLimitedServer(server, self.responder, self._limiter) if is_limited else server
 
     def _shut_down(self) -> None:
-        """Respond to the queries already received, then close. Forwarded queries get ``FORWARD_LINGER_S`` to finish."""
-        end = time.monotonic() + FORWARD_LINGER_S
-        while self.forwarding is not None and self.forwarding.forwarder.waiting and time.monotonic() < end:
+        """Respond to the queries already received, then close. Deferred queries get ``LINGER_S`` to finish."""
+        end = time.monotonic() + LINGER_S
+        while self._has_deferred() and time.monotonic() < end:
             self._run_once()
         if self.forwarding is not None:
             self.forwarding.close()
@@ -214,6 +217,9 @@ class Worker:
         for sock in self.udp:
             sock.close()
         self.tcp.close()
+
+    def _has_deferred(self) -> bool:
+        return self._waiter.pending or (self.forwarding is not None and bool(self.forwarding.forwarder.waiting))
 
     def _samples(self) -> tuple[frames.Sample, ...]:
         """Return this worker's metrics. Counters are totals since the worker started."""

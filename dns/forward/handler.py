@@ -15,11 +15,10 @@ import functools
 import hashlib
 import logging
 import secrets
-import socket
 from collections import deque
 from collections.abc import Callable, Container, Sequence
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Final
 
 from discovery.config.upstreams import InvalidTarget, parse_excluding_self, read_resolv_conf
 from discovery.dns.forward import policy
@@ -34,12 +33,11 @@ from discovery.dns.protocol.message import CD, RA, RD, Query, QueryRejected, err
 from discovery.dns.protocol.name import Labels
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.server.cache import cache_key, common_form
+from discovery.dns.server.deferred import Send
 from discovery.dns.server.edns_options import packed_address
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
-from discovery.dns.transport.mmsg import SLOTS, Slots
-from discovery.dns.transport.sockaddr import decode_sender
-from discovery.dns.transport.tcp import ReplyChannel
+from discovery.dns.transport.mmsg import SLOTS
 from discovery.dns.zone import reverse
 from discovery.dns.zone.catalog import Origin
 from discovery.feed import frames
@@ -47,8 +45,6 @@ from discovery.feed import frames
 log: Final = logging.getLogger(__name__)
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
-
-Send = Callable[[bytes], None]
 
 
 class ForwardHandler:
@@ -205,10 +201,6 @@ class ForwardHandler:
             encode = functools.partial(self.responder.encode_for_cache, common)
             self.forwarder.cache.put_encoded(key, cache_key(common), encode, now)
 
-    def handle_stream(self, message: bytes, channel: ReplyChannel) -> bool:
-        """Handle a message from a TCP, TLS or HTTPS connection. Return false if it gets no response."""
-        return handle_stream_message(self, message, channel)
-
     def tick(self) -> float:
         """Run the timers that are due. Return the seconds until the next one."""
         return self.forwarder.tick(self._clock())
@@ -253,79 +245,6 @@ class ForwardHandler:
             )
         ]
         return (*(frames.Sample(metric, (), value) for metric, value in unlabeled.items()), *per_upstream)
-
-
-class DeferredHandler(Protocol):
-    """A handler for messages to which the responder returns no response."""
-
-    responder: Responder
-
-    def handle(self, packet: bytes, host: str, send: Send, idle_s: float | None) -> bytes | None:
-        """See :meth:`ForwardHandler.handle`."""
-
-
-def handle_stream_message(handler: DeferredHandler, message: bytes, channel: ReplyChannel) -> bool:
-    """Pass a message from a connection to ``handler`` and queue the response. Return false if there is none."""
-    reply = handler.handle(message, channel.client, channel.send_deferred, channel.idle_s)
-    if reply is None:
-        return False
-    handler.responder.dropped -= 1  # the responder counted the message as dropped when it returned no response
-    if reply:
-        channel.queue_deferred(reply)
-    return True
-
-
-class DeferringServer:
-    """A :class:`discovery.dns.transport.udp.Server` that tries the responder first, then a deferred handler."""
-
-    def __init__(self, handler: DeferredHandler) -> None:
-        self.sock: socket.socket | None = None  # set by the worker after it creates the socket
-        self._handler = handler
-        self._responder = handler.responder
-
-    def serve(self, batch: list[tuple[bytes, Any]]) -> list[tuple[bytes, Any]]:
-        """Return the responses that are available now. Deferred ones are sent later."""
-        replies = []
-        for packet, sender in batch:
-            immediate = self._responder.serve(((packet, sender),))
-            reply = immediate[0][0] if immediate else self._defer(packet, sender)
-            if reply:
-                replies.append((reply, sender))
-        return replies
-
-    def serve_slots(self, slots: Slots, count: int) -> int:
-        """Like :meth:`serve`, for a ``recvmmsg`` buffer with one datagram per slot. Return how many got no response."""
-        dropped = self._responder.serve_slots(slots, count)
-        if not dropped:
-            return 0
-        for slot in range(count):
-            if slots.lengths[slot] or slots.is_truncated(slot):
-                continue
-            start = slots.starts[slot]
-            packet = slots.memory[start - 2 : start - 2 + slots.sizes[slot]]
-            reply = self._defer(packet, decode_sender(*slots.sender(slot)))
-            if reply:
-                slots.memory[start - 2 : start - 2 + len(reply)] = reply
-                slots.lengths[slot] = len(reply)
-                dropped -= 1
-        return dropped
-
-    def _defer(self, packet: bytes, sender: Any) -> bytes | None:
-        address = sender if isinstance(sender[0], str) else sender[1]
-        reply = self._handler.handle(packet, address[0], lambda late: self._send(late, sender), None)
-        if reply is not None:
-            self._responder.dropped -= 1  # the responder counted it as dropped when it returned no response
-        return reply
-
-    def _send(self, reply: bytes, sender: Any) -> None:
-        """Send a deferred response. On a wildcard socket, send it from the address that received the query."""
-        if self.sock is None or self.sock.fileno() < 0:
-            return
-        with contextlib.suppress(OSError):  # UDP is unreliable anyway
-            if isinstance(sender[0], str):
-                self.sock.sendto(reply, sender)
-            else:
-                self.sock.sendmsg([reply], sender[0], 0, sender[1])
 
 
 def _prohibited(local: Response, query: Query) -> Response:

@@ -33,6 +33,7 @@ from discovery.dns.protocol import codes, name
 from discovery.dns.protocol.name import Kind, Labels, ParsedName
 from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.zone import reverse
+from discovery.dns.zone.build import IndexIncomplete
 from discovery.dns.zone.catalog import (
     ADDRESS_TYPES,
     HINFO_RFC8482,
@@ -58,7 +59,17 @@ _WITHOUT_RECORDS: Final = frozenset(
 
 
 def resolve(catalog: Catalog, labels: Labels, rtype: int) -> Response:
-    """Return the response to a class IN query. ``labels`` must be in lower case.
+    """Like :func:`try_resolve`, but complete the indexes that the lookup needs, however long that takes."""
+    while True:
+        try:
+            return try_resolve(catalog, labels, rtype)
+        except IndexIncomplete as error:
+            while not error.build.is_done:
+                error.build.step()
+
+
+def try_resolve(catalog: Catalog, labels: Labels, rtype: int) -> Response:
+    """Return the response to a class IN query, or raise :class:`IndexIncomplete`. ``labels`` must be in lower case.
 
     1. A name in a local zone is resolved by that zone's grammar, or as an alias or static record.
     2. A reverse name is resolved from the registered addresses.

@@ -11,16 +11,16 @@ import logging
 import struct
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Final, Protocol
+from typing import Final
 
 from discovery import limits
-from discovery.dns.forward.handler import handle_stream_message
 from discovery.dns.primary import records, transfer
 from discovery.dns.primary.journal import JournaledZone, JournalOverrun
 from discovery.dns.protocol import codes, edns, name, tsig
 from discovery.dns.protocol.message import HEADER_BYTES, Query, QueryRejected, error_response, find_opt, parse_query
 from discovery.dns.protocol.sections import Response
 from discovery.dns.protocol.tsig import Signer
+from discovery.dns.server.deferred import DeferredHandler, Send, handle_stream_message
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.tcp import Connection, ReplyChannel
 from discovery.dns.zone.catalog import Origin, Zone
@@ -33,16 +33,8 @@ _STEPS_PER_CLOCK_CHECK: Final = 8
 _TRANSFER_TYPES: Final = frozenset({codes.AXFR, codes.IXFR})
 _QR_OPCODE_MASK: Final = 0xF8  # in the third byte of the header
 _UPDATE: Final = 5 << 3
-Send = Callable[[bytes], None]
 UpdateCallback = Callable[[bytes, bytes, str, Callable[[int], None]], None]
 """Takes the message without its TSIG record, the MAC, the key name, and a callback for the RCODE."""
-
-
-class FallbackHandler(Protocol):
-    """The next handler for messages without a response, see :class:`discovery.dns.forward.handler.ForwardHandler`."""
-
-    def handle(self, packet: bytes, host: str, send: Send, idle_s: float | None) -> bytes | None:
-        """Return the response, ``b""`` if it will be passed to ``send``, or ``None`` if there is none."""
 
 
 class ActiveTransfer:
@@ -86,7 +78,7 @@ class TsigHandler:
         zone: Callable[[], Zone | None],
         clock: Callable[[], float],
         wall_clock: Callable[[], float],
-        fallback: FallbackHandler | None = None,
+        fallback: DeferredHandler | None = None,
         update: UpdateCallback | None = None,
         writers: Collection[str] = (),
     ) -> None:

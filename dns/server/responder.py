@@ -24,7 +24,7 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
 from discovery import limits
-from discovery.dns.lookup.answer import resolve
+from discovery.dns.lookup.answer import resolve, try_resolve
 from discovery.dns.protocol import codes, edns, message
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.protocol.message import Query
@@ -33,6 +33,7 @@ from discovery.dns.protocol.sections import Planned, Response, RRSet
 from discovery.dns.server.cache import TAGGED, ResponseCache, cache_key, common_form, cookie_reserve, set_size
 from discovery.dns.server.edns_options import EdnsOptions, packed_address
 from discovery.dns.server.fast_path import FastPath
+from discovery.dns.zone.build import Build, IndexIncomplete
 from discovery.dns.zone.catalog import Catalog
 from discovery.dns.zone.instance import ENTIRE_SERVICE, rdata
 from discovery.dns.zone.plan import Group
@@ -103,6 +104,8 @@ class Responder:
         options: builds the EDNS options of responses.
         errors: queries that caused an internal error.
         should_forward: if set, decides whether to leave a query to the forwarder instead of responding.
+        may_postpone: whether a query that needs an incomplete index gets no response, instead of completing it.
+        postponed: what each such query, without its ID, waits for. See :mod:`discovery.dns.server.deferred`.
         ra_flag: ``RA`` if forwarding is enabled, else 0.
         on_rejected: returns the response to a message that the parser rejected with an RCODE.
     """
@@ -124,6 +127,8 @@ class Responder:
         self.truncated = 0
         self.errors = 0
         self.should_forward: Callable[[Query, Response], bool] | None = None
+        self.may_postpone = False
+        self.postponed: Final[dict[bytes, Build]] = {}
         self.ra_flag = 0
         self.on_rejected: Callable[[bytes, int, float | None], bytes | None] = self.error_response
         self._forwarded: ForwardedReplies | None = None
@@ -275,6 +280,8 @@ class Responder:
                 reply = self._with_cookie(body, cookie)
             else:
                 reply = self._without_parsing(body, SLOT_BYTES)
+        except IndexIncomplete:
+            reply = None
         except Exception:
             return self._internal_error(b"\0\0" + body)[2:]
         return reply or (self._general_path_guarded(b"\0\0" + body) or b"")[2:]
@@ -378,6 +385,10 @@ class Responder:
         self.general_queries += 1
         try:
             return self._general_path(packet, idle_s)
+        except IndexIncomplete as error:
+            self.general_queries -= 1  # it is counted when it is repeated
+            self.postponed[packet[2:]] = error.build
+            return None
         except Exception:
             return self._internal_error(packet)
 
@@ -395,7 +406,7 @@ class Responder:
             return self.on_rejected(packet, rejection.rcode, idle_s)
         if query is None:
             return None
-        response = self._resolve(self._annotate(query, idle_s))
+        response = self._resolve(self._annotate(query, idle_s), self.may_postpone)
         if self.should_forward is not None and self.should_forward(query, response):
             return None
         reply = self.encode(query, response)
@@ -449,7 +460,7 @@ class Responder:
 
     def respond_locally(self, query: Query, idle_s: float | None, reserved_bytes: int) -> bytes:
         """Respond to the current client from local data, leaving ``reserved_bytes`` free for a signature."""
-        response = self._resolve(self._annotate(query, idle_s))
+        response = self._resolve(self._annotate(query, idle_s), self.may_postpone)
         if idle_s is not None:
             return self._encode_and_count(query, response, self._opt(query, response), reserved_bytes)
         reply = self.encode(query, response)
@@ -499,7 +510,7 @@ class Responder:
         query = self._annotate(Query(0, 0, (), 0, 0, b"", message.find_opt(packet)), idle_s)
         return message.error_response(packet, rcode, self._opt(query, Response(rcode=rcode)))
 
-    def _resolve(self, query: Query) -> Response:
+    def _resolve(self, query: Query, may_postpone: bool = False) -> Response:
         if query.edns is not None and query.edns.version:
             return Response(rcode=codes.BADVERS, authoritative=False, ede=None)
         if not query.question:
@@ -510,7 +521,7 @@ class Responder:
             return self._resolve_chaos(query)
         if self.catalog is None:
             return Response(rcode=codes.SERVFAIL, authoritative=False, ede=codes.EDE_NOT_READY)
-        return resolve(self.catalog, query.labels, query.rtype)
+        return (try_resolve if may_postpone else resolve)(self.catalog, query.labels, query.rtype)
 
     def _resolve_chaos(self, query: Query) -> Response:
         text = self._chaos.get(query.labels, "")

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import lru_cache, partial
-from itertools import chain, islice
+from itertools import chain
 from operator import attrgetter
 from typing import Any, Final, Literal
 
@@ -24,6 +24,7 @@ from discovery.core import selection
 from discovery.core.selection import Position, Profile
 from discovery.dns.protocol import codes
 from discovery.dns.protocol.name import Labels, TagReadings
+from discovery.dns.zone import build
 from discovery.dns.zone.instance import PublishedInstance
 from discovery.dns.zone.plan import MERGED_MAX, Group, Part, Plan
 from discovery.dns.zone.rotation import RoundRobin
@@ -46,7 +47,6 @@ _MEMBER_BYTES: Final = 90  # an instance or a record in a cell
 _GROUP_BYTES: Final = 1_800
 _PART_BYTES: Final = 500
 _SLOT_BYTES: Final = 16  # an item in the merged lists of a group
-_INSTANCES_PER_STEP: Final = 256  # of preparing a policy
 _CACHED_PROFILES_MAX: Final = 16
 _ADDRESSES: Final = attrgetter("addresses")
 _RECORD_SIZES: Final = {codes.A: 2 + 4, codes.AAAA: 2 + 16}
@@ -410,7 +410,7 @@ class Selector:
         updates: the number of changes that a packed service has applied to it.
     """
 
-    __slots__ = ("_context", "_instances", "_tag_sets", "_tagged", "_unprepared", "_untagged", "updates")
+    __slots__ = ("_build", "_context", "_instances", "_tag_sets", "_tagged", "_untagged", "updates")
 
     def __init__(
         self, instances: Collection[PublishedInstance], policy: Policy | None, position: Position, count_max: int,
@@ -419,14 +419,18 @@ class Selector:
         self._instances = instances
         self._context = _Context(_CellKeys(policy, position), count_max, turns, charge)
         self._untagged: Pool | None = None
-        self._unprepared: Iterator[PublishedInstance] | None = None  # the instances that it still lacks
+        self._build = build.DONE  # of that pool
         self._tagged: dict[TagReadings, Pool] = {}  # the least recently used first
         self._tag_sets: TagSets | None = None
         self.updates = 0
         charge(_SELECTOR_BYTES + len(instances) * _MEMBER_BYTES)
 
     def pool(self, tags: Labels) -> Pool | None:
-        """Return the instances that have all tags, which must be in lower case, or ``None`` if there are none."""
+        """Return the instances that have all tags, which must be in lower case, or ``None`` if there are none.
+
+        Raises:
+            IndexIncomplete: see :mod:`discovery.dns.zone.build`.
+        """
         if not tags:
             return self._everyone() or None
         tag_sets = self._tags()
@@ -450,26 +454,28 @@ class Selector:
         return pool or None
 
     def _everyone(self) -> Pool:
+        pool = self.start_pool()
+        self._build.require()
+        return pool
+
+    def start_pool(self) -> Pool:
+        """Return the pool of all instances, which may be incomplete."""
         if self._untagged is None:
             self._untagged = Pool(self._context)
-            self._untagged.extend(self._instances)
-        elif self._unprepared is not None:
-            self._untagged.extend(self._unprepared)
-            self._unprepared = None
+            self._build = build.start(self._instances, self._untagged.extend)
         return self._untagged
 
     def prepare(self, previous: Selector | None) -> Iterator[None]:
         """Build the pool of all instances in short steps, in order to replace ``previous``.
 
-        The caller may stop at any step, and the next lookup or change does the rest. Until then the instances must not
-        change.
+        The caller may stop at any step. The next lookup then waits for the rest.
         """
         self._tag_sets = None if previous is None else previous._tag_sets
-        self._untagged, self._unprepared = Pool(self._context), iter(list(self._instances))
-        while step := list(islice(self._unprepared, _INSTANCES_PER_STEP)):
-            self._untagged.extend(step)
+        self.start_pool()
+        yield
+        while not self._build.is_done:
+            self._build.step()
             yield
-        self._unprepared = None
 
     def has_cells_for(self, policy: Policy | None) -> bool:
         """Return whether a policy has the same cells as the current one, such as a split with other shares."""
@@ -483,6 +489,7 @@ class Selector:
         if self._tag_sets is None:
             self._tag_sets = TagSets(self._instances)
             self._context.charge(self._tag_sets.size())
+        self._tag_sets.build.require()
         return self._tag_sets
 
     def _tagged_excess(self) -> int:
@@ -499,7 +506,7 @@ class Selector:
             excess -= oldest.bytes
 
     def _pools_of(self, instance: PublishedInstance) -> list[Pool]:
-        pools = [] if self._untagged is None else [self._everyone()]
+        pools = [] if self._untagged is None else [self._untagged]
         if self._tagged:
             tags = lower_tags(instance)
             pools += [pool for readings, pool in self._tagged.items() if any(map(tags.issuperset, readings))]
@@ -516,6 +523,7 @@ class Selector:
 
     def remove(self, instance: PublishedInstance) -> None:
         """Remove an instance that is no longer published."""
+        self._build.discard(instance)
         if self._tag_sets is not None:
             self._tag_sets.remove(instance)
         for pool in self._pools_of(instance):

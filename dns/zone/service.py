@@ -186,7 +186,7 @@ class ServiceView:
         """Build the pool of a resident service that has a policy, so that it grows with the service."""
         for view in (self, *self.network_views.values()):
             if view._unpublished is not None:
-                view.selector(origin).pool(())
+                view.selector(origin).start_pool()
 
     def prepare_policy(
         self, origin: Origin, policy: Policy, has_time: Callable[[], bool]

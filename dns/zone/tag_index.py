@@ -12,10 +12,12 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import partial
 from itertools import chain
 from typing import Final, NamedTuple
 
 from discovery.dns.protocol.name import DOTTED_TAG_LABELS_MAX, NAME_BYTES_MAX, Labels, TagReadings, tag_readings
+from discovery.dns.zone import build
 from discovery.dns.zone.instance import Addresses, PublishedInstance
 from discovery.dns.zone.priority import PriorityRoundRobin
 from discovery.model import OWN_SERVICE
@@ -25,6 +27,7 @@ Trait = tuple[str, str]
 """A property of an instance: ``("tag", "v2")``, ``("meta", "key=value")``, ``("node", "n1")`` or :data:`PASSING`."""
 PASSING: Final[Trait] = ("passing", "")
 # Upper estimates of memory, in bytes.
+_TAG_INDEX_BYTES: Final = 300
 _GROUP_BYTES: Final = 900
 _RECORD_BYTES: Final = 100  # an instance or an address in a group
 _TRAIT_BYTES: Final = 450
@@ -59,10 +62,13 @@ class InstanceGroup:
 
     __slots__ = ("_nodes", "addresses", "instances")
 
-    def __init__(self, instances: Iterable[PublishedInstance] = ()) -> None:
+    def __init__(self) -> None:
         self.addresses = Addresses()
         self.instances: PriorityRoundRobin[PublishedInstance] = PriorityRoundRobin()
         self._nodes: frozenset[Trait] | None = None
+
+    def extend(self, instances: Iterable[PublishedInstance]) -> None:
+        """Add instances."""
         for instance in instances:
             self.add(instance)
 
@@ -72,8 +78,10 @@ class InstanceGroup:
         self.addresses.add_instance(instance)
         self._nodes = None
 
-    def remove(self, instance: PublishedInstance) -> None:
-        """Remove an instance and its addresses."""
+    def discard(self, instance: PublishedInstance) -> None:
+        """Remove an instance and its addresses, if the group has it."""
+        if instance not in self.instances:
+            return
         self.instances.remove(instance, instance.spec.dns_ttl, instance.spec.priority)
         self.addresses.remove_instance(instance)
         self._nodes = None
@@ -93,79 +101,111 @@ class InstanceGroup:
 
 
 class TagIndex:
-    """The groups of one service's instances. ``all`` holds every instance.
+    """The groups of one service's instances. Its lookups raise :class:`build.IndexIncomplete`.
 
     Args:
-        charge: receives the estimated size in bytes of each part that is built.
+        instances: a live view of the published instances.
+        charge: receives the estimated size in bytes of each part that is built at once.
     """
 
-    __slots__ = ("_by_criteria", "_by_tag", "_by_trait", "_charge", "all")
+    __slots__ = (
+        "_all", "_all_build", "_by_criteria", "_by_tag", "_by_trait", "_charge", "_criteria_build", "_instances",
+        "_newest", "_tag_build", "_trait_build",
+    )  # fmt: skip
 
-    def __init__(self, instances: Iterable[PublishedInstance], charge: Callable[[int], None]) -> None:
-        self.all = InstanceGroup(instances)
+    def __init__(self, instances: Collection[PublishedInstance], charge: Callable[[int], None]) -> None:
+        self._instances = instances
         self._charge = charge
-        charge(self.all.size())
+        self._all: InstanceGroup | None = None
         self._by_tag: dict[bytes, InstanceGroup] | None = None
-        self._by_criteria: dict[Criteria, InstanceGroup] | None = None
+        self._by_criteria: dict[Criteria, InstanceGroup] = {}
+        self._newest: InstanceGroup | None = None  # the group of the criteria build
         self._by_trait: _ByTrait | None = None
+        self._all_build = self._tag_build = self._trait_build = self._criteria_build = build.DONE
+        charge(_TAG_INDEX_BYTES)
 
     def with_tag(self, tag: bytes) -> InstanceGroup | None:
         """Return the instances that have a lower-case tag (all for ``b""``), or ``None`` if there are none."""
         if not tag:
-            return self.all if self.all.instances else None
+            return self._everyone()
         if self._by_tag is None:
             self._by_tag = {}
-            for instance in self.all.instances:
-                _add_tags(self._by_tag, instance)
+            self._tag_build = build.start(self._instances, partial(_add_tags, self._by_tag))
             self._charge(sum([group.size() + len(key) for key, group in self._by_tag.items()]))
+        self._tag_build.require()
         return self._by_tag.get(tag)
+
+    def _everyone(self) -> InstanceGroup | None:
+        if self._all is None:
+            self._all = InstanceGroup()
+            self._all_build = build.start(self._instances, self._all.extend)
+            self._charge(self._all.size())
+        self._all_build.require()
+        return self._all if self._all.instances else None
+
+    def _trait_sets(self) -> _ByTrait:
+        if self._by_trait is None:
+            self._by_trait = {}
+            self._trait_build = build.start(self._instances, partial(_add_traits, self._by_trait))
+            self._charge(sum([_size(trait) + len(having) * _RECORD_BYTES for trait, having in self._by_trait.items()]))
+        self._trait_build.require()
+        return self._by_trait
 
     def matching(self, criteria: Criteria) -> InstanceGroup | None:
         """Return the instances that meet ``criteria``, or ``None`` if there are none."""
-        if self._by_trait is None or self._by_criteria is None:
-            self._by_trait, self._by_criteria = {}, {}
-            for instance in self.all.instances:
-                _add_traits(self._by_trait, instance)
-            self._charge(sum([_size(trait) + len(having) * _RECORD_BYTES for trait, having in self._by_trait.items()]))
-        if not all(trait in self._by_trait for trait in criteria.required):
+        by_trait = self._trait_sets()
+        if not all(trait in by_trait for trait in criteria.required):
             return None
-        key = criteria._replace(excluded=frozenset(filter(self._by_trait.__contains__, criteria.excluded)))
-        group = self._by_criteria.pop(key, None)
+        key = criteria._replace(excluded=frozenset(filter(by_trait.__contains__, criteria.excluded)))
+        group = self._by_criteria.get(key)
+        if group is None or group is self._newest:
+            self._criteria_build.require()  # one at a time, so that new criteria cannot evict an incomplete group
         if group is None:
-            group = InstanceGroup(filter(key.match, _candidates(self._by_trait, key, self.all)))
-            self._charge(group.size() + _GROUP_BYTES + sum(map(_size, key.required | key.excluded | key.node_meta)))
-            if len(self._by_criteria) >= CRITERIA_MAX:
-                del self._by_criteria[next(iter(self._by_criteria))]
-        self._by_criteria[key] = group
+            group = self._new_group(key, _candidates(by_trait, key, self._instances))
+        self._by_criteria[key] = self._by_criteria.pop(key)
         return group if group.instances else None
+
+    def _new_group(self, criteria: Criteria, candidates: Collection[PublishedInstance]) -> InstanceGroup:
+        if len(self._by_criteria) >= CRITERIA_MAX:
+            del self._by_criteria[next(iter(self._by_criteria))]
+        group = self._by_criteria[criteria] = InstanceGroup()
+        self._criteria_build = build.start(candidates, lambda some: group.extend(filter(criteria.match, some)))
+        self._newest = group
+        traits = criteria.required | criteria.excluded | criteria.node_meta
+        self._charge(group.size() + _GROUP_BYTES + sum(map(_size, traits)))
+        self._criteria_build.require()
+        return group
 
     def add(self, instance: PublishedInstance) -> None:
         """Index an instance that was published."""
-        self.all.add(instance)
+        if self._all is not None:
+            self._all.add(instance)
         if self._by_tag is not None:
-            _add_tags(self._by_tag, instance)
+            _add_tags(self._by_tag, (instance,))
         if self._by_trait is not None:
-            _add_traits(self._by_trait, instance)
-        for criteria, group in (self._by_criteria or {}).items():
+            _add_traits(self._by_trait, (instance,))
+        for criteria, group in self._by_criteria.items():
             if criteria.match(instance):
                 group.add(instance)
 
     def remove(self, instance: PublishedInstance) -> None:
         """Remove an instance that is no longer published."""
-        self.all.remove(instance)
+        for part in (self._all_build, self._tag_build, self._trait_build, self._criteria_build):
+            part.discard(instance)
+        if self._all is not None:
+            self._all.discard(instance)
         if self._by_tag is not None:
-            for tag in lower_tags(instance):
-                self._by_tag[tag].remove(instance)
+            for tag in self._by_tag.keys() & lower_tags(instance):
+                self._by_tag[tag].discard(instance)
                 if not self._by_tag[tag].instances:
                     del self._by_tag[tag]
         if self._by_trait is not None:
-            for trait in _traits(instance):
-                del self._by_trait[trait][instance]
+            for trait in self._by_trait.keys() & _traits(instance):
+                self._by_trait[trait].pop(instance, None)
                 if not self._by_trait[trait]:
                     del self._by_trait[trait]
-        for criteria, group in (self._by_criteria or {}).items():
-            if criteria.match(instance):
-                group.remove(instance)
+        for group in self._by_criteria.values():
+            group.discard(instance)
 
 
 class TagFilter(NamedTuple):
@@ -199,20 +239,27 @@ def _in_all(
 
 
 class TagSets:
-    """The instances that have each lower-case tag."""
+    """The instances that have each lower-case tag. Lookups must wait for ``build``."""
 
-    __slots__ = ("_by_tag", "_endings")
+    __slots__ = ("_by_tag", "_endings", "build")
 
-    def __init__(self, instances: Iterable[PublishedInstance]) -> None:
+    def __init__(self, instances: Collection[PublishedInstance]) -> None:
+        self._by_tag: dict[bytes, dict[PublishedInstance, None]] = {}
+        self._endings: Counter[bytes] = Counter()
+        self.build = build.start(instances, self._extend)
+
+    def _extend(self, instances: Iterable[PublishedInstance]) -> None:
         by_text: defaultdict[str, dict[PublishedInstance, None]] = defaultdict(dict)
         for instance in instances:  # twice as fast as calling ``add`` for each
             for text in instance.spec.tags:
                 by_text[text][instance] = None
-        self._by_tag: dict[bytes, dict[PublishedInstance, None]] = {}
+        by_text.pop("", None)
         for text, having in by_text.items():
-            if text and (merged := self._by_tag.setdefault(text.encode().lower(), having)) is not having:
+            tag = text.encode().lower()
+            if (merged := self._by_tag.setdefault(tag, having)) is not having:
                 merged.update(having)
-        self._endings = Counter([ending for tag in self._by_tag if b"." in tag for ending in _endings(tag)])
+            elif b"." in tag:
+                self._endings.update(_endings(tag))
 
     def size(self) -> int:
         """Return the estimated memory in bytes."""
@@ -229,8 +276,9 @@ class TagSets:
 
     def remove(self, instance: PublishedInstance) -> None:
         """Remove an instance that is no longer published."""
-        for tag in lower_tags(instance):
-            del self._by_tag[tag][instance]
+        self.build.discard(instance)
+        for tag in self._by_tag.keys() & lower_tags(instance):
+            self._by_tag[tag].pop(instance, None)
             if not self._by_tag[tag]:
                 del self._by_tag[tag]
                 for ending in _endings(tag):
@@ -270,26 +318,30 @@ def _size(trait: Trait) -> int:
     return _TRAIT_BYTES + len(trait[1])
 
 
-def _add_tags(groups: dict[bytes, InstanceGroup], instance: PublishedInstance) -> None:
-    for tag in lower_tags(instance):
-        if tag not in groups:
-            groups[tag] = InstanceGroup()
-        groups[tag].add(instance)
+def _add_tags(groups: dict[bytes, InstanceGroup], instances: Iterable[PublishedInstance]) -> None:
+    for instance in instances:
+        for tag in lower_tags(instance):
+            if tag not in groups:
+                groups[tag] = InstanceGroup()
+            groups[tag].add(instance)
 
 
-def _add_traits(by_trait: _ByTrait, instance: PublishedInstance) -> None:
-    for trait in _traits(instance):
-        by_trait.setdefault(trait, {})[instance] = None
+def _add_traits(by_trait: _ByTrait, instances: Iterable[PublishedInstance]) -> None:
+    for instance in instances:
+        for trait in _traits(instance):
+            by_trait.setdefault(trait, {})[instance] = None
 
 
-def _candidates(by_trait: _ByTrait, criteria: Criteria, everyone: InstanceGroup) -> Iterable[PublishedInstance]:
+def _candidates(
+    by_trait: _ByTrait, criteria: Criteria, everyone: Collection[PublishedInstance]
+) -> Collection[PublishedInstance]:
     """Return the smallest set at hand that contains all matches."""
     sets: list[Collection[PublishedInstance]] = [by_trait[trait] for trait in sorted(criteria.required)]
     if criteria.nodes is not None:
         traits = [*sorted(criteria.nodes), *sorted(criteria.node_meta)[:1]]
         sets.append(dict.fromkeys([instance for trait in traits for instance in by_trait.get(trait, ())]))
     sets.sort(key=len)
-    return sets[0] if sets else everyone.instances
+    return sets[0] if sets else everyone
 
 
 def lower_tags(instance: PublishedInstance) -> set[bytes]:

@@ -385,3 +385,22 @@ def test_receive_buffer_holds_thousands_of_queries(worker: DnsWorker) -> None:
         sock.settimeout(30)
         got = {int.from_bytes(sock.recv(4096)[:2], "big") for _ in range(600)}
     assert len(got) == 600
+
+
+@pytest.mark.parametrize("options", [{}, {"udp_batches": False}, {"forward": ["other.test=127.0.0.1:9"]}])
+def test_queries_that_wait_for_an_index_are_answered_after_later_ones(node: FeedNode, options: dict) -> None:
+    with DnsWorker(node.path, settings={"consul_zone": "consul", **options}) as worker:
+        node.accept()
+        node.sync([record(number, tags=(f"t{number}",)) for number in range(2000)])
+        tagged, plain = query_packet(f"t7._tag.{WEB}", ident=1), query_packet(f"web-8.{WEB}", ident=2)
+        with worker.tcp() as sock:
+            sock.sendall(framed(tagged) + framed(plain))
+            replies = [parsed(read_framed(sock)) for _ in range(2)]
+        assert [(reply.header.id, str(reply.a.rdata)) for reply in replies] == [(2, "10.0.0.8"), (1, "10.0.0.7")]
+        assert addresses(worker, "t9.web.service.consul") == {"10.0.0.9"}
+        node.discard_frames()
+        while (counts := {each.name: each.value for each in node.receive(frames.Stats).samples})[
+            "dns_queries_total"
+        ] < 3:
+            pass
+        assert (counts["dns_queries_total"], counts["dns_dropped_total"], counts["dns_errors_total"]) == (3, 0, 0)

@@ -14,7 +14,6 @@ import dnslib
 import pytest
 
 from discovery import limits
-from discovery.dns.forward.handler import DeferringServer
 from discovery.dns.lookup import dnssd, svcb
 from discovery.dns.primary import records, update
 from discovery.dns.primary.handler import TsigHandler
@@ -22,6 +21,7 @@ from discovery.dns.primary.notify import notify_message
 from discovery.dns.protocol import codes, name, tsig
 from discovery.dns.protocol.message import TCP_BYTES_MAX, encode_response, parse_query
 from discovery.dns.protocol.sections import Response, RRSet
+from discovery.dns.server.deferred import DeferringServer
 from discovery.dns.zone.instance import address_rdata, rdata, srv_rdata
 from discovery.dns.zone.settings import Settings
 from discovery.security.tsig_keyfile import Key

@@ -19,7 +19,7 @@ from discovery.core.selection import TIERS, Position, select
 from discovery.dns.lookup.resolver import Resolver
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.server.responder import Responder
-from discovery.dns.zone import plan, selector, service
+from discovery.dns.zone import build, plan, selector, service
 from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance, Policy, Service, host_name
@@ -249,7 +249,8 @@ QUESTIONS = [
 @pytest.mark.parametrize("seed", range(8))
 def test_worker_answers_match_select_under_changes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)
-    monkeypatch.setattr(selector, "_INSTANCES_PER_STEP", 2)
+    monkeypatch.setattr(build, "INSTANCES_PER_STEP", 2)
+    monkeypatch.setattr(build, "AT_ONCE_MAX", 2)
     if seed % 2:
         monkeypatch.setattr(service, "PACKED_INSTANCES_MAX", 0)
     if seed > 3:
@@ -517,7 +518,8 @@ def test_growing_pool_serves_only_selected_instances_under_changes(seed: int, mo
 
 @pytest.mark.parametrize("steps", [0, 2, 100])
 def test_large_service_is_classified_outside_queries(steps: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(selector, "_INSTANCES_PER_STEP", 64)
+    monkeypatch.setattr(build, "INSTANCES_PER_STEP", 64)
+    monkeypatch.setattr(build, "AT_ONCE_MAX", 128)
     specs = [replace(spec, priority=int(spec.tags == ("v1",))) for spec in versions(255, 1)]
     server = responder(web(Policy(use_priority=True), *specs), Settings(max_answers=1))
     visited, profile = [], selection.profile
@@ -527,12 +529,12 @@ def test_large_service_is_classified_outside_queries(steps: int, monkeypatch: py
     settings, time_left = Service("default", "web", policy=Policy(split=(("v1", 10_000),))), iter([True] * steps)
     for _ in zone_of(server).prepare_service(settings, lambda: next(time_left, False)):
         assert first_address(server.handle_message(query_packet(WEB)))[1] == 2
-    assert len(visited) == min(256, 64 * (steps + 1))
+    assert len(visited) == min(256, 64 * steps)
     zone_of(server).put_service(settings)
     added, extend = [], selector._Cell.extend
     monkeypatch.setattr(selector._Cell, "extend", lambda cell, alike: added.extend(alike) or extend(cell, alike))
     assert first_address(server.handle_message(query_packet(WEB)))[1] == 1
-    assert len(added) == max(0, 256 - 64 * (steps + 1))
+    assert len(added) == max(0, 256 - 64 * steps)
     assert len(visited) == 256
 
 

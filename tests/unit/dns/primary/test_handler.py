@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterator
 import dns.update
 import pytest
 
-from discovery.dns.forward.handler import DeferringServer
 from discovery.dns.primary.handler import TsigHandler
 from discovery.dns.primary.journal import JournaledZone
 from discovery.dns.protocol import codes, tsig
+from discovery.dns.server.deferred import DeferringServer
 from discovery.dns.transport.loop import Loop
 from discovery.dns.transport.tcp import TcpServer
 from discovery.dns.zone.catalog import Origin

@@ -11,10 +11,11 @@ import dnslib
 import pytest
 
 from discovery.dns.forward.cache import CacheKey, ForwardCache
-from discovery.dns.forward.handler import DeferringServer, ForwardHandler
+from discovery.dns.forward.handler import ForwardHandler
 from discovery.dns.protocol import codes, edns, name
 from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.protocol.sections import Response, RRSet
+from discovery.dns.server.deferred import DeferringServer
 from discovery.dns.server.network_responder import NetworkResponder
 from discovery.dns.server.rate_limit import RateLimitedServer, RateLimiter
 from discovery.dns.server.responder import Responder

@@ -303,7 +303,7 @@ def test_discarded_zone_is_freed_without_garbage_collection() -> None:
     gc.disable()
     try:
         zone = zone_of([instance("web", "a", "10.0.0.1", namespace="discarded")])
-        assert all(view.index().all.instances for view in zone.views())
+        assert all(view.index().with_tag(b"") for view in zone.views())
         assert count_views() == 1
         del zone
         assert count_views() == 0
