@@ -21,7 +21,7 @@ import selectors
 import signal
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 from discovery import __version__
@@ -30,7 +30,7 @@ from discovery.errors import ConfigError, CorruptData
 from discovery.supervisor import launch, upgrade, upgrade_status, watchdog
 from discovery.supervisor.child import Child
 from discovery.supervisor.children import Children
-from discovery.supervisor.config_reader import ConfigReader, Reading
+from discovery.supervisor.config_reader import ConfigReader, Reading, Sources
 from discovery.supervisor.sockets import adopt, check_upgrade_exposure, effective_config, open_sockets
 from discovery.system import log, process, sd_notify
 
@@ -43,12 +43,12 @@ STOP_TIMEOUT_S: Final = 3.0  # for workers, and after a second signal
 FORCE_STOP_AFTER_S: Final = 0.3  # a terminal and a process manager may both forward the same Ctrl-C
 
 
-def serve(config: Config, reread: Callable[[], Config] | None = None) -> int:
+def serve(config: Config, sources: Sources | None = None) -> int:
     """Run a node or an edge until it is stopped.
 
     Args:
         config: the initial configuration.
-        reread: loads the configuration again from the same sources, or raises ConfigError.
+        sources: where a reload reads it again.
 
     Returns:
         The exit code: 0 after SIGTERM or SIGINT, 1 after a fatal error, 2 for a configuration error.
@@ -80,7 +80,7 @@ def serve(config: Config, reread: Callable[[], Config] | None = None) -> int:
                 logger.error(
                     "cannot load the static DNS records; reload the configuration", extra={"error": error.detail}
                 )
-            return Supervisor(launcher, signals, directory.fd, handover, reread or (lambda: config)).run()
+            return Supervisor(launcher, signals, directory.fd, handover, sources).run()
         finally:
             directory.remove()
             sockets.close()
@@ -112,7 +112,7 @@ class Supervisor:
         signals: delivers signal numbers.
         directory_fd: holds the lock on the private directory.
         handover: the state from before a re-execution, or ``None`` at the first start.
-        reread: see :func:`serve`.
+        sources: see :func:`serve`.
     """
 
     def __init__(
@@ -121,9 +121,9 @@ class Supervisor:
         signals: socket.socket,
         directory_fd: int,
         handover: upgrade.Handover | None,
-        reread: Callable[[], Config],
+        sources: Sources | None,
     ) -> None:
-        self._reread = reread
+        self._sources = sources
         self._reload_requested = self._workers_outdated = False
         self._reader: ConfigReader | None = None
         self._launcher = launcher
@@ -239,7 +239,7 @@ class Supervisor:
         Once the node closes its sockets, new connections are refused.
         """
         self._phase, self._deadline = "draining", time.monotonic() + DRAIN_TIMEOUT_S
-        self._cancel_reading()  # the reader has copies of the sockets
+        self._cancel_reading()
         for child in self._children.all():
             child.due = None
         for sock in (*self._launcher.sockets.http, *self._launcher.sockets.raft, *self._launcher.sockets.xds):
@@ -278,7 +278,7 @@ class Supervisor:
         if self._reload_requested and not upgrading and self._reader is None and self._phase == "running":
             self._reload_requested = False
             try:
-                self._reader = ConfigReader(self._launcher.config, self._reread)
+                self._reader = ConfigReader(self._launcher.config, self._sources)
             except OSError as error:
                 self._fail_reload(f"cannot start a process to read the files: {error}")
         if self._workers_outdated and self._rollout is None and self._children.node_ready:

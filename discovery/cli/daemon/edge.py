@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from pathlib import Path
 from typing import Any, Final
@@ -34,8 +33,8 @@ NODE_ONLY_KEYS: Final = (
 
 def _edge(config: Path | None, **flags: Any) -> None:
     """Run a host agent that does not join Raft."""
-    from discovery.config.loader import load
     from discovery.supervisor import main  # imported late to keep --help and completion quick
+    from discovery.supervisor.config_reader import Sources
 
     try:
         edge_config = load_at_start(config, flags)
@@ -46,7 +45,7 @@ def _edge(config: Path | None, **flags: Any) -> None:
     except ConfigError as error:
         click.echo(f"discovery edge: {error.detail}", err=True)
         sys.exit(2)
-    sys.exit(main.serve(edge_config, lambda: load(config, os.environ, flags)))
+    sys.exit(main.serve(edge_config, Sources(None if config is None else bytes(config), flags)))
 
 
 edge = options.ca_file(

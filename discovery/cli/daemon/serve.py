@@ -74,8 +74,8 @@ def load_at_start(file: Path | None, flags: dict[str, Any]) -> Config:
 
 def _serve(config: Path | None, **flags: Any) -> None:
     """Run a cluster node with its HTTP API and DNS server."""
-    from discovery.config.loader import load
     from discovery.supervisor import main  # imported late to keep --help and completion quick
+    from discovery.supervisor.config_reader import Sources
 
     try:
         node_config = load_at_start(config, flags)
@@ -84,7 +84,7 @@ def _serve(config: Path | None, **flags: Any) -> None:
     except ConfigError as error:
         click.echo(f"discovery serve: {error.detail}", err=True)
         sys.exit(2)
-    sys.exit(main.serve(node_config, lambda: load(config, os.environ, flags)))
+    sys.exit(main.serve(node_config, Sources(None if config is None else bytes(config), flags)))
 
 
 serve = Command(

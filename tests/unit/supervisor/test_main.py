@@ -76,7 +76,7 @@ class Factory:
             )
         if handover is None:
             os.close(control[0])
-        return Supervisor(cast(launch.Launcher, launcher), self._sockets[0], 0, handover, lambda: cast(Any, None))
+        return Supervisor(cast(launch.Launcher, launcher), self._sockets[0], 0, handover, None)
 
     def close(self) -> None:
         for sock in self._sockets:
@@ -273,9 +273,10 @@ def test_sighup_works_after_a_preflight_that_could_not_start(
     supervisor._on_upgrade()
     assert supervisor._progress.counts == (1, 0, 1)
     assert "cannot start the preflight check: [Errno 2] No such file" in caplog.text
-    supervisor._reload_requested = True
+    supervisor._reload_requested, supervisor._launcher.config = True, load(None, {}, {})
     supervisor._reload()
     assert not supervisor._reload_requested
+    supervisor._reader.finish(-signal.SIGKILL)
     close(supervisor)
 
 
@@ -333,35 +334,17 @@ def test_preflight_fails_if_the_node_would_reject_the_data_directory(
     running.close()
 
 
-def test_unexpected_error_during_reload_keeps_the_daemon_running(
-    factory: Factory, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("reason", ["ended with status 1", "timed out after 1 s"])
+def test_reader_that_fails_or_hangs_keeps_the_daemon_running(
+    factory: Factory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, reason: str
 ) -> None:
-    def reread() -> Any:
-        raise ZeroDivisionError
-
     supervisor = factory.supervisor()
-    monkeypatch.setattr(supervisor, "_reread", reread)
-    supervisor._reload_requested = True
-    supervisor._reload()
-    reap_reader(supervisor)
-    assert "SIGHUP: reload failed, keeping the current configuration: internal error: Traceback" in caplog.text
-    assert "ZeroDivisionError" in caplog.text
-    close(supervisor)
-
-
-def reap_reader(supervisor: Supervisor) -> None:
-    """Wait for the reader alone, because the test process may have other children."""
-    reader, supervisor._reader = supervisor._reader, None
-    supervisor._apply_reading(reader.finish(os.waitstatus_to_exitcode(os.waitpid(reader.pid, 0)[1])))
-
-
-def test_reload_that_hangs_times_out(
-    factory: Factory, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+    monkeypatch.undo()  # start a real reader
     monkeypatch.setattr(config_reader, "TIMEOUT_S", 1)
-    supervisor = factory.supervisor()
-    supervisor._reread, supervisor._reload_requested = lambda: time.sleep(60), True
-    supervisor._reload()
-    reap_reader(supervisor)
-    assert "reading the files timed out after 1 s" in caplog.text
+    os.mkfifo(tmp_path / "hangs")
+    sources = config_reader.Sources(bytes(tmp_path / "hangs"), {})
+    reader = config_reader.ConfigReader(load(None, {}, {}), sources if "timed" in reason else "undecodable")
+    supervisor._apply_reading(reader.finish(os.waitstatus_to_exitcode(os.waitpid(reader.pid, 0)[1])))
+    assert "SIGHUP: reload failed, keeping the current configuration: " in caplog.text
+    assert reason in caplog.text
     close(supervisor)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
+import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
@@ -12,6 +12,7 @@ from discovery.cli.root import group
 from discovery.config.loader import Config
 from discovery.config.schema import OPTIONS
 from discovery.supervisor import main
+from discovery.supervisor.config_reader import Sources
 
 
 @pytest.fixture
@@ -19,8 +20,8 @@ def served(monkeypatch: pytest.MonkeyPatch) -> list[Config]:
     """Record the configurations passed to a fake supervisor, which exits with 7."""
     configs: list[Config] = []
 
-    def serve(config: Config, reread: Callable[[], Config]) -> int:
-        assert reread() == config
+    def serve(config: Config, sources: Sources) -> int:
+        assert msgspec.msgpack.decode(msgspec.msgpack.encode(sources), type=Sources).load() == config
         configs.append(config)
         return 7
 
