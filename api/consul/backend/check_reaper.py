@@ -178,7 +178,7 @@ class CheckReaper:
         self._sessions.reset()
 
     async def _process_due(self) -> bool:
-        """Process everything that is due. Return false if something must be retried after a pause."""
+        """Process what is due, but only one batch of sessions. Return false if a retry must wait for a pause."""
         try:
             await self._in_batches(self._process_key, list(self._due))
             await self._in_batches(self._remove, self._critical_too_long())

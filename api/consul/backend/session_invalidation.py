@@ -43,11 +43,7 @@ class SessionInvalidator:
         self._level = level
 
     async def destroy(self, session: str) -> None:
-        """End a session and release its locks, in one command if possible. The local state must be current."""
-        if self._level() >= feature_levels.ATOMIC and (plan := _plan_destroy(self._store(), session)) is not None:
-            with contextlib.suppress(PreconditionFailed, TooLarge, Overloaded):
-                await self._write(plan.batch())
-                return
+        """End a session and release its locks. The local state must be current."""
         await self.end(session)
         with contextlib.suppress(ClientError, Overloaded):  # the session has ended; the leader releases the rest
             for _ in range(limits.LEASE_ATTACHMENTS_MAX):
@@ -55,7 +51,10 @@ class SessionInvalidator:
                     return
 
     async def end(self, session: str) -> None:
-        """End a session, if it exists, without releasing its locks."""
+        """End a session, if it exists. Its locks are released too if one command can do both."""
+        if self._level() >= feature_levels.ATOMIC and (plan := _plan_destroy(self._store(), session)) is not None:
+            with contextlib.suppress(PreconditionFailed, TooLarge, Overloaded):
+                await self._write(plan.batch())
         key = names.key(names.SESSIONS, session)
         while (record := self._store().key(key)) is not None:  # a renewal may move it to another lease
             await self._write(Revoke(record.lease) if record.lease else Delete(key))

@@ -7,6 +7,7 @@ becomes leader, and then follows the applied changes.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
@@ -25,6 +26,7 @@ from discovery.store import Store
 log: Final = logging.getLogger(__name__)
 
 PAGE_SIZE: Final = 1_000
+BATCH_SIZE: Final = 32  # sessions that end concurrently, so that Raft commits them together
 
 
 class SessionReaper:
@@ -116,7 +118,7 @@ class SessionReaper:
     # Processing
 
     async def process_due(self) -> bool:
-        """Process each due session once. Locks are released in batches, so a large session does not delay the others.
+        """Process one batch of the due sessions. The rest stay due, so that the caller can mark expired checks first.
 
         Returns:
             False if a write was rejected. The caller then retries after a pause.
@@ -124,23 +126,20 @@ class SessionReaper:
         Raises:
             RegistryError: if the registry cannot be written now.
         """
-        ok = True
-        for id in [*self.due, *self._sessions_on_failed_nodes()]:
-            self.due.pop(id, None)  # removed first, so that a concurrent change queues it again
-            try:
-                done = await self._process_session(id)
-            except ClientError as error:
-                log.info("cannot clean up Consul session %s, will retry: %s", id, error.detail)
-                done = ok = False
-            except RegistryError:
-                self.due[id] = None
-                raise
-            except Exception:
-                log.exception("internal error while processing Consul session %s, skipping it; please report this", id)
-                continue
-            if not done:
-                self.due[id] = None
-        return ok
+        self.due.update(dict.fromkeys(self._sessions_on_failed_nodes()))
+        batch = []
+        for id in list(itertools.islice(self.due, PAGE_SIZE)):
+            del self.due[id]  # removed first, so that a concurrent change queues it again
+            if self._has_ended(id):
+                batch.append(id)
+            if len(batch) == BATCH_SIZE:
+                break
+        await asyncio.sleep(0)  # a page of valid sessions awaits nothing else
+        results = await asyncio.gather(*map(self._clean_up, batch), return_exceptions=True)
+        for result in results:
+            if isinstance(result, BaseException):
+                raise result
+        return all(results)
 
     def _sessions_on_failed_nodes(self) -> list[str]:
         failed = self._failed_members() if self._nodes else set()
@@ -152,21 +151,33 @@ class SessionReaper:
         unreachable = (member.id for member in self._status().members if not member.alive)
         return {name for name in unreachable if store.key(agent_membership.check_key(name)) is None}
 
-    async def _process_session(self, id: str) -> bool:
-        """End the session if it is no longer valid, and release its locks. Return whether nothing is left to do."""
-        store = self._store()
+    def _has_ended(self, id: str) -> bool:
+        """Return whether a session is gone or no longer valid."""
         key = names.key(names.SESSIONS, id)
-        record = store.key(key)
+        record = self._store().key(key)
         session = session_at(key, record)
-        if session is None and record is not None:
-            return True  # the key holds something other than a session, so it has no locks
-        if session is not None:
-            cause = self._invalidation_reason(session)
-            if not cause:
-                return True
+        if session is None:
+            return record is None  # a key that holds something other than a session has no locks
+        if cause := self._invalidation_reason(session):
             log.info("invalidating Consul session %s: %s", id, cause)
+        return bool(cause)
+
+    async def _clean_up(self, id: str) -> bool:
+        """End a session and release a batch of its locks. It stays due if more remain. Return false on a rejection."""
+        try:
             await self._invalidator.end(id)
-        return await self._invalidator.release_locks(id)
+            if not await self._invalidator.release_locks(id):
+                self.due[id] = None
+        except ClientError as error:
+            log.info("cannot clean up Consul session %s, will retry: %s", id, error.detail)
+            self.due[id] = None
+            return False
+        except RegistryError:
+            self.due[id] = None
+            raise
+        except Exception:
+            log.exception("internal error while processing Consul session %s, skipping it; please report this", id)
+        return True
 
     def _invalidation_reason(self, session: SessionRecord) -> str:
         """Return why a session must end, or an empty string if it is still valid."""
