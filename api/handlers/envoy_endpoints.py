@@ -18,15 +18,10 @@ from discovery import model
 from discovery.api.handlers.endpoints import Owners, Rank, dual_stack_groups
 from discovery.api.handlers.envoy_groups import digest
 from discovery.api.schema import codec
+from discovery.core.health import is_published
 from discovery.model import InstanceRecord, Port, Service, Status
 
 TYPE: Final = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
-_HEALTH: Final[dict[Status, str]] = {
-    "ready": "HEALTHY",
-    "not_ready": "UNHEALTHY",
-    "draining": "DRAINING",
-    "maintenance": "UNHEALTHY",
-}
 _HEALTH_RANKS: Final = {"HEALTHY": 0, "DRAINING": 1, "UNHEALTHY": 2}
 _PREFIXES: Final = ("_instances", "_ipv6", "_proxyless")
 _SPLIT_LABEL: Final = re.compile("_split-[0-9a-f]{16}")
@@ -110,7 +105,7 @@ class Selector:
         self._resource: Final = resource
         self._settings: Final = settings
         is_lenient = settings is not None and settings.publish_not_ready and not is_mirror
-        self._health: Final = _HEALTH | {"not_ready": "HEALTHY"} if is_lenient else _HEALTH
+        self._health: Final = {status: _health_status(status, is_lenient) for status in model.STATUSES}
         # Virtual IPs without any port cannot be endpoints. An external service has neither ports nor instances.
         self.is_virtual: Final = bool(
             settings and settings.type == "virtual" and settings.ports and not resource.instances
@@ -194,3 +189,8 @@ def _endpoint(
 def _address(address: str, port: Port) -> dict[str, Any]:
     protocol = "TCP" if port.protocol == "tcp" else "UDP"
     return {"socket_address": {"address": address, "port_value": port.port, "protocol": protocol}}
+
+
+def _health_status(status: Status, publish_not_ready: bool) -> str:
+    """Return Envoy's name for a status."""
+    return "HEALTHY" if is_published(status, publish_not_ready) else "DRAINING" if status == "draining" else "UNHEALTHY"

@@ -22,6 +22,7 @@ from discovery.api.schema import codec, requests
 from discovery.api.schema.responses import Selection, SelectionGroup, SelectionOutcome
 from discovery.core import selection, sites, validation
 from discovery.core.agents import LOCALITY_RULE, is_locality
+from discovery.core.health import is_published
 from discovery.core.selection import Decision, Group, Position, Profile, Step
 from discovery.core.selection_outcome import outcomes
 from discovery.errors import Compacted
@@ -207,12 +208,13 @@ async def _scan(call: Call, service: Service, position: Position) -> Candidates:
 
 def _filter(call: Call, service: Service, records: Iterable[InstanceRecord | None]) -> Iterator[InstanceRecord | None]:
     """Yield the records that are candidates, and ``None`` where the caller can pause."""
-    statuses = ("ready", "not_ready") if service.publish_not_ready else ("ready",)
     port = call.option("port")
     for number, record in enumerate(instances.apply_filters(call, records), 1):
         if record is None or number % SLICE == 0:
             yield None
-        if record is not None and record.spec.status in statuses and (port is None or _has_port(record, port)):
+        if record is None or not is_published(record.spec.status, service.publish_not_ready):
+            continue
+        if port is None or _has_port(record, port):
             yield record
 
 

@@ -15,6 +15,7 @@ from discovery import limits
 from discovery.client.errors import NoInstances
 from discovery.client.instance import Instance, select, tag_set
 from discovery.core import selection
+from discovery.core.health import is_published
 from discovery.core.selection import Position, Step
 
 FILTERS_MAX: Final = 32  # combinations of tags and metadata whose result a state remembers
@@ -134,8 +135,7 @@ class ServiceState:
         self._policy: Final = settings.policy
         self._position: Final = Position() if settings.policy is None else position
         # Without a policy, the client picks only ready instances, whatever DNS publishes.
-        is_lenient = settings.policy is not None and settings.publish_not_ready
-        self._statuses: Final = ("ready", "not_ready") if is_lenient else ("ready",)
+        self._is_lenient: Final = settings.policy is not None and settings.publish_not_ready
         self._results: Final[dict[_Filter, _Result]] = {}
 
     @property
@@ -151,7 +151,7 @@ class ServiceState:
         """Return the instances of this site, or of another, whose status allows them to be picked."""
         if site:  # publish_not_ready applies only to this site
             return [instance for instance in self._sites.instances[site] if instance.status == "ready"]
-        return [instance for instance in self.instances if instance.status in self._statuses]
+        return [instance for instance in self.instances if is_published(instance.status, self._is_lenient)]
 
     def select(self, tags: str | Iterable[str], meta: Mapping[str, str] | None) -> Selection:
         """Apply the policy to the instances that have the tags and the metadata."""

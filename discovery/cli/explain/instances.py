@@ -10,7 +10,7 @@ from typing import Final
 
 from discovery.cli.explain.facts import Facts, Json
 from discovery.cli.explain.target import Target
-from discovery.core import sites
+from discovery.core import health, sites
 from discovery.dns.protocol import name as dns_name
 
 LISTED_MAX: Final = 20
@@ -101,7 +101,7 @@ def missing_tags(target: Target, tags: Iterable[str]) -> list[str]:
 def is_published(facts: Facts, instance: Json) -> bool:
     """Return whether the status of an instance lets it appear in DNS."""
     publishes_not_ready = bool(facts.service and facts.service["publish_not_ready"] and not instance.get("site"))
-    return bool(instance["status"] == "ready" or (instance["status"] == "not_ready" and publishes_not_ready))
+    return health.is_published(instance["status"], publishes_not_ready)
 
 
 def listed(facts: Facts) -> list[Json]:

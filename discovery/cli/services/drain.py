@@ -135,6 +135,8 @@ def _change(
                 results.append(output.require_success(response).json())
                 after = results[-1]["status"]
                 line = f"{name}: {before}, unchanged" if after == before else f"{name}: {before} -> {after}"
+                if ends and after == "maintenance":
+                    line += "; a Consul client has set this maintenance: end it with `consul maint -disable`"
             if not as_json:
                 click.echo(output.row([line]))
     if skipped and not results:

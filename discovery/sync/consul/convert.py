@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 
 from discovery import limits, model
-from discovery.core import consul_names, placement, validation
+from discovery.core import consul_names, health, placement, validation
 from discovery.sync.consul.objects import HealthEntry, Service
 from discovery.sync.engine.adapter import Record
 from discovery.sync.engine.model import Body
@@ -44,16 +44,17 @@ class Selection:
 
 def record(entry: HealthEntry) -> Record:
     """Convert an instance. The engine validates the result."""
-    node, service, status = entry.node, entry.service, entry.status
+    node, service = entry.node, entry.service
+    status, warning = health.state([entry.status])
     host, weights = node.node.lower(), service.weights
     body: Body = {
         "addresses": _addresses(entry),
         "ports": [{"port": service.default_port}] if service.default_port else [],
         "tags": list(service.tags or ()),
         "meta": service.meta or {},
-        "weight": 1 if weights is None else weights.warning if status == "warning" else weights.passing,
-        "status": "not_ready" if status == "critical" else "ready",
-        "warning": status == "warning",
+        "weight": 1 if weights is None else weights.warning if warning else weights.passing,
+        "status": status,
+        "warning": warning,
         "host": "" if validation.host(host) else host,
         "locality": placement.from_consul(service.locality or node.locality or {}),
         "mirror": {

@@ -6,14 +6,14 @@ The output of a check and the indexes of a node are left out, so that a change o
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Final, Literal
+from typing import Final
 
 import msgspec
 
-from discovery.core import consul_names
+from discovery.core import consul_names, health
 
-Status = Literal["passing", "warning", "critical"]
-STATUSES: Final[tuple[Status, ...]] = ("passing", "warning", "critical")
+Status = health.CheckStatus
+STATUSES: Final = health.CHECK_STATUSES
 SYNC_META_KEY: Final = "discovery-sync"
 """Marks the nodes and services that a sync has written to Consul. The value is its name."""
 NODE_META_KEY: Final = "discovery-node"
@@ -153,7 +153,7 @@ class NodeVersion(Node, frozen=True):
 
 def worst(checks: Iterable[Check]) -> Status:
     """Return the worst status of some checks, or ``passing`` if there are none."""
-    return max((check.known_status for check in checks), key=STATUSES.index, default="passing")
+    return health.worst(check.known_status for check in checks)
 
 
 DUMP_PATH: Final = "/v1/internal/ui/nodes"
