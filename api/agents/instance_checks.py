@@ -112,7 +112,8 @@ def _results(call: Call, selection: _Selection) -> Iterator[InstanceResults | No
         if record is not None and selection.status in (None, record.spec.status):
             consul, checks = _consul_results(reader, record.spec)
             checks += _native_results(call, record, changes.get(id))
-            yield InstanceResults(id, record.spec.status, consul, record.lease in store.braked_leases(), checks)
+            braked = record.lease in store.braked_leases() or reader.is_braked(record.spec)
+            yield InstanceResults(id, record.spec.status, consul, braked, checks)
             yield None
         elif number % SCAN_STEP == 0:
             yield None

@@ -59,10 +59,10 @@ def server_entries(reader: CatalogReader) -> list[ServiceEntry]:
     return entries
 
 
-def service_entries(reader: CatalogReader, name: str, *, shuffled: bool = False) -> Iterator[ServiceEntry]:
+def service_entries(reader: CatalogReader, name: str) -> Iterator[ServiceEntry]:
     """Return the instances of a service. The ``consul`` service also includes the cluster members."""
     servers = server_entries(reader) if name == SERVER_SERVICE else ()
-    return itertools.chain(servers, reader.entries(name, shuffled=shuffled))
+    return itertools.chain(servers, reader.entries(name))
 
 
 def _matches(request: ConsulRequest, tags: Iterable[str], node_meta: Mapping[str, str]) -> bool:

@@ -7,6 +7,7 @@ sort, like ``?near=`` on other endpoints.
 
 from __future__ import annotations
 
+import itertools
 import uuid
 from collections.abc import Iterator, Mapping
 from functools import partial
@@ -21,18 +22,17 @@ from discovery.api.consul.backend.catalog_reader import (
     CatalogReader,
     ServiceEntry,
     service_topics,
-    stored_label,
 )
 from discovery.api.consul.backend.key_commit import commit_keys
 from discovery.api.consul.backend.plan import Plan
-from discovery.api.consul.catalog import service_entries
+from discovery.api.consul.catalog import server_entries
 from discovery.api.consul.health import health_json
 from discovery.api.consul.protocol import known_fields, names, parsing
-from discovery.api.consul.protocol.records import LockRecord, QueryRecord, decode, encode
+from discovery.api.consul.protocol.records import LockRecord, QueryRecord, decode, encode, state_of
 from discovery.api.consul.protocol.request import ConsulRequest, duration_ms, reject, string_field
 from discovery.api.request.pagination import in_slices
 from discovery.command import Delete
-from discovery.core import consul_names, feature_levels
+from discovery.core import consul_names, feature_levels, health
 from discovery.core.acl import AccessTarget
 from discovery.core.regexp import Regexp, RegexpError
 from discovery.registry import topics
@@ -290,7 +290,7 @@ async def execute(request: ConsulRequest) -> web.Response:
     query = _resolve(request.call.store, request.call.parameters["id"])
     if query is None or not (
         query.service == SERVER_SERVICE
-        or request.call.can_read(names.NAMESPACE, stored_label(request.call.store, query.service))
+        or request.call.can_read(names.NAMESPACE, _label(request.call.store, names.NAMESPACE, query.service))
     ):
         reject("Query not found", 404)
     failovers = 0
@@ -301,7 +301,7 @@ async def execute(request: ConsulRequest) -> web.Response:
     watched = service_topics(request, query.service)
     head = {"Service": query.service, "DNS": _dns_json(query), "Datacenter": request.datacenter, "Failovers": failovers}
     envelope = head | request.query_meta(request.index(*watched), _consistency(request)), "Nodes"
-    nodes = _results(query, CatalogReader.for_request(request), limit)
+    nodes = _results(request, query, limit)
     return await request.respond_list(nodes, *watched, envelope=envelope)
 
 
@@ -313,7 +313,7 @@ def _failover_sites(request: ConsulRequest, query: QueryRecord) -> list[str]:
 
 async def _has_results(request: ConsulRequest, query: QueryRecord) -> bool:
     """Return whether an instance matches in the datacenter that the request is for."""
-    async for _ in in_slices(_results(query, CatalogReader.for_request(request), None)):
+    async for _ in in_slices(_results(request, query, None)):
         return True
     return False
 
@@ -323,11 +323,31 @@ def _consistency(request: ConsulRequest) -> str:
     return next((mode for mode in ("consistent", "stale") if request.present(mode)), "leader")
 
 
-def _results(query: QueryRecord, reader: CatalogReader, limit: int | None) -> Iterator[dict[str, Any] | None]:
+def _publishes_not_ready(store: Store, namespace: str, label: str) -> bool:
+    """Return the setting ``publish_not_ready``, which does not apply to other sites."""
+    settings = store.service(namespace, label) if namespace == names.NAMESPACE else None
+    return settings is not None and settings.spec.publish_not_ready
+
+
+def _label(store: Store, namespace: str, name: str) -> str:
+    """Return the service that a name refers to in DNS. If both APIs have registered it, that depends on its health."""
+    own, *native = consul_names.labels(name)
+    if not native or not store.counts(namespace, native[0])[0]:
+        return own
+    lenient = _publishes_not_ready(store, namespace, own)
+    is_in_dns = any(health.is_published(each.spec.status, lenient) for each in store.instances(namespace, own).values())
+    return own if is_in_dns else native[0]
+
+
+def _results(request: ConsulRequest, query: QueryRecord, limit: int | None) -> Iterator[dict[str, Any] | None]:
     """Yield ``limit`` random matching instances (0 or ``None``: all), and ``None`` for each one skipped."""
+    store, reader = request.call.store, CatalogReader.for_request(request)
+    label = _label(store, request.namespace, query.service)
+    publish_not_ready = _publishes_not_ready(store, request.namespace, label)
+    servers = server_entries(reader) if query.service == SERVER_SERVICE else ()
     count = 0
-    for entry in service_entries(reader, query.service, shuffled=bool(limit)):
-        if not _matches(query, reader, entry):
+    for entry in itertools.chain(servers, reader.entries_of(label, shuffled=bool(limit))):
+        if not (_matches(query, entry) and _is_healthy(query, reader, entry, publish_not_ready)):
             yield None
             continue
         yield health_json(reader, entry)
@@ -336,17 +356,24 @@ def _results(query: QueryRecord, reader: CatalogReader, limit: int | None) -> It
             return
 
 
-def _matches(query: QueryRecord, reader: CatalogReader, entry: ServiceEntry) -> bool:
-    """Return whether an instance matches the query's tags, metadata and health. A leading ``!`` negates a tag."""
+def _matches(query: QueryRecord, entry: ServiceEntry) -> bool:
+    """Return whether an instance matches the query's tags and metadata. A leading ``!`` negates a tag."""
     tags, query_tags = set(map(str.lower, entry.tags)), map(str.lower, query.tags)
     if not all((tag[1:] not in tags) if tag.startswith("!") else tag in tags for tag in query_tags):
         return False
-    if not query.node_meta.items() <= entry.node.meta.items() or not query.service_meta.items() <= entry.meta.items():
-        return False
-    excluded = {"critical", "warning"} if query.only_passing else {"critical"}
-    return not any(
-        check.status in excluded for check in reader.effective_checks(entry) if check.id not in query.ignored
-    )
+    return query.node_meta.items() <= entry.node.meta.items() and query.service_meta.items() <= entry.meta.items()
+
+
+def _is_healthy(query: QueryRecord, reader: CatalogReader, entry: ServiceEntry, publish_not_ready: bool) -> bool:
+    """Return whether DNS would return an instance, if it did not have the checks that the query ignores."""
+    spec, checks = entry.instance.spec, reader.effective_checks(entry)
+    counted = [check for check in checks if check.id not in query.ignored]
+    status, warning = state_of(counted)
+    if len(counted) == len(checks) and health.hold_of(spec.status):
+        return False  # the one check of a native instance does not tell a hold from a failure
+    if query.only_passing:
+        return health.as_check(status, warning) == "passing"
+    return health.is_published(status, publish_not_ready)
 
 
 async def explain(request: ConsulRequest) -> web.Response:

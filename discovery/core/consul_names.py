@@ -54,6 +54,15 @@ def checked_instance(key: str) -> tuple[str, str, str] | None:
     return (NAMESPACE, parts[0], unquote(parts[1])) if len(parts) == 3 else None
 
 
+def brake_key(label: str, instance_id: str) -> str:
+    """Return the key that exists while the eviction brake keeps an instance whose agent has failed.
+
+    It is the instance's own copy of the agent's liveness key, so its lease is braked like that of a TTL check.
+    """
+    segment = f"%2E{instance_id[1:]}" if instance_id in (".", "..") else instance_id
+    return f"{ALIVE}{label}/{segment}/serfHealth"
+
+
 def site_namespace(site: str) -> str:
     """Return the namespace that has a site's Consul services. An empty site is this cluster."""
     return sites.mirror_namespace(NAMESPACE, site) if site else NAMESPACE

@@ -39,6 +39,7 @@ class ListedInstance(msgspec.Struct, frozen=True, gc=False):
         name: the service name as the client spelled it.
         json: empty in a view that needs only names and tags.
         unless_member: it holds only while its node is not a cluster member, whose address and liveness come from Raft.
+        mirrored_id: the service ID if a sync has copied the instance, otherwise empty.
     """
 
     name: str
@@ -48,6 +49,7 @@ class ListedInstance(msgspec.Struct, frozen=True, gc=False):
     passing: bool
     json: bytes
     unless_member: bool
+    mirrored_id: str
 
 
 class ShortResponse(msgspec.Struct, frozen=True, gc=False):
@@ -63,6 +65,7 @@ class _Service(msgspec.Struct):
     views: dict[View, dict[str, ListedInstance]] = {}
     responses: dict[Query, ShortResponse] = {}
     bytes: int = 0
+    has_mirrors: bool = False
 
 
 class CatalogCache:
@@ -97,6 +100,7 @@ class CatalogCache:
         if service.bytes + size > limits.CONSUL_LISTS_BYTES_MAX:
             return False
         service.views.setdefault(view, {})[id] = instance
+        service.has_mirrors |= bool(instance.mirrored_id)
         self._services[label] = service
         self._grow(label, size)
         return True
@@ -136,6 +140,14 @@ class CatalogCache:
             if not any(service.views.values()):  # an emptied dictionary keeps its memory
                 self.instance_bytes -= self._services.pop(label).bytes
 
+    def drop_mirrors(self, label: str, node: str, service_id: str) -> None:
+        """Drop the mirrored instances that a registration with this node and service ID hides."""
+        service = self._services.get(label)
+        if service is not None and service.has_mirrors:
+            cached = (item for instances in service.views.values() for item in instances.items())
+            for hidden in [id for id, each in cached if each.mirrored_id == service_id and each.node == node]:
+                self.drop_instance(label, hidden)
+
     def drop_tag_lists(self, label: str) -> None:
         """Drop the tags of a service."""
         if (old := self.tag_lists.pop(label, None)) is not None:
@@ -165,7 +177,7 @@ class CatalogCache:
 def _size(instance: ListedInstance) -> int:
     meta = instance.node_meta
     parts = (instance.name, instance.tags, instance.node, meta, instance.json, *instance.tags, *meta, *meta.values())
-    return _ENTRY_BYTES + sum(map(getsizeof, parts))
+    return _ENTRY_BYTES + len(instance.mirrored_id) + sum(map(getsizeof, parts))
 
 
 def _response_size(query: Query, response: ShortResponse) -> int:

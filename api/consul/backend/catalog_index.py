@@ -30,7 +30,7 @@ from discovery.api.consul.protocol.records import (
     service_at,
     service_pointer,
 )
-from discovery.core import consul_names, sites
+from discovery.core import agents, consul_names, sites
 from discovery.model import Change, Group, InstanceRecord, KeyRecord
 from discovery.registry import topics
 from discovery.registry.topics import Topic, index_of
@@ -255,12 +255,14 @@ class CatalogIndex:
         folder = key[: key.find("/", len(names.ALL)) + 1]
         if folder == names.SERVICE_IDS and change.record is None:
             self._service_left(store, key.removeprefix(folder), revision)
-        if folder not in (names.SERVICES, names.CHECKS, names.OUTPUTS, names.NODES):
+        if folder not in (names.SERVICES, names.CHECKS, names.OUTPUTS, names.NODES, names.ALIVE):
             return
         match folder, names.parts(key, folder):
             case names.SERVICES, [label, id]:
                 instances.add((label, id))
                 self._mark_lists(revision, ALL_SERVICES)
+                if (record := service_at(label, id, store.key(key))) is not None:
+                    self._cache.drop_mirrors(label, record.node, record.id)
             case names.CHECKS, ["", node, _]:
                 self._node_changed(node, _stored_node(store, node), revision)
                 self._mark_lists(revision, ALL_CHECKS)
@@ -271,6 +273,8 @@ class CatalogIndex:
                 self._nodes_due.setdefault(node, 0)
             case names.OUTPUTS, [label, id, _]:
                 self._cache.drop_instance(label, id)
+            case names.ALIVE, [label, id, agents.LIVENESS_CHECK] if label:  # the brake hides its agent's failure
+                instances.add((label, id))
             case names.NODES, [node]:
                 self._node_record_changed(node, change, revision)
 
@@ -281,8 +285,6 @@ class CatalogIndex:
         record = None if stored is None else decode(stored.value, ServiceRecord)
         if record is not None:
             self._mark_node(record.node, revision)
-            if record.node in self._mirrors[names.NAMESPACE].names():  # the service hides a mirror of itself
-                self._cache.drop_instance(label, consul_names.mirror_id(record.node, record.id))
         if stored is None or record is None or not _is_new(store, stored, label, id, revision):
             self._mark_lists(revision, ALL_CHECKS)
 

@@ -41,6 +41,7 @@ def listed(reader: CatalogReader, entry: ServiceEntry, format: Format | None) ->
         passing=all(check["Status"] == "passing" for check in fields.get("Checks", ())),
         json=_encode(fields) if format else b"",
         unless_member=entry.node.name in reader.possible_members,
+        mirrored_id=entry.id if entry.is_mirrored else "",
     )
 
 

@@ -45,7 +45,7 @@ from discovery.api.consul.protocol.records import (
 from discovery.api.consul.protocol.request import reject
 from discovery.api.request.context import new_lease_id, permission_error
 from discovery.command import Deregister, DeregisterReason, Register
-from discovery.core import acl, agents, feature_levels
+from discovery.core import acl, agents, consul_names, feature_levels
 from discovery.core.acl import Access, AccessTarget
 from discovery.core.health import Hold
 from discovery.model import Instance, Port
@@ -469,6 +469,8 @@ class CatalogPlan:
             return False
         self.plan.delete(names.key(names.SERVICES, record.label, instance))
         self.plan.delete(names.service_id_key(record.node, record.id))
+        if stored.local and self.plan.key(brake := consul_names.brake_key(record.label, instance)) is not None:
+            self.plan.delete(brake)
         self._release("service", stored)
         return True
 

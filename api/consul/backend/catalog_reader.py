@@ -41,7 +41,7 @@ from discovery.api.consul.protocol.request import ConsulRequest, local_address
 from discovery.config.validation import split_address
 from discovery.core import acl, consul_names, health
 from discovery.core.agents import LIVENESS_CHECK
-from discovery.model import InstanceRecord, is_host_name
+from discovery.model import Instance, InstanceRecord, is_host_name
 from discovery.raft.protocol.types import MemberStatus
 from discovery.registry import topics
 from discovery.registry.topics import Topic
@@ -264,12 +264,16 @@ class CatalogReader:
         instance = self._store.instance(self._namespace, label, instance_id)
         return None if instance is None else self._entry(instance)
 
-    def entries(self, name: str, *, shuffled: bool = False) -> Iterator[ServiceEntry]:
+    def entries(self, name: str) -> Iterator[ServiceEntry]:
         """Return the current instances of a service, by name or label.
 
         Each record is decoded only when it is needed.
         """
-        instances = self._instances(stored_label(self._store, name, self._namespace))
+        return self.entries_of(stored_label(self._store, name, self._namespace))
+
+    def entries_of(self, label: str, *, shuffled: bool = False) -> Iterator[ServiceEntry]:
+        """Return the current instances of the service with exactly this label."""
+        instances = self._instances(label)
         if shuffled:
             random.shuffle(instances)
         return self._entries(instances)
@@ -354,7 +358,12 @@ class CatalogReader:
         if entry.is_mirrored:
             return mirrored.node(entry.instance.spec).check_records()
         node = self.checks_of_node(entry.node)
-        return applicable(node[:1] if entry.node.name == names.CLUSTER_NODE else node, entry.record)
+        node = node[:1] if entry.node.name == names.CLUSTER_NODE else node
+        return applicable(node, entry.record, braked=self.is_braked(entry.instance.spec))
+
+    def is_braked(self, spec: Instance) -> bool:
+        """Return whether the eviction brake keeps an instance whose agent has failed."""
+        return spec.local and self._store.key(consul_names.brake_key(spec.service, spec.id)) is not None
 
     def checks_of(self, entry: ServiceEntry) -> list[CheckRecord]:
         """Return the checks of a service, including a synthetic one if no other check shows its status.

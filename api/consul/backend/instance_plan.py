@@ -16,11 +16,12 @@ from discovery.api.consul.protocol.records import (
     NodeRecord,
     ServiceRecord,
     applicable,
+    has_failed,
     instance_of,
     state_of,
 )
 from discovery.command import Register, SetStatus
-from discovery.core import feature_levels, health, placement
+from discovery.core import consul_names, feature_levels, health, placement
 from discovery.model import Instance
 
 NODE_SERVICES_PER_PLAN: Final = 256  # planning does not pause; removing this many takes about 0.1 s
@@ -70,8 +71,20 @@ class InstancePlan:
         location = (record.label, instance_of(record))
         stored = self._plan.instance(*location)
         draining = self.drains.get(location, stored is not None and stored.spec.status == "draining")
-        checks = [*map(self._view.current, self._view.checks_of(*location)), *applicable(node_checks, record)]
-        return state_of(checks, draining=draining)
+        of_node = applicable(node_checks, record, braked=self._is_braked(record))
+        return state_of([*map(self._view.current, self._view.checks_of(*location)), *of_node], draining=draining)
+
+    def _is_braked(self, record: ServiceRecord) -> bool:
+        """Return whether the eviction brake keeps an instance whose agent has failed."""
+        location = (record.label, instance_of(record))
+        stored = self._plan.instance(*location)
+        if stored is None or not stored.spec.local:
+            return False
+        return self._plan.key(consul_names.brake_key(*location)) is not None
+
+    def _ends_brake(self, record: ServiceRecord, node_checks: Sequence[CheckRecord]) -> bool:
+        """Return whether a braked instance no longer depends on a failed agent. The timeout must then not fail it."""
+        return not (record.local and has_failed(node_checks)) and self._is_braked(record)
 
     def _reconcile_node(self, node: str) -> None:
         node_checks, stored = self._node_checks(node), self._view.node(node)
@@ -80,7 +93,7 @@ class InstancePlan:
         for record in self._view.services_of(node, self.resume_after.get(node, "")):
             if not self.has_capacity() and not self._plan.empty:
                 return
-            if scratch._instance_change(record, node_checks, stored) is not None:
+            if scratch._instance_change(record, node_checks, stored) or scratch._ends_brake(record, node_checks):
                 self._reconcile(record.label, instance_of(record))
                 self.resume_after[node] = names.service_id_key(node, record.id)
 
@@ -89,7 +102,10 @@ class InstancePlan:
         if record is None:
             return
         node = None if record.node == names.CLUSTER_NODE else self._view.node(record.node)
-        if change := self._instance_change(record, self._node_checks(record.node), node):
+        node_checks = self._node_checks(record.node)
+        if self._ends_brake(record, node_checks):
+            self._plan.delete(consul_names.brake_key(label, instance))
+        if change := self._instance_change(record, node_checks, node):
             self._plan.change(change)
 
     def _node_checks(self, node: str) -> list[CheckRecord]:

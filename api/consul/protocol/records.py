@@ -279,15 +279,20 @@ def node_named(name: str, stored: KeyRecord | None) -> NodeRecord | None:
     return node if node is not None and node.name == name else None
 
 
-def applicable(node_checks: Sequence[CheckRecord], record: ServiceRecord | None) -> Sequence[CheckRecord]:
+def applicable(
+    node_checks: Sequence[CheckRecord], record: ServiceRecord | None, *, braked: bool = False
+) -> Sequence[CheckRecord]:
     """Return the checks of a node that count for one of its services.
 
     An agent's failure affects only local services. The others then also ignore the checks that its host maintained.
     They always ignore the expiry of such a check, because a short TTL runs out before the agent of a dead host fails.
+
+    Args:
+        braked: the eviction brake keeps this local service, so its agent's failure does not count yet.
     """
     if record is not None and record.local:
-        return node_checks
-    if _has_failed(node_checks):
+        return [check for check in node_checks if not has_failed([check])] if braked else node_checks
+    if has_failed(node_checks):
         return [check for check in node_checks if check.kind != LIVENESS and check.locality == "remote"]
     return [check for check in node_checks if check.locality == "remote" or not _has_expired(check)]
 
@@ -299,7 +304,8 @@ def is_maintained_by(check: CheckRecord, agent: str) -> bool:
     return check.agent == agent and (bool(check.label) or check.locality != "remote")
 
 
-def _has_failed(checks: Iterable[CheckRecord]) -> bool:
+def has_failed(checks: Iterable[CheckRecord]) -> bool:
+    """Return whether the checks include the liveness check of a failed agent."""
     return any(check.kind == LIVENESS and check.status == "critical" for check in checks)
 
 
@@ -365,7 +371,7 @@ def state_of(checks: Sequence[CheckRecord], *, draining: bool = False) -> health
     in_maintenance = any(check.kind == MAINTENANCE for check in checks)
     return health.state(
         (check.status for check in checks if check.kind != LIVENESS),
-        agent_failed=_has_failed(checks),
+        agent_failed=has_failed(checks),
         hold="draining" if draining else "maintenance" if in_maintenance else None,
     )
 

@@ -9,6 +9,7 @@ Failure texts are replicated state and must not change; :mod:`discovery.core.fai
 
 from __future__ import annotations
 
+import hashlib
 import re
 from typing import Final
 
@@ -16,12 +17,13 @@ import msgspec
 
 from discovery import limits
 from discovery.command import Checkpoint, Evict, Failure, Grant, LeaseEffect, Result, Revoke, StartHistory, Unbrake
-from discovery.core import feature_levels, validation
+from discovery.core import consul_names, feature_levels, validation
+from discovery.model import InstanceRecord
 from discovery.store.apply.catalog import lease_exists
 from discovery.store.apply.context import ApplyContext, invalid, limit_reached
 from discovery.store.apply.quotas import Growth
 from discovery.store.tables.agent_records import lease_agent
-from discovery.store.tables.brakes import braked_services, dependent_instances
+from discovery.store.tables.brakes import Policy, ServiceKey, braked_services, dependent_instances
 from discovery.store.tables.leases import LeaseRecord
 
 _HISTORY: Final = re.compile(rf"[A-Za-z0-9._-]{{1,{limits.HISTORY_CHARS_MAX}}}")
@@ -99,13 +101,13 @@ def _apply_brake(
     blocking_service = next(
         (key for key, count in services.items() if brakes.headroom(policies[key], ctx.time_ms) < count), None
     )
+    if blocking_service is not None and _can_brake_singly(ctx, lease_id, lease, services):
+        _brake_singly(ctx, lease_id, lease, policies, last_heartbeat_ms)
+        return None
     if blocking_service is not None and not overdue:
         policy = policies[blocking_service]
         if lease_id not in brakes.leases:
-            min_ready, ready = brakes.min_ready(policy, ctx.time_ms), policy.service.ready
-            ctx.brake(
-                lease_id, blocking_service, last_heartbeat_ms, f"held back: {ready} are ready, {min_ready} must stay"
-            )
+            _hold(ctx, lease_id, policy, last_heartbeat_ms)
         left_ms = brakes.since_ms(lease_id) + policy.timeout_ms - ctx.time_ms
         if left_ms > 0:
             return left_ms
@@ -118,20 +120,90 @@ def _apply_brake(
     return None
 
 
+def _hold(ctx: ApplyContext, lease_id: int, policy: Policy, last_heartbeat_ms: int | None) -> None:
+    service, min_ready = policy.service, ctx.tables.brakes.min_ready(policy, ctx.time_ms)
+    detail = f"held back: {service.ready} are ready, {min_ready} must stay"
+    ctx.brake(lease_id, (service.namespace, service.name), last_heartbeat_ms, detail)
+
+
+def _can_brake_singly(ctx: ApplyContext, lease_id: int, lease: LeaseRecord, services: dict[ServiceKey, int]) -> bool:
+    """Return whether the lease is an agent's, and the store has room for a lease and a key for each of its instances.
+
+    A lease that is already braked as a whole stays so, because its timeout is running.
+    """
+    if ctx.level < feature_levels.CONVERGENCE or not lease_agent(lease) or lease_id in ctx.tables.brakes.leases:
+        return False
+    if any(namespace != consul_names.NAMESPACE for namespace, _ in services):
+        return False
+    growth = Growth(ctx)
+    for record in dependent_instances(lease, ctx.tables.catalog, ctx.level):
+        if (record.spec.namespace, record.spec.service) in services:
+            growth.add_leases(1)
+            growth.put_key(consul_names.brake_key(record.spec.service, record.spec.id), b"")
+    return growth.refusal(use_reserve=True) is None
+
+
+def _brake_singly(
+    ctx: ApplyContext, lease_id: int, lease: LeaseRecord, policies: dict[ServiceKey, Policy],
+    last_heartbeat_ms: int | None,
+) -> None:  # fmt: skip
+    """Fail the instances of an agent, except those that their services need. Each of those gets a braked lease.
+
+    Nobody renews that lease, so the leader soon finds it expired and treats it like any other.
+    """
+    brakes = ctx.tables.brakes
+    for record in dependent_instances(lease, ctx.tables.catalog, ctx.level):
+        spec = record.spec
+        service = (spec.namespace, spec.service)
+        if spec.status != "ready":
+            continue
+        policy = policies.get(service) if spec.mirror is None else None
+        if policy is not None and not brakes.headroom(policy, ctx.time_ms):
+            key = consul_names.brake_key(spec.service, spec.id)
+            own_lease = _unused_lease_id(ctx, f"{lease_id} {key}")
+            ctx.start_lease(own_lease, limits.LEASE_TTL_MS_MIN, implicit=True)
+            ctx.put_key(key, b"", own_lease)
+            _hold(ctx, own_lease, policy, last_heartbeat_ms)
+            continue
+        if policy is not None:
+            brakes.record_loss(service, 1, ctx.time_ms, policy.timeout_ms)
+        _fail(ctx, record, _agent_failure(lease_agent(lease)))
+
+
+def _unused_lease_id(ctx: ApplyContext, seed: str) -> int:
+    """Derive a lease ID that is the same on every node."""
+    digest = seed.encode()
+    while True:
+        digest = hashlib.blake2b(digest, digest_size=8).digest()
+        if (lease_id := int.from_bytes(digest, "big") >> 1) and lease_id not in ctx.tables.leases.records:
+            return lease_id
+
+
+def _agent_failure(agent: str) -> str:
+    return f"agent {agent} stopped renewing its lease"
+
+
 def _fail_checked_instances(ctx: ApplyContext, lease_id: int, lease: LeaseRecord) -> None:
     """Mark the instances whose Consul TTL check or agent expires with this lease as not ready.
 
     The leader marks the check itself in a later command. Until then, the brake must not count the instance as ready.
     """
     agent = lease_agent(lease) if ctx.level >= feature_levels.AGENTS else ""
-    detail = f"agent {agent} stopped renewing its lease" if agent else "TTL expired"
     for record in dependent_instances(lease, ctx.tables.catalog, ctx.level):
-        if record.lease != lease_id and record.spec.status == "ready":
-            spec = msgspec.structs.replace(record.spec, status="not_ready")
-            failed = msgspec.structs.replace(record, spec=spec, mod_revision=ctx.revision, version=record.version + 1)
-            ctx.put_instance(failed, "check_failed", detail)
-            if record.lease:
-                ctx.attach(record.lease, spec)
+        spec = record.spec
+        if record.lease != lease_id and spec.status == "ready":
+            was_braked = ctx.level >= feature_levels.CONVERGENCE and ctx.tables.leases.is_attached(
+                lease_id, consul_names.brake_key(spec.service, spec.id)
+            )
+            _fail(ctx, record, _agent_failure(agent or spec.node) if agent or was_braked else "TTL expired")
+
+
+def _fail(ctx: ApplyContext, record: InstanceRecord, detail: str) -> None:
+    spec = msgspec.structs.replace(record.spec, status="not_ready")
+    failed = msgspec.structs.replace(record, spec=spec, mod_revision=ctx.revision, version=record.version + 1)
+    ctx.put_instance(failed, "check_failed", detail)
+    if record.lease:
+        ctx.attach(record.lease, spec)
 
 
 def unbrake(ctx: ApplyContext, command: Unbrake) -> Result:

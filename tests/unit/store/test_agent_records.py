@@ -91,19 +91,41 @@ def test_agent_expiry_fails_only_its_local_instances(hosts):
 
 
 @pytest.mark.parametrize("reloaded", [False, True])
-def test_brake_holds_the_leases_of_agents_until_it_times_out(hosts, reloaded):
+def test_brake_holds_only_the_instances_that_their_service_needs(hosts, reloaded):
     hosts(SetService(Service("default", "web", min_healthy_ppm=500_000)))
+    hosts.register("db", service="db", ttl_ms=None, node="e4", local=True)
+    edge = Store.load(hosts.store.snapshot().chunks())
+    assert expire(hosts, 101, 102, 103, 104).deleted == 4
+    edge.follow(hosts.groups[-1:], hosts.store.beside(hosts.groups[-1:]))
     if reloaded:
         hosts.store = Store.load(hosts.store.snapshot().chunks())
-    result = expire(hosts, 101, 102, 103, 104)
+    for store in (hosts.store, edge):
+        assert (store.counts("default", "web"), store.counts("default", "db")) == ((4, 2), (1, 0))
+        assert (store.braked("default", "web"), store.key(liveness_key("e4"))) == (2, None)
+    held = tuple(hosts.store.braked_leases())
+    assert [lease for lease, _ in expire(hosts, *held).braked] == list(held)
+    assert hosts.store.unbraked_leases() == []
+    hosts(SetStatus("default", "web", "e1", "ready"))
+    assert len(hosts.store.unbraked_leases()) == 1
+    assert expire(hosts, *held, overdue=held).deleted == 2
+    assert hosts.store.counts("default", "web") == (4, 1)
+    assert hosts.store.events()[-1].detail.startswith("agent e")
+
+
+@pytest.mark.parametrize("cause", ["earlier level", "full store"])
+def test_brake_holds_the_whole_lease_of_an_agent_if_it_cannot_be_split(hosts, monkeypatch, cause):
+    hosts(SetService(Service("default", "web", min_healthy_ppm=500_000)))
+    evict = Evict(hosts.term, tuple((id, 1, None) for id in (101, 102, 103, 104)))
+    if cause == "full store":
+        monkeypatch.setattr(limits, "LEASES_MAX", 1)
+        result = hosts(evict)
+    else:
+        result = hosts.store.apply(encode(evict), Meta(99, hosts.term, hosts.time_ms, feature_levels.SITES)).result
     assert (result.deleted, [lease for lease, _ in result.braked]) == (2, [103, 104])
     assert hosts.store.counts("default", "web") == (4, 2)
     assert hosts.store.key(liveness_key("e3")) is not None
-    assert hosts.store.unbraked_leases() == []
-    hosts(SetStatus("default", "web", "e1", "ready"))
-    assert hosts.store.unbraked_leases() == [103]
     assert expire(hosts, 103, 104, overdue=(103, 104)).deleted == 2
-    assert hosts.store.counts("default", "web") == (4, 1)
+    assert hosts.store.counts("default", "web") == (4, 0)
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -1,4 +1,4 @@
-"""``min_healthy`` holds back the expiry of Consul TTL checks. An explicit failure report is never held back."""
+"""``min_healthy`` holds back the expiry of Consul TTL checks and agents, but never an explicit failure report."""
 
 from types import SimpleNamespace
 
@@ -6,6 +6,7 @@ import pytest
 
 from discovery.api.consul.backend.check_reaper import CheckReaper
 from discovery.command import Evict, encode
+from discovery.core import feature_levels
 
 
 @pytest.fixture(params=["default/services/web", "system/services/defaults"])
@@ -62,3 +63,47 @@ async def test_recovered_instance_releases_one_held_check(client, registry, expi
     assert (await client.request("PUT", "/v1/agent/check/pass/c0-0")).status == 200
     assert await healthy(client, registry) == 4
     assert len(registry.store.unbraked_leases()) == 1
+
+
+@pytest.fixture
+async def dead_host(client, registry, expire):
+    """Fail an edge that has the only instance of ``web``, one of two of ``db``, and a lock. Return its client."""
+    registry.enable_agents()
+    registry.level = registry.apply_level = feature_levels.LEVEL
+    edge = await client.add_edge("e1", "10.0.0.7")
+    for name in ("web", "db"):
+        assert (await edge.request("PUT", "/v1/agent/service/register", {"Name": name})).status == 200
+    native = {"address": "10.0.0.8", "ttl": None}
+    assert (await client.request("PUT", "/api/v1/namespaces/default/services/db/instances/other", native)).status == 201
+    session = (await edge.request("PUT", "/v1/session/create", {"LockDelay": "0s"})).json["ID"]
+    assert (await edge.request("PUT", f"/v1/kv/lock?acquire={session}", b"")).json is True
+    await expire()
+    return edge
+
+
+async def passing(client, registry, name):
+    count = len((await client.request("GET", f"/v1/health/service/{name}?passing")).json)
+    assert registry.store.counts("default", name)[1] == count
+    return count
+
+
+async def test_dead_host_keeps_only_the_service_that_needs_it(client, registry, expire, dead_host):
+    assert (await passing(client, registry, "web"), await passing(client, registry, "db")) == (1, 1)
+    assert "Session" not in (await client.request("GET", "/v1/kv/lock")).json[0]
+    [result] = (await client.request("GET", "/api/v1/namespaces/default/services/web/checks")).json["instances"]
+    assert result["braked"]
+    await expire()
+    assert await passing(client, registry, "web") == 1
+    await expire(overdue=True)
+    assert await passing(client, registry, "web") == 0
+
+
+@pytest.mark.parametrize("ending", ["return", "deregistration"])
+async def test_brake_of_a_dead_host_ends_early(client, registry, dead_host, ending):
+    assert registry.store.braked("default", "web") == 1
+    if ending == "return":
+        await client.add_edge("e1", "10.0.0.7")
+    else:
+        assert (await dead_host.request("PUT", "/v1/agent/service/deregister/web")).status == 200
+    assert not registry.store.braked_leases()
+    assert await passing(client, registry, "web") == (ending == "return")

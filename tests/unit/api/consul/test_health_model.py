@@ -165,3 +165,20 @@ async def test_registration_does_not_inherit_the_records_of_a_removed_instance(h
     await host.client.request("DELETE", INSTANCE)
     await host.agent("service/register", SERVICE)
     assert await host.status() == "ready"
+
+
+@pytest.mark.parametrize("node", ["x", "discovery"])
+async def test_registration_hides_a_cached_mirror_with_any_instance_id(client, node):
+    async def mirrors():
+        return [entry["Service"].get("Mirror") for entry in (await client.request("GET", "/v1/health/service/m")).json]
+
+    catalog = {"Node": "x", "Address": "10.0.0.4"}
+    assert (await client.request("PUT", "/v1/catalog/register", catalog)).status == 200
+    mirror = {"address": "10.0.0.4", "mirror": {"sync": "consul/old", "node": node, "id": "w"}}
+    assert (await client.request("PUT", f"{INSTANCE}1", mirror)).status == 201
+    assert await mirrors() == ["consul/old"]
+    if node == "x":
+        await client.request("PUT", "/v1/catalog/register", {**catalog, "Service": {"ID": "w", "Service": "m"}})
+    else:
+        await client.request("PUT", "/v1/agent/service/register", {"ID": "w", "Name": "m", "Address": "10.0.0.4"})
+    assert await mirrors() == [None]

@@ -183,3 +183,25 @@ async def test_unknown_query_is_404(client: Any, path: str) -> None:
 async def test_update_does_not_create_unknown_query(client: Any) -> None:
     response = await client.request("PUT", "/v1/query/none", {"Service": {"Service": "web"}})
     assert (response.status, (await client.request("GET", "/v1/query")).json) == (404, [])
+
+
+@pytest.mark.parametrize(("only_passing", "expected"), [(False, ["failing", "native-not_ready"]), (True, [])])
+async def test_query_follows_publish_not_ready(client, only_passing, expected):
+    service = "/api/v1/namespaces/default/services/web"
+    await client.request("PUT", service, {"publish_not_ready": True})
+    for id in ("failing", "drained"):
+        await register(client, id, Check={"TTL": "10s"})
+    await client.request("PUT", f"{service}/instances/drained/status", {"status": "draining"})
+    for status in ("not_ready", "draining", "maintenance"):
+        await client.request("PUT", f"{service}/instances/native-{status}", {"address": "10.0.0.8", "status": status})
+    await create(client, Service={"Service": "web", "OnlyPassing": only_passing})
+    assert [id.removeprefix("web:") for id in await execute(client, "near")] == expected
+
+
+async def test_query_for_a_name_of_both_apis_selects_the_service_that_dns_does(client):
+    await client.request("PUT", "/api/v1/namespaces/default/services/my_db/instances/a", {"address": "10.0.0.8"})
+    await register(client, "b", Name="my_db", Check={"TTL": "10s"})
+    await create(client, Service={"Service": "my_db"})
+    assert await execute(client, "near") == ["my_db:a"]
+    await client.request("PUT", "/v1/agent/check/pass/service:b")
+    assert await execute(client, "near") == ["b"]
