@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
@@ -17,7 +18,7 @@ from discovery.api.consul.backend.session_invalidation import SessionInvalidator
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.records import SessionRecord, check_at, session_at
 from discovery.command import Command, TxnDone, Written
-from discovery.core.agents import LIVENESS_CHECK
+from discovery.core.agents import LIVENESS_CHECK, TTL_MS
 from discovery.errors import ClientError, RegistryError
 from discovery.model import Change, Group, KeyRecord
 from discovery.raft.protocol.types import RaftStatus
@@ -53,6 +54,7 @@ class SessionReaper:
         self._watchers: dict[str, set[str]] = {}  # key -> IDs of the sessions that depend on it
         self._watched: dict[str, tuple[str, ...]] = {}  # session ID -> the keys that it depends on
         self._nodes: dict[str, str] = {}  # session ID -> its node, if that was no agent when it was created
+        self._unreachable_at: dict[str, float] = {}  # member -> when it was first seen to be unreachable
         self.due: dict[str, None] = {}
 
     # Change notifications
@@ -74,7 +76,7 @@ class SessionReaper:
 
     def reset(self) -> None:
         """Clear the tracked sessions after losing leadership."""
-        for table in (self._watchers, self._watched, self._nodes, self.due):
+        for table in (self._watchers, self._watched, self._nodes, self._unreachable_at, self.due):
             table.clear()
 
     def applied(self, group: Group) -> bool:
@@ -142,13 +144,18 @@ class SessionReaper:
         return all(results)
 
     def _sessions_on_failed_nodes(self) -> list[str]:
-        failed = self._failed_members() if self._nodes else set()
+        failed = self._failed_members()
         return [id for id, node in self._nodes.items() if node in failed] if failed else []
 
     def _failed_members(self) -> set[str]:
-        """Return the unreachable members that are not agents. No key changes when they fail, so this is polled."""
-        store = self._store()
-        unreachable = (member.id for member in self._status().members if not member.alive)
+        """Return the failed members that are not agents. No key changes when they fail, so this is polled.
+
+        A member may be unreachable for as long as an agent's lease lasts, so that a restart ends no session.
+        """
+        store, now = self._store(), time.monotonic()
+        members = self._status().members if self._nodes else ()
+        self._unreachable_at = {m.id: self._unreachable_at.get(m.id, now) for m in members if not m.alive}
+        unreachable = (name for name, since in self._unreachable_at.items() if now - since >= TTL_MS / 1000)
         return {name for name in unreachable if store.key(agent_membership.check_key(name)) is None}
 
     def _has_ended(self, id: str) -> bool:

@@ -14,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery import errors
+from discovery.api.consul.backend import session_reaper
 from discovery.api.consul.backend.check_reaper import CheckReaper
 from discovery.api.consul.backend.session_invalidation import BATCH_SIZE, SessionInvalidator
 from discovery.api.consul.backend.txn_executor import TxnExecutor
@@ -104,15 +105,18 @@ async def test_session_ends_when_its_check_fails_or_node_is_deregistered(
     assert await sessions(client) == [other]
 
 
-async def test_session_ends_when_its_member_is_unreachable(client: Any, registry: Any, reaper: CheckReaper) -> None:
-    id = await create(client, Node="n1")
-    assert await reaper._process_due()
-    assert await sessions(client) == [id]
-    status = registry.status()
-    status.members[0].alive = False
+async def test_session_outlives_restarts_of_its_member_but_not_its_failure(
+    client: Any, registry: Any, reaper: CheckReaper, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    registry.level = feature_levels.EXACT
+    id, status = await create(client, Node="n1"), registry.status()
     registry.status = lambda: status
-    assert await reaper._process_due()
-    assert await sessions(client) == []
+    steps = [(0, False, [id]), (11, False, [id]), (12, True, [id]), (13, False, [id]), (25, False, [])]
+    for now, is_alive, expected in steps:
+        monkeypatch.setattr(session_reaper, "time", SimpleNamespace(monotonic=lambda now=now: now))
+        status.members[0].alive = is_alive
+        assert await reaper._process_due()
+        assert await sessions(client) == expected
 
 
 async def test_failed_release_is_retried(client: Any, registry: Any, reaper: CheckReaper) -> None:
