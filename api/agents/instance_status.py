@@ -20,7 +20,7 @@ from discovery.api.request.context import Call
 from discovery.api.schema import requests
 from discovery.command import Batch, Guards, SetStatus, Written
 from discovery.core import feature_levels, health
-from discovery.errors import NotFound, RegistryError
+from discovery.errors import NotFound, Overloaded, RegistryError
 
 
 async def put(call: Call) -> web.StreamResponse:
@@ -54,7 +54,15 @@ async def _set_hold(call: Call, command: SetStatus, record: ServiceRecord) -> Wr
         command = replace(command, status=catalog.instances.state(record).status)
     keys = catalog.plan.batch()
     batch = Batch(Guards(), (), keys.puts, keys.deletes, (command,), use_reserve=True)
-    result = await call.write(command if catalog.plan.empty else batch)
+    try:
+        result = await call.write(command if catalog.plan.empty else batch)
+    except Overloaded:
+        if is_resumed:
+            raise
+        # A full idempotency table must not keep an instance in service. Only a plain SetStatus is exempt from it.
+        written = await call.registry.write(batch, actor=call.actor)
+        assert isinstance(written, Written)
+        result = written
     if is_resumed:
         writer = CatalogWriter(call.registry, call.actor)
         with contextlib.suppress(RegistryError):  # the hold has ended, and the next check result corrects the status

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from discovery import limits
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.check_reaper import CheckReaper
 from discovery.api.consul.protocol import parsing
@@ -126,6 +127,13 @@ async def test_repeated_maintenance_request_does_not_undo_its_end(host):
     await host.set_status("ready")
     await host.set_status("maintenance", key)
     assert await host.status() == "ready"
+
+
+async def test_maintenance_starts_although_the_idempotency_table_is_full(host, monkeypatch):
+    monkeypatch.setattr(limits, "IDEMPOTENCY_KEYS_MAX", 0)
+    await host.set_status("maintenance", {"Idempotency-Key": "on"})
+    await host.agent("service/register", SERVICE)
+    assert await host.status() == "maintenance"
 
 
 @pytest.mark.parametrize("hold", ["draining", "maintenance"])
