@@ -302,6 +302,8 @@ class Host:
         """Keep corrections of an entry out of the block, in which a client's request changes it."""
         self._requests[name] += 1
         try:
+            if self.may_regain_contact:  # the record must not miss the change
+                await self._wait_for_delivery(lambda: not self.may_regain_contact)
             if (done := self._corrections.get(name)) is not None:
                 await done.wait()
             yield

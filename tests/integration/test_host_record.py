@@ -1,0 +1,203 @@
+"""An agent and the registry agree again after a cut, a failure and a restore (guarantee 12)."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from harness.cluster.edges import Edge, running_edge
+from harness.cluster.link import Link
+from harness.cluster.nodes import HOST, Node, eventually, free_port, running_cluster
+
+REGISTER = "/v1/agent/service/register"
+
+
+def bearer(token: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {token.strip()}"}
+
+
+def resolves(agent: Node, service: str) -> bool:
+    return bool(agent.query(f"{service}.default").answers)
+
+
+def instance(service: str) -> str:
+    return f"namespaces/default/services/{service}/instances/{service}"
+
+
+def is_listed(node: Node, service: str, **options: object) -> bool:
+    return node.request("GET", instance(service), **options).status == 200
+
+
+def status_of(node: Node, agent: str, **options: object) -> str:
+    agents = node.request("GET", "agents", **options).json()["agents"]
+    return next(item["status"] for item in agents if item["name"] == agent)
+
+
+@pytest.fixture
+def port() -> Iterator[socket.socket]:
+    with socket.create_server((HOST, free_port()), backlog=1024) as listener:
+        yield listener
+
+
+def test_cut_edge_of_a_closed_cluster_speaks_only_for_its_clients(tmp_path: Path, port: socket.socket) -> None:
+    with contextlib.ExitStack() as stack:
+        [node] = stack.enter_context(running_cluster(tmp_path / "nodes", 1, options=["--http-anonymous", "read"]))
+        operator = bearer((node.data / "operator-token").read_text())
+
+        def create(name: str, *rules: str) -> str:
+            return node.request("POST", "tokens", {"name": name, "allow": rules}, headers=operator).json()["token"]
+
+        (tmp_path / "token").write_text(create("edge", "read", "register:system/agents"))
+        admin, app = create("admin", "operate"), bearer(create("app", "register:default"))
+        link = stack.enter_context(contextlib.closing(Link(node.http_port)))
+        options = ["--token-file", str(tmp_path / "token"), "--agent-address", "10.0.0.4"]
+        edge = stack.enter_context(running_edge(tmp_path / "edges", [link.url], options=options))
+
+        def put(path: str, body: object = None, headers: dict[str, str] = app) -> int:
+            return edge.request("PUT", path, body, headers=headers, timeout_s=60).status
+
+        reaped = {"TTL": "10m", "Status": "passing", "DeregisterCriticalServiceAfter": "1s"}
+        probed = {"address": "10.0.0.4", "ttl": 2, "checks": [{"type": "tcp", "target": HOST, "interval": "1s"}]}
+        probed["port"] = port.getsockname()[1]
+        assert put(REGISTER, {"Name": "reaped", "Check": reaped | {"TTL": "6s"}}) == 200
+        assert put(REGISTER, {"Name": "quiet", "Check": reaped}) == 200
+        assert put(REGISTER, {"Name": "failing", "Check": {"TTL": "10m", "Status": "passing"}}) == 200
+        assert put(REGISTER, {"Name": "leaving"}) == 200
+        assert put(REGISTER, {"Name": "admins"}, bearer(admin)) == 200
+        for name in ("probed", "removed", "drained"):
+            assert put(instance(name), probed) == 201
+        assert put("/v1/agent/check/pass/service:reaped") == 200
+
+        link.cut()
+        assert (
+            node.request("PUT", f"{instance('drained')}/status", {"status": "draining"}, headers=operator).status == 200
+        )
+        eventually(lambda: edge.request("GET", "/readyz").status == 503, what="the edge to notice the cut")
+        assert put("/v1/agent/check/fail/service:failing") == 200
+        assert put("/v1/agent/service/deregister/leaving") == 200
+        eventually(lambda: not resolves(edge, "failing") and not resolves(edge, "leaving"), what="the edge's DNS")
+        assert put("/v1/agent/check/fail/service:quiet", headers={}) == 500, "the cluster would refuse this client"
+
+        def while_reporting(condition: object) -> bool:
+            assert put("/v1/agent/check/pass/service:reaped") == 200
+            return bool(condition)
+
+        def is_lost() -> bool:
+            return status_of(node, edge.id) == "failed" and not any(is_listed(node, n) for n in ("reaped", "removed"))
+
+        eventually(lambda: while_reporting(is_lost()), 60, "the registry to lose the services")
+        assert node.request("DELETE", instance("removed"), headers=operator).status == 204
+
+        link.heal()
+        link.disconnect()
+
+        def has_returned() -> bool:
+            assert while_reporting(all(resolves(edge, name) for name in live)), "the host lost a live service"
+            assert not resolves(node, "failing")
+            assert not resolves(node, "leaving")
+            assert not resolves(node, "drained")
+            return all(resolves(node, name) for name in live) and is_listed(node, "drained")
+
+        live = ("reaped", "quiet", "admins", "probed")
+        eventually(has_returned, 60, "the live services")
+        assert node.request("GET", instance("drained")).json()["status"] == "draining"
+        eventually(lambda: not resolves(edge, "removed"), what="the edge to learn of the deregistration")
+        assert (is_listed(node, "removed"), is_listed(node, "leaving")) == (False, False)
+        assert edge.terminate() == 0
+        saved = (edge.data / "host.json").read_text()
+        assert (app["Authorization"].split()[1] in saved, admin in saved) == (True, False)
+
+
+def test_only_live_services_return_with_a_failed_agent(
+    tmp_path: Path, port: socket.socket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with contextlib.ExitStack() as stack:
+        [node] = stack.enter_context(running_cluster(tmp_path / "nodes", 1))
+
+        def start(number: int) -> Edge:
+            options = ["--agent-address", f"10.0.0.{number}"]
+            return stack.enter_context(running_edge(tmp_path / "edges", [node.url], f"e{number}", options=options))
+
+        rebooted, recreated, replaced = edges = [start(number) for number in (1, 2, 3)]
+        doomed = stack.enter_context(socket.create_server((HOST, free_port()), backlog=1024))
+        for name, listener in (("dead", doomed), ("live", port)):
+            check = {"TCP": f"{HOST}:{listener.getsockname()[1]}", "Interval": "10s", "FailuresBeforeCritical": 3}
+            assert rebooted.request("PUT", REGISTER, {"Name": name, "Check": check}).status == 200
+        silent = {"Name": "silent", "Check": {"TTL": "10m", "Status": "passing"}}
+        assert rebooted.request("PUT", REGISTER, silent).status == 200
+        assert recreated.request("PUT", REGISTER, {"Name": "kept"}).status == 200
+        assert replaced.request("PUT", REGISTER, {"Name": "old"}).status == 200
+        lease = rebooted.register("beating", "beating", "10.0.0.1", ttl=10).json()["lease"]["id"]
+        assert rebooted.register("stopped", "stopped", "10.0.0.1", ttl=10).status == 201
+        eventually(lambda: resolves(node, "dead") and resolves(node, "live"), what="the first probes")
+        for edge in edges:
+            assert edge.terminate() == 0
+        doomed.close()
+        eventually(lambda: all(status_of(node, edge.id) == "failed" for edge in edges), 60, "the agents to fail")
+
+        shutil.rmtree(recreated.data)
+        shutil.rmtree(replaced.data)
+        rebooted.start()
+        recreated.start()
+        monkeypatch.setenv("DISCOVERY_TESTING_BOOT_ID", "another host")
+        replaced.start()
+
+        def have_returned() -> bool:
+            assert [name for name in ("dead", "silent", "old", "stopped") if resolves(node, name)] == []
+            is_alive = all(status_of(node, edge.id) == "alive" for edge in edges)
+            return is_alive and resolves(node, "live") and resolves(node, "kept")
+
+        beat = f"{instance('beating')}/heartbeat?lease={lease}"
+        eventually(lambda: have_returned() is not None and rebooted.request("PUT", beat).status == 200, 60, "the lease")
+        eventually(have_returned, 60, "the agents and their live services")
+        assert (resolves(node, "beating"), is_listed(node, "old")) == (True, False)
+        assert rebooted.request("PUT", "/v1/agent/check/pass/service:silent").status == 200
+        eventually(lambda: resolves(node, "silent"), what="the new report")
+
+
+@pytest.mark.parametrize("role", ["node", "edge"])
+def test_restore_keeps_what_the_host_did_since_the_backup(tmp_path: Path, role: str) -> None:
+    with contextlib.ExitStack() as stack:
+        [node] = stack.enter_context(running_cluster(tmp_path / "nodes", 1))
+        agent = node if role == "node" else stack.enter_context(running_edge(tmp_path / "edges", [node.url]))
+
+        def put(path: str, body: object = None) -> None:
+            assert agent.request("PUT", path, body).status == 200
+
+        def port_of(service: str) -> list[int]:
+            return [entry["ServicePort"] for entry in node.request("GET", f"/v1/catalog/service/{service}").json()]
+
+        check = {"TTL": "10m", "Status": "passing"}
+        for name in ("left", "moved", "failed"):
+            put(REGISTER, {"Name": name, "Port": 80, "Check": check})
+        assert agent.register("static", "static", "10.2.0.9", ttl=None).status == 201
+        backup = node.request("GET", "snapshot").body
+        put("/v1/agent/service/deregister/left")
+        put("/v1/agent/check/fail/service:failed")
+        put(REGISTER, {"Name": "moved", "Port": 81, "Check": check})
+        put(REGISTER, {"Name": "new", "Port": 82, "Check": check})
+        put("/v1/agent/check/register", {"Name": "disk", **check})
+        assert agent.request("DELETE", instance("static")).status == 204
+
+        assert node.request("PUT", "snapshot?force=true", backup).status == 200
+
+        def state() -> object:
+            disk = [
+                item["Status"]
+                for item in node.request("GET", f"/v1/health/node/{agent.id}").json()
+                if item["CheckID"] == "disk"
+            ]
+            return (
+                [port_of(name) for name in ("left", "moved", "new")],
+                resolves(node, "new"),
+                resolves(node, "failed"),
+                disk,
+            )
+
+        eventually(lambda: state() == ([[], [81], [82]], True, False, ["passing"]), what="the host's state")
+        assert is_listed(node, "static"), "a permanent instance is the operator's, so the restore brings it back"
