@@ -21,7 +21,8 @@ from discovery.core.agents import AgentInfo
 from discovery.core.health import CheckStatus
 from discovery.definitions.record import HostRecord
 from discovery.definitions.record_file import RecordFile
-from discovery.model import Group, InstanceRecord
+from discovery.errors import RegistryError
+from discovery.model import Group, InstanceRecord, Lease
 from discovery.registry.waiters import ChangeNotifier
 from discovery.security import tokens
 from discovery.store import Store
@@ -33,6 +34,7 @@ PAUSE_S: Final = 2.0
 """A longer time between two ticks means that the process was paused."""
 SAVE_INTERVAL_S: Final = 2.0
 SAVE_WAIT_S: Final = 2.0
+RENEWAL_WAIT_S: Final = 1.0
 DELIVERY_WAIT_S: Final = 3.0
 DELIVERY_POLL_S: Final = 0.02
 
@@ -49,6 +51,9 @@ class State(Protocol):
 
     def staleness_ms(self) -> int:
         """Return the time since the last contact with a leader."""
+
+    async def renew_lease(self, id: int) -> Lease:
+        """Renew a lease. Raises RegistryError."""
 
 
 def _uptime_s() -> float:
@@ -222,6 +227,21 @@ class Host:
         record = self.record
         return not (record.in_contact or self.is_cut_off) and self.is_enabled and record.is_alive_in(self._state.store)
 
+    def may_stay_alive(self) -> bool:
+        """Return false while the agent is cut off and knows of a dead service that the registry still serves.
+
+        It may still be able to renew its lease. Letting that expire is then its only way to take the service out.
+        """
+        if not (self.is_cut_off and self._has_overrides):
+            return True
+        store = self._state.store
+        dead = (
+            store.instance(*location)
+            for location, own in self.record.overrides(store, self.clock()).items()
+            if own is None or own.spec.status != "ready"
+        )
+        return not any(stored is not None and stored.spec.status == "ready" for stored in dead)
+
     def regain_contact(self) -> None:
         """Compare the record with the store, which has just caught up."""
         self._notice_pause()
@@ -340,8 +360,18 @@ class Host:
             self._publish()
             if self.record.version != version:
                 await self.save()
+            if status != "critical" and self.is_cut_off:
+                await self._renew_check(name, id)
             await self._wait_for_delivery(lambda: name not in self.record.items or not self.record.is_behind(name))
         return self.record.ttl_check(id) is not None
+
+    async def _renew_check(self, name: Name, id: str) -> None:
+        """Try to restart the TTL of a check. A node that has lost only its link to the leader can still do that."""
+        checks = self.record.items[name].entry.checks if name in self.record.items else ()
+        for lease in (check.lease for check in checks if check.id == id and check.lease):
+            with contextlib.suppress(RegistryError, TimeoutError):
+                async with asyncio.timeout(RENEWAL_WAIT_S):
+                    await self._state.renew_lease(lease)
 
     async def withdraw(self, name: Name) -> None:
         """Take responsibility for a deregistration."""

@@ -170,6 +170,10 @@ class Reconciler:
 
     # The record
 
+    def may_stay_alive(self) -> bool:
+        """Return :meth:`Host.may_stay_alive`."""
+        return self._host.may_stay_alive()
+
     async def send_removals(self) -> None:
         """Send the deregistrations that the agent has accepted. Call this before it registers, which would revive them.
 

@@ -245,7 +245,7 @@ class Edge:
             lambda: self._feed_client.following and self._feed_client.synced.is_set(),
         )  # fmt: skip
         self._services = LocalServices(config, self._host, transport, self._checks, control.request_reload)
-        self._agent_loop.prepare = self._services.reconciler.send_removals
+        self._agent_loop.host = self._services.reconciler
         self._frontend.request_reload = self._services.request_reload
         self._xds = self._xds_server() if settings.xds_fds else None
 

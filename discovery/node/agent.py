@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Final
 
 from discovery.api.consul.backend import agent_membership
@@ -11,7 +11,7 @@ from discovery.core.agents import AgentInfo
 from discovery.errors import Conflict, NotApplied
 from discovery.lease.leadership import BackgroundTasks
 from discovery.model import Group
-from discovery.node.agent_loop import AgentLoop
+from discovery.node.agent_loop import AgentLoop, Host
 from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.readiness import Problem
 from discovery.registry.service import Registry
@@ -43,9 +43,9 @@ class NodeAgent:
         registry.consensus().on_request(_DATACENTER, lambda peer, payload: agent.datacenter.encode())
         registry.waiting.listeners.append(self)
 
-    def start(self, prepare: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Register as soon as the feature level allows it, and keep renewing. See :attr:`AgentLoop.prepare`."""
-        self._loop.prepare = prepare
+    def start(self, host: Host | None = None) -> None:
+        """Register as soon as the feature level allows it, and keep renewing."""
+        self._loop.host = host
         self._tasks.spawn("agent", self._loop.run())
 
     async def stop(self) -> None:

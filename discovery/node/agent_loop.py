@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Final, Protocol
 
 import msgspec
@@ -46,6 +46,16 @@ class Transport(Protocol):
         """Renew the lease. Raises NotFound if the agent must register again."""
 
 
+class Host(Protocol):
+    """The services of the agent's host; see :class:`discovery.definitions.reconciler.Reconciler`."""
+
+    async def send_removals(self) -> None:
+        """Remove the services that a registration must not revive. Raises RegistryError."""
+
+    def may_stay_alive(self) -> bool:
+        """Return whether the lease may be renewed."""
+
+
 class AgentLoop:
     """The registration of one agent. Run :meth:`run` as a task.
 
@@ -53,7 +63,7 @@ class AgentLoop:
         describe: returns the description, or ``None`` while it is too early to register. A change is registered.
 
     Attributes:
-        prepare: awaited before each registration. It raises RegistryError to postpone that.
+        host: decides whether the agent may register and renew; ``None`` if it always may.
         refusal: why the cluster refuses this agent, with the remedy; empty if it does not.
     """
 
@@ -65,7 +75,7 @@ class AgentLoop:
         self._record_retry_in = 0  # renewals; 0 if the ID of the record is registered
         self._decided = asyncio.Event()
         self._wake = asyncio.Event()
-        self.prepare: Callable[[], Awaitable[None]] | None = None
+        self.host: Host | None = None
         self.refusal = ""
 
     @property
@@ -116,6 +126,8 @@ class AgentLoop:
         if agent is None:
             return RETRY_S
         if self._registration and agent == self._agent:
+            if self.host is not None and not self.host.may_stay_alive():
+                return RETRY_S
             try:
                 await self._transport.renew(agent.name, self._registration)
                 await self._retry_record(agent)
@@ -123,8 +135,8 @@ class AgentLoop:
             except NotFound:
                 logger.info("the registration of agent %s was lost; registering again", agent.name)
                 self._registration = ""
-        if self.prepare is not None:
-            await self.prepare()
+        if self.host is not None:
+            await self.host.send_removals()
         self._registration, self._agent = await self._register(agent), agent
         self.refusal = ""
         self._decided.set()

@@ -180,7 +180,7 @@ class Node:
         await self._raft.start([socket.socket(fileno=settings.raft_fd)])
         await self._registry.start()
         # early, because its lease has been running since the last process stopped
-        self._agent.start(self._services.reconciler.send_removals)
+        self._agent.start(self._services.reconciler)
         # start only now, because reading the data directory has no time limit
         self._spawn("liveness", report_liveness(self._liveness))
         if self._raft.cluster:  # a new node starts its API at once, so that the API can report what it is waiting for

@@ -119,7 +119,7 @@ def plan_registration(catalog: CatalogPlan, node: NodeRecord, members: Collectio
         if has_moved or (has_rebooted and node.record != holder.record):
             catalog.remove_local_services(node.name)
         elif node.record and catalog.level >= feature_levels.CONVERGENCE and (has_rebooted or not alive):
-            catalog.distrust_checks(node.name)
+            catalog.distrust_checks(node.name, has_rebooted=has_rebooted)
         if not catalog.plan.empty:
             return False
     catalog.put_agent(node, TTL_MS)

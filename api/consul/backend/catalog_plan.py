@@ -230,11 +230,17 @@ class CatalogPlan:
         if not self._remove_services(name, only_local=True):
             self.remainder = lambda catalog: catalog.remove_local_services(name)
 
-    def distrust_checks(self, name: str) -> None:
-        """Make the checks that an agent's host maintains critical, as far as they fit, until they have a new result."""
+    def distrust_checks(self, name: str, *, has_rebooted: bool) -> None:
+        """Make the checks that an agent's host maintains critical, as far as they fit, until they have a new result.
+
+        An instance that the eviction brake has kept ready stays so, unless the host has rebooted.
+        """
         stored = CatalogView(Plan(self.plan.store))  # checks that stay as they are must not fill the plan with guards
         services = ((record.label, instance_of(record)) for record in stored.services_of(name) if record.local)
         for location in (("", name), *services):
+            instance = self.plan.store.instance(names.NAMESPACE, *location)
+            if instance is not None and instance.spec.status == "ready" and not has_rebooted:
+                continue
             for check in stored.checks_of(*location):
                 if self.plan.full or len(self.instances.affected) >= NODE_SERVICES_PER_PLAN:
                     return
