@@ -13,7 +13,7 @@ from functools import partial, update_wrapper
 from typing import Final, Protocol
 
 import msgspec
-from aiohttp import hdrs, web
+from aiohttp import web
 from msgspec import structs
 
 from discovery import limits
@@ -48,6 +48,7 @@ class Host(Protocol):
     def ttl_check(self, id: str) -> Name | None: ...
     def service_of(self, name: Name) -> str | None: ...
     def is_from_file(self, name: Name) -> bool: ...
+    def is_withdrawn(self, name: Name) -> bool: ...
     def knows_token(self, name: Name, token: str) -> bool: ...
     def must_queue(self, name: Name) -> bool: ...
     def requesting(self, name: Name) -> AbstractAsyncContextManager[None]: ...
@@ -187,16 +188,12 @@ async def _deregister_service(host: Host, handler: Handler, call: Call) -> web.S
     name = Name("service", call.parameters["id"])
     if "mirror" in call.raw_query or not _is_local(call) or host.is_from_file(name):
         return await handler(call)
-    if not (host.is_cut_off and _may_speak_for(host, call, name)):
+    if not (host.is_cut_off and (host.is_withdrawn(name) or _may_speak_for(host, call, name))):
         async with host.requesting(name):
             response = await handler(call)
-            if not ((response.status == 404 or response.status >= 500) and _may_speak_for(host, call, name)):
-                return response
-            await host.withdraw(name)
-        if response.status >= 500 and hdrs.RETRY_AFTER not in response.headers:
-            return response  # the request may yet be applied, even after a new registration
-    else:
-        await host.withdraw(name)
+        if not ((response.status == 404 or response.status >= 500) and _may_speak_for(host, call, name)):
+            return response
+    await host.withdraw(name)
     return ConsulRequest(call).respond_empty()
 
 

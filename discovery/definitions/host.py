@@ -306,6 +306,10 @@ class Host:
         """Return whether a service file defines a recorded entry."""
         return name in self.record.items and self.record.items[name].entry.is_from_file
 
+    def is_withdrawn(self, name: Name) -> bool:
+        """Return whether the agent has accepted a deregistration that the registry still lacks."""
+        return any(correction.name == name for correction in self.record.removals())
+
     def knows_token(self, name: Name, token: str) -> bool:
         """Return whether the cluster last accepted this token for an entry. A node has checked the token itself."""
         if self._own_token is None:

@@ -79,7 +79,7 @@ def test_cut_edge_of_a_closed_cluster_speaks_only_for_its_clients(tmp_path: Path
         )
         eventually(lambda: edge.request("GET", "/readyz").status == 503, what="the edge to notice the cut")
         assert put("/v1/agent/check/fail/service:failing") == 200
-        assert put("/v1/agent/service/deregister/leaving") == 200
+        assert [put("/v1/agent/service/deregister/leaving") for _ in range(2)] == [200, 200]
         eventually(lambda: not resolves(edge, "failing") and not resolves(edge, "leaving"), what="the edge's DNS")
         assert put("/v1/agent/check/fail/service:quiet", headers={}) == 500, "the cluster would refuse this client"
 
