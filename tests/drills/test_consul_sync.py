@@ -205,6 +205,16 @@ def test_once_dry_run_and_remove_leave_the_entries_of_others(pair: Pair) -> None
     assert pair.consul.call("GET", f"/v1/catalog/node/{own}")["Node"]["Address"] == "10.9.9.9"
 
 
+def test_other_consul_with_the_same_datacenter_is_refused(pair: Pair, tmp_path: Path) -> None:
+    pair.register("host", "only-first")
+    pair.once("--once", "--tag", pair.name)
+    with running_consul(tmp_path) as other:
+        options = "--source", other.url, "--server", pair.node.url, "--name", pair.name, "--once"
+        result = run_sync(tmp_path, "consul", *options)
+    assert (result.returncode, "mirrors another source" in result.stderr) == (1, True), result.stderr
+    assert list(pair.mirrored("only-first")) == ["only-first"]
+
+
 def test_catalog_hidden_by_acls_is_stale_and_not_empty(pair: Pair) -> None:
     pair.register("host-e", "vault")
     pair.register("host-e", "open")

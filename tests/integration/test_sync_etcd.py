@@ -325,3 +325,19 @@ def test_sync_survives_kill_and_source_restart(etcd: Etcd, node: Node, tmp_path:
         take_over_and_hand_back(node, "shop", "c")
     after = instances(node, "shop")["a"]
     assert (after["revision"], after["mirror"]) == (before["revision"], {"sync": "etcd/etcd"})
+
+
+def test_only_another_cluster_is_refused(etcd: Etcd, own_etcd: Etcd, node: Node, tmp_path: Path) -> None:
+    def sync_once(source: Etcd) -> subprocess.CompletedProcess[str]:
+        options = "--name", "two", "--domain", "two", "--namespace", "two", "--once"
+        return run_sync(tmp_path, "etcd", "--source", source.url, "--server", node.url, *options)
+
+    own_etcd.start()
+    own_etcd.write({"/skydns/two/web/a": {"host": A}})
+    own_etcd.backup(tmp_path / "snapshot")
+    assert sync_once(own_etcd).returncode == 0
+    refused = sync_once(etcd)
+    assert (refused.returncode, "mirrors another source" in refused.stderr) == (1, True), refused.stderr
+    assert list(instances(node, "two")) == ["a"]
+    own_etcd.restore(tmp_path / "snapshot")
+    assert sync_once(own_etcd).returncode == 0
