@@ -12,7 +12,6 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial, update_wrapper
 from typing import Final, Protocol
 
-import msgspec
 from aiohttp import web
 from msgspec import structs
 
@@ -22,6 +21,7 @@ from discovery.api.auth import request_token
 from discovery.api.consul.agent import report_of
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.request import ConsulError, ConsulRequest, decode_object, string_field
+from discovery.api.handlers import instances, registrations
 from discovery.api.http.body import read_body
 from discovery.api.http.server import Connection
 from discovery.api.request.context import CLIENT, Call
@@ -29,7 +29,7 @@ from discovery.api.request.router import Route
 from discovery.api.schema import codec
 from discovery.core.acl import AccessTarget
 from discovery.core.health import CheckStatus
-from discovery.errors import NotApplied, NotFound, ServerError
+from discovery.errors import InvalidInput, NotApplied, NotFound, ServerError
 
 Handler = Callable[[Call], Awaitable[web.StreamResponse]]
 
@@ -117,11 +117,11 @@ async def _register_consul(is_check: bool, host: Host, handler: Handler, call: C
     try:
         fields = decode_object(await _read_body(call))
         service_id = string_field(fields, "ServiceID") if is_check else ""
-        own_id = string_field(fields, "ID") or (is_check and string_field(fields, "CheckID"))
-        name = Name("check" if is_check and not service_id else "service", service_id or own_id or fields["name"])
-    except (ConsulError, KeyError):
+        own_id = (is_check and string_field(fields, "CheckID")) or string_field(fields, "ID")
+        id = service_id or own_id or string_field(fields, "Name")
+    except ConsulError:
         return await handler(call)  # it reports the error
-    return await _register(host, handler, call, name) if isinstance(name.id, str) else await handler(call)
+    return await _register(host, handler, call, Name("check" if is_check and not service_id else "service", id))
 
 
 async def _register_instance(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
@@ -130,30 +130,12 @@ async def _register_instance(host: Host, handler: Handler, call: Call) -> web.St
     )
 
 
-class _Named(msgspec.Struct):
-    namespace: str
-    service: str
-    id: str
-
-
-class _Registrations(msgspec.Struct):
-    instances: list[_Named]
-
-
-class _Heartbeats(msgspec.Struct):
-    instances: list[list[str]]
-
-
-_decode_registrations: Final = msgspec.json.Decoder(_Registrations).decode
-_decode_heartbeats: Final = msgspec.json.Decoder(_Heartbeats).decode
-
-
 async def _register_instances(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
     started_s, revision = host.clock(), call.store.revision
     response = await handler(call)
     if response.status < 300 and _is_local(call):
-        for item in _decode_registrations(call.body).instances:
-            location = (codec.ascii_lower(item.namespace), codec.ascii_lower(item.service), item.id)
+        for item in registrations.BODY.read(call.body)["instances"]:
+            location = (codec.ascii_lower(item["namespace"]), codec.ascii_lower(item["service"]), item["id"])
             if (record := call.store.instance(*location)) is not None and record.mod_revision > revision:
                 host.registered(Name.of_instance(*location), request_token(call), started_s)
     return response
@@ -244,9 +226,9 @@ async def _heartbeats(host: Host, handler: Handler, call: Call) -> web.StreamRes
         return await handler(call)
     finally:
         if not host.is_settled:
-            with contextlib.suppress(msgspec.MsgspecError, ValueError):
-                for namespace, service, id, *lease in _decode_heartbeats(call.body).instances:
-                    _note_renewal(host, call, (namespace, service, id), int(lease[0], 16) if lease else 0)
+            with contextlib.suppress(InvalidInput):
+                for namespace, service, id, lease in instances.read_batch(call.store, call.body)[0]:
+                    _note_renewal(host, call, (namespace, service, id), lease)
 
 
 async def _deregister_instance(host: Host, handler: Handler, call: Call) -> web.StreamResponse:

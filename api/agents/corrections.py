@@ -17,6 +17,7 @@ from discovery.api.agents.entries import Correction, Entry, Outcome
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.catalog_writer import CatalogWriter, Registry
 from discovery.api.consul.protocol import names, records
+from discovery.api.consul.protocol.mirrored import NODE_MAINTENANCE
 from discovery.api.consul.protocol.parsing import ServiceRegistration
 from discovery.api.consul.protocol.records import MAINTENANCE, CheckRecord, ServiceRecord
 from discovery.api.consul.protocol.request import ConsulError
@@ -73,7 +74,7 @@ async def apply(registry: Registry, correction: Correction, agent: Caller, acces
     try:
         if correction.name.kind == "instance":
             return await _correct_instance(registry, correction, agent.agent, access, actor)
-        writer = CatalogWriter(registry, actor, access if correction.action == "restore" else acl.FULL)
+        writer = CatalogWriter(registry, actor, access if _needs_permission(correction) else acl.FULL)
         return await writer.run(lambda catalog: _plan(catalog, correction, agent))
     except PreconditionFailed:
         return "changed"
@@ -81,6 +82,12 @@ async def apply(registry: Registry, correction: Correction, agent: Caller, acces
         if not error.errors:  # only a quota names a field
             raise
         return "full"
+
+
+def _needs_permission(correction: Correction) -> bool:
+    """Return whether a correction could add to DNS. An agent may put its own node back into maintenance."""
+    kinds = [check.kind for check in correction.entry.checks]
+    return correction.action == "restore" and (correction.name, kinds) != (("check", NODE_MAINTENANCE), [MAINTENANCE])
 
 
 def _is_current(correction: Correction, history: str, stored: Entry | None, agent: str) -> bool:

@@ -205,7 +205,7 @@ async def heartbeat(call: Call) -> web.StreamResponse:
 
 async def heartbeats(call: Call) -> web.StreamResponse:
     """Renew the leases of many instances."""
-    items, records = _batch(call.store, call.body)
+    items, records = read_batch(call.store, call.body)
     if call.access is not acl.FULL:
         for resource in {AccessTarget(namespace, service) for namespace, service, *_ in items}:
             call.require("register", resource)
@@ -214,7 +214,7 @@ async def heartbeats(call: Call) -> web.StreamResponse:
     return call.heartbeat_response(body)
 
 
-def _batch(store: Store, body: bytes) -> tuple[list[Beat], Records]:
+def read_batch(store: Store, body: bytes) -> tuple[list[Beat], Records]:
     """Return the items of a batch and their records. Only names that are not in the store need validation."""
     beats = _decode_batch_fast(body)
     if beats is None:

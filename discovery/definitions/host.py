@@ -242,10 +242,10 @@ class Host:
         )
         return not any(stored is not None and stored.spec.status == "ready" for stored in dead)
 
-    def regain_contact(self) -> None:
-        """Compare the record with the store, which has just caught up."""
+    def regain_contact(self, caught_up_s: float) -> None:
+        """Compare the record with the store, which has everything up to a time, unless the agent has paused since."""
         self._notice_pause()
-        if self.record.regain_contact(self._state.store, self.clock()):
+        if self._resumed_s <= caught_up_s and self.record.regain_contact(self._state.store, self.clock()):
             self._refresh()
 
     def corrections(self) -> list[Correction]:
@@ -260,7 +260,7 @@ class Host:
     async def correcting(self, correction: Correction) -> AsyncIterator[bool]:
         """Keep clients' requests for an entry waiting within the block. Yield false to skip the correction."""
         name = correction.name
-        if self._requests[name] or name in self._corrections or not self.record.still_wants(correction):
+        if self._requests[name] or name in self._corrections or not self.record.still_wants(correction, self.clock()):
             yield False
             return
         done = self._corrections[name] = asyncio.Event()

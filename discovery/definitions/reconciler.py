@@ -160,8 +160,9 @@ class Reconciler:
         """Register and remove whatever is due. Raises RegistryError during an outage."""
         host = self._host
         if host.may_regain_contact:
+            started_s = host.clock()
             await self._transport.catch_up()
-            host.regain_contact()
+            host.regain_contact(started_s)
         self._over_quota = {name: retry_at_s for name, retry_at_s in self._over_quota.items() if now < retry_at_s}
         due = [correction for correction in host.corrections() if correction.name not in self._over_quota]
         await _send_all(due, lambda correction: correction.action, lambda correction: self._correct(correction, now))

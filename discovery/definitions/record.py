@@ -428,15 +428,15 @@ class HostRecord:
                     self._settle(name, item, node_checks, now)
         return sorted(due, key=lambda correction: correction.action)
 
-    def still_wants(self, correction: Correction) -> bool:
+    def still_wants(self, correction: Correction, now: float) -> bool:
         """Return false if a client has changed an entry since its correction was decided."""
         name, item = correction.name, self.items.get(correction.name)
         if correction.action == "remove":
             return name in self._removed and self._removed[name].pending
         if item is None or (correction.action == "restore" and item.is_inherited != correction.is_inherited):
             return False
-        reported = ((check, item.results.get(check.id)) for check in correction.entry.checks if check.kind == "ttl")
-        return all(own is None or check.status == own.status or check.output == EXPIRED for check, own in reported)
+        reported = (check for check in correction.entry.checks if check.kind == "ttl" and check.id in item.results)
+        return all(check.status == self._result(item, check.id, now).status for check in reported)
 
     def _restoration(self, name: Name, item: Item, stored: Entry | None, now: float) -> Iterator[Correction]:
         entry, contact_s = item.entry, now if self._contact_s is None else self._contact_s
