@@ -58,7 +58,7 @@ export async function loadSites(service) {
 export function sitesOf(service) {
   const [sites, failover] = [service?.sites ?? [], service?.settings?.failover ?? []];
   const lines = sites.map(({ site, ready, instances, stale }) =>
-    `${site}: ${count(ready)} of ${count(instances)} ready${stale ? ", stale because its sync cannot reach it" : ""}`);
+    `${site}: ${count(ready)} of ${count(instances)} ready${stale ? ", stale because no sync follows it" : ""}`);
   const unused = sites.filter(({ site, ready }) => ready && !failover.includes(site) && !failover.includes("*"));
   if (!unused.length || service.ready || service.selection?.site) return lines;
   return [...lines, `No local instance is ready, but the service has no failover to ${unused.map(({ site }) => site).join(", ")}.`];
