@@ -94,7 +94,7 @@ def _is_current(correction: Correction, history: str, stored: Entry | None, agen
     """Return whether a correction is based on the stored entry, and may change it."""
     if (correction.history, correction.created) != (history, 0 if stored is None else stored.created):
         return False
-    return correction.action == "restore" or (stored is not None and stored.belongs_to(agent))
+    return correction.action == "restore" or (stored is not None and stored.is_on(agent))
 
 
 def _require_own(correction: Correction, agent: str) -> None:

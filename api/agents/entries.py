@@ -67,6 +67,13 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         """Whether a service file defines it."""
         return bool(self.checks[0].file_agent if self.instance is None else self.service and self.service.file_agent)
 
+    def is_on(self, agent: str) -> bool:
+        """Return whether an agent may remove it and report its checks.
+
+        That includes a service whose client has also reported elsewhere, and that no longer belongs to this one.
+        """
+        return self.belongs_to(agent) or (self.service is not None and self.service.node == agent)
+
     def belongs_to(self, agent: str) -> bool:
         """Return whether it lives and dies with an agent's host.
 

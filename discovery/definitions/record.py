@@ -265,7 +265,7 @@ class HostRecord:
                 self._set_removal(name, replace(removal, pending=False))
         elif item is not None and item.is_inherited and _supersedes(item.entry, stored, store):
             return
-        elif not stored.belongs_to(self.agent):
+        elif not (stored.belongs_to(self.agent) or (stored.is_on(self.agent) and _owes_failure(item, removal))):
             self._forget(name)
             self._set_removal(name, None)
         elif removal is not None and _is_remnant(removal, stored, store):
@@ -286,7 +286,7 @@ class HostRecord:
         old, results = self.items.get(name), {}
         for id, (result, _) in _stored_results(stored, self.agent).items():
             own = None if old is None else old.results.get(id)
-            if own is None or old is None:
+            if own is None or old is None or (not old.is_inherited and _failed_elsewhere(old.entry, stored, id)):
                 own = replace(result, at_s=now)
             elif old.is_inherited and own.status != result.status and own.output != UNPROVEN and _ttl_s(stored, id):
                 own = replace(own, source="pending")
@@ -505,7 +505,7 @@ class HostRecord:
             if correction.action == "restore" and (stored := entries.read(store, self.agent, name)):
                 self._mirror(name, stored, sent_s)
             self.version += 1
-        if outcome is None and self.in_contact:
+        if self.in_contact:
             self._compare(store, name, sent_s)
 
     def request_probes(self, prove: Callable[[Key], bool]) -> None:
@@ -581,6 +581,24 @@ def _stored_results(entry: Entry, agent: str) -> dict[str, tuple[Result, int]]:
         return {NATIVE: (Result(health.as_check(status, record.spec.warning)), record.mod_revision)}
     own = (check for check in entry.checks if records.is_maintained_by(check, agent))
     return {check.id: (Result(check.status, check.output), check.modify) for check in own}
+
+
+def _owes_failure(item: Item | None, removal: Removal | None) -> bool:
+    """Return whether the agent has accepted a deregistration or a failure report that the registry lacks."""
+    if item is None:
+        return removal is not None and removal.pending
+    return any((result.source, result.status) == ("pending", "critical") for result in item.results.values())
+
+
+def _failed_elsewhere(known: Entry, stored: Entry, id: str) -> bool:
+    """Return whether a client that also uses other agents has reported a failure there. It may be the later report."""
+    if stored.service is None or stored.service.local or not _ttl_s(stored, id):
+        return False
+    before = {check.modify for check in known.checks if check.id == id}
+    return any(
+        check.id == id and check.status == "critical" and check.output != EXPIRED and check.modify not in before
+        for check in stored.checks
+    )
 
 
 def _is_remnant(removal: Removal, stored: Entry, store: Store) -> bool:

@@ -1,4 +1,4 @@
-"""Consul writes on real nodes that lag behind: stale state never leads to success or to an unknown-ID error."""
+"""Consul writes on real nodes that lag behind: stale state never loses a write or gives an unknown-ID error."""
 
 from __future__ import annotations
 
@@ -45,10 +45,14 @@ def test_stale_node_fails_writes_until_it_has_a_quorum(tmp_path: Path) -> None:
             statuses = list(pool.map(lambda request: put(stale, *request), REMOVALS.values()))
         for node in (leader, follower):
             node.signal_processes(signal.SIGCONT)
-        assert statuses == [500, 500, 500]
+        assert statuses == [500, 200, 500], "the agent accepts only the report for its own check"
+        eventually(
+            lambda: "critical" in leader.request("GET", "/v1/health/checks/api").body.decode(), 60, "that report"
+        )
+        eventually(lambda: not stale.query("api.default").addresses)
 
-        for service, request in REMOVALS.items():
-            name = f"{service}.default"
+        for service in ("ext", "late"):
+            request, name = REMOVALS[service], f"{service}.default"
             eventually(lambda name=name: stale.query(name).addresses)
             put_until_accepted(stale, *request)
             eventually(lambda name=name: not stale.query(name).addresses)
