@@ -53,6 +53,7 @@ class Host(Protocol):
     def must_queue(self, name: Name) -> bool: ...
     def requesting(self, name: Name) -> AbstractAsyncContextManager[None]: ...
     def registered(self, name: Name, token: str, at_s: float) -> None: ...
+    async def save_registrations(self) -> None: ...
     def reported(self, id: str, status: CheckStatus, output: str, token: str, at_s: float) -> None: ...
     async def accept_report(self, id: str, status: CheckStatus, output: str, at_s: float) -> bool: ...
     async def withdraw(self, name: Name) -> None: ...
@@ -108,6 +109,7 @@ async def _register(host: Host, handler: Handler, call: Call, name: Name) -> web
         response = await handler(call)
         if response.status < 300:
             host.registered(name, request_token(call), started_s)
+            await host.save_registrations()
     return response
 
 
@@ -138,6 +140,7 @@ async def _register_instances(host: Host, handler: Handler, call: Call) -> web.S
             location = (codec.ascii_lower(item["namespace"]), codec.ascii_lower(item["service"]), item["id"])
             if (record := call.store.instance(*location)) is not None and record.mod_revision > revision:
                 host.registered(Name.of_instance(*location), request_token(call), started_s)
+        await host.save_registrations()
     return response
 
 

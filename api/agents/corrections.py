@@ -225,6 +225,10 @@ def _restore_service(
     )
     address, port = "" if service.inherits_address else spec.addresses[0], spec.ports[0].port if spec.ports else 0
     catalog.put_service(ServiceRegistration(service, address, port, checks, agent), replace_checks=True)
+    for check in stored.checks if stored else ():  # its client may have ended a maintenance that the backup has
+        is_ended = check.kind == MAINTENANCE and all(own.id != check.id for own in checks)
+        if is_ended and check.create <= catalog.plan.store.base and not records.is_operator_check(check):
+            catalog.remove_check(check)
     hold = _operator_hold(entry) if correction.is_inherited and not (stored and _operator_hold(stored)) else None
     others = (*checks, *entries.checks_of(catalog.plan.store, "", service.node))
     if departure == "draining" or (departure and not any(check.kind == MAINTENANCE for check in others)):

@@ -139,7 +139,8 @@ class Scheduler:
             key = subject.key
             if self.subjects.get(key) is not subject:
                 continue
-            agent = subject.home if subject.pinned else assigned_node(subject.home, subject.hash, self._nodes)
+            stays = subject.pinned or not self._nodes  # a node without a leader needs its results for its own DNS
+            agent = subject.home if stays else assigned_node(subject.home, subject.hash, self._nodes)
             is_assigned = agent == self._node and (agent == subject.home or subject.home not in self._edges)
             if is_assigned and key not in self.assigned:
                 self._assign(subject, now)

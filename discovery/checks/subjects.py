@@ -195,6 +195,8 @@ class CheckedInstance(_Subject):
         if not all(health.passing for health in self.health):
             ready = spec.status == "ready"
             return Verdict(*self.key, self.revision, "not_ready", self._last_failure) if ready else None
+        if spec.status == "not_ready" and self._undecided:  # it only repeats an older stored status
+            return None
         warning = any(health.warning for health in self.health)
         if spec.status != "not_ready" and (spec.status != "ready" or spec.warning == warning):
             return None

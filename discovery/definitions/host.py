@@ -348,6 +348,11 @@ class Host:
         self._accept_token(name, token)
         self._changed()
 
+    async def save_registrations(self) -> None:
+        """Save the record of an edge before it acknowledges a registration. A node finds one again in its log."""
+        if self._own_token is not None and self.record.version != self._saved_version:
+            await self.save()
+
     def reported(self, id: str, status: CheckStatus, output: str, token: str, at_s: float) -> None:
         """Note a report that the registry has acknowledged."""
         if (name := self.record.ttl_check(id)) is not None:

@@ -130,6 +130,7 @@ class HostRecord:
         self._contact_s: float | None = None  # since when; None while there is no contact
         self._lost_s = -math.inf  # when contact was last lost while the agent was running
         self._resumed_s = now
+        self._was_absent = False  # until contact returns after a long pause or stop
         for name, item in saved.items:
             item.results = {id: replace(result, at_s=now) for id, result in item.results.items()}
             self._put(name, item)
@@ -169,6 +170,7 @@ class HostRecord:
         self.lose_contact(now)
         self._resumed_s, self._lost_s = now, -math.inf
         if absent_s > ABSENCE_S:
+            self._was_absent = True
             self._doubts.update({name: _Doubt() for name in self._doubts})
             unproven = Result("critical", UNPROVEN, "host", now)
             for item in self.items.values():
@@ -198,6 +200,7 @@ class HostRecord:
         self._is_following, self._needs_scan, self._contact_s = True, False, now
         for name in known if is_complete else [*known, *entries.candidates(store, self.agent)]:
             self._compare(store, name, now)
+        self._was_absent = False
         self.version += 1
         return True
 
@@ -286,7 +289,9 @@ class HostRecord:
         old, results = self.items.get(name), {}
         for id, (result, _) in _stored_results(stored, self.agent).items():
             own = None if old is None else old.results.get(id)
-            if own is None or old is None or (not old.is_inherited and _failed_elsewhere(old.entry, stored, id)):
+            if own is None and self._was_absent and result.status != "critical":  # the saved record lacks it
+                own = Result("critical", UNPROVEN, "host", now)
+            elif own is None or old is None or (not old.is_inherited and _failed_elsewhere(old.entry, stored, id)):
                 own = replace(result, at_s=now)
             elif old.is_inherited and own.status != result.status and own.output != UNPROVEN and _ttl_s(stored, id):
                 own = replace(own, source="pending")
@@ -424,7 +429,7 @@ class HostRecord:
                     due += self._restoration(name, item, stored, now)
                 elif reports := self._reports(name, item, now):
                     due.append(Correction("report", name, self._history, stored.created, Entry(checks=reports)))
-                elif name in self._doubts:
+                elif name in self._doubts and not self._awaits_renewal(name, item.entry, now):
                     self._settle(name, item, node_checks, now)
         return sorted(due, key=lambda correction: correction.action)
 
@@ -453,9 +458,16 @@ class HostRecord:
 
     def _is_alive(self, name: Name, entry: Entry, now: float) -> bool:
         """Return false for a lease that only its client renews, if that has not tried to within the TTL."""
-        if entry.service is not None or entry.instance is None or entry.instance.spec.checks is not None:
+        if not _is_renewed_by_client(entry):
             return True
         return name in self._doubts and now - self._doubts[name].renewed_s < entry.ttl_ms / 1000
+
+    def _awaits_renewal(self, name: Name, entry: Entry, now: float) -> bool:
+        """Return whether a lease may still expire because of the heartbeats that failed before contact returned."""
+        if self._contact_s is None or not _is_renewed_by_client(entry):
+            return False
+        clear_s = self._contact_s + IN_FLIGHT_S
+        return self._doubts[name].renewed_s < clear_s and now < clear_s + entry.ttl_ms / 1000
 
     def _reports(self, name: Name, item: Item, now: float) -> tuple[CheckRecord, ...]:
         """Return the TTL checks whose result the registry lacks."""
@@ -559,6 +571,10 @@ class HostRecord:
 def _joined(store: Store, agent: str) -> int:
     check = store.key(names.key(names.CHECKS, "", agent, agents.LIVENESS_CHECK))
     return 0 if check is None else check.create_revision
+
+
+def _is_renewed_by_client(entry: Entry) -> bool:
+    return entry.service is None and entry.instance is not None and entry.instance.spec.checks is None
 
 
 def _index_keys(entry: Entry) -> list[Location | str | int]:

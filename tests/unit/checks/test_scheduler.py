@@ -99,9 +99,9 @@ def test_exactly_one_live_node_runs_each_check(homes, changes):
         world.run(40)
         for number, home in enumerate(homes):
             probes = world.probes[f"i{number}"]
-            assert len({node for _, node in probes}) == (1 if alive else 0)
-            assert {node for _, node in probes} <= {home} or home not in alive
-            assert not alive or 4 <= len(probes) <= 5
+            assert len({node for _, node in probes}) == (1 if alive or home in world.schedulers else 0)
+            assert {node for _, node in probes} <= {home} or (alive and home not in alive)
+            assert not probes or 4 <= len(probes) <= 5
             if probes:
                 # a node that keeps an instance also keeps its schedule
                 assert probes[0][0] - start <= 3 + 2 * STEP_S or len(changes) > 1
