@@ -28,7 +28,7 @@ from discovery.model import Change, Group, InstanceRecord
 from discovery.store import Store
 from discovery.store.tables.departures import INVOLUNTARY
 
-ABSENCE_S: Final = agents.TTL_MS / 1000
+ABSENCE_S: Final = agents.TTL_MS / 1000 - agents.HEARTBEAT_S  # the shortest one after which an agent can have failed
 """The results from before a longer pause or stop no longer count."""
 SETTLE_S: Final = 15.0
 """The longest time after the return of contact for which DNS waits for the registry to agree with the checks."""
@@ -536,9 +536,11 @@ class HostRecord:
 
     def overrides(self, store: Store, now: float) -> dict[Location, InstanceRecord | None]:
         """Return the instances for which the host's DNS follows the record instead of the store."""
-        found: dict[Location, InstanceRecord | None] = {
-            removal.location: None for removal in self._removed.values() if removal.pending and removal.location
-        }
+        found: dict[Location, InstanceRecord | None] = {}
+        is_unscanned = store.history != self._history  # a restore may have brought removed entries back
+        for name, removal in self._removed.items():
+            if removal.location and (removal.pending or (is_unscanned and self._has_remnant(store, name, removal))):
+                found[removal.location] = None
         node_checks = self._node_checks(store, now) if self._doubts else []
         for name in self._doubts:
             item = self.items[name]
@@ -546,6 +548,11 @@ class HostRecord:
             if own is not None and self._is_alive(name, item.entry, now):
                 found[entries.location_of(own.spec)] = own
         return found
+
+    def _has_remnant(self, store: Store, name: Name, removal: Removal) -> bool:
+        stored = entries.read(store, self.agent, name)
+        is_same = stored is not None and stored.location == removal.location and stored.belongs_to(self.agent)
+        return stored is not None and is_same and _is_remnant(removal, stored, store)
 
     def _node_checks(self, store: Store, now: float) -> list[CheckRecord]:
         """Return the checks of the agent's node with the host's results, and without its liveness."""
