@@ -64,6 +64,7 @@ def test_live_services_resolve_everywhere_soon_after_a_long_cut(
         fleet.inject(faults)
         fleet.await_failure(faults)
         fleet.perform(Operation(Action.DEREGISTER if e.kind is Kind.PLAIN else Action.STOP, e.id) for e in dying)
+        fleet.await_local_dns(faults)
         time.sleep(max(began + CUT_S - time.monotonic(), TTL_S + 3 * NOTICE_S))
         fleet.await_local_dns(faults)
         returned = time.monotonic()

@@ -214,7 +214,8 @@ class Fleet:
         def problems(name: str) -> Iterator[str]:
             zones = views.resolve_all(self.hosts[name], self.services)
             for entry in self.model.on(name):
-                if entry.kind in CONSUL and entry.pending in (Action.START, Action.FAIL, Action.DEREGISTER):
+                recorded = entry.kind in CONSUL and entry.listed(expired=False)
+                if recorded and entry.pending in (Action.START, Action.FAIL, Action.DEREGISTER):
                     yield f"no answer to {entry.pending} {entry.id}"
                 elif (alive := entry.alive_on_cut_host) is not None:
                     yield from views.compare(entry, f"in the DNS of {name}", alive, zones)
@@ -352,6 +353,7 @@ def running_fleet(folder: Path, plan: Plan, title: str) -> Iterator[Fleet]:
                 yield fleet
         except Exception as error:
             error.add_note("\n".join([f"\n{title}; the agents' logs are in {folder}", *fleet.journal]))
+            fleet.log(f"FAILED: {title}: {error}")
             raise
         finally:
             (folder / "journal.txt").write_text("\n".join(fleet.journal))
