@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from contextvars import Context
 from typing import Any, Final, TypeVar
 
 from discovery.errors import RegistryError
@@ -14,35 +15,42 @@ _T = TypeVar("_T")
 
 _TIMER_LATENCY_S: Final = 1e-4
 """Timers fire slightly late, as real ones do. Otherwise polling for a deadline could stop virtual time."""
+_THREAD_S: Final = (0.0005, 0.02)
+_UNWIND_ROUNDS: Final = 3  # a canceled task may wait again while it cleans up
 
 
 class _Handle:
     """A scheduled callback. Unlike ``asyncio.Handle`` it lets exceptions through, so that they fail the run."""
 
-    __slots__ = ("_arguments", "_callback", "cancelled")
+    __slots__ = ("_arguments", "_callback", "_context", "is_cancelled")
 
-    def __init__(self, callback: Callable[..., object], arguments: tuple[Any, ...]) -> None:
-        self._callback, self._arguments, self.cancelled = callback, arguments, False
+    def __init__(self, callback: Callable[..., object], arguments: tuple[Any, ...], context: Context | None) -> None:
+        self._callback, self._arguments, self._context, self.is_cancelled = callback, arguments, context, False
 
     def cancel(self) -> None:
-        self.cancelled = True
+        self.is_cancelled = True
 
     def run(self) -> None:
-        if not self.cancelled:
+        if self.is_cancelled:
+            return
+        if self._context is None:
             self._callback(*self._arguments)
+        else:
+            self._context.run(self._callback, *self._arguments)
 
 
 class SimLoop(asyncio.BaseEventLoop):
-    """The event loop of one simulated process: tasks, futures and timers, but no I/O, threads or context variables.
+    """The event loop of one simulated process: tasks, futures and timers, but no real I/O or threads.
 
     Args:
-        dispatch: runs an expired timer in the process: at once, after a pause, or never if the process was killed.
+        dispatch: runs an event in the process: at once, after a pause, or never if the process was killed.
     """
 
     def __init__(self, world: World, dispatch: Callable[[Callable[[], None]], None]) -> None:
         super().__init__()
         self.set_debug(False)
-        self._world, self._dispatch = world, dispatch
+        self._world, self.dispatch = world, dispatch
+        self._tasks: dict[asyncio.Task[Any], None] = {}
         self._runnable: deque[_Handle] = deque()
 
     def __del__(self) -> None:
@@ -68,7 +76,7 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def call_soon(self, callback: Any, *args: Any, **options: Any) -> Any:  # type: ignore[override]
         """Queue a callback for the current :meth:`run`."""
-        handle = _Handle(callback, args)
+        handle = _Handle(callback, args, options.get("context"))
         self._runnable.append(handle)
         return handle
 
@@ -78,21 +86,39 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def call_at(self, when: float, callback: Any, *args: Any, **options: Any) -> Any:  # type: ignore[override]
         """Schedule a callback at a virtual time."""
-        handle = _Handle(callback, args)
-        self._world.at(when + _TIMER_LATENCY_S, lambda: None if handle.cancelled else self._dispatch(handle.run))
+        handle = _Handle(callback, args, options.get("context"))
+        self._world.at(when + _TIMER_LATENCY_S, lambda: None if handle.is_cancelled else self.dispatch(handle.run))
         return handle
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         """Start a task. Any exception in it other than a ``RegistryError`` fails the run."""
         task = asyncio.Task(coro, loop=self, **options)
-        task.add_done_callback(_raise_unexpected)
+        self._tasks[task] = None
+        task.add_done_callback(self._on_task_done)
         return task
+
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
+        del self._tasks[task]
+        error = None if task.cancelled() else task.exception()
+        if error is not None and not isinstance(error, RegistryError):
+            raise error
+
+    def run_in_executor(self, executor: Any, func: Any, *args: Any) -> Any:  # type: ignore[override]
+        """Run a thread's job in the loop after a delay, unless the process dies first."""
+        future = self.create_future()
+
+        def finish() -> None:
+            result = func(*args)
+            if not future.done():
+                future.set_result(result)
+
+        self.call_later(self._world.between(*_THREAD_S), finish)
+        return future
+
+    def unwind(self) -> None:
+        """End the tasks of a killed process, so that the garbage collector does not run their ``finally`` blocks."""
+        for _ in range(_UNWIND_ROUNDS):
+            self.run(lambda: [task.cancel() for task in list(self._tasks)])
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """Ignore the garbage collector's reports about the pending tasks of a killed process."""
-
-
-def _raise_unexpected(task: asyncio.Task[Any]) -> None:
-    error = None if task.cancelled() else task.exception()
-    if error is not None and not isinstance(error, RegistryError):
-        raise error

@@ -220,6 +220,10 @@ class Network:
         self._blocked.setdefault((source, target), set()).add(by)
         self._connected_since.pop(frozenset((source, target)), None)
 
+    def is_blocked(self, source: str, target: str) -> bool:
+        """Return whether messages from ``source`` to ``target`` are held."""
+        return (source, target) in self._blocked
+
     def unblock(self, by: Hashable) -> None:
         """Remove the blocks set by ``by``. Held messages are then delivered in order."""
         for (source, target), blockers in sorted(self._blocked.items()):

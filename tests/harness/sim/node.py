@@ -38,6 +38,8 @@ class SimNode:
 
     core_class: type[Core] = Core
     engine_class: type[Engine] = Engine
+    registry_class: type[ProbedRegistry] = ProbedRegistry
+    raft_class: type[SimRaft] = SimRaft
 
     def __init__(
         self,
@@ -103,7 +105,7 @@ class SimNode:
         """Create the objects of the process."""
         self.wal = Wal.open(self.disk, self.incarnation.encode(), segment_bytes=8 * 1024, retained_bytes=8 * 1024)
         self.snapshots = SnapshotStore(self.disk)
-        self.registry = ProbedRegistry(self)
+        self.registry = self.registry_class(self)
         self.subscriber.restarted(self.registry.store.revision)
         self.engine = self.engine_class(
             node_id=self.name,
@@ -119,7 +121,7 @@ class SimNode:
             incarnation=self.incarnation if self.seed is not None else "",
             members=self.seed,
         )
-        self.raft = SimRaft(self)
+        self.raft = self.raft_class(self)
         self.registry.attach(self.raft)
         self.loop.create_task(self.registry.start())
 
@@ -251,10 +253,16 @@ class SimNode:
         self._dispatch(self._process, lambda: self.loop.create_task(serve()))
 
     def propose(
-        self, command: bytes, on_result: Callable[[Any], None], term: int | None = None, within: float = 3.0
+        self,
+        command: bytes,
+        on_result: Callable[[Any], None],
+        term: int | None = None,
+        within: float = 3.0,
+        send_s: float = float("inf"),
     ) -> None:
         """Replicate a command. ``on_result`` gets its result or an exception."""
-        self._event(lambda: self.engine.propose(on_result, command, self.world.now + within, term))
+        world = self.world
+        self._event(lambda: self.engine.propose(on_result, command, world.now + within, term, world.now + send_s))
 
     def transfer(self, peer: str) -> None:
         """Ask this node to transfer its leadership."""

@@ -1,0 +1,437 @@
+"""Run the plans of the fleet test in virtual time: ``python -m harness.sim.agents --seeds 1..200``.
+
+Three nodes and two edges (:mod:`harness.sim.hosts`) get the operations and faults of :mod:`harness.fleet.plan`, and are
+checked against :mod:`harness.fleet.model`:
+
+- After each heal, the state and the DNS of every host equal the model. So an operator's drain, maintenance or
+  deregistration has won, and every live entry is back under its lease.
+- After each event at a host, its DNS has not brought back a dead or deregistered entry, or a lease that ran out.
+- A host that is cut off follows its own checks, and keeps publishing its live entries across the link's return.
+- No agent logs an error.
+
+The same seed on the same commit reproduces a run exactly. ``--verbose`` prints its journal with the agents' logs.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import hashlib
+import logging
+import random
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+from unittest.mock import patch
+
+import msgspec
+
+from discovery.api.consul.backend import agent_membership
+from discovery.model import lease_text
+from harness.fleet import views
+from harness.fleet.model import BEATING, CONSUL, TTL_S, Action, Model
+from harness.fleet.plan import (
+    EDGES,
+    ISOLATING,
+    NODES,
+    POWER_OFF,
+    WIPING,
+    Fault,
+    FaultKind,
+    Operation,
+    Plan,
+    Round,
+    generate,
+)
+from harness.sim.agent_clients import Client, insist
+from harness.sim.event_loop import SimLoop
+from harness.sim.hosts import AgentNode, Machine, SimEdge
+from harness.sim.invariants import Invariants, Violation
+from harness.sim.network import Network, World
+from harness.sim.sockets import Sockets
+
+ROUNDS: Final = 3
+TIMEOUT_S: Final = 40.0
+POLL_S: Final = 0.25
+LINK_FAULT_S: Final = 15.0  # longer than the lease of an agent
+_OPERATION_GAP_S: Final = (0.0, 0.1)
+_HEAL_DELAY_S: Final = (0.0, 3.0)
+_RETRANSMISSION_S: Final = 0.2  # after this time without acknowledgments, TCP also stalls in the other direction
+_PEER_SILENCE_S: Final = 3.0  # after this time, the nodes give up a Raft stream that is blocked
+_LOCAL_ACTIONS: Final = (Action.START, Action.FAIL, Action.DEREGISTER)
+_NETWORK_FAULTS: Final = ISOLATING | {FaultKind.LINK}
+
+
+class Report(msgspec.Struct, frozen=True):
+    """What happened in a run. ``digest`` covers its journal, and ``heal_s`` is the longest time to agree again."""
+
+    seed: int
+    events: int
+    corrections: int
+    heal_s: float
+    digest: str
+
+
+class AgentSimulation:
+    """One run of a plan. The seed also decides all timing."""
+
+    def __init__(self, seed: int, plan: Plan) -> None:
+        self.seed, self.plan, self.world = seed, plan, World(seed)
+        self.network = Network(self.world)
+        self.sockets = Sockets(self.network, {name: f"10.0.0.{n}" for n, name in enumerate((*NODES, *EDGES), 1)})
+        invariants = Invariants(self.world, len(NODES) // 2 + 1)
+        self.agents: dict[str, AgentNode | SimEdge] = {
+            **{name: AgentNode(name, [n for n in NODES if n != name], self.sockets, invariants) for name in NODES},
+            **{name: SimEdge(name, list(NODES), self.sockets) for name in EDGES},
+        }
+        self.model = Model({entry.id: replace(entry) for entry in plan.entries})
+        self.journal: list[str] = []
+        self._machines = {name: agent.machine for name, agent in self.agents.items()}
+        self._clients = {entry.id: Client(entry, self._machines[entry.host], self.log) for entry in self.model}
+        self._services = sorted({entry.service for entry in plan.entries})
+        self._watcher = views.Watcher(self.model, threading.RLock(), self.violate)
+        self._observed: dict[str, tuple[object, set[str]]] = {}  # by host: the version of its DNS, and its addresses
+        self._thawed: dict[str, tuple[int, set[str]]] = {}  # see _not_yet_told
+        self._violations: list[str] = []
+        self._history = ""
+        self._heal_s = 0.0
+        self._started = self.world.now
+        self._loop = SimLoop(self.world, lambda action: self._loop.run(action))
+        for machine in self._machines.values():
+            machine.on_event = partial(self._observe, machine)
+
+    def run(self) -> Report:
+        """Carry out the plan. Raises :class:`Violation`."""
+        with _simulated_system(self):
+            try:
+                for agent in self.agents.values():
+                    self.world.after(self.world.between(0, 0.3), agent.start)
+                script = self._loop.run(self._loop.create_task, self._play_all())
+                while not (script.done() or self._violations):
+                    self.world.run_until(self.world.now + POLL_S)
+                    for machine in self._machines.values():
+                        self._observe(machine, always=True)
+            finally:
+                for agent in self.agents.values():
+                    agent.kill(power=False)
+                self._loop.unwind()
+        if self._violations:
+            raise Violation(self._violations[0])
+        corrections = sum("to match this host" in line for line in self.journal)
+        digest = hashlib.blake2b("\n".join(self.journal).encode(), digest_size=8).hexdigest()
+        return Report(self.seed, self.world.events, corrections, round(self._heal_s, 2), digest)
+
+    def log(self, text: str) -> None:
+        """Add a line to the journal."""
+        self.journal.append(f"{self.world.now - self._started:8.3f}  {text}")
+
+    def violate(self, text: str) -> None:
+        """End the run with a violation."""
+        self.log(f"VIOLATION: {text}")
+        self._violations.append(text)
+
+    # The script
+
+    async def _play_all(self) -> None:
+        await self._wait("the agents to register", self._missing_agents)
+        await self._perform(self.plan.setup)
+        await self._converge()
+        for step in self.plan.rounds:
+            await self._play(step)
+        await asyncio.sleep(TTL_S + 1)
+        await self._converge(expired=True)
+
+    async def _play(self, step: Round) -> None:
+        backup = await self._back_up() if step.restore else b""
+        if step.quiet:
+            await self._perform(step.quiet)
+            await self._converge()
+        await asyncio.sleep(self.world.between(0, 1))
+        began = self.world.now
+        self._inject(step.faults)
+        if step.restore:
+            await self._restore(backup, self._healthy(step.faults)[0])
+        await self._perform(step.early)
+        await (asyncio.sleep(began + step.brief_s - self.world.now) if step.brief_s else self._fail(step.faults))
+        await self._perform(step.late)
+        if not step.brief_s:
+            await self._await_local_dns(step.faults)
+            await asyncio.sleep(self.world.between(*_HEAL_DELAY_S))
+        healed = self.world.now
+        await self._heal(step.faults, began)
+        await self._converge()
+        self._heal_s = max(self._heal_s, self.world.now - healed)
+
+    async def _perform(self, operations: Iterable[Operation]) -> None:
+        for operation in operations:
+            self._loop.create_task(self._clients[operation.entry].perform(operation))
+            await asyncio.sleep(self.world.between(*_OPERATION_GAP_S))
+
+    async def _wait(self, what: str, problems: Callable[[], Sequence[str]]) -> None:
+        deadline = self.world.now + TIMEOUT_S
+        while found := problems():
+            if self.world.now > deadline:
+                raise Violation("\n".join([f"timed out waiting for {what}:", *found]))
+            await asyncio.sleep(POLL_S)
+
+    async def _converge(self, *, expired: bool = False) -> None:
+        await self._wait("the hosts to agree with the model", lambda: self._differences(expired=expired))
+        self.model.settle(self.world.now)
+        self._watcher.restarting = ()
+        for client in self._clients.values():
+            client.healing = False
+        self.log("all hosts agree with the model")
+
+    # Checks
+
+    def _observe(self, machine: Machine, *, always: bool = False) -> None:
+        """Check the DNS of a host if it has changed."""
+        if not machine.is_serving:
+            return
+        store, (known, addresses) = machine.state.store, self._observed.get(machine.name, (None, set()))
+        version = (machine.loop, store, store.revision, machine.state.hub.overrides)
+        if version != known:
+            before, addresses = addresses, machine.published()
+            self._observed[machine.name] = version, addresses
+            if changed := [e for e in self.model if (e.address in addresses) != (e.address in before)]:
+                self.log(f"{machine.name}: DNS " + " ".join("-+"[e.address in addresses] + e.id for e in changed))
+        elif not (always and self.agents[machine.name].running):
+            return
+        addresses = addresses | self._not_yet_told(machine)
+        pinned = {entry.id for entry in self.model if entry.pinned}
+        for service in self._services:
+            self._watcher.observe(machine.name, service, addresses, self.world.now, pinned)
+
+    def _not_yet_told(self, machine: Machine) -> set[str]:
+        """Return the entries that an operator took out while their agent was frozen, until that agent has caught up.
+
+        It withdraws them when it thaws, and publishes them again if its checks pass before the operator's news arrives.
+        """
+        revision, addresses = self._thawed.get(machine.name, (0, set()))
+        return addresses if machine.state.store.revision < revision else set()
+
+    def _is_alive(self, name: str, observer: str) -> bool:
+        return agent_membership.is_alive(self._machines[observer].state.store, name)
+
+    def _missing_agents(self) -> list[str]:
+        if stopped := [name for name, machine in self._machines.items() if not machine.is_serving]:
+            return [f"{name} does not serve" for name in stopped]
+        return [f"{name} is not alive" for name in self.agents if not self._is_alive(name, NODES[0])]
+
+    def _differences(self, *, expired: bool) -> list[str]:
+        busy = [f"no answer to {c.entry.pending} {name}" for name, c in self._clients.items() if c.unfinished]
+        if found := busy or self._missing_agents():
+            return found
+        if self._history not in ("", self._machines[NODES[0]].state.store.history):
+            return [f"{NODES[0]} has not loaded the restored state"]
+        shown = {name: _view(machine) for name, machine in self._machines.items()}
+        leases = {name: client.lease for name, client in self._clients.items()}
+        return views.differences(self.model, shown, leases, expired=expired)
+
+    async def _await_local_dns(self, faults: Sequence[Fault]) -> None:
+        """Wait until each isolated host has answered its clients' reports, and its DNS follows its own checks."""
+
+        def problems(name: str) -> Iterator[str]:
+            published = {"DNS": self._machines[name].published()}
+            for entry in self.model.on(name):
+                may_be_gone = not entry.listed(expired=False)  # only the registry answers for an unknown entry
+                if entry.kind in CONSUL and entry.pending in _LOCAL_ACTIONS and not may_be_gone:
+                    yield f"no answer to {entry.pending} {entry.id}"
+                elif (alive := entry.alive_on_cut_host) is not None:
+                    yield from views.compare(entry, f"in the DNS of {name}", alive, published)
+
+        isolated = [fault.host for fault in faults if fault.kind in ISOLATING]
+        await self._wait("the cut hosts to follow their checks", lambda: [p for n in isolated for p in problems(n)])
+        for name in isolated:
+            self.model.pin(name)
+
+    # Faults
+
+    def _inject(self, faults: Sequence[Fault]) -> None:
+        self._watcher.restarting = [f.host for f in faults if f.kind not in {*_NETWORK_FAULTS, FaultKind.FREEZE}]
+        for fault in faults:
+            self.log(f"FAULT: {fault}")
+            for source, target in self._dropped(fault):
+                self.network.block(source, target)
+                self.world.after(_RETRANSMISSION_S, partial(self.network.block, target, source))
+                self.world.after(_PEER_SILENCE_S, partial(self._drop_stream, source, target))
+            if fault.kind in _NETWORK_FAULTS:
+                self.model.pin(fault.host)
+            elif fault.kind is FaultKind.FREEZE:
+                self.agents[fault.host].pause()
+            else:
+                self.agents[fault.host].kill(power=fault.kind in POWER_OFF)
+            if fault.kind in POWER_OFF:
+                for entry in self.model.on(fault.host):
+                    self._clients[entry.id].stop_application()
+                self.model.power_off(fault.host, self.world.now)
+
+    def _dropped(self, fault: Fault) -> list[tuple[str, str]]:
+        """Return the directions in which a fault drops packets."""
+        others = [fault.peer] if fault.peer else [name for name in self.agents if name != fault.host]
+        silencing = _NETWORK_FAULTS | POWER_OFF
+        outbound = [(fault.host, other) for other in others if fault.kind in silencing - {FaultKind.DEAF}]
+        return outbound + [(other, fault.host) for other in others if fault.kind in silencing - {FaultKind.MUTE}]
+
+    def _drop_stream(self, source: str, target: str) -> None:
+        if self.network.is_blocked(source, target):
+            self.network.cut(source, target)
+
+    async def _fail(self, faults: Sequence[Fault]) -> None:
+        """Wait until the cluster has noticed the faults, and the TTLs of the hosts' silent clients have passed."""
+        failing = {fault.host: fault.kind for fault in faults if fault.kind is not FaultKind.LINK}
+        observers = self._healthy(faults)
+
+        def alive() -> list[str]:
+            return [name for name in failing if all(self._is_alive(name, observer) for observer in observers)]
+
+        await self._wait("these agents to fail", alive)
+        now = self.world.now
+        for name, kind in failing.items():
+            self.model.agent_failed(name, now, running=kind in ISOLATING)
+        self.log(f"failed agents: {sorted(failing)}")
+        silent = [e for fault in faults for e in self.model.on(fault.host) if e.kind in BEATING and e.alive is False]
+        dead_from = min(max((entry.dead_from for entry in silent), default=0), now + TTL_S)
+        await asyncio.sleep(max(0.0 if failing or not faults else LINK_FAULT_S, dead_from - now))
+
+    async def _heal(self, faults: Sequence[Fault], began: float) -> None:
+        self.log("HEAL")
+        for client in self._clients.values():
+            client.healing = True
+        self.network.heal()
+        stopped = [fault for fault in faults if fault.kind not in _NETWORK_FAULTS]
+        for fault in stopped:
+            await self._start_agent(fault)
+        await self._wait("these agents to serve", lambda: [n for n, m in self._machines.items() if not m.is_serving])
+        for fault in stopped:
+            self.model.agent_returned(fault.host, self.world.now - began)
+
+    async def _start_agent(self, fault: Fault) -> None:
+        agent = self.agents[fault.host]
+        if fault.kind is FaultKind.FREEZE:
+            published = agent.machine.published()
+            operated = {entry.address for entry in self.model.on(fault.host) if entry.operated}
+            revision = max(machine.state.store.revision for machine in self._machines.values())
+            self._thawed[fault.host] = revision, published & operated
+            agent.resume()
+            return
+        if fault.kind in WIPING:
+            assert isinstance(agent, SimEdge)
+            agent.wipe()
+            if fault.kind is FaultKind.REPLACE:
+                self.model.replace(fault.host, self.world.now)
+            else:
+                self.model.forget(fault.host)
+        if fault.kind in POWER_OFF:
+            agent.machine.boots += 1
+            await self._perform(Operation(Action.START, entry) for entry in fault.restarted)
+        agent.start()
+
+    def _healthy(self, faults: Sequence[Fault]) -> list[str]:
+        """Return the nodes without a fault, first those that have all their links."""
+        names = [name for name in NODES if all(fault.host != name for fault in faults)]
+        return sorted(names, key=lambda name: any(fault.peer == name for fault in faults))
+
+    async def _back_up(self) -> bytes:
+        answer = await insist(self.sockets, NODES[0], "GET", "/api/v1/snapshot?consistency=strong")
+        assert answer.status == 200, answer
+        self.model.back_up()
+        self.log("BACKUP")
+        return answer.body
+
+    async def _restore(self, backup: bytes, host: str) -> None:
+        self.model.restore()
+        self.log(f"RESTORE at {host}")
+        answer = await insist(self.sockets, host, "PUT", "/api/v1/snapshot?force=true", backup)
+        assert answer.status == 200, answer
+        self._history = msgspec.json.decode(answer.body)["history"]
+
+
+def _view(machine: Machine) -> views.View:
+    store = machine.state.store
+    records = {record.spec.addresses[0]: record for record in store.all_instances()}
+    ready = {address for address, record in records.items() if record.spec.status == "ready"}
+    return views.View(
+        (store.history, store.revision),
+        {"state": ready, "DNS": machine.published()},
+        {"state": set(records)},
+        leases={address: lease_text(record.lease) if record.lease else "" for address, record in records.items()},
+    )
+
+
+class _Journal(logging.Handler):
+    """The log of all agents. An error is a violation."""
+
+    def __init__(self, simulation: AgentSimulation) -> None:
+        super().__init__()
+        self._simulation = simulation
+
+    def emit(self, record: logging.LogRecord) -> None:
+        text = f"{self._simulation.sockets.current_host()}: {self.format(record)}"
+        (self._simulation.violate if record.levelno >= logging.ERROR else self._simulation.log)(text)
+
+
+@contextmanager
+def _simulated_system(simulation: AgentSimulation) -> Iterator[None]:
+    """Replace the clocks, the random sources and the sockets that the daemon does not take as arguments."""
+    world, ids = simulation.world, random.Random(f"ids {simulation.seed}")  # noqa: S311
+    replacements: dict[str, Any] = {
+        "time.time": lambda: world.now,
+        "time.time_ns": lambda: int(world.now * 1e9),
+        "secrets.token_hex": lambda size: ids.randbytes(size).hex(),
+        **{f"random.{name}": getattr(ids, name) for name in ("random", "sample", "shuffle", "uniform")},
+        "aiohttp.TCPConnector": simulation.sockets.connector,
+        "aiohttp.connector.monotonic": lambda: world.now,
+        "discovery.api.request.context._lease_ids": iter(lambda: ids.getrandbits(62) + 1, 0),
+        "discovery.api.http.server.Connection.is_abandoned": lambda c: not c.transport or c.transport.has_peer_closed,
+    }
+    logger = logging.getLogger("discovery")
+    with ExitStack() as stack:
+        for target, replacement in replacements.items():
+            stack.enter_context(patch(target, replacement))
+        stack.enter_context(patch.multiple(logger, handlers=[_Journal(simulation)], propagate=False))
+        stack.callback(logger.setLevel, logger.level)
+        logger.setLevel(logging.INFO)
+        yield
+
+
+def simulate(seed: int, rounds: int = ROUNDS) -> Report:
+    """Run the generated plan of a seed. Raises :class:`Violation`."""
+    return AgentSimulation(seed, generate(seed, rounds)).run()
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the seeds. Return 1 if any of them fails."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seeds", default="1..100", help="a seed, or a range A..B")
+    parser.add_argument("--rounds", type=int, default=ROUNDS, help="how often faults are injected and healed")
+    parser.add_argument("--verbose", action="store_true", help="print the journal and a report for each seed")
+    options = parser.parse_args(arguments)
+    first, _, last = options.seeds.partition("..")
+    seeds = range(int(first), int(last or first) + 1)
+    failed = [seed for seed in seeds if not _run_seed(seed, options.rounds, options.verbose)]
+    if failed:
+        print(f"{len(failed)} of {len(seeds)} seeds failed: {failed}", flush=True)
+    return 1 if failed else 0
+
+
+def _run_seed(seed: int, rounds: int, verbose: bool) -> bool:
+    simulation = AgentSimulation(seed, generate(seed, rounds))
+    try:
+        report = simulation.run()
+    except Violation as error:
+        faults = [line for line in simulation.journal if verbose or "FAULT" in line or "RESTORE" in line]
+        print(*faults, f"seed {seed} FAILED: {error}", sep="\n")
+        print(f"  replay: python -m harness.sim.agents --seeds {seed} --rounds {rounds} --verbose", flush=True)
+        return False
+    if verbose:
+        print(*simulation.journal, report, sep="\n", flush=True)
+    return True
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,358 @@
+"""Nodes and edges as agents in virtual time, assembled from the parts that their ``main`` modules use.
+
+They run the real HTTP API, feed client, forwarder, registration loop, check runner, host record and reconciler.
+Only the sockets, the files, the probes and the DNS workers are simulated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import uuid
+from collections.abc import Callable, Coroutine
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from discovery import limits
+from discovery.api import app
+from discovery.api.agents import check_results
+from discovery.api.consul.backend.active_checks import StoredChecks
+from discovery.api.consul.backend.check_reaper import CheckReaper
+from discovery.api.edge.forwarder import Link
+from discovery.api.edge.upstream import Upstream
+from discovery.api.http import read_budget
+from discovery.checks.allowlist import Allowlist, Privileges
+from discovery.checks.results import ProbeResult, Report
+from discovery.checks.runner import Backend, Runner
+from discovery.command import Meta, Put
+from discovery.config.schema import Config
+from discovery.core import feature_levels
+from discovery.core.agents import NEW_CLUSTER, SETTINGS_KEY, AgentInfo
+from discovery.definitions.host import Host
+from discovery.definitions.reconciler import Reconciler, Transport
+from discovery.definitions.record_file import RecordFile
+from discovery.definitions.service import LocalServices
+from discovery.dns.lookup.resolver import Resolver
+from discovery.dns.zone.settings import Settings as DnsSettings
+from discovery.edge import main as edge_main
+from discovery.edge.agent import ClusterClient
+from discovery.edge.feed_client import FeedClient
+from discovery.edge.local_services import EdgeTransport
+from discovery.edge.replica import Replica
+from discovery.errors import NotApplied, OutcomeUnknown
+from discovery.feed import edge_frames
+from discovery.feed.server import FeedHub
+from discovery.lease.leadership import BackgroundTasks
+from discovery.model import Check
+from discovery.node.agent import NodeAgent
+from discovery.node.agent_loop import AgentLoop
+from discovery.node.local_services import NodeTransport
+from discovery.raft.protocol.status import MemberStatus
+from discovery.raft.protocol.types import RaftStatus
+from discovery.registry.service import Registry
+from discovery.store import Outcome, Store
+from harness.sim.event_loop import SimLoop
+from harness.sim.invariants import Invariants
+from harness.sim.node import SimNode
+from harness.sim.probes import ProbedRegistry
+from harness.sim.raft import SimRaft, _resolve
+from harness.sim.sockets import PORT, Sockets
+
+ZONE: Final = "cluster.local"
+
+
+def _raise(task: str, error: BaseException) -> None:
+    raise error
+
+
+class SimRecordFile(RecordFile):
+    """The record file on the simulated disk of a machine."""
+
+    def __init__(self, machine: Machine) -> None:
+        super().__init__(Path(), machine.name, f"boot-{machine.boots}")
+        self._machine = machine
+        self._path = self  # type: ignore[misc,assignment]
+
+    def read_bytes(self) -> bytes:
+        """Return the content, in place of the path."""
+        if self._machine.record is None:
+            raise FileNotFoundError
+        return self._machine.record
+
+    def stat(self) -> os.stat_result:
+        """Return the modification time, in place of the path."""
+        return os.stat_result((0,) * 10, {"st_mtime": self._machine.record_touched_s})
+
+    def write(self, data: bytes) -> bool:
+        self._machine.record = data
+        self.touch()
+        return True
+
+    def touch(self) -> None:
+        self._machine.record_touched_s = self._machine.world.now
+
+
+class Machine:
+    """One host: what outlasts its agent's process, and the parts that a node and an edge have in common.
+
+    Attributes:
+        ports: the ports on which its applications listen.
+        state: the registry or replica of the current process.
+        is_serving: its agent has started the API.
+        on_event: called after each event that its agent has handled.
+    """
+
+    loop: SimLoop
+    state: Registry | Replica
+    host: Host
+
+    def __init__(self, name: str, sockets: Sockets) -> None:
+        self.name, self.sockets, self.world = name, sockets, sockets.network.world
+        self.ports: set[int] = set()
+        self.boots = 0
+        self.record: bytes | None = None
+        self.record_touched_s = 0.0
+        self.is_serving = False
+        self.on_event: Callable[[], None] = lambda: None
+
+    async def attempt(self, check: Check, host: str, privileges: Privileges, *, redirects: bool = False) -> ProbeResult:
+        """Probe a port of this host, in place of :class:`discovery.checks.probes.Prober`."""
+        if rule := Allowlist().violation(host, privileges):
+            return ProbeResult("critical", rule, forbidden=True)
+        await asyncio.sleep(self.sockets.latency_s())
+        return ProbeResult("passing") if check.port in self.ports else ProbeResult("critical", "connection refused")
+
+    def begin(self, loop: SimLoop, state: Registry | Replica, agent: AgentInfo) -> AgentInfo:
+        """Open the record in a new process, and return the agent's complete description."""
+        self.loop, self.state = loop, state
+        self.sockets.attach(self.name, loop)
+        read_budget.current().now = loop.time
+        own_token = str if agent.role == "edge" else None
+        self.host = Host(SimRecordFile(self), state, state.hub.override, own_token, loop.time)
+        return self.host.identify(agent)
+
+    def end(self) -> None:
+        """Release what the killed process held."""
+        self.is_serving = False
+        self.sockets.close_all(self.name, self.loop)
+        self.loop.unwind()
+
+    def spawn(self, *coroutines: Coroutine[Any, Any, None]) -> None:
+        """Start background tasks."""
+        for coroutine in coroutines:
+            self.loop.create_task(coroutine)
+
+    def reconcile(self, transport: Transport, backend: Backend) -> Reconciler:
+        """Start the checks and the reconciler."""
+        checks = Runner(self.state, backend, Allowlist(), _raise, self.loop.time)
+        checks._evaluator._prober = self  # type: ignore[misc,assignment]
+        services = LocalServices(Config(), self.host, transport, checks, lambda: asyncio.sleep(0))
+        self.spawn(checks.start())
+        services.start(BackgroundTasks(_raise))
+        return services.reconciler
+
+    def serve(self, agent: AgentInfo, link: Link | None = None) -> None:
+        """Start the HTTP API."""
+        resolver = Resolver(ZONE, DnsSettings(), lambda: self.state.store, lambda: self.host.is_cut_off)
+        settings = app.Settings(ZONE, agent=agent, link=link, host=self.host)
+        server = app.make_app(self.state, resolver=resolver, settings=settings, now=self.loop.time)
+        self.sockets.listen(self.name, self.loop, server)
+        self.is_serving = True
+
+    def published(self) -> set[str]:
+        """Return the addresses that its DNS workers would serve."""
+        specs = {(r.spec.namespace, r.spec.service, r.spec.id): r.spec for r in self.state.store.all_instances()}
+        served = {**specs, **self.state.hub.overrides}.values()
+        return {spec.addresses[0] for spec in served if spec is not None and spec.status == "ready"}
+
+
+def _url(address: str) -> str:
+    return f"http://{address}:{PORT}"
+
+
+# Nodes
+
+
+class _Registry(ProbedRegistry):
+    """A registry without the checks of the feed and of unique keys, which a restore and the catalog do not satisfy."""
+
+    def _apply_to_store(self, command: bytes, meta: Meta) -> Outcome:
+        return self.store.apply(command, meta)
+
+    def install(self, state: Store) -> None:
+        Registry.install(self, state)
+
+
+class _Raft(SimRaft):
+    async def propose(
+        self, command: bytes, timeout_s: float, term: int | None = None, *, send_s: float = float("inf")
+    ) -> Any:
+        """Replicate a command, which may come from an edge."""
+        future = self._calls.create(timeout_s, OutcomeUnknown, "the proposal timed out")
+        self._node.propose(command, partial(_resolve, future), term, timeout_s, send_s)
+        return await self._calls.wait(future)
+
+    def status(self) -> RaftStatus:
+        """Return the engine's status with the members, among which the checks are assigned."""
+        members = [MemberStatus(self._node.name, "", "", "voter", True, 0, None, level=feature_levels.LEVEL)]
+        for peer in self._node.peers:
+            network = self._node.network
+            is_alive = network.connected_since(self._node.name, peer) < float("inf") and network.hosts[peer].running
+            members.append(MemberStatus(peer, "", "", "voter", is_alive, 0, None, level=feature_levels.LEVEL))
+        return msgspec.structs.replace(super().status(), members=tuple(sorted(members, key=lambda member: member.id)))
+
+
+class AgentNode(SimNode):
+    """A node that is an agent."""
+
+    registry_class = _Registry
+    raft_class = _Raft
+
+    def __init__(self, name: str, peers: list[str], sockets: Sockets, invariants: Invariants) -> None:
+        super().__init__(name, peers, sockets.network.world, sockets.network, invariants)
+        self.machine = Machine(name, sockets)
+
+    def _build(self) -> None:
+        super()._build()
+        machine, registry, address = self.machine, self.registry, self.machine.sockets.addresses[self.name]
+        registry.before_founding = self._write_settings
+        agent = machine.begin(self.loop, registry, AgentInfo(self.name, address, url=_url(address)))
+        backend = Backend(
+            lambda: address,
+            StoredChecks(),
+            lambda report: check_results.apply(registry, report, self.name),
+            cluster=registry,
+        )
+        reconciler = machine.reconcile(NodeTransport(registry, agent, Allowlist(), None), backend)
+        NodeAgent(registry, agent, _raise).start(reconciler)
+        machine.spawn(CheckReaper(registry, self.loop.time).run(), self._serve(agent))
+
+    async def _write_settings(self) -> None:
+        await self.registry.write(Put(SETTINGS_KEY, msgspec.json.encode(NEW_CLUSTER)))
+
+    async def _serve(self, agent: AgentInfo) -> None:
+        await self.registry.current.wait()
+        self.machine.serve(agent)
+
+    def kill(self, *, power: bool) -> None:
+        if self.alive:
+            super().kill(power=power)
+            self.machine.end()
+
+    def _dispatch(self, process: int, action: Callable[[], object]) -> None:
+        super()._dispatch(process, action)
+        self.machine.on_event()
+
+    def _pass(self) -> None:
+        super()._pass()
+        self.machine.on_event()
+
+
+# Edges
+
+
+class SimEdge:
+    """An edge, with the same lifecycle methods as a node."""
+
+    def __init__(self, name: str, nodes: list[str], sockets: Sockets) -> None:
+        self.name, self.machine = name, Machine(name, sockets)
+        self.alive = self.paused = False
+        self._urls = [_url(sockets.addresses[node]) for node in nodes]
+        self._deferred: list[Callable[[], None]] = []
+        self.wipe()
+
+    @property
+    def running(self) -> bool:
+        """Whether the process is alive and not paused."""
+        return self.alive and not self.paused
+
+    def wipe(self) -> None:
+        """Empty the data directory."""
+        self.machine.record = None
+        self._id = str(uuid.UUID(int=self.machine.world.random.getrandbits(128)))
+        self._saved: tuple[list[bytes], float, list[str]] | None = None  # the state, when it was current, old histories
+
+    def start(self) -> None:
+        """Start the process from the data on disk."""
+        self.alive, self.paused, self._deferred = True, False, []
+        loop = self._loop = SimLoop(self.machine.world, lambda action: self._dispatch(loop, action))
+        loop.run(self._build)
+
+    def kill(self, *, power: bool) -> None:
+        """Kill the process. It syncs all that it writes, so ``power`` makes no difference."""
+        if self.alive:
+            self.alive = False
+            self.machine.end()
+
+    def pause(self) -> None:
+        """Simulate SIGSTOP."""
+        self.paused = True
+
+    def resume(self) -> None:
+        """Simulate SIGCONT."""
+        self.paused = False
+        deferred, self._deferred = self._deferred, []
+        for action in deferred:
+            self._dispatch(self._loop, action)
+
+    def _dispatch(self, loop: SimLoop, action: Callable[[], None]) -> None:
+        if not self.alive or loop is not self._loop:
+            return
+        if self.paused:
+            self._deferred.append(action)
+        else:
+            loop.run(action)
+            self.machine.on_event()
+
+    def _build(self) -> None:
+        machine, loop, address = self.machine, self._loop, self.machine.sockets.addresses[self.name]
+        replica = Replica(self.name, FeedHub(lambda pid: None, loop.time), loop.time)
+        feed = FeedClient(replica, self._urls)
+        upstream = Upstream(feed.usable_urls)
+        cluster = ClusterClient(self._urls, feed.is_usable, str, lambda: replica.store.revision)
+        agent = machine.begin(loop, replica, AgentInfo(self.name, address, "edge", self._id, url=_url(address)))
+        registration = AgentLoop(lambda: agent, cluster)
+
+        async def post(report: Report) -> None:
+            if not registration.registered:
+                raise NotApplied("this edge is not registered as an agent")
+            await cluster.post(f"/api/v1/agents/{self.name}/checks", msgspec.json.encode(report))
+
+        transport = EdgeTransport(
+            replica, upstream, registration, lambda: agent, str, lambda: feed.following and feed.synced.is_set()
+        )
+        backend = Backend(lambda: address, StoredChecks(), post, check_results.RESULTS_MAX, check_results.RENEWALS_MAX)
+        machine.spawn(registration.run())
+        registration.host = machine.reconcile(transport, backend)
+        if self._saved is not None:
+            chunks, current_s, histories = self._saved
+            replica.previous_histories.extend(histories)
+            replica.install(edge_frames.unpack(chunks), loop.time() - current_s)
+        machine.spawn(feed.run(), self._register_on_change(replica, registration), self._save_regularly(replica))
+        machine.spawn(self._serve(agent, feed, Link(upstream, registration, str, replica.caught_up), cluster))
+
+    async def _register_on_change(self, replica: Replica, registration: AgentLoop) -> None:
+        known = None
+        while True:
+            if (current := (replica.store.history, replica.level)) != known:
+                known = current
+                registration.wake()
+            await asyncio.sleep(edge_main.CHANGE_POLL_S)
+
+    async def _save_regularly(self, replica: Replica) -> None:
+        while True:
+            await asyncio.sleep(edge_main.SAVE_INTERVAL_S)
+            if replica.store.history:
+                current_s = self._loop.time() - replica.staleness_ms() / 1000
+                self._saved = [*edge_frames.pack(replica.store.snapshot())], current_s, [*replica.previous_histories]
+
+    async def _serve(self, agent: AgentInfo, feed: FeedClient, link: Link, cluster: ClusterClient) -> None:
+        try:
+            await asyncio.wait([self._loop.create_task(feed.synced.wait())], timeout=limits.STALE_AFTER_S)
+            self.machine.serve(agent, link)
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.gather(link.upstream.close(), cluster.close())

@@ -1,0 +1,85 @@
+"""Nodes and edges reconcile their hosts with the registry under injected faults, and the simulator notices mutants."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from discovery.api.consul.backend.catalog_plan import CatalogPlan
+from discovery.definitions.record import HostRecord
+from discovery.store import Store
+from harness.fleet.model import Action, Kind
+from harness.fleet.plan import EDGES, NODES, Fault, FaultKind, Operation, Plan, Round
+from harness.sim.agents import AgentSimulation, main, simulate
+from harness.sim.invariants import Violation
+
+CHUNK = 10
+
+
+def run_round(kind, fault, *, early=(), late=()):
+    """Register one entry, and take its edge through one fault, with actions at its start and before its end."""
+    plan = Plan()
+    entry = plan.add(kind, EDGES[0], "web")
+    plan.setup.append(Operation(Action.REGISTER, entry.id))
+
+    def operations(actions):
+        return [Operation(action, entry.id, NODES[0] if action is Action.REMOVE else "") for action in actions]
+
+    plan.rounds.append(Round(faults=[Fault(fault, entry.host)], early=operations(early), late=operations(late)))
+    return AgentSimulation(1, plan).run()
+
+
+@pytest.mark.parametrize("seed", [5, 12])
+def test_hosts_agree_with_the_model_after_every_fault(seed):
+    assert simulate(seed, rounds=2).corrections > 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("first", range(1, 101, CHUNK))
+def test_hosts_agree_with_the_model_in_many_seeds(first):
+    assert main(["--seeds", f"{first}..{first + CHUNK - 1}"]) == 0
+
+
+def test_seed_reproduces_the_run():
+    assert run_round(Kind.REAPED, FaultKind.CUT) == run_round(Kind.REAPED, FaultKind.CUT)
+
+
+@pytest.mark.long
+def test_seed_reproduces_the_run_in_a_process_with_other_string_hashes():
+    command = [sys.executable, "-m", "harness.sim.agents", "--seeds", "5", "--verbose"]
+    first, second = (subprocess.check_output(command, env={**os.environ, "PYTHONHASHSEED": n}) for n in "12")
+    assert first == second
+
+
+# Mutants. Each scenario passes with its safeguard.
+
+
+def test_mutant_that_ignores_departures_is_caught(monkeypatch):
+    run_round(Kind.HEARTBEAT, FaultKind.CUT, late=[Action.REMOVE])
+    monkeypatch.setattr(Store, "departure", lambda self, spec: None)
+    with pytest.raises(Violation, match="reappeared|must not be registered"):
+        run_round(Kind.HEARTBEAT, FaultKind.CUT, late=[Action.REMOVE])
+
+
+def test_mutant_that_trusts_the_checks_of_a_failed_agent_is_caught(monkeypatch):
+    run_round(Kind.TCP, FaultKind.REBOOT)
+    monkeypatch.setattr(CatalogPlan, "distrust_checks", lambda self, *arguments, **options: None)
+    with pytest.raises(Violation, match="reappeared"):
+        run_round(Kind.TCP, FaultKind.REBOOT)
+
+
+def test_mutant_that_revives_a_lease_without_a_heartbeat_is_caught(monkeypatch):
+    run_round(Kind.HEARTBEAT, FaultKind.CUT, early=[Action.STOP])
+    monkeypatch.setattr(HostRecord, "_is_alive", lambda self, name, entry, now: True)
+    with pytest.raises(Violation, match="reappeared"):
+        run_round(Kind.HEARTBEAT, FaultKind.CUT, early=[Action.STOP])
+
+
+def test_mutant_without_overrides_is_caught(monkeypatch):
+    run_round(Kind.PLAIN, FaultKind.CUT)
+    monkeypatch.setattr(HostRecord, "overrides", lambda self, store, now: {})
+    with pytest.raises(Violation, match="stopped resolving its live entry"):
+        run_round(Kind.PLAIN, FaultKind.CUT)
