@@ -98,10 +98,14 @@ def cut_holders(site, node):
     with contextlib.ExitStack() as stack:
         first = {case: stack.enter_context(holding(cut_off[case[0]], argv)) for case, argv in commands.items()}
         eventually(lambda: all(map(work_times, first.values())), WAIT_S, "the first holders")
-        second = {case: stack.enter_context(holding(site["n5"], argv)) for case, argv in commands.items()}
         assert [program.process.poll() for program in first.values()] == [None] * len(first)
         isolate(site, *cut_off.values())
         cut_at = time.time()
+        # n5 may have followed the node, and `consul lock` exits if it cannot create its session.
+        eventually(
+            lambda: site["n5"].request("PUT", "/v1/kv/a", b"", timeout_s=WAIT_S).status == 200, WAIT_S, "a write"
+        )
+        second = {case: stack.enter_context(holding(site["n5"], argv)) for case, argv in commands.items()}
         # After several lines of the second holder, a first holder that still runs has written another one.
         eventually(lambda: all(len(work_times(program)) > 5 for program in second.values()), WAIT_S, "the successors")
         site.network.heal()
