@@ -45,7 +45,6 @@ from discovery.api.consul.protocol.records import (
     encode,
     instance_of,
     key_of,
-    worst,
 )
 from discovery.api.consul.protocol.request import (
     TEXT,
@@ -59,6 +58,7 @@ from discovery.api.request.pagination import in_slices
 from discovery.command import Register
 from discovery.core import feature_levels, validation
 from discovery.core.agents import LIVENESS_CHECK
+from discovery.core.health import worst
 from discovery.errors import PreconditionFailed
 from discovery.model import Instance, Mirror
 

@@ -374,6 +374,3 @@ def state_of(checks: Sequence[CheckRecord], *, draining: bool = False) -> health
         agent_failed=has_failed(checks),
         hold="draining" if draining else "maintenance" if in_maintenance else None,
     )
-
-
-worst: Final = health.worst
