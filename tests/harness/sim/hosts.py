@@ -165,7 +165,7 @@ class Machine:
     def published(self) -> set[str]:
         """Return the addresses that its DNS workers would serve."""
         specs = {(r.spec.namespace, r.spec.service, r.spec.id): r.spec for r in self.state.store.all_instances()}
-        served = {**specs, **self.state.hub.overrides}.values()
+        served = {**specs, **(self.state.hub.overrides or {})}.values()
         return {spec.addresses[0] for spec in served if spec is not None and spec.status == "ready"}
 
 

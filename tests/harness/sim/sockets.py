@@ -33,7 +33,7 @@ class Sockets:
         self.network, self.addresses = network, addresses
         self._hosts = {address: name for name, address in addresses.items()}
         self._listeners: dict[str, tuple[SimLoop, Callable[[], asyncio.Protocol]]] = {}
-        self._loop_hosts: dict[asyncio.AbstractEventLoop, str] = {}
+        self._loop_hosts: dict[asyncio.AbstractEventLoop | None, str] = {}
         self.open: dict[Socket, None] = {}
 
     def attach(self, host: str, loop: SimLoop) -> None:
