@@ -211,7 +211,7 @@ class WorkerConnection(asyncio.Protocol):
         if revision > self.revision:
             raise frames.FeedError(f"the worker acknowledged revision {revision}, but only {self.revision} was sent")
         first = self.acked < 0
-        if revision > self.acked:
+        if revision >= self.acked:  # a worker repeats its acknowledgment while it applies a long change
             self.acked, self._last_progress_at = revision, self._owner.now()
         while self._unacked and self._unacked[0][0] <= revision:
             self._unacked.popleft()

@@ -380,6 +380,8 @@ class FeedClient:
                 if isinstance(change, frames.PutService):
                     yield from self._prepare_service(zone, change.record.spec)
                 self._change_zone(_apply_change, change)
+                if zone.unsettled:
+                    yield from self._republish(zone)
                 if number % _CHANGES_PER_STEP == 0:
                     yield
             zone.serial = frame.serial
@@ -391,6 +393,12 @@ class FeedClient:
     def _prepare_service(self, zone: Zone, spec: Service) -> Iterator[None]:
         end = self._clock() + PREPARE_S_MAX
         return zone.prepare_service(spec, lambda: self._clock() < end)
+
+    def _republish(self, zone: Zone) -> Iterator[None]:
+        """Repeat the last acknowledgment in each time slice, so that the node waits for a worker that is busy."""
+        for _ in zone.republish():
+            self._ack_due = True
+            yield
 
     def _on_state(self, frame: frames.State) -> None:
         self._has_leader = frame.leader
@@ -407,6 +415,7 @@ def _apply_change(zone: Zone, change: frames.ViewChange) -> None:
     elif isinstance(change, frames.DropInstance):
         zone.drop_instance(change.namespace, change.service, change.id)
     elif isinstance(change, frames.PutService):
-        zone.put_service(change.record.spec)
+        spec = change.record.spec
+        zone.set_service(spec.namespace, spec.name, spec)
     else:
-        zone.drop_service(change.namespace, change.service)
+        zone.set_service(change.namespace, change.service, None)

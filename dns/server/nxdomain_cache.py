@@ -21,6 +21,7 @@ import msgspec
 from discovery.dns.protocol import message
 from discovery.dns.protocol.name import NS_LABELS
 from discovery.dns.server.cache import SERIAL_FROM_END, ResponseCache
+from discovery.dns.zone.build import IndexIncomplete
 from discovery.dns.zone.catalog import Catalog, Zone
 
 ENTRIES_MAX: Final = 16_384  # of each kind; an entry takes about 400 bytes, and never more than 1 KiB
@@ -69,8 +70,11 @@ class _Reply(msgspec.Struct):
 
     def next_reply(self) -> bytes:
         """Return the response with the current serial. Raise ``StopIteration`` if the service exists now."""
-        if self.namespace is not None and self.catalog.find(self.namespace, self.service) is not None:
-            raise StopIteration
+        try:
+            if self.namespace is not None and self.catalog.find(self.namespace, self.service) is not None:
+                raise StopIteration
+        except IndexIncomplete:  # only a service that exists has an index
+            raise StopIteration from None
         cache = self.cache
         if self.serial is not cache.serial and self.serial_at:
             self.serial = cache.serial

@@ -10,6 +10,7 @@ import copy
 import struct
 import weakref
 import zlib
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import chain, count, filterfalse, groupby
@@ -33,7 +34,7 @@ from discovery.dns.zone.mirrors import Mirrors, MirrorTable, SiteView, may_fail_
 from discovery.dns.zone.ptr_index import PtrIndex
 from discovery.dns.zone.reverse import Prefix, PtrNames
 from discovery.dns.zone.rotation import RoundRobin
-from discovery.dns.zone.service import ServiceType, ServiceView, is_published
+from discovery.dns.zone.service import ServiceType, ServiceView, is_published, publishes_not_ready
 from discovery.dns.zone.settings import Settings
 from discovery.feed import consul_keys
 from discovery.feed.frames import InstanceKey
@@ -288,6 +289,7 @@ class Zone:
 
     Attributes:
         overridden: by service and ID, the registry's version of each overridden instance, or ``None`` if it has none.
+        unsettled: the services that :meth:`republish` has yet to finish.
     """
 
     def __init__(self, origin: Origin, index_bytes_max: int = limits.DNS_INDEX_BYTES_MAX) -> None:
@@ -299,6 +301,7 @@ class Zone:
         self.budget: Final = IndexBudget(index_bytes_max)
         self.mirrors: Final = MirrorTable(self.budget)
         self.overridden: Final[dict[tuple[str, str], dict[str, Instance | None]]] = {}
+        self.unsettled: Final[set[tuple[str, str]]] = set()
         self._with_failover: set[ServiceView] = set()
         self._names: dict[bytes, dict[bytes, ServiceView]] = {}  # the services that exist in DNS
         self._absent: dict[tuple[bytes, bytes], ServiceView] = {}  # the others, such as those with no ready instance
@@ -471,7 +474,7 @@ class Zone:
         return old if old and is_local and is_published(old, self._view(namespace, service).settings) else None
 
     def prepare_service(self, spec: Service, has_time: Callable[[], bool]) -> Iterator[None]:
-        """Prepare a new policy in short steps while there is time. Call :meth:`put_service` directly after the last."""
+        """Prepare a new policy in short steps while there is time. Call :meth:`set_service` directly after the last."""
         if spec.policy is None:
             return
         local = self._view(spec.namespace, spec.name)
@@ -485,14 +488,34 @@ class Zone:
             index.selector = selector
 
     def put_service(self, spec: Service) -> None:
-        """Set a service's settings. Those in a mirror namespace have no effect."""
-        if not sites.is_mirror(spec.namespace):
-            self._configure(self._view(spec.namespace, spec.name), spec)
+        """Set a service's settings in one step."""
+        self.set_service(spec.namespace, spec.name, spec)
+        deque(self.republish(), 0)
 
     def drop_service(self, namespace: str, service: str) -> None:
-        """Remove a service's settings."""
+        """Remove a service's settings in one step."""
+        self.set_service(namespace, service, None)
+        deque(self.republish(), 0)
+
+    def set_service(self, namespace: str, service: str, spec: Service | None) -> None:
+        """Set or remove a service's settings, except in a mirror namespace. Call :meth:`republish` afterward."""
         if not sites.is_mirror(namespace):
-            self._configure(self._view(namespace, service), None)
+            view = self._view(namespace, service)
+            if publishes_not_ready(spec) != publishes_not_ready(view.settings):
+                self.unsettled.add((namespace, service))
+            self._configure(view, spec)
+
+    def republish(self) -> Iterator[None]:
+        """Publish or unpublish one instance per step after ``publish_not_ready`` has changed.
+
+        The zone must not change in between. If the caller gives up, its next call does the rest.
+        """
+        for key in list(self.unsettled):
+            overridden = self.overridden.get(key, ())
+            for spec in self._view(*key).misplaced():
+                (self._serve if spec.id in overridden else self.put_instance)(spec)
+                yield
+            self.unsettled.remove(key)
 
     def _view(self, namespace: str, service: str) -> ServiceView:
         """Return a service's view, or a new one that :meth:`_reindex` stores if it is no longer empty."""

@@ -65,7 +65,7 @@ class InstanceIndex:
         if self.selector is not None:
             self.selector.remove(old)
             self.selector.add(new)
-        del self.published[old.spec.id]  # ``_index_ports`` must not find either version there
+        del self.published[old.spec.id]  # the new version goes last
         if old.ports is not new.ports or bool(old.spec.ports) != bool(new.spec.ports):
             self._unindex_ports(old)
             self._index_ports(new)
@@ -81,10 +81,7 @@ class InstanceIndex:
         if not instance.spec.ports:
             return
         if not instance.ports and self.with_ports is self.with_named_ports:
-            self.with_ports = PriorityRoundRobin()
-            for other in self.published.values():
-                if other.ports:
-                    self.with_ports.add(other, other.spec.dns_ttl, other.spec.priority)
+            self.with_ports = self.with_named_ports.copy()
         self.with_ports.add(instance, instance.spec.dns_ttl, instance.spec.priority)
         if instance.ports and self.with_ports is not self.with_named_ports:
             self.with_named_ports.add(instance, instance.spec.dns_ttl, instance.spec.priority)

@@ -55,7 +55,8 @@ class Networks:
 class NetworkCatalog:
     """A :class:`discovery.dns.zone.catalog.Catalog` that shows the zone to clients on one network.
 
-    Only addresses are filtered. All other data, including PTR records, comes directly from the zone.
+    Only addresses are filtered. All other data, including PTR records, comes directly from the zone. A lookup of a
+    large service can raise :class:`discovery.dns.zone.build.IndexIncomplete`.
     """
 
     def __init__(self, zone: Zone, network: str) -> None:
@@ -73,12 +74,12 @@ class NetworkCatalog:
     def find(self, namespace: bytes, service: bytes) -> ServiceView | None:
         """Return the service if its name exists in DNS."""
         view = self._zone.find(namespace, service)
-        return view if view is None or not view.network_views else view.network_views.get(self._network, view)
+        return view if view is None or not view.network_views else view.for_network(self._network)
 
     def find_mirror(self, namespace: bytes, service: bytes, site: str) -> ServiceView | None:
         """Return a service at another site if it has a ready instance there."""
         view = self._zone.find_mirror(namespace, service, site)
-        return None if view is None else view.network_views.get(self._network, view)
+        return None if view is None else view.for_network(self._network)
 
     def find_everywhere(self, namespace: bytes, service: bytes, is_wanted: InstanceFilter) -> dict[str, ServiceView]:
         """Return the complete views of a service by site."""
@@ -94,10 +95,7 @@ class NetworkCatalog:
 
     def services_of_type(self, namespace: bytes, key: ServiceType, count_max: int) -> Sequence[ServiceView]:
         """Return up to ``count_max`` services that offer a type."""
-        return [
-            view.network_views.get(self._network, view)
-            for view in self._zone.services_of_type(namespace, key, count_max)
-        ]
+        return [view.for_network(self._network) for view in self._zone.services_of_type(namespace, key, count_max)]
 
     def ptr_names(self, address: bytes) -> PtrNames | None:
         """Return the PTR targets of an address."""

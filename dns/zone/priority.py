@@ -34,6 +34,15 @@ class PriorityRoundRobin(RoundRobin[T]):
         rotation._items = list(items)
         return rotation
 
+    def copy(self) -> PriorityRoundRobin[T]:
+        """Return a new set with the same elements, counts, TTLs and priorities."""
+        copy: PriorityRoundRobin[T] = PriorityRoundRobin()
+        copy._copy_elements_of(self)
+        copy.ttls, copy._first_priority = self.ttls.copy(), self._first_priority
+        if self._tiers is not None:
+            copy._tiers = [(priority, tier.copy_elements()) for priority, tier in self._tiers]
+        return copy
+
     @property
     def has_mixed_priorities(self) -> bool:
         """Whether the elements differ in priority."""

@@ -40,6 +40,12 @@ class TtlSet:
             else:
                 self._counts[ttl] -= 1
 
+    def copy(self) -> TtlSet:
+        """Return a new set with the same TTLs."""
+        copy = TtlSet()
+        copy._counts = None if self._counts is None else self._counts.copy()
+        return copy
+
     def minimum(self, cap: int) -> int:
         """Return the minimum of all TTLs and ``cap``."""
         return min(cap, min(self._counts)) if self._counts else cap
@@ -115,10 +121,13 @@ class RoundRobin(Generic[T]):
     def copy_elements(self) -> RoundRobin[T]:
         """Return a new set with the same elements and counts, but without their TTLs."""
         copy: RoundRobin[T] = RoundRobin()
-        copy._items = self._items.copy()
-        copy._positions = None if self._positions is None else self._positions.copy()
-        copy._duplicates = None if self._duplicates is None else self._duplicates.copy()
+        copy._copy_elements_of(self)
         return copy
+
+    def _copy_elements_of(self, other: RoundRobin[T]) -> None:
+        self._items = other._items.copy()
+        self._positions = None if other._positions is None else other._positions.copy()
+        self._duplicates = None if other._duplicates is None else other._duplicates.copy()
 
     def _own_ttls(self) -> TtlSet:
         if self.ttls is _NO_TTLS:

@@ -3,14 +3,15 @@
 A *pool* holds the instances that match the tags of a query, divided into *cells*. The instances of a cell are
 interchangeable for every rule, so :func:`discovery.core.selection.decide` and the answer plan
 (:mod:`discovery.dns.zone.plan`) need only the size of each cell. A change moves one instance between cells and discards
-the plans. The next query then costs time in proportion to the number of cells, not of instances.
+the plans. The next query then costs time in proportion to the number of cells that can be in its answer.
 
 Any client can send new combinations of tags, so a pool with many candidates is not built at once. It starts as a sample
-of each cell, and grows by a step with each lookup.
+of each cell, and grows by a step with each lookup. If there are too many cells to sample, the query waits for a build.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import lru_cache, partial
@@ -19,6 +20,7 @@ from operator import attrgetter
 from typing import Any, Final, Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from discovery.core import selection
 from discovery.core.selection import Position, Profile
@@ -35,6 +37,7 @@ Ports = tuple[bytes, bytes] | Literal["any", "named"] | None
 """The ports that a candidate needs: a protocol and port name, any port, any named port, or none."""
 PLANS_MAX: Final = 32  # per pool
 CANDIDATES_PER_LOOKUP: Final = 1024  # a pool with more candidates is built in steps of this size
+MANY_CELLS: Final = 128  # a pool with more is not sampled, and keeps its cells sorted by priority
 # The pools of tag queries may take this much memory together. The least recently used is removed first.
 TAGGED_BYTES_MIN: Final = 256 * 1024
 TAGGED_BYTES_PER_INSTANCE: Final = 1_000
@@ -49,6 +52,7 @@ _PART_BYTES: Final = 500
 _SLOT_BYTES: Final = 16  # an item in the merged lists of a group
 _CACHED_PROFILES_MAX: Final = 16
 _ADDRESSES: Final = attrgetter("addresses")
+_PRIORITY: Final = attrgetter("priority")
 _RECORD_SIZES: Final = {codes.A: 2 + 4, codes.AAAA: 2 + 16}
 _TYPES: Final = (*_RECORD_SIZES, codes.CNAME)
 
@@ -151,6 +155,48 @@ class _Cell:
                 records.remove(data, None)
 
 
+class _Ladders:
+    """The keys of a pool's cells. A *ladder* has those that differ only in priority, the best first."""
+
+    __slots__ = ("_ladders",)
+
+    def __init__(self, keys: Iterable[_CellKey]) -> None:
+        self._ladders: dict[_CellKey, list[_CellKey]] = {}
+        for key in keys:
+            self.add(key)
+
+    @staticmethod
+    def _name(key: _CellKey) -> _CellKey:
+        return replace(key, priority=0, profile=Profile(key.profile.tags, 0, key.profile.distance))
+
+    def add(self, key: _CellKey) -> None:
+        """Add the key of a new cell."""
+        insort(self._ladders.setdefault(self._name(key), []), key, key=_PRIORITY)
+
+    def remove(self, key: _CellKey) -> None:
+        """Remove the key of a cell."""
+        name = self._name(key)
+        ladder = self._ladders[name]
+        del ladder[bisect_left(ladder, key.priority, key=_PRIORITY)]
+        if not ladder:
+            del self._ladders[name]
+
+    def tops(self, cells: dict[_CellKey, _Cell], needed: int) -> Iterator[_CellKey]:
+        """Yield the best cells of each ladder, until they have ``needed`` instances and records of each type."""
+        for ladder in self._ladders.values():
+            if len(ladder) == 1:  # as with many weights
+                yield ladder[0]
+                continue
+            instances, records = 0, defaultdict[int, set[bytes]](set)
+            for key in ladder:
+                yield key
+                instances += len(cells[key].instances)
+                for rtype, alike in cells[key].records.items():
+                    records[rtype].update(alike.elements[:needed])
+                if min(instances, *map(len, records.values())) >= needed:
+                    break
+
+
 class _Context(msgspec.Struct):
     """The state that the pools of a service share. See :class:`Selector`."""
 
@@ -158,6 +204,10 @@ class _Context(msgspec.Struct):
     count_max: int
     turns: Iterator[int]
     charge: Callable[[int], None]
+
+    def needed(self) -> int:
+        """Return how many instances and records are enough for ``prefer_min``, and more than fit in an answer."""
+        return max(self.count_max + 1, (self.keys.policy or Policy()).prefer_min)
 
 
 _Selected = list[tuple[int, list[_CellKey]]]  # the share and the cells of each group
@@ -177,11 +227,15 @@ class Pool:
         bytes: its estimated memory.
     """
 
-    __slots__ = ("_cells", "_context", "_filter", "_plan_bytes", "_plans", "_ports", "_selected", "_untested", "bytes")
+    __slots__ = (
+        "_cells", "_context", "_filter", "_ladders", "_plan_bytes", "_plans", "_ports", "_selected", "_untested",
+        "bytes",
+    )  # fmt: skip
 
     def __init__(self, context: _Context, key_bytes: int = 0) -> None:
         self._context = context
         self._cells: dict[_CellKey, _Cell] = {}
+        self._ladders: _Ladders | None = None  # once it has had many cells
         self._filter: TagFilter | None = None  # only while the pool grows
         self._untested: dict[_CellKey, _Untested] = {}
         self._plans: dict[tuple[int, Ports], Plan[Any] | None] = {}
@@ -192,6 +246,10 @@ class Pool:
 
     def __bool__(self) -> bool:
         return bool(self._cells)
+
+    def has_many_cells(self) -> bool:
+        """Return whether it has too many cells for :meth:`grow_from`."""
+        return len(self._cells) > MANY_CELLS
 
     def _charge(self, size: int) -> None:
         self.bytes += size
@@ -212,6 +270,10 @@ class Pool:
         if key not in self._cells:
             self._cells[key] = _Cell(key)
             size += _cell_bytes(key)
+            if self._ladders is not None:
+                self._ladders.add(key)
+            elif len(self._cells) > MANY_CELLS:
+                self._ladders = _Ladders(self._cells)
         self._cells[key].extend(instances)
         return size
 
@@ -234,8 +296,7 @@ class Pool:
         if self._filter is None:
             return
         context, before = self._context, self._untested_count()
-        needed = max(context.count_max + 1, (context.keys.policy or Policy()).prefer_min)
-        turn, size = next(context.turns), 0
+        needed, turn, size = context.needed(), next(context.turns), 0
         for key, untested in self._untested.items():
             spacing = -(-before // CANDIDATES_PER_LOOKUP)
             while untested.instances:
@@ -261,6 +322,8 @@ class Pool:
         if not self._cells[key].instances:
             del self._cells[key]
             self._charge(-_cell_bytes(key))
+            if self._ladders is not None:
+                self._ladders.remove(key)
         self.drop_plans()
 
     def drop_plans(self) -> None:
@@ -274,8 +337,16 @@ class Pool:
     def ports(self) -> frozenset[tuple[bytes, bytes]]:
         """Return the protocol and name of each port that an instance has, whether or not the policy selects it."""
         if self._ports is None:
-            self._ports = frozenset().union(*[key.ports for key in self._cells if key.ports])
+            self._ports = frozenset().union(*[key.ports for key in self._eligible() if key.ports])
         return self._ports
+
+    def _eligible(self) -> Iterable[_CellKey]:
+        """Return the cells, without those that cannot be in an answer because enough others have a better priority."""
+        policy = self._context.keys.policy
+        draws_from_all = policy is not None and policy.use_weight and not policy.use_priority
+        if self._ladders is None or draws_from_all:
+            return self._cells
+        return self._ladders.tops(self._cells, self._context.needed())
 
     def addresses(self, rtype: int) -> Plan[bytes] | None:
         """Return the plan for A, AAAA or CNAME, or ``None`` if the name has no record of that type."""
@@ -302,7 +373,7 @@ class Pool:
         """Apply the policy to the instances that have the ports."""
         if ports is None and self._selected is not None:
             return self._selected
-        candidates = [key for key in self._cells if key.has(ports)]
+        candidates = [key for key in self._eligible() if key.has(ports)]
         counts: dict[Profile, int] = {}
         for key in candidates:
             counts[key.profile] = counts.get(key.profile, 0) + len(self._cells[key].instances)
@@ -410,7 +481,10 @@ class Selector:
         updates: the number of changes that a packed service has applied to it.
     """
 
-    __slots__ = ("_build", "_context", "_instances", "_tag_sets", "_tagged", "_untagged", "updates")
+    __slots__ = (
+        "_build", "_context", "_instances", "_stepped", "_stepped_build", "_tag_sets", "_tagged", "_untagged",
+        "updates",
+    )  # fmt: skip
 
     def __init__(
         self, instances: Collection[PublishedInstance], policy: Policy | None, position: Position, count_max: int,
@@ -421,6 +495,8 @@ class Selector:
         self._untagged: Pool | None = None
         self._build = build.DONE  # of that pool
         self._tagged: dict[TagReadings, Pool] = {}  # the least recently used first
+        self._stepped: Pool | None = None  # the last of them that was built in steps
+        self._stepped_build = build.DONE
         self._tag_sets: TagSets | None = None
         self.updates = 0
         charge(_SELECTOR_BYTES + len(instances) * _MEMBER_BYTES)
@@ -440,18 +516,28 @@ class Selector:
         pool = self._tagged.pop(readings, None)
         is_new = pool is None
         if pool is None:
-            pool = Pool(self._context, sum(map(len, readings)) * _TAG_BYTES)
-            tag_filter = tag_sets.of_readings(readings)
-            if tag_filter.candidates() <= CANDIDATES_PER_LOOKUP:
-                pool.extend(tag_filter.all_matches())
-            else:
-                pool.grow_from(self._everyone(), tag_filter)
+            pool = self._new_pool(tag_sets.of_readings(readings), sum(map(len, readings)) * _TAG_BYTES)
         size = pool.bytes
         pool.grow()
         if is_new or pool.bytes > size:
             self._make_room(pool.bytes)
         self._tagged[readings] = pool
+        if pool is self._stepped:
+            self._stepped_build.require()
         return pool or None
+
+    def _new_pool(self, tags: TagFilter, key_bytes: int) -> Pool:
+        if tags.candidates() <= CANDIDATES_PER_LOOKUP:
+            pool = Pool(self._context, key_bytes)
+            pool.extend(tags.all_matches())
+        elif not (everyone := self._everyone()).has_many_cells():
+            pool = Pool(self._context, key_bytes)
+            pool.grow_from(everyone, tags)
+        else:
+            self._stepped_build.require()  # one at a time
+            pool = self._stepped = Pool(self._context, key_bytes)
+            self._stepped_build = build.start(tags.all_candidates(), lambda some: pool.extend(tags.matches(some)))
+        return pool
 
     def _everyone(self) -> Pool:
         pool = self.start_pool()
@@ -498,12 +584,18 @@ class Selector:
         return sum([pool.bytes for pool in self._tagged.values()]) - bytes_max
 
     def _make_room(self, size: int) -> None:
-        """Drop the least recently used pools of tag queries, until a new one of ``size`` bytes fits."""
+        """Drop the least recently used pools of tag queries, until a new one of ``size`` bytes fits.
+
+        The last pool that was built in steps stays. Otherwise changes or other queries could restart its build forever.
+        """
         excess = size + self._tagged_excess()
-        while self._tagged and (excess > 0 or len(self._tagged) >= CRITERIA_MAX):
-            oldest = self._tagged.pop(next(iter(self._tagged)))
-            self._context.charge(-oldest.bytes)
-            excess -= oldest.bytes
+        for readings, oldest in list(self._tagged.items()):
+            if excess <= 0 and len(self._tagged) < CRITERIA_MAX:
+                break
+            if oldest is not self._stepped:
+                del self._tagged[readings]
+                self._context.charge(-oldest.bytes)
+                excess -= oldest.bytes
 
     def _pools_of(self, instance: PublishedInstance) -> list[Pool]:
         pools = [] if self._untagged is None else [self._untagged]

@@ -11,7 +11,7 @@ query, so it is *resident*: its indexes are permanent and are updated incrementa
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import count, takewhile
 from sys import intern
 from types import MappingProxyType
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from discovery.dns.zone import packing
+from discovery.dns.zone import build, packing
 from discovery.dns.zone.budget import IndexBudget
 from discovery.dns.zone.instance import (
     ENTIRE_SERVICE,
@@ -47,6 +47,7 @@ ServiceType = tuple[bytes, bytes]
 DNSSD_PROTOCOLS: Final = frozenset({b"tcp", b"udp"})  # RFC 6763 section 4.1.2 allows no others
 OnChange = Callable[["ServiceView", "frozenset[Dependency] | None"], None]
 _NO_NETWORK_VIEWS: Final[Mapping[str, ServiceView]] = MappingProxyType({})  # shared by most services
+_NO_BUILDS: Final[Mapping[str, build.Build]] = MappingProxyType({})
 _NO_TYPES: Final[frozenset[ServiceType]] = frozenset()
 _ANY_INSTANCE: Final[frozenset[Dependency]] = frozenset({ENTIRE_SERVICE})
 VIRTUAL_PRIORITY: Final = 0
@@ -70,6 +71,11 @@ def is_published(spec: Instance, settings: Service | None) -> bool:
     return status == "ready" or (status == "not_ready" and settings is not None and settings.publish_not_ready)
 
 
+def publishes_not_ready(settings: Service | None) -> bool:
+    """Return whether a service with these settings publishes instances that are not ready."""
+    return settings is not None and settings.publish_not_ready
+
+
 class ServiceView:
     """A service's settings and instances, indexed for lookups.
 
@@ -87,8 +93,9 @@ class ServiceView:
     """
 
     __slots__ = (
-        "_addresses", "_budget", "_count", "_generation", "_had_alias", "_index", "_network", "_packed", "_turns",
-        "_types", "_unpublished", "name", "namespace", "network_views", "on_change", "settings", "virtual", "wire",
+        "_addresses", "_budget", "_count", "_generation", "_had_alias", "_index", "_network", "_network_builds",
+        "_packed", "_turns", "_types", "_unpublished", "name", "namespace", "network_views", "on_change", "settings",
+        "virtual", "wire",
     )  # fmt: skip
 
     def __init__(
@@ -101,6 +108,7 @@ class ServiceView:
         self.on_change: OnChange | None = None
         self.virtual = NO_ADDRESSES  # the service's virtual IPs
         self.network_views: Mapping[str, ServiceView] = _NO_NETWORK_VIEWS
+        self._network_builds = _NO_BUILDS  # of the network views of a resident service
         self._network = network
         self._budget = budget
         self._count = 0  # of published instances
@@ -152,6 +160,12 @@ class ServiceView:
         """The published instances that have a named port."""
         return (self._index or self._build_index()).with_named_ports
 
+    def for_network(self, network: str) -> ServiceView:
+        """Return the view for the clients on a network, or raise :class:`build.IndexIncomplete`."""
+        if network in self._network_builds:
+            self._network_builds[network].require()
+        return self.network_views.get(network, self)
+
     def index(self) -> TagIndex:
         """Return the index that the Consul zone uses. It is built on first use, so other services do not pay for it."""
         index = self._index or self._build_index()
@@ -197,7 +211,8 @@ class ServiceView:
         :meth:`configure` at once.
         """
         prepared = []
-        for view in (self, *self.network_views.values()):
+        growing = {network for network, rest in self._network_builds.items() if not rest.is_done}
+        for view in (self, *[view for network, view in self.network_views.items() if network not in growing]):
             index = view._index if view._unpublished is not None else None
             if index is not None and (index.selector is None or not index.selector.has_cells_for(policy)):
                 selector = view._new_selector(origin, policy)
@@ -381,14 +396,11 @@ class ServiceView:
             if view.on_change is not None:
                 view.on_change(view, changed)
 
-    def _instances(self) -> list[Instance]:
-        """Return all instances, published or not."""
-        if self._unpublished is None:
-            return packing.unpack(self._packed)
-        return [*(instance.spec for instance in self.published.values()), *self._unpublished.values()]
-
     def configure(self, settings: Service | None) -> tuple[list[Instance], list[Instance]]:
-        """Set or remove the settings. Return the instances that this unpublished and those that it published."""
+        """Set or remove the settings. Return the instances that this unpublished and those that it published.
+
+        A resident service moves none, because it may have too many. Pass each of :meth:`misplaced` to :meth:`put`.
+        """
         for view in self.network_views.values():
             view.configure(settings)
         if self.on_change is not None:
@@ -400,33 +412,51 @@ class ServiceView:
             self.virtual = Addresses()
             for address in settings.virtual_ips:
                 self.virtual.add(address_rdata(address), settings.dns_ttl)
-        publishes = settings is not None and settings.publish_not_ready
-        if publishes == (previous is not None and previous.publish_not_ready):
+        publishes = publishes_not_ready(settings)
+        if self._unpublished is not None or publishes == publishes_not_ready(previous):
             return [], []
-        specs = self._instances()
+        specs = packing.unpack(self._packed)
         affected = [spec for spec in specs if spec.status == "not_ready"]
-        if self._unpublished is None:
-            self.drop_indexes()
-        else:
-            for spec in affected:
-                self._put_resident(spec, self._unpublished)
+        self.drop_indexes()
         self._summarize([spec for spec in specs if is_published(spec, settings)])
+        for view in self.network_views.values():
+            for spec in view.misplaced():
+                view.put(spec)
         return ([], affected) if publishes else (affected, [])
+
+    def misplaced(self) -> list[Instance]:
+        """Return the instances that a resident service has yet to publish or unpublish for its settings."""
+        if self._unpublished is None:
+            return []
+        if publishes_not_ready(self.settings):
+            return [spec for spec in self._unpublished.values() if spec.status == "not_ready"]
+        return [instance.spec for instance in self.published.values() if instance.spec.status == "not_ready"]
 
     def add_network_views(self, spec: Instance, networks: Iterable[str]) -> None:
         """Create a view for each of ``networks`` whose clients see only some addresses of ``spec``.
 
         Call this before :meth:`put`. Until now those clients were served from this view, and :meth:`put` invalidates
-        their cached responses. A network view is built once and lasts until the service is removed.
+        their cached responses. A network view is built once and lasts until the service is removed. That of a large
+        service is built in steps when a query needs it.
         """
         for network in networks:
             if network not in self.network_views and visible_addresses(network, spec) is not spec.addresses:
-                view = type(self)(*self.key, b"", network, self._budget)
+                view = type(self)(*self.key, b"", network, self._budget if self._unpublished is None else None)
                 view.wire = self.wire
                 view.configure(self.settings)
-                for other in self._instances():
-                    view.put(other, self._resident_instance(other.id))
+                if self._unpublished is None:
+                    for other in packing.unpack(self._packed):
+                        view.put(other)
+                else:
+                    rest = build.start(self.published.values(), partial(view._put_unchanged, self.published))
+                    self._network_builds = {**self._network_builds, network: rest}
                 self.network_views = {**self.network_views, network: view}
+
+    def _put_unchanged(self, current: Mapping[str, PublishedInstance], instances: Iterable[PublishedInstance]) -> None:
+        """Add those instances of the main view that are still ``current``. It has passed on any later version."""
+        for instance in instances:
+            if current.get(instance.spec.id) is instance:
+                self.put(instance.spec, instance)
 
     def load(self, specs: Sequence[Instance], networks: Collection[str]) -> list[Instance] | None:
         """Pack the first instances of a service at once, and return the published ones.

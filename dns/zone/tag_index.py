@@ -221,6 +221,11 @@ class TagFilter(NamedTuple):
         """Return the number of instances that :meth:`all_matches` tests."""
         return sum([len(sets[0]) for sets in self.readings])
 
+    def all_candidates(self) -> Collection[PublishedInstance]:
+        """Return the instances that :meth:`all_matches` tests."""
+        first, *others = [sets[0] for sets in self.readings]
+        return dict.fromkeys(chain(first, *others)) if others else first
+
     def all_matches(self) -> Collection[PublishedInstance]:
         """Return all instances that match. Only those with the rarest tag of a reading are tested."""
         return dict.fromkeys(chain.from_iterable([_in_all(sets[0], sets[1:]) for sets in self.readings]))

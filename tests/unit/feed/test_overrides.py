@@ -9,20 +9,24 @@ import dnslib
 import pytest
 from msgspec.structs import replace
 
+from discovery import limits
 from discovery.command import Deregister, Meta, Register, StartHistory, encode
 from discovery.dns.server.feed_client import FeedClient
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
+from discovery.dns.zone import service
 from discovery.dns.zone.catalog import Origin
 from discovery.dns.zone.settings import Settings
 from discovery.feed import frames
 from discovery.feed.server import FeedHub
+from discovery.model import Policy, Service
 from discovery.store import Store
-from harness.fakes.dns_case import instance, instance_record, query_packet
+from harness.fakes.dns_case import Registry, instance, instance_record, query_packet
 
 KEY = ("default", "web", "a")
 LIVE = instance("web", "a", "10.0.0.1", tags=("v1",), ports={"http": 80})
 FAILED = replace(LIVE, status="not_ready")
+SECOND = instance("web", "b", "10.0.0.2", tags=("v1",), priority=5)
 OVERRIDE = {KEY: instance_record(LIVE)}
 QUESTIONS = [
     ("web.default.svc.cluster.local", "A"),
@@ -43,7 +47,7 @@ class Host:
 
     def __init__(self, path):
         self.path, self.loop, self.hub = str(path), Loop(), None
-        settings = Settings(consul_zone="consul")
+        settings = Settings(consul_zone="consul", locality="eu/a")
         self.responder = Responder(settings)
         origin = Origin("cluster.local", settings)
         self.feed = SteppingClient(self.loop, self.path, 0, origin, self.responder, time.monotonic)
@@ -72,15 +76,15 @@ class Host:
         [result] = {bool(dnslib.DNSRecord.parse(reply).rr) for reply in replies}
         return result
 
-    async def run(self):
-        """Step the worker until it is current and idle. Return whether the instance resolved, without repeats."""
+    async def run(self, probe=None):
+        """Step the worker until it is current and idle. Return the results of ``probe``, without repeats."""
         seen, idle, end = [], 0, time.monotonic() + 30
         while idle < 10:
             assert time.monotonic() < end
             await asyncio.sleep(0)
             self.feed.tick()
             self.feed.work() if self.feed.pending else self.loop.poll(0)
-            if self.feed.synced and [result := self.resolves()] != seen[-1:]:
+            if self.feed.synced and [result := (probe or self.resolves)()] != seen[-1:]:
                 seen.append(result)
             is_current = (self.feed.history, self.feed.revision) == (self.store.history, self.store.revision)
             idle = idle + 1 if is_current and self.hub.stats() and not self.feed.pending else 0
@@ -175,3 +179,64 @@ async def test_older_worker_gets_no_overrides(host):
         kinds |= {type(frames.decode_from_node(body)) for body in splitter.push(await reader.read(65536))}
     writer.close()
     assert frames.Overrides not in kinds
+
+
+def addresses(host, name):
+    """Return the last octets of a name's addresses. The third response comes from the cache."""
+    replies = [dnslib.DNSRecord.parse(host.responder.handle_datagram(query_packet(name))) for _ in range(3)]
+    [result] = {"".join(sorted(str(record.rdata)[-1] for record in reply.rr)) for reply in replies}
+    return result
+
+
+async def check_override(host, names, changed, expected):
+    """Check that ``names`` follow an override of the first of two instances, and its end."""
+    before = {addresses(host, name) for name in names}
+    assert before != {expected}
+    for mapping, result in (({KEY: changed and instance_record(changed)}, {expected}), ({}, before)):
+        host.hub.override(mapping)
+        await host.run(lambda: None)
+        assert {addresses(host, name) for name in names} == result
+
+
+@pytest.fixture(params=[0, service.PACKED_INSTANCES_MAX], ids=["resident", "packed"])
+def _both_forms(request, monkeypatch):
+    monkeypatch.setattr(service, "PACKED_INSTANCES_MAX", request.param)
+
+
+@pytest.mark.usefixtures("_both_forms")
+@pytest.mark.parametrize(
+    ("query", "stored", "changed", "expected"),
+    [
+        ({}, FAILED, LIVE, "12"),
+        ({}, LIVE, None, "2"),
+        ({"tags": ["v1"]}, LIVE, replace(LIVE, tags=("v2",)), "2"),
+        ({"tags": ["!v2"]}, replace(LIVE, tags=("v2",)), LIVE, "12"),
+        ({"service_meta": {"k": "v"}}, LIVE, replace(LIVE, meta=(("k", "v"),)), "1"),
+    ],
+)
+async def test_prepared_query_follows_an_override(host, query, stored, changed, expected):
+    host.set_store("h1", stored, SECOND)
+    await host.run(lambda: None)
+    for view in Registry(queries={"q": {"service": "web", **query}}).zone().views():
+        for published in view.published.values():
+            host.feed.zone.put_instance(published.spec)
+    await check_override(host, ["q.query.consul"], changed, expected)
+
+
+@pytest.mark.usefixtures("_both_forms")
+@pytest.mark.parametrize(
+    ("policy", "stored", "changed", "expected"),
+    [
+        (Policy(use_priority=True), FAILED, LIVE, "1"),
+        (Policy(use_priority=True), LIVE, None, "2"),
+        (Policy(use_priority=True), LIVE, replace(LIVE, priority=9), "2"),
+        (Policy(use_weight=True), FAILED, LIVE, "12"),
+        (Policy(prefer=("zone",)), LIVE, replace(LIVE, locality="eu/a"), "1"),
+        (Policy(split=(("new", limits.SPLIT_TOTAL),)), LIVE, replace(LIVE, tags=("v1", "new")), "1"),
+    ],
+)
+async def test_selection_policy_follows_an_override(host, policy, stored, changed, expected):
+    host.set_store("h1", stored, SECOND)
+    await host.run(lambda: None)
+    host.feed.zone.put_service(Service("default", "web", policy=policy))
+    await check_override(host, [name for name, rtype in QUESTIONS if rtype == "A"], changed, expected)

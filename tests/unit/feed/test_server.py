@@ -344,6 +344,19 @@ async def test_slow_worker_that_makes_progress_is_not_killed(node, worker, regis
     await until(lambda: node.killed == [first.pid], within_s=30)
 
 
+async def test_repeated_acknowledgment_extends_the_deadline(node, worker, register, until):
+    first = await worker(node.path)
+    await until(lambda: first.has_view() and not node.hub.lagging_workers())
+    [connection], now = node.hub._connections, time.monotonic()
+    first.silent, node.hub._clock = True, lambda: now
+    node.write(register("a"))
+    deadline = connection.next_deadline()
+    now += limits.VISIBLE_TIMEOUT_S / 2
+    first.send(frames.Ack(connection.acked))
+    await until(lambda: connection.next_deadline() > deadline)
+    assert not await node.hub.visible(node.store.revision, 0)
+
+
 async def test_full_view_has_no_deadline_while_worker_reads(node, register, until, monkeypatch):
     """Sending a million instances takes more than half a minute."""
     monkeypatch.setattr(frames, "ITEMS_PER_FRAME", 16)

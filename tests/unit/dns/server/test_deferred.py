@@ -5,16 +5,21 @@ from __future__ import annotations
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.dns.protocol import codes
 from discovery.dns.server import deferred
 from discovery.dns.server.deferred import IndexWaiter
-from discovery.dns.zone import build
+from discovery.dns.zone import build, plan, selector
 from discovery.dns.zone.settings import Settings
-from discovery.model import Instance
+from discovery.model import Instance, Policy, Port, Service
 from harness.fakes.dns_case import Registry, content, instance, query_packet, responder
 
-SETTINGS = Settings(consul_zone="consul", max_answers=1000)
+CLIENT = "10.9.9.9"
+SETTINGS = Settings(consul_zone="consul", max_answers=1000, networks={"a": ("10.9.0.0/16",), "b": ("10.8.0.0/16",)})
+WEB = "web.default.svc.cluster.local"
+ON_NETWORKS = instance("web", "both", "10.9.0.1", "10.8.0.1", networks=("a", "b"))
+POLICIES = [None, Policy(use_priority=True), Policy(prefer=("zone",))]
 STEP = 8
 QUERIES = {
     "tagged": {"service": "web", "tags": ["v1"]},
@@ -45,17 +50,27 @@ class Rig:
         self.registry = Registry(queries=QUERIES).put(*[web(n, n) for n in range(100)], instance("db", "a", "10.1.0.1"))
         self.responder, self.now, self.replies = responder(self.registry, SETTINGS), 0.0, []
         self.waiter = IndexWaiter(self.responder, None, lambda: self.now)
+        self.zone = self.responder.catalog
+
+    def apply(self, spec):
+        self.registry.put(spec)
+        (self.zone.put_service if isinstance(spec, Service) else self.zone.put_instance)(spec)
+
+    def wait_for(self, packet):
+        self.send(packet)
+        while self.waiter.pending:
+            self.waiter.work(0)
 
     def send(self, packet, idle_s=0.0):
-        reply = self.responder.handle_message(packet, "10.9.9.9", idle_s)
-        if reply is None and (reply := self.waiter.handle(packet, "10.9.9.9", self.replies.append, idle_s)) is not None:
+        reply = self.responder.handle_message(packet, CLIENT, idle_s)
+        if reply is None and (reply := self.waiter.handle(packet, CLIENT, self.replies.append, idle_s)) is not None:
             self.responder.dropped -= 1
         if reply:
             self.replies.append(reply)
         return reply
 
     def expected(self, packet):
-        return content(responder(self.registry, SETTINGS).handle_message(packet))
+        return content(responder(self.registry, SETTINGS).handle_message(packet, CLIENT))
 
 
 @pytest.fixture(name="rig")
@@ -88,7 +103,7 @@ def test_first_query_visits_few_instances_per_slice(rig, question, monkeypatch):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_indexes_follow_changes_during_their_build(rig, seed):
-    rng, zone = random.Random(seed), rig.responder.catalog
+    rng, zone = random.Random(seed), rig.zone
     for packet in PACKETS.values():
         rig.send(packet)
     while rig.waiter.pending:
@@ -115,3 +130,114 @@ def test_waiting_queries_are_limited_in_number_and_time(rig, monkeypatch):
     rig.waiter.work(0)
     assert [reply[3] & 0xF for reply in rig.replies] == [codes.SERVFAIL] * 2
     assert not rig.waiter.pending
+
+
+def count_visits(monkeypatch):
+    """Return a set that collects the IDs of the instances whose priority is read, as every index does."""
+    visited, read = set(), Instance.priority.__get__
+    monkeypatch.setattr(Instance, "priority", property(lambda spec: visited.add(spec.id) or read(spec)))
+    return visited
+
+
+def test_first_address_on_a_network_visits_few_instances_per_slice(rig, monkeypatch):
+    zone, packet, visited = rig.zone, query_packet(WEB, edns=4096), count_visits(monkeypatch)
+    rig.apply(ON_NETWORKS)
+    assert len(visited) <= STEP
+    assert rig.send(packet) == b""
+    while not rig.replies:
+        visited.clear()
+        rig.waiter.work(0)
+        assert len(visited) <= STEP
+    assert content(rig.replies[0]) == rig.expected(packet)
+    assert len(content(rig.replies[0])[1]) == len(zone.find(b"default", b"web").addresses.v4) - 1
+
+
+def test_cached_nxdomain_ends_while_a_network_view_is_incomplete(rig):
+    packet = query_packet("new.default.svc.cluster.local")
+    for _ in range(1000):
+        rig.responder.serve([(packet, (CLIENT, 1))])
+    for spec in (*[web(n, n) for n in range(100)], ON_NETWORKS):
+        rig.apply(replace(spec, service="new"))
+    assert rig.responder.serve([(packet, (CLIENT, 1))]) == []
+    assert packet[2:] in rig.responder.postponed
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_network_view_follows_changes_during_its_build(rig, seed):
+    rng, packet = random.Random(seed), query_packet(WEB, edns=4096)
+    for number in range(0, 100, 4):
+        rig.apply(replace(web(number, number), status="not_ready"))
+    rig.apply(ON_NETWORKS)
+    rig.send(packet)
+    while rig.waiter.pending:
+        rig.apply(replace(web(rng.randrange(120), rng.randrange(100)), status=rng.choice(["ready", "not_ready"])))
+        settings = Service("default", "web", publish_not_ready=rng.random() < 0.5, policy=rng.choice(POLICIES))
+        for _ in rig.zone.prepare_service(settings, lambda: True):
+            rig.waiter.work(0)
+        rig.apply(settings)
+        rig.waiter.work(0)
+        assert rig.responder.errors == 0
+    rig.replies.clear()
+    rig.wait_for(packet)
+    assert content(rig.replies[0]) == rig.expected(packet)
+
+
+@pytest.mark.parametrize(
+    ("field", "policy"),
+    [("priority", None), ("priority", Policy(use_priority=True)), ("weight", Policy(use_weight=True))],
+)
+def test_tag_query_fills_few_cells_per_slice(rig, monkeypatch, field, policy):
+    monkeypatch.setattr(selector, "CANDIDATES_PER_LOOKUP", STEP)
+    monkeypatch.setattr(selector, "TAGGED_BYTES_MIN", 0)  # a change must not evict the incomplete pool
+    monkeypatch.setattr(selector, "TAGGED_BYTES_PER_INSTANCE", 0)
+    specs = [replace(web(number, 1), **{field: number}) for number in range(200)]
+    for spec in (*specs, Service("default", "web", policy=policy)):
+        rig.apply(spec)
+    packet, filled, extend = PACKETS[f"v1._tag.{WEB} A"], [], selector._Cell.extend
+    monkeypatch.setattr(selector._Cell, "extend", lambda cell, some: filled.extend(some) or extend(cell, some))
+    assert rig.send(packet) == b""
+    for spec in specs:
+        rig.apply(replace(spec, addresses=(spec.addresses[0].replace("10.", "11.", 1),)))
+        filled.clear()
+        rig.waiter.work(0)
+        assert len(filled) <= STEP
+        if rig.replies:
+            break
+    assert content(rig.replies[0]) == rig.expected(packet)
+
+
+@pytest.mark.parametrize("policy", POLICIES)
+@pytest.mark.parametrize("seed", range(3))
+def test_plan_has_only_the_best_of_many_priorities(monkeypatch, policy, seed):
+    rng, settings, parts = random.Random(seed), Settings(max_answers=4), []
+    specs = [
+        instance(
+            "web", f"w{n}", f"10.0.0.{n // 2}" if n < 300 else f"fd00::{n}", priority=n, tags=("v1",),
+            ports={"http" if n % 50 else "dns": 80}, dns_ttl=1 if n == 250 else None,
+        )
+        for n in rng.sample(range(400), 400)
+    ]  # fmt: skip
+    registry = Registry().put(*specs, Service("default", "web", policy=policy))
+    server = responder(registry, settings)
+    packets = [query_packet(f"v1._tag.{WEB}", rtype) for rtype in ("A", "AAAA", "SRV")]
+    packets.append(query_packet(f"_dns._tcp.v1._tag.{WEB}", "SRV"))
+    server.handle_message(packets[0])
+    for spec in specs[:100]:
+        server.catalog.drop_instance("default", "web", spec.id)
+        del registry.specs["default", "web", spec.id]
+    monkeypatch.setattr(selector, "Part", lambda *fields: parts.append(fields) or plan.Part(*fields))
+    actual = [content(server.handle_message(packet)) for packet in packets]
+    assert 0 < len(parts) < 80
+    monkeypatch.setattr(selector, "MANY_CELLS", 1000)
+    assert actual == [content(responder(registry, settings).handle_message(packet)) for packet in packets]
+
+
+def test_first_unnamed_port_visits_no_other_instance(rig, monkeypatch):
+    for number in range(100):
+        rig.apply(replace(web(number, number), ports=(Port("http", 80),), priority=number % 3, dns_ttl=number + 1))
+    visited = count_visits(monkeypatch)
+    rig.apply(instance("web", "plain", "10.2.0.1", ports={"": 80}))
+    assert visited == {"plain"}
+    rig.apply(web(0, 0))
+    packet = query_packet(WEB, "SRV")
+    assert content(rig.send(packet)) == rig.expected(packet)

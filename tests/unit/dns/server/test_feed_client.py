@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 
 import dnslib
@@ -459,3 +460,33 @@ def test_older_node_ends_the_overrides_of_its_predecessor(rig: Rig, start: list[
     rig.connect()
     rig.send(*start)
     assert rig.addresses() == {"10.0.0.1"}
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+@pytest.mark.parametrize("publishes", [False, True])
+def test_publish_not_ready_moves_few_instances_per_slice(rig, publishes, is_interrupted):
+    specs = [instance("web", f"w{n}", f"10.0.1.{n}", status="not_ready") for n in range(100)]
+    settings = service_record(Service("default", "web", publish_not_ready=True))
+    change = frames.PutService(settings) if publishes else frames.DropService("default", "web")
+    rig.connect()
+    rig.sync(WEB, *map(instance_record, specs))
+    zone = rig.feed.zone
+    if not publishes:
+        zone.put_service(settings.spec)
+    published = zone.find(b"default", b"web").published
+    counts, rig.clock.per_reading = [len(published)], 0.001
+    rig.send(frames.Changes(11, 11, (change,)))
+    assert rig.node.receive(frames.Ack).revision == 10, "the node must see progress"
+    counts.append(len(published))
+    if is_interrupted:
+        rig.feed._disconnect("test")
+        rig.clock.now += 1
+        rig.connect()
+        rig.send(frames.Resume("h", 10), frames.Changes(11, 11, (change,)))
+    while rig.feed.pending:
+        counts.append(len(published))
+        rig.feed.work()
+        rig.node.receive(frames.Ack)
+    assert max(abs(after - before) for before, after in pairwise(counts)) <= 10
+    assert (rig.feed.revision, len(published)) == (11, 101 if publishes else 1)
+    assert (zone.ptr_names(bytes([10, 0, 1, 99])) is not None) == publishes
