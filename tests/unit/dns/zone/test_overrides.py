@@ -59,3 +59,25 @@ def test_queries_follow_overrides_and_transfers_follow_the_store(packed_max, ste
         for serial in range(1, zone.serial):
             delta = rows(transfer.ixfr(zone, TRANSFER_ORIGIN, serial))
             assert delta == rows(transfer.ixfr(plain, TRANSFER_ORIGIN, serial))
+
+
+@pytest.mark.parametrize("publishes", [False, True])
+def test_transfers_are_consistent_while_publish_not_ready_changes(monkeypatch, publishes):
+    def transfers(packed_max):
+        monkeypatch.setattr(service, "PACKED_INSTANCES_MAX", packed_max)
+        zone = make_zone()
+        zone.put_service(Service("default", "web", publish_not_ready=not publishes))
+        for number, id in enumerate("abc"):
+            zone.put_instance(instance("web", id, f"10.0.0.{number}", status="not_ready"))
+        zone.override(("default", "web", "a"), instance("web", "a", "10.0.0.9", status="not_ready"))
+        zone.serial += 1
+        before = rows(transfer.axfr(zone, TRANSFER_ORIGIN))
+        zone.set_service("default", "web", Service("default", "web", publish_not_ready=publishes))
+        for _ in zone.republish():
+            assert rows(transfer.axfr(zone, TRANSFER_ORIGIN)) == before
+        zone.serial += 1
+        after = rows(transfer.axfr(zone, TRANSFER_ORIGIN))
+        assert after != before
+        return after, rows(transfer.ixfr(zone, TRANSFER_ORIGIN, zone.serial - 1))
+
+    assert transfers(0) == transfers(10)
