@@ -21,7 +21,7 @@ from discovery.core.agents import AgentInfo
 from discovery.core.health import CheckStatus
 from discovery.definitions.record import HostRecord
 from discovery.definitions.record_file import RecordFile
-from discovery.errors import RegistryError
+from discovery.errors import NotApplied, RegistryError
 from discovery.model import Group, InstanceRecord, Lease
 from discovery.registry.waiters import ChangeNotifier
 from discovery.security import tokens
@@ -308,7 +308,7 @@ class Host:
 
     def is_withdrawn(self, name: Name) -> bool:
         """Return whether the agent has accepted a deregistration that the registry still lacks."""
-        return any(correction.name == name for correction in self.record.removals())
+        return self.record.is_withdrawn(name)
 
     def knows_token(self, name: Name, token: str) -> bool:
         """Return whether the cluster last accepted this token for an entry. A node has checked the token itself."""
@@ -335,6 +335,13 @@ class Host:
             self._requests[name] -= 1
             if not self._requests[name]:
                 del self._requests[name]
+
+    async def finish_removal(self, name: Name) -> None:
+        """Wait until the registry has an accepted deregistration, ahead of a registration. Raises NotApplied."""
+        if self.record.is_withdrawn(name):
+            await self._wait_for_delivery(lambda: not self.record.is_withdrawn(name), during_cut=True)
+        if self.record.is_withdrawn(name):
+            raise NotApplied(f"this agent has not delivered the earlier deregistration of {name} yet; retry")
 
     def _accept_token(self, name: Name, token: str) -> None:
         has_room = name in self.record.items or len(self._tokens) < 2 * limits.HOST_ENTRIES_MAX

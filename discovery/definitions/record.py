@@ -411,6 +411,10 @@ class HostRecord:
             for check in item.entry.checks
         )
 
+    def is_withdrawn(self, name: Name) -> bool:
+        """Return whether the registry still has an entry that the host has removed."""
+        return name in self._removed and self._removed[name].pending
+
     def removals(self) -> list[Correction]:
         """Return the corrections that remove entries. They need no current store."""
         pending = ((name, removal) for name, removal in self._removed.items() if removal.pending)
@@ -437,7 +441,7 @@ class HostRecord:
         """Return false if a client has changed an entry since its correction was decided."""
         name, item = correction.name, self.items.get(correction.name)
         if correction.action == "remove":
-            return name in self._removed and self._removed[name].pending
+            return self.is_withdrawn(name)
         if item is None or (correction.action == "restore" and item.is_inherited != correction.is_inherited):
             return False
         reported = (check for check in correction.entry.checks if check.kind == "ttl" and check.id in item.results)

@@ -233,9 +233,12 @@ class CatalogPlan:
     def distrust_checks(self, name: str, *, has_rebooted: bool) -> None:
         """Make the checks that an agent's host maintains critical, as far as they fit, until they have a new result.
 
-        An instance that the eviction brake has kept ready stays so, unless the host has rebooted.
+        An instance that the eviction brake has kept ready stays so, unless the host has rebooted. A result that has
+        arrived since the agent's failure is new.
         """
         stored = CatalogView(Plan(self.plan.store))  # checks that stay as they are must not fill the plan with guards
+        liveness = stored.check(name, agents.LIVENESS_CHECK)
+        failed_at = liveness.modify if liveness and liveness.status == "critical" else self.plan.store.revision
         services = ((record.label, instance_of(record)) for record in stored.services_of(name) if record.local)
         for location in (("", name), *services):
             instance = self.plan.store.instance(names.NAMESPACE, *location)
@@ -244,7 +247,8 @@ class CatalogPlan:
             for check in stored.checks_of(*location):
                 if self.plan.full or len(self.instances.affected) >= NODE_SERVICES_PER_PLAN:
                     return
-                if is_maintained_by(check, name) and stored.current(check).status != "critical":
+                is_old = check.modify <= failed_at and is_maintained_by(check, name)
+                if is_old and stored.current(check).status != "critical":
                     self.plan.key(key_of(check))
                     self._write_check(replace(check, status="critical", output=UNPROVEN, lease=0))
 
