@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from discovery.core import health
 from discovery.dns.zone import build, packing
 from discovery.dns.zone.budget import IndexBudget
 from discovery.dns.zone.instance import (
@@ -67,8 +68,7 @@ _ITEM_BYTES: Final = 400  # an address, port, tag or metadata pair of an instanc
 
 def is_published(spec: Instance, settings: Service | None) -> bool:
     """Return whether an instance of a service with these settings appears in DNS."""
-    status = spec.status
-    return status == "ready" or (status == "not_ready" and settings is not None and settings.publish_not_ready)
+    return health.is_published(spec.status, settings is not None and settings.publish_not_ready)
 
 
 def publishes_not_ready(settings: Service | None) -> bool:
