@@ -13,7 +13,7 @@ from discovery.definitions.record import HostRecord
 from discovery.store import Store
 from harness.fleet.model import Action, Kind
 from harness.fleet.plan import EDGES, NODES, Fault, FaultKind, Operation, Plan, Round
-from harness.sim.agents import AgentSimulation, main, simulate
+from harness.sim.agents import AgentSimulation
 from harness.sim.invariants import Violation
 
 CHUNK = 10
@@ -32,15 +32,23 @@ def run_round(kind, fault, *, early=(), late=()):
     return AgentSimulation(1, plan).run()
 
 
-@pytest.mark.parametrize("seed", [5, 12])
+def run_command(*arguments, **environment):
+    """Return the output of the simulator in a process of its own, which fixes its string hashes."""
+    command = [sys.executable, "-m", "harness.sim.agents", *arguments]
+    result = subprocess.run(command, env=os.environ | environment, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+@pytest.mark.parametrize("seed", ["5", "12"])
 def test_hosts_agree_with_the_model_after_every_fault(seed):
-    assert simulate(seed, rounds=2).corrections > 0
+    assert "to match this host" in run_command("--seeds", seed, "--rounds", "2", "--verbose")
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("first", range(1, 101, CHUNK))
 def test_hosts_agree_with_the_model_in_many_seeds(first):
-    assert main(["--seeds", f"{first}..{first + CHUNK - 1}"]) == 0
+    assert "FAILED" not in run_command("--seeds", f"{first}..{first + CHUNK - 1}")
 
 
 def test_seed_reproduces_the_run():
@@ -49,8 +57,7 @@ def test_seed_reproduces_the_run():
 
 @pytest.mark.long
 def test_seed_reproduces_the_run_in_a_process_with_other_string_hashes():
-    command = [sys.executable, "-m", "harness.sim.agents", "--seeds", "5", "--verbose"]
-    first, second = (subprocess.check_output(command, env={**os.environ, "PYTHONHASHSEED": n}) for n in "12")
+    first, second = (run_command("--seeds", "5", "--verbose", PYTHONHASHSEED=n) for n in "12")
     assert first == second
 
 
@@ -60,7 +67,7 @@ def test_seed_reproduces_the_run_in_a_process_with_other_string_hashes():
 def test_mutant_that_ignores_departures_is_caught(monkeypatch):
     run_round(Kind.HEARTBEAT, FaultKind.CUT, late=[Action.REMOVE])
     monkeypatch.setattr(Store, "departure", lambda self, spec: None)
-    with pytest.raises(Violation, match="reappeared|must not be registered"):
+    with pytest.raises(Violation, match=r"reappeared|must not be registered"):
         run_round(Kind.HEARTBEAT, FaultKind.CUT, late=[Action.REMOVE])
 
 

@@ -9,7 +9,7 @@ checked against :mod:`harness.fleet.model`:
 - A host that is cut off follows its own checks, and keeps publishing its live entries across the link's return.
 - No agent logs an error.
 
-The same seed on the same commit reproduces a run exactly. ``--verbose`` prints its journal with the agents' logs.
+This command reproduces a seed exactly on the same commit. ``--verbose`` prints its journal with the agents' logs.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import argparse
 import asyncio
 import hashlib
 import logging
+import os
 import random
 import sys
 import threading
@@ -399,11 +400,6 @@ def _simulated_system(simulation: AgentSimulation) -> Iterator[None]:
         yield
 
 
-def simulate(seed: int, rounds: int = ROUNDS) -> Report:
-    """Run the generated plan of a seed. Raises :class:`Violation`."""
-    return AgentSimulation(seed, generate(seed, rounds)).run()
-
-
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the seeds. Return 1 if any of them fails."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -434,4 +430,6 @@ def _run_seed(seed: int, rounds: int, verbose: bool) -> bool:
 
 
 if __name__ == "__main__":
+    if os.environ.get("PYTHONHASHSEED") != "0":  # the order in which the daemon iterates over sets affects the timing
+        os.execve(sys.executable, sys.orig_argv, {**os.environ, "PYTHONHASHSEED": "0"})  # noqa: S606
     sys.exit(main())
