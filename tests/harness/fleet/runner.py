@@ -140,13 +140,16 @@ class Fleet:
         first = self.hosts[NAMES[0]]
         if missing := set(NAMES) - views.live_agents(first):
             return [f"the agents {sorted(missing)} are not alive"]
-        quick = views.native_view(first)
+        quick = views.native_view(first, strong=True)
         if self._history and quick.position[0] != self._history:
             return [f"{first} has not loaded the restored state"]
         if found := views.differences(self.model, {first.name: quick}, leases, expired=expired):
             return found  # one read is enough while the fleet is still converging
         shown = {host.name: views.full_view(host, self.services) for host in self.site}
-        return views.differences(self.model, shown, leases, expired=expired)
+        history, revision = quick.position
+        behind = [name for name, view in shown.items() if view.position[0] != history or view.position[1] < revision]
+        lagging = [f"{name} has not reached revision {revision} of history {history}" for name in behind]
+        return lagging + views.differences(self.model, shown, leases, expired=expired)
 
     def _wait(self, what: str, problems: Callable[[], Sequence[str]]) -> None:
         """Wait until there are no ``problems``. Fail at once after a violation."""

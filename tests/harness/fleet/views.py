@@ -66,9 +66,9 @@ class View:
     leases: dict[str, str] = field(default_factory=dict)
 
 
-def native_view(host: Host) -> View:
+def native_view(host: Host, *, strong: bool = False) -> View:
     """Return what a host shows through the native API."""
-    body, headers = read(host, "/api/v1/instances")
+    body, headers = read(host, "/api/v1/instances" + "?consistency=strong" * strong)
     instances = {item["addresses"][0]: item for item in body["instances"] if item["namespace"] == "default"}
     return View(
         (headers["x-registry-history"], body["revision"]),
@@ -102,8 +102,6 @@ def differences(model: Model, views: Mapping[str, View], leases: Mapping[str, st
         shown = {view.leases[entry.address] for view in views.values() if entry.address in view.leases}
         if entry.alive and entry.kind not in CONSUL and shown - {leases[entry.id]}:
             lines.append(f"{entry.id} must have the lease {leases[entry.id]!r}, but has {sorted(shown)}")
-    if len(positions := {view.position for view in views.values()}) > 1:
-        lines.append(f"the hosts are at different revisions: {sorted(positions)}")
     return lines
 
 
