@@ -105,6 +105,7 @@ coverage: $(STAMP)
 simulate: $(STAMP)
 	$(BIN)/python -m harness.sim.runner --nodes 3 --seeds $(SEEDS)
 	$(BIN)/python -m harness.sim.runner --nodes 5 --seeds $(SEEDS)
+	$(BIN)/python -m harness.sim.agents --seeds $(SEEDS)
 
 bench: $(STAMP) $(CLIENTS)/bin/consul
 	@tests/install-packages bench
