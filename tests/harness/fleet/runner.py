@@ -307,7 +307,8 @@ class Fleet:
 
     def _await_rivals(self, pairs: Sequence[tuple[Contender, Contender]], faults: Sequence[Fault]) -> None:
         failed = {fault.host for fault in faults if fault.kind is not FaultKind.LINK}
-        rivals = [rival for holder, rival in pairs if holder.host.name in failed]
+        peers = {fault.peer for fault in faults}  # a node cannot write if its broken link leads to the leader
+        rivals = [rival for holder, rival in pairs if holder.host.name in failed and rival.host.name not in peers]
         self._wait("these locks to change hands", lambda: [rival.key for rival in rivals if not rival.acquired])
         self._check_locks(pairs)
 
