@@ -1,0 +1,169 @@
+"""An agent's record, its reconciler and the API together, with a clock that the test advances."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from discovery.api.consul.backend import agent_membership
+from discovery.api.consul.backend.catalog_writer import CatalogWriter
+from discovery.checks.allowlist import Allowlist
+from discovery.checks.scripts import Scripts
+from discovery.command import Evict
+from discovery.core.agents import AgentInfo, liveness_key
+from discovery.definitions import host as host_module
+from discovery.definitions.host import Host
+from discovery.definitions.reconciler import Reconciler
+from discovery.definitions.record_file import FILE, RecordFile
+from discovery.errors import NotApplied
+from discovery.node.local_services import NodeTransport
+
+REGISTER = "/v1/agent/service/register"
+WEB = {"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}}
+DB = "/api/v1/namespaces/default/services/db/instances/db"
+
+
+class Agent:
+    """The agent of the node that serves ``registry``."""
+
+    def __init__(self, registry: Any, folder: Path) -> None:
+        self.registry, self.now, self.overrides = registry, 0.0, {}
+        self.host = Host(RecordFile(folder, "n1", "boot"), registry, self._override, clock=lambda: self.now)
+        self.info = self.host.identify(AgentInfo("n1", "10.0.0.1"))
+        self.reconciler = Reconciler(None, self.host, NodeTransport(registry, self.info, Allowlist(), None), Scripts())
+        self.client: Any = None
+
+    def _override(self, overrides: Any) -> None:
+        self.overrides = {key[1]: record and record.spec.status for key, record in overrides.items()}
+
+    async def put(self, path: str, body: object = None) -> int:
+        return (await self.client.request("PUT", path, body)).status
+
+    def status(self, service: str) -> str | None:
+        record = self.registry.store.instance("default", service, service)
+        return record and record.spec.status
+
+    async def run_for(self, seconds: int) -> None:
+        for _ in range(seconds):
+            self.now += 1
+            await self.reconciler.reconcile(self.now)
+
+    def cut(self) -> None:
+        self.registry.stale_ms, self.registry.failure = 5_000, NotApplied("no leader")
+        self.host.record.lose_contact(self.now)
+
+    def heal(self) -> None:
+        self.registry.stale_ms, self.registry.failure = 0, None
+
+    async def expire(self, lease: int) -> None:
+        failure, self.registry.failure = self.registry.failure, None
+        await self.registry.write(Evict(1, ((lease, self.registry.store.lease(lease).version, None),)))
+        key = agent_membership.check_key("n1")
+        await CatalogWriter(self.registry, "").run(lambda catalog: catalog.expire(key))
+        self.registry.failure = failure
+
+    async def register(self) -> None:
+        await agent_membership.register(self.registry, self.info, "n1")
+
+
+@pytest.fixture
+async def agent(registry: Any, node: Any, agent_scope: None, tmp_path: Path, monkeypatch: Any) -> AsyncIterator[Agent]:
+    monkeypatch.setattr(host_module, "DELIVERY_WAIT_S", 0)
+    agent = Agent(registry, tmp_path)
+    async with node(registry, agent=agent.info, host=agent.host) as agent.client:
+        await agent.register()
+        await agent.run_for(3)
+        yield agent
+
+
+async def register_lease(agent: Agent) -> int:
+    assert await agent.put(DB, {"address": "10.0.0.1", "ttl": 10}) == 201
+    return agent.registry.store.instance("default", "db", "db").lease
+
+
+@pytest.mark.parametrize(("silent_s", "status"), [(9, "ready"), (11, None)])
+async def test_lease_returns_only_if_its_client_tried_within_the_ttl(agent: Agent, silent_s: int, status: Any) -> None:
+    lease = await register_lease(agent)
+    agent.cut()
+    assert await agent.put(f"{DB}/heartbeat") == 503
+    await agent.expire(lease)
+    await agent.run_for(silent_s - 1)
+    agent.heal()
+    await agent.run_for(5)
+    assert agent.status("db") == status
+    assert await agent.put(f"{DB}/heartbeat?lease={lease:016x}") == (200 if status else 404)
+
+
+async def test_lease_that_expires_in_contact_is_not_revived_by_a_late_heartbeat(agent: Agent) -> None:
+    await agent.expire(await register_lease(agent))
+    assert await agent.put(f"{DB}/heartbeat") == 404
+    await agent.run_for(2)
+    assert agent.status("db") is None
+
+
+async def test_lease_that_expires_just_after_the_cut_returns(agent: Agent) -> None:
+    lease = await register_lease(agent)
+    agent.cut()
+    assert await agent.put(f"{DB}/heartbeat") == 503
+    agent.heal()
+    await agent.run_for(1)
+    await agent.expire(lease)
+    await agent.run_for(1)
+    assert agent.status("db") == "ready"
+
+
+async def test_agent_stops_renewing_while_it_cannot_report_a_failure(agent: Agent) -> None:
+    await agent.put(REGISTER, WEB)
+    agent.cut()
+    assert (await agent.put("/v1/agent/check/pass/service:web"), agent.host.may_stay_alive()) == (200, True)
+    assert (await agent.put("/v1/agent/check/fail/service:web"), agent.host.may_stay_alive()) == (200, False)
+    assert (agent.overrides, agent.status("web")) == ({"web": "not_ready"}, "ready")
+    agent.heal()
+    await agent.run_for(2)
+    assert (agent.overrides, agent.status("web"), agent.host.may_stay_alive()) == ({}, "not_ready", True)
+
+
+async def test_registration_follows_an_accepted_deregistration(agent: Agent) -> None:
+    await agent.put(REGISTER, WEB)
+    agent.cut()
+    assert await agent.put("/v1/agent/service/deregister/web") == 200
+    agent.heal()
+    assert await agent.put(REGISTER, {"Name": "web"}) == 503
+    await agent.run_for(1)
+    assert await agent.put(REGISTER, {"Name": "web"}) == 200
+    await agent.run_for(2)
+    assert (agent.status("web"), (await agent.client.request("GET", "/v1/agent/checks")).json) == ("ready", {})
+
+
+async def test_returning_agent_distrusts_only_results_from_before_its_failure(agent: Agent) -> None:
+    await agent.put(REGISTER, WEB)
+    await agent.expire(agent.registry.store.key(liveness_key("n1")).lease)
+    assert await agent.put(REGISTER, WEB | {"Name": "new"}) == 200
+    await agent.register()
+    assert (agent.status("web"), agent.status("new")) == ("not_ready", "ready")
+    await agent.run_for(1)
+    assert agent.status("web") == "ready", "the agent kept running, so its last result counts"
+
+
+async def test_restore_does_not_revive_a_service_in_the_dns_of_a_cut_host(agent: Agent) -> None:
+    await agent.put(REGISTER, WEB)
+    backup = (await agent.client.request("GET", "/api/v1/snapshot")).body
+    await agent.put("/v1/agent/service/deregister/web")
+    assert await agent.put("/api/v1/snapshot?force=true", backup) == 200
+    agent.host.replaced()
+    assert (agent.status("web"), agent.overrides) == ("ready", {"web": None})
+    await agent.run_for(2)
+    assert (agent.status("web"), agent.overrides) == (None, {})
+
+
+@pytest.mark.parametrize("content", [b"", b"{", b'{"format": 2}', b"\xff"])
+async def test_unreadable_record_removes_nothing(agent: Agent, tmp_path: Path, content: bytes) -> None:
+    await agent.put(REGISTER, WEB)
+    (tmp_path / FILE).write_bytes(content)
+    restarted = Agent(agent.registry, tmp_path)
+    await restarted.register()
+    await restarted.run_for(2)
+    assert (restarted.status("web"), [*restarted.host.record.items]) == ("ready", [("service", "web")])
