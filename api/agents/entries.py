@@ -13,6 +13,7 @@ import msgspec
 
 from discovery.api.consul.protocol import names, records
 from discovery.api.consul.protocol.records import LIVENESS, MAINTENANCE, CheckRecord, ServiceRecord
+from discovery.core.agents import is_loopback
 from discovery.model import OWN_SERVICE, Instance, InstanceRecord
 from discovery.store import Store
 
@@ -45,12 +46,14 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     Args:
         instance: ``None`` for a node check.
         ttl_ms: the TTL of the instance's lease, if it has that to itself.
+        probes_host: a check of the native instance has its target on the agent's host.
     """
 
     instance: InstanceRecord | None = None
     ttl_ms: int = 0
     service: ServiceRecord | None = None
     checks: tuple[CheckRecord, ...] = ()
+    probes_host: bool = False
 
     @property
     def created(self) -> int:
@@ -90,7 +93,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
             return False
         if spec.checks is not None and spec.checks.node != agent:
             return False
-        return self.ttl_ms > 0 if self.instance.lease else spec.checks is not None and spec.checks.local
+        return self.ttl_ms > 0 if self.instance.lease else self.probes_host
 
 
 class Correction(msgspec.Struct, frozen=True):
@@ -123,7 +126,9 @@ def read(store: Store, agent: str, name: Name) -> Entry | None:
     if name.kind == "instance":
         namespace, service, id = [*name.id.split("/", 2), "", ""][:3]
         record = store.instance(namespace, service, id)
-        return None if record is None else Entry(record, _own_ttl_ms(store, record.lease))
+        if record is None:
+            return None
+        return Entry(record, _own_ttl_ms(store, record.lease), probes_host=_probes_host(store, agent, record.spec))
     for node in (agent, names.CLUSTER_NODE):
         found = records.service_by_id(store.key, names.service_id_key(node, name.id))
         if found is not None and (record := store.instance(names.NAMESPACE, found.label, records.instance_of(found))):
@@ -134,6 +139,15 @@ def read(store: Store, agent: str, name: Name) -> Entry | None:
 def _own_ttl_ms(store: Store, lease: int) -> int:
     terms = store.lease_terms().get(lease)
     return terms.ttl_ms if terms is not None and terms.implicit and store.lease_weight(lease) == 1 else 0
+
+
+def _probes_host(store: Store, agent: str, spec: Instance) -> bool:
+    """Return whether a check probes the agent's host. A node marks it as ``local`` only if no other node may."""
+    if spec.checks is None or spec.checks.local:
+        return spec.checks is not None
+    node = records.node_named(agent, store.key(names.key(names.NODES, agent)))
+    targets = {check.target or spec.addresses[check.place] for check in spec.checks.items if check.alias is None}
+    return (node is not None and node.address in targets) or any(map(is_loopback, targets))
 
 
 def checks_of(store: Store, label: str, instance: str) -> tuple[CheckRecord, ...]:

@@ -37,6 +37,11 @@ def is_locality(text: str) -> bool:
     return all(map(is_label, text.split("/", 1)))
 
 
+def is_loopback(address: str) -> bool:
+    """Return whether a canonical address or host name refers to the host that uses it."""
+    return address.startswith("127.") or address in ("::1", "localhost")
+
+
 class AgentInfo(msgspec.Struct, frozen=True):
     """The description that an agent registers.
 

@@ -14,7 +14,7 @@ from discovery.api.consul.backend.catalog_writer import CatalogWriter, Registry
 from discovery.api.consul.protocol import names
 from discovery.api.consul.protocol.records import NodeRecord, encode, node_named
 from discovery.core import feature_levels, placement, validation
-from discovery.core.agents import LIVENESS_CHECK, TTL_MS, AgentInfo, liveness_key
+from discovery.core.agents import LIVENESS_CHECK, TTL_MS, AgentInfo, is_loopback, liveness_key
 from discovery.errors import Conflict, NotFound
 from discovery.lease.leadership import require_level
 from discovery.store import Store
@@ -89,8 +89,7 @@ def refusal(node: NodeRecord, holder: NodeRecord | None, *, alive: bool, members
 
 def _is_same_host(node: NodeRecord, holder: NodeRecord) -> bool:
     """Return whether two agents run on one host. Every host has a loopback address, so that proves nothing."""
-    is_loopback = node.address.startswith("127.") or node.address in ("::1", "localhost")
-    return holder.id in ("", node.id) or (holder.address == node.address and not is_loopback)
+    return holder.id in ("", node.id) or (holder.address == node.address and not is_loopback(node.address))
 
 
 def _is_at_limit(store: Store) -> bool:

@@ -73,7 +73,7 @@ class Agent:
 async def agent(registry: Any, node: Any, agent_scope: None, tmp_path: Path, monkeypatch: Any) -> AsyncIterator[Agent]:
     monkeypatch.setattr(host_module, "DELIVERY_WAIT_S", 0)
     agent = Agent(registry, tmp_path)
-    async with node(registry, agent=agent.info, host=agent.host) as agent.client:
+    async with node(registry, agent=agent.info, allowed=Allowlist(["10.0.0.0/8"]), host=agent.host) as agent.client:
         await agent.register()
         await agent.run_for(3)
         yield agent
@@ -157,6 +157,17 @@ async def test_restore_does_not_revive_a_service_in_the_dns_of_a_cut_host(agent:
     assert (agent.status("web"), agent.overrides) == ("ready", {"web": None})
     await agent.run_for(2)
     assert (agent.status("web"), agent.overrides) == (None, {})
+
+
+@pytest.mark.parametrize(("address", "overrides"), [("10.0.0.1", {"db": "not_ready"}), ("10.2.0.9", {})])
+async def test_permanent_instance_is_recorded_if_its_check_probes_the_host(
+    agent: Agent, address: str, overrides: object
+) -> None:
+    assert await agent.put(DB, {"address": address, "port": 80, "checks": [{"type": "tcp"}]}) == 201
+    agent.cut()
+    agent.host.probed(("default", "db", "db"), "critical")
+    agent.host.replaced()
+    assert agent.overrides == overrides
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b'{"format": 2}', b"\xff"])
