@@ -118,7 +118,8 @@ def test_toml_examples_are_valid_configurations(page: Path, tmp_path: Path) -> N
     (tmp_path / "db.lab").write_text("".join(blocks(page, "zone")))
     for number, block in enumerate(blocks(page, "toml")):
         if block.startswith("# drill.toml"):
-            assert plan.parse(block).actions("n1")
+            parsed = plan.parse(block)
+            assert parsed.actions("n1") or parsed.edge
             continue
         if "[[services]]" in block:
             assert toml_format.convert(block)["services"]

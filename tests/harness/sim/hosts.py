@@ -10,7 +10,6 @@ import asyncio
 import os
 import uuid
 from collections.abc import Callable, Coroutine
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -42,7 +41,7 @@ from discovery.edge.agent import ClusterClient
 from discovery.edge.feed_client import FeedClient
 from discovery.edge.local_services import EdgeTransport
 from discovery.edge.replica import Replica
-from discovery.errors import NotApplied, OutcomeUnknown
+from discovery.errors import NotApplied
 from discovery.feed import edge_frames
 from discovery.feed.server import FeedHub
 from discovery.lease.leadership import BackgroundTasks
@@ -58,7 +57,7 @@ from harness.sim.event_loop import SimLoop
 from harness.sim.invariants import Invariants
 from harness.sim.node import SimNode
 from harness.sim.probes import ProbedRegistry
-from harness.sim.raft import SimRaft, _resolve
+from harness.sim.raft import SimRaft
 from harness.sim.sockets import PORT, Sockets
 
 ZONE: Final = "cluster.local"
@@ -187,14 +186,6 @@ class _Registry(ProbedRegistry):
 
 
 class _Raft(SimRaft):
-    async def propose(
-        self, command: bytes, timeout_s: float, term: int | None = None, *, send_s: float = float("inf")
-    ) -> Any:
-        """Replicate a command, which may come from an edge."""
-        future = self._calls.create(timeout_s, OutcomeUnknown, "the proposal timed out")
-        self._node.propose(command, partial(_resolve, future), term, timeout_s, send_s)
-        return await self._calls.wait(future)
-
     def status(self) -> RaftStatus:
         """Return the engine's status with the members, among which the checks are assigned."""
         members = [MemberStatus(self._node.name, "", "", "voter", True, 0, None, level=feature_levels.LEVEL)]

@@ -35,9 +35,8 @@ class SimRaft:
         self, command: bytes, timeout_s: float, term: int | None = None, *, send_s: float = math.inf
     ) -> Any:
         """Replicate a command and return its result."""
-        assert send_s == math.inf, "no simulated write comes from an edge"
         future = self._calls.create(timeout_s, OutcomeUnknown, "the proposal timed out")
-        self._node.propose(command, partial(_resolve, future), term, timeout_s)
+        self._node.propose(command, partial(_resolve, future), term, timeout_s, send_s)
         return await self._calls.wait(future)
 
     async def confirm(self) -> int:
