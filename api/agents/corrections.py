@@ -135,7 +135,7 @@ async def _correct_instance(
     if departure == "deregistered":
         return "gone"
     # The store applies an operator's drain of a leased instance by itself, and keeps the given status for its end.
-    hold = None if record.lease and store.is_drained(record.spec) else departure or _known_hold(correction, old)
+    hold = None if record.lease and store.drain(record.spec) else departure or _known_hold(correction, old)
     await registry.write(_registration(record, correction.entry.ttl_ms, hold, old), actor=actor)
     return "done"
 

@@ -1,11 +1,15 @@
 """Set the status of an instance, whichever API registered it.
 
 The status of a Consul service follows from its checks. An operator can only put a hold on it, or take the hold off.
+At the end of a hold, the checks of a native instance decide too.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+from functools import partial
+from typing import Final
 
 from aiohttp import web
 from msgspec.structs import replace
@@ -22,6 +26,9 @@ from discovery.command import Batch, Guards, SetStatus, Written
 from discovery.core import feature_levels, health
 from discovery.errors import NotFound, Overloaded, RegistryError
 
+VERDICT_WAIT_S: Final = 1.0
+VERDICT_POLL_S: Final = 0.02
+
 
 async def put(call: Call) -> web.StreamResponse:
     """Set the status of an instance."""
@@ -29,8 +36,32 @@ async def put(call: Call) -> web.StreamResponse:
     location = requests.names(parameters["namespace"], parameters["service"], parameters["id"])
     command = SetStatus(*location, requests.status_body(call.body), holder=call.lease_option())
     record = await _consul_service(call, command)
-    result = await (call.write(command) if record is None else _set_hold(call, command, record))
-    return await status_response(call, result)
+    if record is not None:
+        return await status_response(call, await _set_hold(call, command, record))
+    write = partial(_resume, call) if await _is_resumed(call, command) else call.write
+    return await status_response(call, await write(command))
+
+
+async def _is_resumed(call: Call, command: SetStatus) -> bool:
+    """Return whether an operator ends the hold of a native instance whose checks then decide its status."""
+    record = call.store.instance(command.namespace, command.service, command.id)
+    if command.holder or command.status != "ready" or record is None or record.spec.checks is None:
+        return False
+    await call.registry.barrier()
+    spec = (call.store.instance(command.namespace, command.service, command.id) or record).spec
+    drain = call.store.drain(spec)
+    return health.hold_of(spec.status) is not None and (drain is None or not health.hold_of(drain.reported))
+
+
+async def _resume(call: Call, command: SetStatus) -> Written:
+    """End a hold with ``not_ready``, and wait briefly for the agent to report that the checks pass."""
+    result = await call.write(replace(command, status="not_ready"))
+    for _ in range(round(VERDICT_WAIT_S / VERDICT_POLL_S)):
+        record = call.store.instance(command.namespace, command.service, command.id)
+        if record is not None and record.spec.status == "ready":
+            return replace(result, revision=record.mod_revision, dns=record.mod_revision, instance=record)
+        await asyncio.sleep(VERDICT_POLL_S)
+    return result
 
 
 async def _consul_service(call: Call, command: SetStatus) -> ServiceRecord | None:

@@ -19,6 +19,7 @@ from discovery.checks.assignment import assigned_node, first_probe_s, next_probe
 from discovery.checks.concurrency import ProbeLimiter
 from discovery.checks.results import OUTPUT_CHARS_MAX, ConsulCheck, ConsulResult, Outcome, Renewal, Report, Status
 from discovery.checks.subjects import CheckedConsul, CheckedInstance, Key, Subject, consul_key
+from discovery.core.health import hold_of
 from discovery.model import Check, InstanceRecord, Verdict
 
 # obsolete queue entries tolerated before the queue is compacted
@@ -83,6 +84,8 @@ class Scheduler:
             self._add(CheckedInstance(record, ttl_ms), now)
             return
         new_lease = record.lease != old.record.lease or ttl_ms != old.ttl_ms
+        if hold_of(old.record.spec.status) and record.spec.status == "not_ready" and old.health:
+            old.unsettled = True  # the end of a hold need not wait for the next probe
         old.record, old.ttl_ms = record, ttl_ms
         if new_lease:
             old.postpone_renewal(now)

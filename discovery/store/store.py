@@ -34,6 +34,7 @@ from discovery.store.snapshot.writer import Snapshot
 from discovery.store.tables.agent_records import lease_agent
 from discovery.store.tables.brakes import policy_of
 from discovery.store.tables.departures import Cause
+from discovery.store.tables.drains import Drain
 from discovery.store.tables.idempotency import is_essential, is_read_only
 from discovery.store.tables.leases import LeaseRecord
 from discovery.store.tables.state import Tables
@@ -245,9 +246,9 @@ class Store:
         """Return how a removed instance departed, if its agent must know. Edges do not have this."""
         return self._tables.departures.cause(spec)
 
-    def is_drained(self, spec: Instance) -> bool:
-        """Return whether an operator's status applies to an instance with a lease, also a lost one."""
-        return (spec.namespace, spec.service, spec.id) in self._tables.drains
+    def drain(self, spec: Instance) -> Drain | None:
+        """Return the operator's status of an instance with a lease, also a lost one. Edges do not have this."""
+        return self._tables.drains.get((spec.namespace, spec.service, spec.id))
 
     def service(self, namespace: str, service: str) -> ServiceRecord | None:
         """Return the service's settings, or ``None``."""

@@ -201,3 +201,17 @@ def test_restore_keeps_what_the_host_did_since_the_backup(tmp_path: Path, role: 
 
         eventually(lambda: state() == ([[], [81], [82]], True, False, ["passing"]), what="the host's state")
         assert is_listed(node, "static"), "a permanent instance is the operator's, so the restore brings it back"
+
+
+def test_checks_decide_at_the_end_of_maintenance(tmp_path: Path, port: socket.socket) -> None:
+    with running_cluster(tmp_path, 1) as (node,):
+        for name, number in (("dead", free_port()), ("live", port.getsockname()[1])):
+            checks = [{"type": "tcp", "interval": "1h"}]
+            assert node.register(name, name, HOST, port=number, status="not_ready", checks=checks).status == 201
+        eventually(lambda: resolves(node, "live"), what="the first probe")
+        for name in ("dead", "live"):
+            assert node.request("PUT", f"{instance(name)}/status", {"status": "maintenance"}).status == 200
+        assert node.request("PUT", f"{instance('dead')}/status", {"status": "ready"}).json()["status"] == "not_ready"
+        assert node.request("PUT", f"{instance('live')}/status", {"status": "ready"}).status == 200
+        eventually(lambda: resolves(node, "live"), what="the result of the last probe")
+        assert not resolves(node, "dead")

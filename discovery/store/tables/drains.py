@@ -49,8 +49,9 @@ class Drains:
         self._retained: dict[InstanceKey, Drain] = {}  # the instance lost its lease; oldest first
         self._retained_by_owner: dict[str, dict[InstanceKey, None]] = {}
 
-    def __contains__(self, key: InstanceKey) -> bool:
-        return key in self._registered or key in self._retained
+    def get(self, key: InstanceKey) -> Drain | None:
+        """Return the drain of an instance, which may have lost its lease."""
+        return self._registered.get(key) or self._retained.get(key)
 
     def rows(self) -> list[Drain]:
         """Return all drains, in an order from which :meth:`put` rebuilds the same table."""
@@ -99,7 +100,7 @@ class Drains:
         """Return the drain that an instance would have after registering with a lease. Changes nothing."""
         spec = command.instance
         key = (spec.namespace, spec.service, spec.id)
-        drain = self._registered.get(key) or self._retained.get(key)
+        drain = self.get(key)
         if drain is None or spec.mirror is not None:
             return None
         if drain.lost_ms is None and command.status_given and not command.holder:
