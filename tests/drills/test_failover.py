@@ -235,11 +235,11 @@ async def _pause(http: aiohttp.ClientSession, cluster: Cluster, writers: Writers
     """Pause the leader for at least ``pause_s`` and return the write gap.
 
     The instance "ghost" sends heartbeats only to the paused leader. They must not be acknowledged after the new leader
-    has evicted it.
+    has evicted it. It has no host, so the leader's agent does not restore it.
     """
     leader = await asyncio.to_thread(cluster.leader)
     ghost = f"{leader.url}/api/v1/namespaces/default/services/ghost/instances/g{number}"
-    async with http.put(ghost, json={"address": "10.9.8.7", "ttl": 2}, timeout=HTTP_TIMEOUT) as response:
+    async with http.put(ghost, json={"address": "10.9.8.7", "ttl": 2, "host": ""}, timeout=HTTP_TIMEOUT) as response:
         assert response.status == 201
     paused_at = time.monotonic()
     leader.signal_processes(signal.SIGSTOP)

@@ -232,6 +232,8 @@ def _replace(
         ctx.put_instance(record, "registered", detail)
     else:
         record = InstanceRecord(spec, lease_id, old.create_revision, revision, old.version + 1)
+        if spec.node != old.spec.node or spec.mirror is not None:  # it moves to another agent, or to a sync
+            ctx.record_departure(old.spec, "deregistered")
         ctx.put_instance(record, "updated", detail)
         if old.lease and old.lease != lease_id:
             ctx.detach(old.lease, spec)

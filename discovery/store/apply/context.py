@@ -130,9 +130,7 @@ class ApplyContext:
         spec = record.spec
         size = self._catalog.remove_instance(record, self.revision)
         self.tables.drains.on_removal((spec.namespace, spec.service, spec.id), kind, self.time_ms)
-        if self.level >= feature_levels.CONVERGENCE and spec.agent and not spec.is_mirrored:
-            agent_failed = liveness_key(spec.agent) not in self.tables.keys.records
-            self.tables.departures.on_removal(spec, kind, agent_failed=agent_failed)
+        self.record_departure(spec, kind)
         if self._ledger.owners:
             self._ledger.remove(("instances", spec.namespace, spec.service), spec.id, size)
             if self._catalog.find(spec.namespace, spec.service) is None:
@@ -142,6 +140,12 @@ class ApplyContext:
         self._changes.append(Change("delete", "instance", spec.namespace, spec.service, spec.id, None, kind))
         self._add_event(kind, spec, last_heartbeat_ms, detail)
         self._touch_dns(spec)
+
+    def record_departure(self, spec: Instance, kind: EventKind) -> None:
+        """Remember that an instance has left its agent."""
+        if self.level >= feature_levels.CONVERGENCE and spec.agent and not spec.is_mirrored:
+            agent_failed = liveness_key(spec.agent) not in self.tables.keys.records
+            self.tables.departures.on_removal(spec, kind, agent_failed=agent_failed)
 
     def _touch_dns(self, spec: Instance) -> None:
         if sites.SEPARATOR in spec.namespace:

@@ -170,6 +170,16 @@ async def test_permanent_instance_is_recorded_if_its_check_probes_the_host(
     assert agent.overrides == overrides
 
 
+async def test_service_that_moves_to_another_agent_is_not_restored(agent: Agent) -> None:
+    await agent.put(REGISTER, WEB | {"Address": "10.0.0.1", "Port": 80})
+    await agent.client.add_edge("e1", "10.0.0.2")
+    remote = agent.client.via("e1", "10.0.0.1", "remote")
+    assert (await remote.request("PUT", REGISTER, WEB | {"Address": "10.0.0.1", "Port": 80})).status == 200
+    await agent.run_for(2)
+    assert [record.spec.node for record in agent.registry.store.instances("default", "web").values()] == ["e1"]
+    assert not agent.host.record.items
+
+
 @pytest.mark.parametrize("content", [b"", b"{", b'{"format": 2}', b"\xff"])
 async def test_unreadable_record_removes_nothing(agent: Agent, tmp_path: Path, content: bytes) -> None:
     await agent.put(REGISTER, WEB)
