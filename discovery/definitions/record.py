@@ -502,9 +502,13 @@ class HostRecord:
 
     def corrected(self, store: Store, correction: Correction, outcome: Outcome | None, sent_s: float) -> None:
         """Take note of the outcome of a correction, which ``store`` shows. ``None`` means that it was refused."""
+        if outcome not in ("changed", "full") and correction.history == self._history:
+            self._conclude(store, correction, outcome, sent_s)
+        if self.in_contact:
+            self._compare(store, correction.name, sent_s)
+
+    def _conclude(self, store: Store, correction: Correction, outcome: Outcome | None, sent_s: float) -> None:
         name, item = correction.name, self.items.get(correction.name)
-        if outcome in ("changed", "full") or correction.history != self._history:
-            return
         if correction.action == "remove":
             if (removal := self._removed.get(name)) is not None:
                 self._set_removal(name, replace(removal, pending=False) if outcome else None)
@@ -521,8 +525,6 @@ class HostRecord:
             if correction.action == "restore" and (stored := entries.read(store, self.agent, name)):
                 self._mirror(name, stored, sent_s)
             self.version += 1
-        if self.in_contact:
-            self._compare(store, name, sent_s)
 
     def request_probes(self, prove: Callable[[Key], bool]) -> None:
         """Call ``prove`` for the active checks that need a new probe. It returns whether that is under way."""

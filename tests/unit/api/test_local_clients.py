@@ -12,7 +12,7 @@ from discovery.api.consul.backend import agent_membership
 from discovery.api.consul.backend.catalog_writer import CatalogWriter
 from discovery.checks.allowlist import Allowlist
 from discovery.checks.scripts import Scripts
-from discovery.command import Evict
+from discovery.command import Deregister, Evict
 from discovery.core.agents import AgentInfo, liveness_key
 from discovery.definitions import host as host_module
 from discovery.definitions.host import Host
@@ -178,6 +178,14 @@ async def test_service_that_moves_to_another_agent_is_not_restored(agent: Agent)
     await agent.run_for(2)
     assert [record.spec.node for record in agent.registry.store.instances("default", "web").values()] == ["e1"]
     assert not agent.host.record.items
+
+
+async def test_deregistration_of_a_service_that_awaits_its_restoration_completes(agent: Agent) -> None:
+    await agent.put(REGISTER, WEB)
+    await agent.registry.write(Deregister("default", "web", "web", reason="check_failed"))
+    assert await agent.put("/v1/agent/service/deregister/web") == 200
+    await agent.run_for(2)
+    assert (agent.status("web"), await agent.put(REGISTER, WEB)) == (None, 200)
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b'{"format": 2}', b"\xff"])
