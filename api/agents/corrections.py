@@ -217,7 +217,7 @@ def _restore_service(
     assert entry.instance is not None
     spec = entry.instance.spec
     departure = None if stored else catalog.plan.store.departure(spec)
-    if departure == "deregistered":
+    if departure == "deregistered" or (not stored and catalog.is_deregistered(service.node, service.id, entry.created)):
         return "gone"
     service = replace(service, origin=agent.agent_address, file_agent="")
     checks = tuple(

@@ -327,6 +327,7 @@ async def deregister(request: ConsulRequest) -> web.Response:
                 reject_if_mirrored(request, node, "service", service)
                 catalog.reject_if_possibly_hidden(f'service ID "{service}"')
                 catalog.reject_if_native_instance(node, "service", service)
+                catalog.remember_deregistration(node, service)
         elif check:
             if check_record := catalog.check(node, check):
                 catalog.remove_check(check_record)

@@ -52,6 +52,7 @@ from discovery.model import Instance, Port
 from discovery.store import Store
 
 AGENT_GONE: Final = "its agent was removed or replaced"
+DEREGISTRATION_TTL_MS: Final = limits.DRAIN_RETENTION_MS
 FORMER_OWNER_TTL_MS: Final = 600_000  # covers repeated deregistrations and the heartbeats that are still to come
 
 
@@ -434,6 +435,24 @@ class CatalogPlan:
         elif marker.lease and marker.mod_revision:
             self.renewals.add(marker.lease)
 
+    def remember_deregistration(self, node: str, id: str) -> None:
+        """Keep a failed agent from restoring a service that is already gone.
+
+        The store remembers other deregistrations itself, but this one has no instance to name.
+        """
+        liveness = self._view.check(node, agents.LIVENESS_CHECK)
+        has_failed = liveness is not None and liveness.kind == LIVENESS and not self._view.current(liveness).lease
+        may_write = self._access.allows("register", AccessTarget(names.NAMESPACE)) and self._store_outputs
+        if has_failed and may_write and self.level >= feature_levels.CONVERGENCE:
+            lease = new_lease_id()
+            self.plan.grant(lease, DEREGISTRATION_TTL_MS)
+            self.plan.put(_deregistration_key(node, id), b"%d" % self.plan.store.revision, lease)
+
+    def is_deregistered(self, node: str, id: str, created: int) -> bool:
+        """Return whether :meth:`remember_deregistration` was called after a service was created."""
+        mark = self.plan.key(_deregistration_key(node, id))
+        return mark is not None and mark.value.isdigit() and int(mark.value[:20]) >= created
+
     def remove_service(
         self, record: ServiceRecord, reason: DeregisterReason = "deregistered", detail: str = ""
     ) -> None:
@@ -712,6 +731,10 @@ def _port(spec: Instance) -> int:
 def _reject_liveness(check: CheckRecord) -> None:
     if check.kind == LIVENESS:
         reject(f'Check "{check.id}" shows whether agent {check.node} is alive and cannot be changed: use another ID')
+
+
+def _deregistration_key(node: str, id: str) -> str:
+    return names.key(names.FORMER_OWNERS, "agent", names.qualified_id(node, id))
 
 
 def _id_key(check: CheckRecord) -> str:

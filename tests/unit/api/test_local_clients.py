@@ -188,6 +188,18 @@ async def test_deregistration_of_a_service_that_awaits_its_restoration_completes
     assert (agent.status("web"), await agent.put(REGISTER, WEB)) == (None, 200)
 
 
+async def test_catalog_deregistration_of_a_service_that_was_reaped_wins_once(agent: Agent) -> None:
+    for is_deregistered in (True, False):
+        await agent.put(REGISTER, WEB)
+        await agent.expire(agent.registry.store.key(liveness_key("n1")).lease)
+        await agent.registry.write(Deregister("default", "web", "web", reason="check_failed"))
+        if is_deregistered:
+            assert await agent.put("/v1/catalog/deregister", {"Node": "n1", "ServiceID": "web"}) == 200
+        await agent.register()
+        await agent.run_for(2)
+        assert agent.status("web") == (None if is_deregistered else "ready")
+
+
 @pytest.mark.parametrize("content", [b"", b"{", b'{"format": 2}', b"\xff"])
 async def test_unreadable_record_removes_nothing(agent: Agent, tmp_path: Path, content: bytes) -> None:
     await agent.put(REGISTER, WEB)
