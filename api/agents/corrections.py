@@ -26,7 +26,7 @@ from discovery.api.schema import codec, requests
 from discovery.api.schema.types import ANYTHING, TEXT, Body, Field, choice
 from discovery.command import Deregister, Register
 from discovery.core import acl, feature_levels
-from discovery.core.agents import FILE_CLIENT, Caller
+from discovery.core.agents import FILE_CLIENT, PERMISSION_TARGET, Caller
 from discovery.core.health import Hold, hold_of
 from discovery.errors import Conflict, Forbidden, Overloaded, PreconditionFailed
 from discovery.lease.leadership import require_level
@@ -45,14 +45,15 @@ class Receipt(msgspec.Struct):
 async def post(call: Call) -> web.StreamResponse:
     """Restore, remove or report an entry of an edge's host. Only that edge sends this."""
     name, caller = requests.label("name", call.parameters["name"]), call.caller
+    if (caller.agent, caller.address, caller.locality) != (name, FILE_CLIENT, "host"):
+        call.require("register", PERMISSION_TARGET)
+        raise Forbidden(f"only the edge {name} itself may send its corrections")
     BODY.read(call.body)
     try:
         correction = _decode(call.body)
         msgspec.msgpack.encode(correction)  # numbers must fit into a command
     except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:
         codec.reject("body", "is malformed", str(error))
-    if (caller.agent, caller.address, caller.locality) != (name, FILE_CLIENT, "host"):
-        raise Forbidden(f"only the edge {name} itself may send its corrections")
     try:
         outcome = await apply(call.registry, correction, caller, call.access, call.actor)
     except ConsulError as error:

@@ -303,6 +303,7 @@ def test_client_needs_no_unix_or_server_module_and_deregisters_at_exit(server: A
         f"discovery.{name}"
         for name in (
             "core",
+            "core.health",
             "core.inputs",
             "core.selection",
             "core.sites",

@@ -84,6 +84,8 @@ def test_sighup_is_ignored_under_nohup(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_confirmation_without_a_terminal_suggests_yes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO())
-    selection = SimpleNamespace(target=SimpleNamespace(nodes={}), skipped=(), injects_faults=False, floods=True)
+    selection = SimpleNamespace(
+        target=SimpleNamespace(nodes={}), skipped=(), injects_faults=False, cuts_edge=False, floods=True
+    )
     with pytest.raises(click.UsageError, match="stdin is not a terminal; pass --yes"):
         drill._confirm(cast(Any, selection), yes=False)
