@@ -116,7 +116,7 @@ class Host:
 
     def replaced(self) -> None:
         """Compare everything again after the store was replaced."""
-        self.record.replaced(self.clock())
+        self.record.replaced(self._state.store, self.clock())
         self._publish()
         self.wake()
 

@@ -192,8 +192,6 @@ class HostRecord:
         if is_new or joined != self._joined:
             for name, item in self.items.items():
                 item.is_inherited |= is_new or name.kind == "check"  # a removed agent loses its node checks
-                if is_new and now - self._lost_s < IN_FLIGHT_S:  # the lease was alive when the restore came
-                    self._doubts[name].renewed_s = max(self._doubts[name].renewed_s, self._lost_s)
         known = [*self.items, *(name for name, removal in self._removed.items() if removal.pending)]
         is_complete = self._is_following and not (self._needs_scan or is_new)
         self._history, self._revision, self._joined = store.history, store.revision, joined
@@ -206,10 +204,13 @@ class HostRecord:
 
     # Following the store
 
-    def replaced(self, now: float) -> None:
+    def replaced(self, store: Store, now: float) -> None:
         """Take note that the store was replaced."""
         self._needs_scan = True
         self.lose_contact(now)
+        if store.history != self._history and now - self._lost_s < IN_FLIGHT_S:
+            for doubt in self._doubts.values():  # their leases were alive when the restore came
+                doubt.renewed_s = max(doubt.renewed_s, self._lost_s)
 
     def applied(self, store: Store, group: Group, now: float) -> None:
         """Mirror the changes of one revision. Those of another history wait for :meth:`regain_contact`."""

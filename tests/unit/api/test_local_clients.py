@@ -200,6 +200,16 @@ async def test_catalog_deregistration_of_a_service_that_was_reaped_wins_once(age
         assert agent.status("web") == (None if is_deregistered else "ready")
 
 
+async def test_restore_does_not_interrupt_a_live_lease_in_the_dns_of_its_host(agent: Agent) -> None:
+    backup = (await agent.client.request("GET", "/api/v1/snapshot")).body
+    await register_lease(agent)
+    assert await agent.put("/api/v1/snapshot?force=true", backup) == 200
+    agent.host.replaced()
+    assert (agent.status("db"), agent.overrides) == (None, {"db": "ready"})
+    await agent.run_for(2)
+    assert agent.status("db") == "ready"
+
+
 @pytest.mark.parametrize("content", [b"", b"{", b'{"format": 2}', b"\xff"])
 async def test_unreadable_record_removes_nothing(agent: Agent, tmp_path: Path, content: bytes) -> None:
     await agent.put(REGISTER, WEB)
