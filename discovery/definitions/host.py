@@ -96,6 +96,7 @@ class Host:
         self._is_publishing = False
         self._saved_version = self.record.version
         self._saving: Final = asyncio.Lock()
+        self._is_unsaved: Final = asyncio.Event()
         self._warned_full = False
         state.waiting.listeners.append(self)
         self._publish()
@@ -108,15 +109,15 @@ class Host:
 
     def applied(self, group: Group) -> None:
         """Mirror the changes of one revision."""
-        record = self.record
+        record, now = self.record, self._now()
         before = (record.version, record.in_contact)
-        record.applied(self._state.store, group, self.clock())
+        record.applied(self._state.store, group, now)
         if (record.version, record.in_contact) != before:
             self._changed()
 
     def replaced(self) -> None:
         """Compare everything again after the store was replaced."""
-        self.record.replaced(self._state.store, self.clock())
+        self.record.replaced(self._state.store, self._now())
         self._publish()
         self.wake()
 
@@ -130,7 +131,15 @@ class Host:
         if self.record.version != version:
             self._changed()
 
+    def _now(self) -> float:
+        """Return the time. After a pause, the changes that waited in a socket can arrive before the next tick."""
+        if self.clock() - self._ticked_s > PAUSE_S:
+            self._notice_pause()
+        return self.clock()
+
     def _changed(self) -> None:
+        if self._own_token is not None:
+            self._is_unsaved.set()
         if self.record.is_settled and not self._has_overrides:
             return
         self.wake()
@@ -184,10 +193,17 @@ class Host:
             self.wake()
 
     async def save_regularly(self) -> None:
-        """Save the record, or note that the agent still runs, until canceled."""
+        """Save the record, or note that the agent still runs, until canceled.
+
+        An edge saves a change at once, because it has no log in which to find it again.
+        """
         while True:
-            await asyncio.sleep(SAVE_INTERVAL_S)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(SAVE_INTERVAL_S):
+                    await self._is_unsaved.wait()
+            self._is_unsaved.clear()
             await self._save()
+            await asyncio.sleep(TICK_S)
 
     async def save(self) -> None:
         """Save the record now. A disk that hangs delays the caller only briefly."""

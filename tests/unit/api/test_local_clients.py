@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -113,6 +114,41 @@ async def test_lease_that_expires_just_after_the_cut_returns(agent: Agent) -> No
     await agent.expire(lease)
     await agent.run_for(1)
     assert agent.status("db") == "ready"
+
+
+async def test_lease_returns_if_its_expiry_is_the_first_thing_that_a_paused_agent_sees(agent: Agent) -> None:
+    lease = await register_lease(agent)
+    agent.now += 18
+    await agent.expire(lease)
+    await agent.put(f"{DB}/heartbeat")
+    await agent.run_for(3)
+    assert agent.status("db") == "ready"
+
+
+async def test_restore_during_a_pause_does_not_vouch_for_a_lease(agent: Agent) -> None:
+    backup = (await agent.client.request("GET", "/api/v1/snapshot")).body
+    await register_lease(agent)
+    agent.registry.waiting.listeners.remove(agent.host)
+    assert await agent.put("/api/v1/snapshot?force=true", backup) == 200
+    agent.now += 5
+    agent.host.replaced()
+    await agent.run_for(2)
+    assert agent.status("db") is None
+
+
+async def test_edge_saves_a_drain_as_soon_as_it_sees_it(agent: Agent, tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(host_module, "SAVE_INTERVAL_S", 3600)
+    await register_lease(agent)
+    (folder := tmp_path / "edge").mkdir()
+    edge = Host(RecordFile(folder, "n1", "boot"), agent.registry, lambda _: None, lambda: "", lambda: agent.now)
+    await agent_membership.register(agent.registry, edge.identify(agent.info), "n1")
+    edge.regain_contact(agent.now)
+    saver = asyncio.create_task(edge.save_regularly())
+    assert await agent.put(f"{DB}/status", {"status": "draining"}) == 200
+    async with asyncio.timeout(10):
+        while b"draining" not in (folder / FILE).read_bytes():
+            await asyncio.sleep(0.01)
+    saver.cancel()
 
 
 async def test_agent_stops_renewing_while_it_cannot_report_a_failure(agent: Agent) -> None:
