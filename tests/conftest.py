@@ -7,12 +7,15 @@ import gc
 import os
 import re
 from collections.abc import Awaitable, Callable, Iterator
+from pathlib import Path
+from typing import Any
 
 import hypothesis
 import pytest
 
 import discovery.raft  # noqa: F401 - must come before any import of PySyncObj, which would patch the socket module
 from harness.cluster import requirements
+from harness.cluster.nodes import Cluster, Node, running_cluster, running_node
 
 CI = os.environ.get("TESTS_FORBID_SKIPS") == "1"  # set by .ci/run
 
@@ -49,6 +52,33 @@ def _require_root() -> Callable[[], None]:
 @pytest.fixture(name="require_tool")
 def _require_tool() -> Callable[[str, str], str]:
     return requirements.require_tool
+
+
+def _serve_settings(request: pytest.FixtureRequest) -> dict[str, Any]:
+    """Return the arguments of the closest ``serve`` mark. A fixture that a module shares sees only the module's."""
+    mark = request.node.get_closest_marker("serve")
+    return {} if mark is None else {"options": mark.args, **mark.kwargs}
+
+
+@pytest.fixture(scope="module")
+def node(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    """Run a single node that all tests of a module share."""
+    with running_node(tmp_path_factory.mktemp("node"), **_serve_settings(request)) as node:
+        yield node
+
+
+@pytest.fixture(scope="module")
+def nodes(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Run three nodes that all tests of a module share."""
+    with running_cluster(tmp_path_factory.mktemp("nodes"), **_serve_settings(request)) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Cluster]:
+    """Run three nodes for one test that harms them."""
+    with running_cluster(tmp_path, **_serve_settings(request)) as cluster:
+        yield cluster
 
 
 @pytest.fixture

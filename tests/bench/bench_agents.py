@@ -28,7 +28,8 @@ from harness.bench.agent_load import SERVICES_PER_EDGE
 from harness.bench.cpu import CpuUsage
 from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, progress, publishing
-from harness.cluster.nodes import Cluster, eventually, running_cluster
+from harness.cluster.nodes import Cluster, running_cluster
+from harness.waiting import eventually
 
 EDGES = int(os.environ.get("BENCH_EDGES", "1000"))
 ROUNDS, ROUND_S, SETTLE_S, LISTINGS = 3, 8.0, 4.0, 50

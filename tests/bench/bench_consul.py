@@ -43,7 +43,8 @@ from harness.bench.release import previous_release
 from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, program_version, progress, publishing
 from harness.bench.throughput import ROUNDS, measure_throughput
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
+from harness.waiting import eventually
 
 KNOWN = 200  # instances used for health lists and TTL updates
 MANY = 10_000

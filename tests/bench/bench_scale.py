@@ -39,7 +39,8 @@ from harness.bench.release import previous_release
 from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, publishing
 from harness.cluster.edges import Edge
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
+from harness.waiting import eventually
 
 COUNTS = (1_000, 10_000, 100_000, 1_000_000)
 EDGES = (1, 10, 100)

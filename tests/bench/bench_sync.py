@@ -31,7 +31,8 @@ from harness.bench.runner import parse_options, progress, publishing
 from harness.bench.site_estimate import Costs, Usage, add_estimate
 from harness.cluster.link import Link
 from harness.cluster.mirrors import running_sync, site_node
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
+from harness.waiting import eventually
 
 COUNTS = (10_000, 30_000, 100_000)
 BASELINE_S, IDLE_S = 5.0, 30.0

@@ -4,19 +4,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Cluster, eventually, running_cluster
 from harness.cluster.procfile_cluster import ProcfileCluster
 from harness.containers.agents import ContainerEnv
-
-
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with running_cluster(tmp_path) as cluster:
-        yield cluster
+from harness.waiting import eventually
 
 
 @pytest.fixture(scope="module")
@@ -41,13 +34,6 @@ def print_result(capsys: pytest.CaptureFixture[str]) -> Callable[[str], None]:
             print(f"\n    {text}", flush=True)
 
     return print_uncaptured
-
-
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Run three nodes that all tests of a module share."""
-    with running_cluster(tmp_path_factory.mktemp("nodes")) as cluster:
-        yield cluster
 
 
 @pytest.fixture

@@ -11,8 +11,9 @@ import pytest
 from click.testing import CliRunner
 
 from discovery.cli.root import group
-from harness.cluster.nodes import Cluster, Node, eventually, free_port
+from harness.cluster.nodes import Cluster, Node, free_port
 from harness.cluster.site import live_site
+from harness.waiting import eventually
 
 
 @pytest.fixture

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from harness.cluster.nodes import eventually
 from harness.consul.deployment import NAMES, Deployment, deployment
 from harness.consul.host import Host
+from harness.waiting import eventually
 
 RESTARTS = int(os.environ.get("AGENT_RESTARTS", "50"))
 DETECTION_S_MAX = 15

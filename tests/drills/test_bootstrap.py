@@ -13,8 +13,9 @@ from discovery.command import Meta, Put, Register, StartHistory, encode
 from discovery.model import Instance
 from discovery.store import Store
 from discovery.store.snapshot import backup
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, Node
 from harness.cluster.site import probing
+from harness.waiting import eventually
 
 
 def write_backup(file: Path, keys: int) -> str:

@@ -18,7 +18,8 @@ import pytest
 from discovery import limits
 from discovery.checks import runner
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
+from harness.cluster.nodes import Cluster, Node, running_cluster
+from harness.waiting import eventually
 
 INSTANCES = 12
 TTL_S = 5

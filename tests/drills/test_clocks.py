@@ -15,8 +15,9 @@ import pytest
 from harness.checkers.guarantees import BUSY_TTL_S, ExpiringInstance, GuaranteeChecker
 from harness.cluster.clocks import ClockOffset, build
 from harness.cluster.measuring import also_measured
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, Node
 from harness.cluster.processes import children
+from harness.waiting import eventually
 
 PrintResult = Callable[[str], None]
 Require = Callable[..., str]

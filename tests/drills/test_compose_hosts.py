@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.dns_query import query_dns
-from harness.cluster.nodes import eventually
 from harness.cluster.setup_hosts import Machine, machines
 from harness.containers import image
 from harness.containers.compose import EXAMPLE, OUTSIDE_ADDRESS, OUTSIDE_NAME, DockerHost, SteadyRequests, docker_host
+from harness.waiting import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(900)]
 

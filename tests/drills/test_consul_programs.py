@@ -15,11 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import eventually
 from harness.cluster.requirements import require_client, require_npm, require_tool
 from harness.consul.deployment import NAMES, Deployment, deployment
 from harness.consul.host import Host
 from harness.consul.services import WAIT_S, WEB_PORT, registered, wait_passing, web_server
+from harness.waiting import eventually
 
 PROGRAMS = Path(__file__).with_name("programs")
 HTTP_CHECK = {"HTTP": f"http://localhost:{WEB_PORT}/", "Interval": "1s"}

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import eventually
 from harness.cluster.requirements import require_client, require_tool
 from harness.consul.deployment import Deployment, deployment
 from harness.consul.host import Host
 from harness.consul.services import WAIT_S, registered, wait_passing
+from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -15,9 +15,10 @@ import pytest
 
 from discovery.core import consul_names
 from harness.cluster.certificates import Authority
-from harness.cluster.nodes import Node, eventually, free_port, running_cluster
+from harness.cluster.nodes import Node, free_port, running_cluster
 from harness.consul.server import MANAGEMENT_TOKEN, Consul, running_consul
 from harness.consul.sync import run_sync, running_sync
+from harness.waiting import eventually
 
 WAIT_S = 60
 READ_ALL = 'node_prefix "" { policy = "read" }\nservice_prefix "" { policy = "read" }\n'
@@ -85,12 +86,6 @@ class Pair:
 
 def wait(condition: Any, what: str) -> Any:
     return eventually(condition, WAIT_S, what)
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    with running_cluster(tmp_path_factory.mktemp("cluster"), 1) as cluster:
-        yield cluster.nodes[0]
 
 
 @pytest.fixture(scope="module")

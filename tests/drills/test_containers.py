@@ -15,11 +15,12 @@ import pytest
 
 from discovery.drill.report.observations import distribution
 from harness.cluster.measuring import also_measured
-from harness.cluster.nodes import Cluster, eventually
+from harness.cluster.nodes import Cluster
 from harness.containers.agents import ContainerEnv, running_agent
 from harness.containers.engine_api import EngineError
 from harness.containers.engine_base import Container
 from harness.containers.engines import docker, podman
+from harness.waiting import eventually
 
 PrintResult = Callable[[str], None]
 State = Mapping[str, Any]

@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, Node
 from harness.cluster.processes import alive
 from harness.containers.agents import Agent, ContainerEnv, running_agent
 from harness.containers.engines import Docker, docker, podman
+from harness.waiting import eventually
 
 SLOW_SHUTDOWN = "trap 'while test ! -e /tmp/go; do sleep 0.1; done; exit 0' TERM; sleep 1000000 & wait"
 EXHAUST_MEMORY = "while test ! -e /tmp/go; do sleep 0.1; done; exec tail /dev/zero"

@@ -7,10 +7,11 @@ from collections.abc import Iterator
 import pytest
 
 from harness.cluster.hosts import Hosts, cluster_on, hosts
-from harness.cluster.nodes import Cluster, eventually
+from harness.cluster.nodes import Cluster
 from harness.containers.agents import ContainerEnv, running_agent
 from harness.containers.busybox import httpd_command
 from harness.containers.engines import docker, podman
+from harness.waiting import eventually
 
 NO_ADDRESSES: frozenset[str] = frozenset()
 SEARCH = ["default.svc.cluster.local", "svc.cluster.local", "cluster.local"]

@@ -15,12 +15,13 @@ from typing import Any
 
 import pytest
 
-from harness.cluster.nodes import Cluster, eventually, free_port, running_cluster
+from harness.cluster.nodes import Cluster, free_port, running_cluster
 from harness.cluster.requirements import require_client, require_tool
 from harness.containers import busybox, relay
 from harness.containers.agents import Agent, ContainerEnv, running_agent
 from harness.containers.engine_base import IMAGE, Container, Engine
 from harness.containers.engines import docker, podman
+from harness.waiting import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 

@@ -8,9 +8,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from harness.cluster.nodes import Cluster, eventually
+from harness.cluster.nodes import Cluster
 from harness.containers.agents import ContainerEnv, running_agent
 from harness.containers.engines import Podman, podman
+from harness.waiting import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 

@@ -10,10 +10,11 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
+from harness.cluster.nodes import Cluster, Node, running_cluster
 from harness.cluster.processes import children
 from harness.containers.engine_base import Engine
 from harness.containers.engines import docker
+from harness.waiting import eventually
 
 pytestmark = pytest.mark.system
 

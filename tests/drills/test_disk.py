@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.measuring import also_measured
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, Node
 from harness.cluster.syscalls import injected
+from harness.waiting import eventually
 
 PrintResult = Callable[[str], None]
 Require = Callable[..., None]

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
 from harness.cluster.syscalls import injected
+from harness.waiting import eventually
 
 Require = Callable[..., object]
 VALUE = os.urandom(400_000)

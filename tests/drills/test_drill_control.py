@@ -12,8 +12,8 @@ import pytest
 
 from discovery.drill.local_injector import ProcessTable
 from harness.checkers.guarantees import drill_leftovers
-from harness.cluster.nodes import eventually
 from harness.cluster.procfile_cluster import ProcfileCluster
+from harness.waiting import eventually
 
 
 def test_ctrl_c_resumes_frozen_node_and_writes_partial_report(

@@ -16,8 +16,9 @@ from harness.checkers.guarantees import drill_leftovers
 from harness.cluster.edges import Edge
 from harness.cluster.hosts import DNS_PORT, HTTP_PORT, Hosts, cluster_on, hosts
 from harness.cluster.light_drill import drill_command
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
 from harness.cluster.requirements import require_root, require_tool
+from harness.waiting import eventually
 
 EDGE_GROUP = 4242
 RULES = f"""table inet drill {{

@@ -16,7 +16,8 @@ from discovery.drill.context import SHORT
 from discovery.drill.plan import ACTIONS, parse
 from discovery.drill.report.model import Result
 from discovery.drill.runner import DrillOptions, run_drill
-from harness.cluster.nodes import Cluster, eventually, running_cluster
+from harness.cluster.nodes import Cluster, running_cluster
+from harness.waiting import eventually
 
 NO_EFFECT = "[commands]\n" + "".join(f'{act} = "true"\n' for act in ACTIONS)
 

@@ -16,8 +16,9 @@ from harness.checkers.guarantees import drill_leftovers
 from harness.cluster.hosts import RAFT_PORT, Hosts, cluster_on, hosts
 from harness.cluster.light_drill import drill_command
 from harness.cluster.measuring import also_measured
-from harness.cluster.nodes import Cluster, eventually
+from harness.cluster.nodes import Cluster
 from harness.cluster.requirements import require_root, require_tool
+from harness.waiting import eventually
 
 pytestmark = pytest.mark.system
 

@@ -15,7 +15,8 @@ from discovery.drill.plan import Plan
 from discovery.drill.report.model import Result
 from discovery.drill.runner import DrillOptions, run_drill
 from harness.cluster.light_drill import WIDE_LIMITS
-from harness.cluster.nodes import Node, eventually, running_cluster
+from harness.cluster.nodes import Node, running_cluster
+from harness.waiting import eventually
 
 SCALE = replace(SHORT, ttl_s=10.0, expiring_ttl_s=4.0, mass=30, writes_per_second=10.0)
 DRILL_PERMISSIONS = ["read:system", "register:drill", "register:key:drill/*"]

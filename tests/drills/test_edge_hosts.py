@@ -10,8 +10,9 @@ import pytest
 
 from harness.cluster.edges import running_edge
 from harness.cluster.hosts import cluster_on, hosts
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
 from harness.cluster.requirements import require_root
+from harness.waiting import eventually
 
 pytestmark = pytest.mark.long
 

@@ -20,7 +20,8 @@ import pytest
 from discovery.drill.dns_client import DnsClient, dns_client
 from discovery.drill.report.observations import distribution
 from harness.checkers.guarantees import HTTP_TIMEOUT
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, Node
+from harness.waiting import eventually
 
 PrintResult = Callable[[str], None]
 GOAL_S = 0.25

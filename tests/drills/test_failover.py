@@ -13,7 +13,8 @@ import pytest
 from discovery.drill.report.observations import distribution
 from discovery.drill.workload import DnsProbe, Instances, Writers, running, session
 from harness.checkers.guarantees import BUSY_TTL_S, HTTP_TIMEOUT, missing_writes, register_all
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, Node
+from harness.waiting import eventually, until
 
 PrintResult = Callable[[str], None]
 # Ten times the goals. Only the long variants apply them.
@@ -26,14 +27,6 @@ TRANSFER_GAP_S_MAX = 5.0
 def probes_of(cluster: Cluster, instances: Instances) -> dict[str, DnsProbe]:
     names = [f"svc{number}.default.svc.cluster.local" for number in range(instances.services)]
     return {node.id: DnsProbe(*node.dns, names) for node in cluster}
-
-
-async def until(condition: Callable[[], bool], what: str, timeout_s: float = 30.0) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        if time.monotonic() > deadline:
-            pytest.fail(f"timed out after {timeout_s} s waiting for {what}")
-        await asyncio.sleep(0.02)
 
 
 async def applied_everywhere(http: aiohttp.ClientSession, cluster: Cluster) -> None:
@@ -65,13 +58,13 @@ async def test_leader_kills_lose_no_write_instance_or_dns_answer(
         await register_all(instances, http)
         async with running(writers.run(http), instances.run(http), *(probe.run() for probe in probes.values())):
             started = time.monotonic()
-            await until(lambda: len(writers.acknowledged()) > 50, "50 writes")
+            await until(lambda: len(writers.acknowledged()) > 50, what="50 writes")
             for _ in range(rounds):
                 leader = await asyncio.to_thread(cluster.leader)
                 fault_at = time.monotonic()
                 await asyncio.to_thread(leader.kill)
                 killed = time.monotonic()
-                await until(lambda killed=killed: writers.acknowledged_since(killed) > 20, "writes after the kill")
+                await until(lambda killed=killed: writers.acknowledged_since(killed) > 20, what="writes after the kill")
                 await asyncio.sleep(1.0)  # observe the survivors' DNS for this long
                 ended = time.monotonic()
                 gaps.append(writers.longest_gap(fault_at, ended - 0.2))
@@ -116,7 +109,9 @@ async def test_dns_keeps_answering_when_the_node_process_is_killed(
     async with session() as http:
         await register_all(instances, http)
         async with running(instances.run(http), *(probe.run() for probe in probes.values())):
-            await until(lambda: all(len(probe.replies) == instances.services for probe in probes.values()), "answers")
+            await until(
+                lambda: all(len(probe.replies) == instances.services for probe in probes.values()), what="answers"
+            )
             for number in range(rounds):
                 node = cluster.nodes[number % 3]
                 probe, fault_at = probes[node.id], time.monotonic()
@@ -150,7 +145,7 @@ async def test_leadership_transfers_barely_delay_writes(cluster: Cluster, print_
     writers = Writers(cluster.urls, per_second=200, prefix="planned")
     gaps = []
     async with session() as http, running(writers.run(http)):
-        await until(lambda: len(writers.acknowledged()) > 50, "50 writes")
+        await until(lambda: len(writers.acknowledged()) > 50, what="50 writes")
         for number in range(20):
             follower = (await asyncio.to_thread(cluster.followers))[number % 2]
             started = time.monotonic()
@@ -159,7 +154,7 @@ async def test_leadership_transfers_barely_delay_writes(cluster: Cluster, print_
             transferred = time.monotonic()
             await until(
                 lambda transferred=transferred: writers.acknowledged_since(transferred) > 50,
-                "writes under the new leader",
+                what="writes under the new leader",
             )
             gaps.append(writers.longest_gap(started, time.monotonic()))
     async with session() as http:
@@ -180,7 +175,7 @@ async def test_killing_all_nodes_at_once_loses_no_acknowledged_write(
         for number in range(rounds):
             writers = Writers(cluster.urls, per_second=200, prefix=f"round{number}")
             async with running(writers.run(http)):
-                await until(lambda writers=writers: len(writers.acknowledged()) > 200, "200 writes")
+                await until(lambda writers=writers: len(writers.acknowledged()) > 200, what="200 writes")
                 await asyncio.gather(*(asyncio.to_thread(node.kill) for node in cluster))
             for node in cluster:
                 node.start()
@@ -217,7 +212,7 @@ async def test_paused_leader_evicts_no_live_instance_and_acknowledges_nothing(
         await register_all(instances, http)
         writers = Writers(cluster.urls, 100 if measured else 40, prefix="paused")
         async with running(instances.run(http), writers.run(http)):
-            await until(lambda: len(writers.acknowledged()) > 50, "50 writes")
+            await until(lambda: len(writers.acknowledged()) > 50, what="50 writes")
             for number in range(rounds):
                 gaps.append(await _pause(http, cluster, writers, number, instances.ttl_s + 2))
         await applied_everywhere(http, cluster)
@@ -248,7 +243,7 @@ async def _pause(http: aiohttp.ClientSession, cluster: Cluster, writers: Writers
         heartbeats = [asyncio.ensure_future(_heartbeat(http, ghost)) for _ in range(20)]
         await asyncio.sleep(pause_s)
         other = next(node for node in cluster if node is not leader)
-        await until(lambda: _expired(other, f"g{number}"), "the eviction of the ghost by the new leader")
+        await until(lambda: _expired(other, f"g{number}"), what="the eviction of the ghost by the new leader")
     finally:
         leader.signal_processes(signal.SIGCONT)
     resumed = time.monotonic()

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.hosts import hosts
-from harness.cluster.nodes import eventually
 from harness.cluster.requirements import require, require_root, require_tool
+from harness.waiting import eventually
 
 ROOT = Path(__file__).parents[2]
 WHEELS = ROOT / ".wheels"

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import eventually
 from harness.fleet import views
 from harness.fleet.model import NOTICE_S, TTL_S, Action, Kind
 from harness.fleet.plan import Fault, FaultKind, Operation, Plan, generate
 from harness.fleet.runner import running_fleet
+from harness.waiting import eventually
 
 CI_SEED = 490  # cuts a node and both edges, one of them one way, reboots a node and an edge, and restores a backup
 CUT_S = float(os.environ.get("FLEET_CUT_S", "600"))

@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from harness.checkers.guarantees import GuaranteeChecker, wait_until
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.checkers.guarantees import GuaranteeChecker
+from harness.cluster.nodes import Cluster, Node
 from harness.cluster.processes import alive, children
+from harness.waiting import eventually, until
 
 PrintResult = Callable[[str], None]
 Require = Callable[..., object]
@@ -71,7 +72,7 @@ async def test_guarantees_hold_when_the_leader_has_2_percent_of_a_core(
             (cgroup / "cpu.cfs_quota_us").write_text("2000")
             slow = await checker.wait_for_writes(30)
             stat = cgroup / "cpu.stat"
-            await wait_until(lambda: "nr_throttled 0\n" not in stat.read_text(), "CPU throttling")
+            await until(lambda: "nr_throttled 0\n" not in stat.read_text(), what="CPU throttling")
             await checker.wait_for_writes(30)
             new_leader = await asyncio.to_thread(cluster.leader, 30)
         fast = await checker.wait_for_writes(30)
@@ -87,10 +88,10 @@ async def test_frozen_leader_is_replaced_and_rejoins(root: None, cluster: Cluste
     async with checker.checking():
         with group("freezer", processes_of(leader)) as cgroup:
             (cgroup / "freezer.state").write_text("FROZEN")
-            await wait_until(lambda: (cgroup / "freezer.state").read_text() == "FROZEN\n", "the freeze")
+            await until(lambda: (cgroup / "freezer.state").read_text() == "FROZEN\n", what="the freeze")
             gap = await checker.wait_for_writes(30)
             await asyncio.sleep(checker.live_instances.ttl_s)  # longer than a TTL, to show that no lease expires
-        await wait_until(lambda: leader.request("GET", "/readyz").status == 200, "the thawed node to become ready")
+        await until(lambda: leader.request("GET", "/readyz").status == 200, what="the thawed node to become ready")
     print_result(f"frozen by the kernel: a write elsewhere after {gap:.2f} s")
 
 
@@ -106,9 +107,9 @@ async def test_oom_killed_node_process_is_restarted(root: None, cluster: Cluster
                 await asyncio.to_thread(other.request, "PUT", f"kv/large{number}", os.urandom(300_000), timeout_s=15)
                 if not alive(process):
                     break
-            await wait_until(lambda: not alive(process), "the OOM kill")
+            await until(lambda: not alive(process), what="the OOM kill")
         gap = await checker.wait_for_writes(30)
-        await wait_until(lambda: leader.request("GET", "/readyz").status == 200, "the node to become ready again")
+        await until(lambda: leader.request("GET", "/readyz").status == 200, what="the node to become ready again")
     assert leader.node_process() != process
     print_result(f"the leader's node process was OOM-killed at write {number}: writes after {gap:.2f} s")
 

@@ -21,7 +21,7 @@ import pytest
 from discovery.cli.daemon import health
 from harness.cluster.dns_query import query_dns
 from harness.cluster.light_drill import WIDE_LIMIT_FLAGS
-from harness.cluster.nodes import eventually, request
+from harness.cluster.nodes import request
 from harness.cluster.requirements import require_tool
 from harness.containers import image
 from harness.containers.compose import (
@@ -34,6 +34,7 @@ from harness.containers.compose import (
     docker_host,
 )
 from harness.containers.engines import podman
+from harness.waiting import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
 

@@ -12,8 +12,8 @@ import pytest
 from discovery.security import ca
 from harness.cluster.dns_query import query_dns
 from harness.cluster.hosts import DNS_PORT, in_namespace
-from harness.cluster.nodes import eventually
 from harness.cluster.setup_hosts import Machine, join_commands, machines
+from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 SERVICES = ("first", "local", "worker", "reconnecting")

@@ -18,11 +18,12 @@ import pytest
 
 from harness.cluster.dns_query import query_dns
 from harness.cluster.hosts import NETWORK, hosts
-from harness.cluster.nodes import eventually, request
+from harness.cluster.nodes import request
 from harness.cluster.requirements import require_root, require_tool
 from harness.kubernetes.apiserver import ApiServer, pod, running_api_server
 from harness.kubernetes.coredns import MANIFESTS, running_coredns
 from harness.kubernetes.pods import Pod
+from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

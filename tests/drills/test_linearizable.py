@@ -21,7 +21,8 @@ from harness.checkers.models import ConditionFailed, Get, GetResult, Operation, 
 from harness.checkers.operations import INSTANCE_PREFIX
 from harness.checkers.workload import Workload
 from harness.cluster.hosts import Hosts, cluster_on, hosts
-from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
+from harness.cluster.nodes import Cluster, Node, running_cluster
+from harness.waiting import eventually, until
 
 PrintResult = Callable[[str], None]
 SECONDS_MAX = 90.0  # per history; ends the test if the cluster stops serving
@@ -119,25 +120,18 @@ async def running_workload(workload: Workload) -> AsyncIterator[None]:
         task.cancel()
 
 
-async def until(condition: Callable[[], bool], what: str, timeout_s: float = 30.0) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out after {timeout_s} s waiting for {what}"
-        await asyncio.sleep(0.02)
-
-
 async def record_history(target: FaultTarget, fault: Fault, workload: Workload, operations: int) -> int:
     """Inject faults under the workload until the history is long enough. Return the number of faults."""
     history, turn = workload.history, 0
     deadline = time.monotonic() + SECONDS_MAX
     async with running_workload(workload):
-        await until(lambda: len(history) > 100, "the first hundred operations")
+        await until(lambda: len(history) > 100, what="the first hundred operations")
         while turn == 0 or len(history) < operations:
             assert time.monotonic() < deadline, f"only {len(history)} operations completed: {history.outcomes}"
             await fault(target, turn)
             turn += 1
         before = history.outcomes["ok"]
-        await until(lambda: history.outcomes["ok"] > before + 100, "a hundred responses after the last fault")
+        await until(lambda: history.outcomes["ok"] > before + 100, what="a hundred responses after the last fault")
     return turn
 
 

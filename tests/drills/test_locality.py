@@ -13,8 +13,9 @@ from pathlib import Path
 from discovery.client import Client
 from harness.cluster.edges import running_edge
 from harness.cluster.hosts import cluster_on, hosts
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
 from harness.cluster.requirements import require_root
+from harness.waiting import eventually
 
 WEB = "namespaces/default/services/web"
 ZONE_A, ZONE_B = {"10.9.1.1"}, {"10.9.2.1", "10.9.2.2"}

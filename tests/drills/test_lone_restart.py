@@ -7,7 +7,8 @@ import tempfile
 from pathlib import Path
 
 from discovery.raft.recovery import open_survivor
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, Node
+from harness.waiting import eventually
 
 INSTANCE = "namespaces/default/services/db/instances/0?visible=cluster"
 

@@ -15,9 +15,10 @@ from typing import Any
 import pytest
 
 from discovery.drill.workload import Writers, running, session
-from harness.checkers.guarantees import missing_writes, wait_until
+from harness.checkers.guarantees import missing_writes
 from harness.cluster.measuring import also_measured
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, Node
+from harness.waiting import eventually, until
 
 GAP_S_MAX = 10.0  # several times the usual gap
 PLANNED_GAP_S_MAX = 5.0  # many times the goal for a planned leadership transfer
@@ -55,11 +56,11 @@ async def under_load(cluster: Cluster, survivors: list[str], act: Callable[[], A
     async with session() as http:
         writers = Writers([node.url for node in cluster.running])
         async with running(writers.run(http)):
-            await wait_until(lambda: len(writers.acknowledged()) > 25, "writes before the change")
+            await until(lambda: len(writers.acknowledged()) > 25, what="writes before the change")
             start = time.monotonic()
             await act()
             changed = time.monotonic()
-            await wait_until(lambda: writers.acknowledged_since(changed) > 25, "writes after the change")
+            await until(lambda: writers.acknowledged_since(changed) > 25, what="writes after the change")
             end = time.monotonic()
         for id in survivors:
             node = cluster[id]

@@ -19,10 +19,11 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from harness.cluster.nodes import Node, eventually, free_port, running_cluster
+from harness.cluster.nodes import Node, free_port, running_cluster
 from harness.cluster.requirements import require_client, require_tool
 from harness.consul.server import Consul, running_consul
 from harness.consul.sync import PROGRAM, environment
+from harness.waiting import eventually
 
 PAGE = (Path(__file__).parents[2] / "docs/guides/migration.md").read_text()
 SERVICES = ("web", "api")

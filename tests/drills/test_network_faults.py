@@ -14,9 +14,10 @@ import pytest
 
 from harness.checkers.guarantees import BUSY_TTL_S, TTL_S, GuaranteeChecker
 from harness.cluster.hosts import RAFT_PORT, Hosts, cluster_on, hosts
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, Node
 from harness.cluster.requirements import require_root, require_tool
 from harness.cluster.switch import SwitchedHosts
+from harness.waiting import eventually
 
 pytestmark = pytest.mark.system
 

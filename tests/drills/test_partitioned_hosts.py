@@ -11,9 +11,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from harness.cluster.nodes import eventually
 from harness.cluster.requirements import require_client
 from harness.consul.deployment import deployment
+from harness.waiting import eventually
 
 WAIT_S = 90
 AGENT_TTL_S = 12

@@ -19,11 +19,12 @@ from typing import NamedTuple
 import pytest
 
 from harness.cluster.hosts import NETWORK
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
 from harness.cluster.requirements import require_client, require_package
 from harness.consul.deployment import Deployment, deployment
 from harness.consul.host import Host
 from harness.consul.services import wait_passing
+from harness.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

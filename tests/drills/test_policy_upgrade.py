@@ -10,7 +10,8 @@ import pytest
 from discovery.core.feature_levels import NAMES, POLICIES
 from harness.bench.release import check_out, install, previous_release
 from harness.cluster.edges import Edge
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, Node
+from harness.waiting import eventually
 
 pytestmark = pytest.mark.long
 

@@ -31,7 +31,8 @@ from discovery.drill.readers import run_readers
 from discovery.drill.report.observations import ReadCounts
 from discovery.drill.workload import running
 from discovery.system.process import raise_file_limit
-from harness.cluster.nodes import Cluster, Node, eventually, free_port
+from harness.cluster.nodes import Cluster, Node, free_port
+from harness.waiting import eventually
 
 pytestmark = pytest.mark.long
 

@@ -11,8 +11,9 @@ from click.testing import CliRunner
 
 from discovery.cli.root import group
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, Node
 from harness.cluster.recovery import recover, register, running_client, view, wait_for_name, wait_until_fenced
+from harness.waiting import eventually
 
 OLD_DATA = Path(__file__).parents[1] / "data/before-members"
 

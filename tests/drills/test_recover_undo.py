@@ -10,9 +10,10 @@ from click.testing import CliRunner
 
 from discovery.cli.root import group
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, Node
 from harness.cluster.recovery import recover, register, running_client, view, wait_for_name, wait_until_fenced
 from harness.cluster.site import probing
+from harness.waiting import eventually
 
 
 def recovered_copy(node: Node, folder: Path) -> Node:

@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 from harness.cluster import certificates
-from harness.cluster.nodes import Cluster, eventually
+from harness.cluster.nodes import Cluster
 from harness.cluster.recovery import assert_filled, discovery, fill, members, wait_for_status, wipe
 from harness.cluster.site import live_site
+from harness.waiting import eventually
 
 
 @pytest.fixture

@@ -11,9 +11,10 @@ from urllib.request import urlopen
 
 import pytest
 
-from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
+from harness.cluster.nodes import Cluster, Node, running_cluster
 from harness.cluster.recovery import KEYS, assert_filled, discovery, fill, history, wait_for_status, wipe
 from harness.cluster.site import CLIENT_PATH, live_site
+from harness.waiting import eventually
 
 STEP = 2**30
 

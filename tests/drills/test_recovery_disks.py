@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, Node
 from harness.cluster.recovery import assert_filled, discovery, fill, wipe
 from harness.cluster.site import live_site
+from harness.waiting import eventually
 
 
 @pytest.fixture

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import HOST, Cluster, Node, eventually, running_cluster
+from harness.cluster.nodes import HOST, Cluster, Node, running_cluster
+from harness.waiting import eventually
 
 VALUE = bytes(range(256)) * 400
 KEYS = 40

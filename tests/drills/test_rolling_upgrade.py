@@ -17,8 +17,9 @@ from discovery import __version__
 from discovery.core.feature_levels import AGENTS, BASE, EXACT, HANDOVER, LEVEL, MEMBERS, NETWORKS
 from harness.bench.release import RELEASE, check_out, install, previous_release
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import Cluster, HttpResponse, Node, eventually, running_cluster
+from harness.cluster.nodes import Cluster, HttpResponse, Node, running_cluster
 from harness.dev.tree import ROOT
+from harness.waiting import eventually
 
 OLDER = ("env", f"DISCOVERY_TESTING_LEVEL={BASE}")
 RELEASES = {"0.1.0": RELEASE, "0.2.0": "86737fb"}

@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import Node, eventually, running_cluster
+from harness.cluster.nodes import Node, running_cluster
+from harness.waiting import eventually
 
 DISCOVERY = str(Path(sys.executable).with_name("discovery"))
 

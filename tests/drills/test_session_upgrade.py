@@ -9,8 +9,9 @@ import pytest
 
 from discovery.core.feature_levels import LEVEL
 from harness.bench.release import RELEASE, check_out, install
-from harness.cluster.nodes import Cluster, eventually
+from harness.cluster.nodes import Cluster
 from harness.dev.tree import ROOT
+from harness.waiting import eventually
 
 pytestmark = pytest.mark.long
 

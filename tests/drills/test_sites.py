@@ -14,9 +14,10 @@ import pytest
 
 from harness.cluster.hosts import DNS_PORT, HTTP_PORT, RAFT_PORT, SECRET, run
 from harness.cluster.mirrors import WAIT_S, is_stale, running_sync
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
 from harness.cluster.requirements import require_root, require_tool
 from harness.cluster.switch import SwitchedHosts
+from harness.waiting import eventually
 
 ROUND_TRIP_S = 0.08
 TTL_S = 2.0

@@ -12,7 +12,8 @@ import pytest
 
 from discovery.model import lease_text
 from harness.bench import dataset
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, Node
+from harness.waiting import eventually
 
 TTL_S = 59  # the longest that is never checkpointed
 

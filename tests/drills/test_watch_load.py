@@ -21,7 +21,8 @@ from typing import Any
 import pytest
 
 from harness.bench.cpu import cpu_s
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
+from harness.waiting import eventually
 
 COUNT = 5_000
 GOAL_MS = 250

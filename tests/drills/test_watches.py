@@ -20,7 +20,8 @@ import pytest
 from discovery import limits
 from harness.checkers.watch_client import WatchClient, read_current_state
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, Node
+from harness.waiting import eventually
 
 CATALOG: dict[str, str] = {}
 WEB = {"namespace": "default", "service": "web"}

@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import Node, eventually, running_cluster
+from harness.cluster.nodes import Node, running_cluster
+from harness.waiting import eventually
 
 
 def agents(node: Node) -> dict[str, Any]:

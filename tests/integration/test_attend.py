@@ -19,8 +19,8 @@ from discovery.containers.hooks.records import Record, RecordDirectory
 from discovery.containers.hooks.tracked_container import ClientPool, TrackedContainer
 from discovery.containers.linux import liveness
 from discovery.system.process import OPEN_FILES_WANTED
-from harness.cluster.nodes import eventually
 from harness.fakes import http_server
+from harness.waiting import eventually
 
 TIMEOUT_S = 30
 PATH = "/api/v1/namespaces/default/services/web/instances/web-0"

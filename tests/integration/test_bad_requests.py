@@ -128,15 +128,6 @@ REQUESTS: list[Request] = [
 ]  # fmt: skip
 
 
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    node = Node("n1", tmp_path_factory.mktemp("bad"))
-    try:
-        yield node.start().wait_ready()
-    finally:
-        node.close()
-
-
 def memory_kib(node: Node) -> int:
     status = Path(f"/proc/{node.node_process()}/status").read_text()
     return int(next(line for line in status.splitlines() if line.startswith("VmRSS")).split()[1])

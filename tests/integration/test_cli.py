@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from harness.cluster.nodes import Cluster, eventually, free_port, running_cluster
+from harness.cluster.nodes import Cluster, free_port, running_cluster
+from harness.waiting import eventually
 
 
 @pytest.fixture(scope="module")

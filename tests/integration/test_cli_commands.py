@@ -23,7 +23,8 @@ from discovery.cli.services import kv_file
 from discovery.cli.services.instance_ids import default_id
 from discovery.cli.services.kv_file import Entry
 from discovery.client.http import API, Client
-from harness.cluster.nodes import Cluster, eventually
+from harness.cluster.nodes import Cluster
+from harness.waiting import eventually
 
 AGENT_ADDRESS = "127.0.0.9"
 Cli = Callable[..., Result]

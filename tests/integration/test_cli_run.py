@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
+from harness.cluster.nodes import Cluster, Node, running_cluster
+from harness.waiting import eventually
 
 Run = Callable[..., subprocess.Popen[bytes]]
 

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.measuring import also_measured
-from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
+from harness.cluster.nodes import Cluster, Node, running_cluster
+from harness.waiting import eventually
 
 
 @pytest.fixture(scope="module")

@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 
 from harness.cluster.hosts import run
-from harness.cluster.nodes import eventually
 from harness.containers.cni_runtime import PLUGINS, PluginChain, PluginFailed, plugin_folder
 from harness.containers.engines import Podman, podman
 from harness.containers.hook_host import TIMEOUT_S, HookHost, host
+from harness.waiting import eventually
 
 pytestmark = pytest.mark.system
 

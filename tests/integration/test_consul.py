@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import HOST, Cluster, Node, eventually, free_port, request, running_cluster
+from harness.cluster.nodes import HOST, Cluster, Node, free_port, request, running_cluster
 from harness.cluster.requirements import require_client, require_node_client, require_tool
+from harness.waiting import eventually
 
 WAIT_S = 60.0
 SCRIPT = """

@@ -13,8 +13,9 @@ from urllib.parse import quote
 
 import pytest
 
-from harness.cluster.nodes import Node, eventually, running_cluster
+from harness.cluster.nodes import Node, running_cluster
 from harness.consul.server import MANAGEMENT_TOKEN, Consul, running_consul
+from harness.waiting import eventually
 
 pytestmark = pytest.mark.system
 WAIT_S = 60.0

@@ -6,13 +6,13 @@ import os
 import subprocess
 import threading
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Node, eventually, running_cluster
+from harness.cluster.nodes import Node, running_cluster
 from harness.cluster.requirements import require_client
+from harness.waiting import eventually
 
 WAIT_S = 60.0
 PY_CONSUL = """
@@ -82,15 +82,6 @@ c.kv.delete("b/", recurse=True)
 assert len(c.kv) == 0
 print("done")
 """
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    node = Node("n1", tmp_path_factory.mktemp("consul"))
-    try:
-        yield node.start().wait_ready()
-    finally:
-        node.close()
 
 
 @pytest.mark.system

@@ -12,19 +12,11 @@ import pytest
 
 from discovery.core.consul_names import mirror_id
 from harness.cluster.edges import Edge, running_edge
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
 from harness.cluster.requirements import require_client
+from harness.waiting import eventually
 
 WAIT_S = 60.0
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    node = Node("n1", tmp_path_factory.mktemp("node"))
-    try:
-        yield node.start().wait_ready()
-    finally:
-        node.close()
 
 
 @pytest.fixture(scope="module")

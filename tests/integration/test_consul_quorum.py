@@ -6,7 +6,8 @@ import signal
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from harness.cluster.nodes import Node, eventually, running_cluster
+from harness.cluster.nodes import Node, running_cluster
+from harness.waiting import eventually
 
 EXTERNAL = {"Node": "host", "Address": "10.0.0.9", "Service": {"Service": "ext", "ID": "e1"}}
 REMOVALS = {

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
+from harness.waiting import eventually
 
 
 @pytest.fixture(name="node", scope="module")

@@ -28,10 +28,11 @@ from discovery.feed import frames
 from discovery.security.tsig_keyfile import Key
 from harness.cluster import requirements
 from harness.cluster.certificates import Authority
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
 from harness.fakes.dns_case import content, instance, instance_record, query_packet
 from harness.fakes.dns_upstream import answering, upstream
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
+from harness.waiting import eventually
 
 WEB = "web.default.svc.cluster.local"
 KDIG = ("kdig", "knot-dnsutils")

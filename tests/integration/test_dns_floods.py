@@ -15,9 +15,9 @@ from discovery import limits
 from discovery.dns.protocol import edns
 from harness.bench.dns_load import Generator, measure_latencies, median_round_latencies, quantile, rss_mib
 from harness.cluster.measuring import also_measured
-from harness.cluster.nodes import eventually
 from harness.fakes.dns_case import instance, instance_record, query_packet
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
+from harness.waiting import eventually
 
 WEB = "web.default.svc.cluster.local"
 SERVICES = 300

@@ -18,10 +18,10 @@ import pytest
 
 from discovery.feed import consul_keys, frames
 from discovery.model import Service
-from harness.cluster.nodes import eventually
 from harness.fakes.dns_case import instance, instance_record, query_packet, service_record
 from harness.fakes.dns_upstream import Upstream, answering, reply_to, silent, upstream
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
+from harness.waiting import eventually
 
 WEB = "web.default.svc.cluster.local"
 OUTSIDE = "www.example.com"

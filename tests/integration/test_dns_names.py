@@ -16,10 +16,11 @@ import dnslib
 from harness.bench import dns_peers
 from harness.cluster.dns_query import query_dns
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
 from harness.fakes.dns_case import instance, lines
 from harness.fakes.dns_upstream import Upstream, reply_to, upstream
 from harness.fakes.static_names import load_static
+from harness.waiting import eventually
 from tests.unit.dns.lookup.test_free_names import Server, aliased
 
 TIMEOUT_S = 60.0

@@ -9,7 +9,8 @@ from pathlib import Path
 import dnslib
 import pytest
 
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
+from harness.waiting import eventually
 
 BLUE, GREEN, ELSEWHERE = "127.1.0.1", "127.2.0.1", "127.3.0.1"
 WEB = "web.default.svc.cluster.local"

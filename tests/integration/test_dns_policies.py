@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
 from harness.fakes.dns_case import query_packet
+from harness.waiting import eventually
 
 WEB = "web.default.svc.cluster.local"
 SERVICE = "namespaces/default/services/web"

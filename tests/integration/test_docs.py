@@ -16,7 +16,8 @@ from discovery.config.loader import load
 from discovery.definitions import toml_format
 from discovery.drill import plan
 from harness.cluster.certificates import Authority
-from harness.cluster.nodes import Cluster, eventually, free_port, running_cluster
+from harness.cluster.nodes import Cluster, free_port, running_cluster
+from harness.waiting import eventually
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]

@@ -17,7 +17,8 @@ import pytest
 from discovery.security import ca
 from harness.cluster.certificates import Authority
 from harness.cluster.edges import Edge, running_edge
-from harness.cluster.nodes import Cluster, Node, eventually, free_port, running_cluster
+from harness.cluster.nodes import Cluster, Node, free_port, running_cluster
+from harness.waiting import eventually
 
 WEB = "web.default"
 

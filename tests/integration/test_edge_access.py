@@ -12,7 +12,8 @@ import pytest
 from discovery.security import ca
 from harness.cluster.certificates import Authority
 from harness.cluster.edges import Edge, running_edge
-from harness.cluster.nodes import HttpResponse, Node, eventually, running_cluster
+from harness.cluster.nodes import HttpResponse, Node, running_cluster
+from harness.waiting import eventually
 
 SECRET = "kv/secrets/db"
 

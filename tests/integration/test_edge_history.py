@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.edges import Edge, running_edge
-from harness.cluster.nodes import Node, eventually, running_cluster
+from harness.cluster.nodes import Node, running_cluster
+from harness.waiting import eventually
 
 
 @pytest.fixture

@@ -21,8 +21,9 @@ import pytest
 from discovery.security.server_tls import TlsFiles
 from harness.cluster.certificates import Authority
 from harness.cluster.edges import Edge, running_edge
-from harness.cluster.nodes import HOST, Node, eventually, free_port, request, running_cluster
+from harness.cluster.nodes import HOST, Node, free_port, request, running_cluster
 from harness.cluster.requirements import require_client
+from harness.waiting import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 

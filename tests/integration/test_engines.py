@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import eventually
 from harness.cluster.processes import alive
 from harness.containers import busybox
 from harness.containers.engine_api import EngineError
@@ -17,6 +16,7 @@ from harness.containers.engine_base import Engine
 from harness.containers.engines import Docker, Podman, docker, podman
 from harness.containers.runtimes import runtime
 from harness.containers.sandbox import Sandbox, cgroup_roots
+from harness.waiting import eventually
 
 pytestmark = pytest.mark.system
 

@@ -18,7 +18,8 @@ import pytest
 from discovery.core import join_token
 from discovery.security import ca, client_tls
 from harness.cluster.edges import Edge
-from harness.cluster.nodes import Node, eventually, free_port
+from harness.cluster.nodes import Node, free_port
+from harness.waiting import eventually
 
 INSTANCE = "/api/v1/namespaces/default/services/web/instances/web-0"
 

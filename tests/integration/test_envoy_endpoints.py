@@ -15,10 +15,11 @@ from typing import Any
 import pytest
 
 from harness.cluster.hosts import run
-from harness.cluster.nodes import eventually, request
+from harness.cluster.nodes import request
 from harness.cluster.requirements import require_client, require_tool
 from harness.cluster.traffic import backends
 from harness.containers.netns import Container, container
+from harness.waiting import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 

@@ -17,8 +17,9 @@ from discovery.cli.explain import collect, host
 from discovery.cli.explain.command import explain as command
 from discovery.cli.services import catalog
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import Node, eventually, free_port, running_cluster
+from harness.cluster.nodes import Node, free_port, running_cluster
 from harness.containers.netns import SEARCH, container
+from harness.waiting import eventually
 
 ZONE = "svc.cluster.local"
 

@@ -16,7 +16,8 @@ from click.testing import CliRunner, Result
 
 from discovery.cli.root import group
 from discovery.client import AsyncClient, Client, Mirror, NoInstances
-from harness.cluster.nodes import Node, eventually, running_cluster
+from harness.cluster.nodes import Node, running_cluster
+from harness.waiting import eventually
 
 WAIT_S = 20.0
 REASON = "connection\x1b[0m refused"

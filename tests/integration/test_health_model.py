@@ -6,13 +6,7 @@ import sys
 import pytest
 
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import eventually, running_cluster
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory):
-    with running_cluster(tmp_path_factory.mktemp("cluster"), 1) as cluster:
-        yield cluster["n1"]
+from harness.waiting import eventually
 
 
 def cli(agent, *arguments):

@@ -12,7 +12,8 @@ import pytest
 
 from harness.cluster.edges import Edge, running_edge
 from harness.cluster.link import Link
-from harness.cluster.nodes import HOST, Node, eventually, free_port, running_cluster
+from harness.cluster.nodes import HOST, Node, free_port, running_cluster
+from harness.waiting import eventually
 
 REGISTER = "/v1/agent/service/register"
 

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from harness.cluster.dns_query import query_dns
-from harness.cluster.nodes import eventually
 from harness.containers.netns import NAMESERVER, container
+from harness.waiting import eventually
 
 PAGE = Path(__file__).parents[2] / "docs/deploy/hosts.md"
 DNSMASQ = ("127.0.0.1", 53)

@@ -19,23 +19,14 @@ import pytest
 from discovery import limits
 from harness.bench.dns_load import measure_latencies, median_round_latencies, quantile
 from harness.cluster.measuring import also_measured
-from harness.cluster.nodes import HOST, HttpResponse, Node, eventually
+from harness.cluster.nodes import HOST, HttpResponse, Node
 from harness.cluster.requirements import require_tool
 from harness.fakes.dns_case import query_packet
+from harness.waiting import eventually
 
 PROBLEM = "application/problem+json"
 WEB = "namespaces/default/services/web/instances/web-0"
 GOOD = {"address": "10.0.0.7", "ports": {"http": 8080}, "ttl": 30}
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    """A node that the tests of this module share."""
-    node = Node("n1", tmp_path_factory.mktemp("http"))
-    try:
-        yield node.start().wait_ready()
-    finally:
-        node.close()
 
 
 def curl(*arguments: str) -> tuple[int, str]:

@@ -21,8 +21,9 @@ from discovery.cli.setup import runners
 from discovery.cli.setup.layout import Layout
 from discovery.core import join_token
 from discovery.security import ca
-from harness.cluster.nodes import eventually, free_port
+from harness.cluster.nodes import free_port
 from harness.cluster.setup_hosts import join_commands
+from harness.waiting import eventually
 
 PROGRAM = str(Path(sys.executable).with_name("discovery"))
 

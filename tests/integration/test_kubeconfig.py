@@ -21,7 +21,7 @@ import yaml
 from discovery.sync.kubernetes import credentials, kubeconfig, reflector
 from discovery.sync.kubernetes.client import ResourceClient
 from discovery.sync.kubernetes.transport import ApiConfig, ApiServerError
-from harness.cluster.nodes import HOST, eventually, free_port
+from harness.cluster.nodes import HOST, free_port
 from harness.cluster.requirements import CLIENTS, require, require_client
 from harness.fakes.kubernetes_mirror import WAIT_S, running_mirror
 from harness.kubernetes.apiserver import (
@@ -34,6 +34,7 @@ from harness.kubernetes.apiserver import (
     running_api_server,
 )
 from harness.kubernetes.sync import PROGRAM, isolated_environment
+from harness.waiting import eventually
 
 pytestmark = pytest.mark.system
 

@@ -11,26 +11,18 @@ from typing import Any
 
 import pytest
 
-from harness.cluster.nodes import HOST, Node, eventually, free_port, request
+from harness.cluster.nodes import HOST, Node, free_port, request
 from harness.cluster.processes import freeze
 from harness.kubernetes.apiserver import ApiServer, account_user, pod, running_api_server
 from harness.kubernetes.churn import Churn
 from harness.kubernetes.relay import watch_relay
 from harness.kubernetes.sync import WAIT_S, SyncProcess, wait_for_dns
+from harness.waiting import eventually
 
 pytestmark = pytest.mark.system
 
 Start = Callable[..., SyncProcess]
 PORTS = [{"name": "http", "port": 80, "protocol": "TCP"}]
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    node = Node("n1", tmp_path_factory.mktemp("node"))
-    try:
-        yield node.start().wait_ready()
-    finally:
-        node.close()
 
 
 @pytest.fixture(scope="module")

@@ -12,10 +12,11 @@ from discovery import limits
 from discovery.sync.kubernetes import client, reflector, transport
 from discovery.sync.kubernetes.credentials import StoredCredentials
 from discovery.sync.kubernetes.transport import ApiConfig, ApiServerError
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
 from harness.fakes.kubernetes import ApiServer, Fault, RequestKind, bookmark, error, event, pod, status
 from harness.fakes.kubernetes_mirror import WAIT_S, Mirror, running_mirror
 from harness.kubernetes.sync import SyncProcess, wait_for_dns
+from harness.waiting import eventually
 
 TOKEN = "s3cr3t"
 NAMES = ("a", "b", "c")  # more than a page

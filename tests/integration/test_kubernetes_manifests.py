@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.dns_query import query_dns
-from harness.cluster.nodes import HOST, Node, eventually, free_port
+from harness.cluster.nodes import HOST, Node, free_port
 from harness.kubernetes.apiserver import ApiServer, Json, account_user, pod, resource_path, running_api_server
 from harness.kubernetes.coredns import MANIFESTS, running_coredns
 from harness.kubernetes.sync import WAIT_S, SyncProcess
+from harness.waiting import eventually
 
 pytestmark = pytest.mark.system
 

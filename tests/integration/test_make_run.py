@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.dns_query import query_dns
-from harness.cluster.nodes import HOST, eventually, free_port
+from harness.cluster.nodes import HOST, free_port
 from harness.cluster.processes import alive
+from harness.waiting import eventually
 
 ROOT = Path(__file__).parents[2]
 NAME = "hello.default.svc.cluster.local"

@@ -18,7 +18,8 @@ import pytest
 from discovery.security.ca import Pair
 from discovery.security.server_tls import TlsFiles
 from harness.cluster.certificates import Authority, options
-from harness.cluster.nodes import Cluster, Node, eventually, free_port
+from harness.cluster.nodes import Cluster, Node, free_port
+from harness.waiting import eventually
 
 TIMEOUT_S = 60.0
 

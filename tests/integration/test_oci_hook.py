@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import eventually
 from harness.cluster.processes import alive
 from harness.containers.engines import podman
 from harness.containers.hook_host import TIMEOUT_S, HookHost, host
 from harness.containers.runtimes import Bundle, Runtime, runtime
+from harness.waiting import eventually
 
 pytestmark = pytest.mark.system
 

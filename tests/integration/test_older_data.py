@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from discovery.core.feature_levels import BASE, LEVEL
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
+from harness.waiting import eventually
 
 FROZEN = Path(__file__).parents[1] / "data" / "before-members"
 EXPECTED = json.loads((FROZEN / "expected.json").read_bytes())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -20,15 +19,6 @@ CHECKS = (
     "negative_data_rejection",
 )
 ENDLESS = ("/api/v1/watch", "/api/v1/feed", "/api/v1/snapshot")
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    node = Node("n1", tmp_path_factory.mktemp("openapi"))
-    try:
-        yield node.start().wait_ready()
-    finally:
-        node.close()
 
 
 @pytest.mark.system

@@ -12,7 +12,8 @@ import pytest
 
 from harness.cluster import certificates
 from harness.cluster.certificates import Authority
-from harness.cluster.nodes import HOST, Node, eventually, free_port
+from harness.cluster.nodes import HOST, Node, free_port
+from harness.waiting import eventually
 
 ROOT = Path(__file__).parents[2]
 

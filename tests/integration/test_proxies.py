@@ -18,7 +18,7 @@ from unittest import SkipTest
 
 import pytest
 
-from harness.cluster.nodes import eventually, request
+from harness.cluster.nodes import request
 from harness.cluster.requirements import require_client, require_tool
 from harness.cluster.traffic import (
     HttpTraffic,
@@ -31,6 +31,7 @@ from harness.cluster.traffic import (
     last_request_at,
 )
 from harness.containers.netns import Container, container
+from harness.waiting import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
 

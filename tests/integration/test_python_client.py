@@ -24,7 +24,8 @@ from discovery.client import (
     RevisionMismatch,
     cache_state,
 )
-from harness.cluster.nodes import Cluster, eventually, running_cluster
+from harness.cluster.nodes import Cluster, running_cluster
+from harness.waiting import eventually, until
 
 
 @pytest.fixture(scope="module")
@@ -67,12 +68,6 @@ def path(service: str, id: str = "a") -> str:
 
 def revoke(cluster: Cluster, lease: str) -> None:
     assert cluster.leader().request("DELETE", f"leases/{lease}").status == 204
-
-
-async def until(condition: Any) -> None:
-    async with asyncio.timeout(60):
-        while not condition():
-            await asyncio.sleep(0.02)
 
 
 def test_quick_start_registers_lists_and_deregisters(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:

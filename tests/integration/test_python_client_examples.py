@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from discovery.client import Client
-from harness.cluster.nodes import Node, eventually, free_port, request, running_cluster
+from harness.cluster.nodes import Node, free_port, request, running_cluster
 from harness.cluster.requirements import require_client
+from harness.waiting import eventually
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "docs/examples/python"

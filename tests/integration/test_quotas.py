@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from discovery.client import Client
-from harness.cluster.nodes import Cluster, HttpResponse, Node, eventually, running_cluster
+from harness.cluster.nodes import Cluster, HttpResponse, Node, running_cluster
+from harness.waiting import eventually
 
 PROGRAM = str(Path(sys.executable).with_name("discovery"))
 INSTANCES = "/api/v1/namespaces/team-a/services/web/instances"

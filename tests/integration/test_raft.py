@@ -19,6 +19,7 @@ from discovery.raft.storage.data_dir import DataDirectory
 from discovery.raft.storage.disk import RealDisk
 from discovery.raft.storage.wal import Wal
 from harness.fakes.raft_member import ItemsMachine
+from harness.waiting import until
 
 IDS = ("n1", "n2", "n3")
 ZONE = "cluster.local"
@@ -55,19 +56,12 @@ class Cluster:
         return next((node for node, raft in self.rafts.items() if raft.status().ready), None)
 
     async def elected(self):
-        await eventually(lambda: self.leader() and all(raft.status().leader for raft in self.rafts.values()))
+        await until(lambda: self.leader() and all(raft.status().leader for raft in self.rafts.values()))
         return self.leader()
 
     async def follower(self):
         leader = await self.elected()
         return next(node for node in self.rafts if node != leader)
-
-
-async def eventually(condition, within_s=30.0):
-    until = time.monotonic() + within_s
-    while not condition():
-        assert time.monotonic() < until, "timed out waiting for the condition"
-        await asyncio.sleep(0.005)
 
 
 @pytest.fixture
@@ -170,7 +164,7 @@ async def test_writes_survive_a_restart_of_all_members(cluster):
 
 async def test_bootstrap_waits_for_a_missing_peer_and_names_it(cluster):
     await cluster.start("n1", "n2")
-    await eventually(lambda: cluster.rafts["n1"].status().members[1].alive)
+    await until(lambda: cluster.rafts["n1"].status().members[1].alive)
     assert cluster.rafts["n1"].waiting() == "peers n3 to bootstrap the cluster"
     with pytest.raises(NotApplied, match="is waiting for peers n3"):
         await cluster.rafts["n1"].propose(b"x", 1.0)
@@ -208,12 +202,12 @@ async def test_hazard_20_wiped_member_neither_votes_nor_counts(cluster):
     for file in sorted((cluster.path / wiped).rglob("*"), reverse=True):
         file.rmdir() if file.is_dir() else file.unlink()
     await cluster.start(wiped)
-    await eventually(lambda: "must add this node first" in cluster.rafts[wiped].waiting())
+    await until(lambda: "must add this node first" in cluster.rafts[wiped].waiting())
     await cluster.stop(other)
     with pytest.raises((NotApplied, OutcomeUnknown)):
         await cluster.rafts[leader].propose(b"no majority", 1.5)
     await cluster.start(other)
-    await eventually(lambda: cluster.rafts[leader].status().leader)
+    await until(lambda: cluster.rafts[leader].status().leader)
     assert await cluster.rafts[other].propose(b"again", 30.0) in (2, 3)
 
 
@@ -295,10 +289,10 @@ async def test_lagging_member_gets_a_snapshot_after_compaction(tmp_path, secret)
     for _ in range(8):
         await asyncio.gather(*(cluster.rafts[leader].propose(blob, 30.0) for _ in range(100)))
         leader = await cluster.elected()
-    await eventually(lambda: list((tmp_path / leader / "raft").glob("snapshot-*")))
-    await eventually(lambda: cluster.rafts[leader]._engine.status().first_index > 2)
+    await until(lambda: list((tmp_path / leader / "raft").glob("snapshot-*")))
+    await until(lambda: cluster.rafts[leader]._engine.status().first_index > 2)
     await cluster.start(behind)
-    await eventually(lambda: len(cluster.machines[behind].items) == 800)
+    await until(lambda: len(cluster.machines[behind].items) == 800)
     assert cluster.machines[behind].items == cluster.machines[leader].items
     await cluster.stop()
     await cluster.start()
@@ -323,7 +317,7 @@ async def test_non_loopback_address_requires_a_secret(tmp_path):
 async def test_members_with_different_secrets_do_not_connect(cluster):
     await cluster.start("n1", secret=b"one secret of ours")
     await cluster.start("n2", "n3", secret=b"a different secret")
-    await eventually(lambda: cluster.rafts["n2"].status().members[2].alive)
+    await until(lambda: cluster.rafts["n2"].status().members[2].alive)
     assert cluster.rafts["n1"].waiting() == "peers n2, n3 to bootstrap the cluster"
 
 
@@ -347,7 +341,7 @@ async def test_failed_sync_ends_the_process_and_acknowledges_nothing(cluster):
 
     cluster.rafts[leader]._disk.sync = fail
     proposal = asyncio.ensure_future(cluster.rafts[leader].propose(b"x", 1.0))
-    await eventually(lambda: cluster.fatal_errors)
+    await until(lambda: cluster.fatal_errors)
     assert not proposal.done()
     proposal.cancel()
     with contextlib.suppress(asyncio.CancelledError):
@@ -367,7 +361,7 @@ async def test_exception_in_a_pass_ends_the_process(cluster):
         raise ZeroDivisionError
 
     cluster.rafts[leader]._engine.step = fail
-    await eventually(lambda: cluster.fatal_errors)
+    await until(lambda: cluster.fatal_errors)
     assert cluster.fatal_errors.pop()[0] == "the Raft driver failed"
 
 
@@ -397,7 +391,7 @@ async def test_requests_time_out_when_wal_write_hangs(tmp_path, monkeypatch):
         async with asyncio.timeout(5):
             with pytest.raises(OutcomeUnknown):
                 await raft.propose(b"one", 0.1)
-            await eventually(lambda: raft.driver.pending_sync_s > Settings().sync_rounds_s)
+            await until(lambda: raft.driver.pending_sync_s > Settings().sync_rounds_s)
             with pytest.raises(NotApplied):
                 await raft.confirm()
             with pytest.raises(Unavailable):
@@ -473,7 +467,7 @@ async def test_bootstrap_recovers_from_a_crash_at_any_step(cluster, monkeypatch,
     with monkeypatch.context() as patch:
         crashes = crash_during_bootstrap(patch, "n2", step)
         await cluster.start()
-        await eventually(lambda: crashes)
+        await until(lambda: crashes)
         await cluster.stop("n2")
     await cluster.start("n2")
     await cluster.elected()
@@ -490,7 +484,7 @@ async def test_disk_error_during_bootstrap_ends_the_process(cluster, monkeypatch
 
     monkeypatch.setattr(Wal, "initialize", failing)
     await cluster.start()
-    await eventually(lambda: cluster.fatal_errors)
+    await until(lambda: cluster.fatal_errors)
     assert isinstance(cluster.fatal_errors[0][1], OSError)
     await cluster.stop()  # the other members may report the same error
     cluster.fatal_errors.clear()

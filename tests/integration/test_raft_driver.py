@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 
 import pytest
 
@@ -13,6 +12,7 @@ from discovery.raft.driver import Driver
 from discovery.raft.protocol import messages
 from discovery.raft.protocol.messages import AppendEntries, NextIndex
 from discovery.raft.protocol.types import InstallSnapshot, Output, SaveSnapshot
+from harness.waiting import until
 
 APPEND = AppendEntries(1, 1, 0, 1, 0)
 ACK = NextIndex(1, 2, reset=False, success=True)
@@ -116,13 +116,6 @@ async def run(fakes, *outputs):
     while fakes.outputs:
         fakes.driver.wake()
         await fakes.driver.next_pass()
-
-
-async def until(condition):
-    end = time.monotonic() + 5
-    while not condition():
-        assert time.monotonic() < end
-        await asyncio.sleep(0.001)
 
 
 async def test_early_messages_precede_the_sync_and_late_ones_follow_it(fakes):

@@ -16,7 +16,8 @@ from discovery.raft import Raft
 from discovery.raft.protocol.types import Settings
 from harness.cluster.measuring import also_measured
 from harness.fakes.raft_member import ItemsMachine
-from tests.integration.test_raft import Cluster, eventually
+from harness.waiting import until
+from tests.integration.test_raft import Cluster
 
 SMALL = {"segment_bytes": 2**20, "retained_bytes": 2**21, "settings": Settings(snapshot_bytes=2**21)}
 """Limits under which a lagging member needs a snapshot after a few MiB."""
@@ -42,7 +43,7 @@ class GrowingCluster(Cluster):
     async def wait_for_voter(self, node):
         """Wait until every running member sees the node as a voter."""
         members = [other for other, raft in self.rafts.items() if raft.status().member_role != "removed"]
-        await eventually(lambda: all(self.role(node, seen_by) in ("follower", "leader") for seen_by in members), 30)
+        await until(lambda: all(self.role(node, seen_by) in ("follower", "leader") for seen_by in members), 30)
 
     async def wipe(self, node):
         await self.stop(node)
@@ -106,7 +107,7 @@ async def test_added_node_catches_up_and_becomes_a_voter(cluster, measured):
         await cluster.add("n4", through="n2")
         await cluster.wait_for_voter("n4")
         count = len(load.acknowledged)
-        await eventually(lambda: len(load.acknowledged) > count + 20)
+        await until(lambda: len(load.acknowledged) > count + 20)
     if measured:
         assert load.gap_s < 10.0
     assert cluster.rafts["n4"].cluster == cluster.rafts["n1"].cluster
@@ -146,7 +147,7 @@ async def test_member_removed_while_down_learns_of_it_after_a_restart(cluster, m
     await cluster.start("n2")  # the removal must survive a restart of the remaining members
     await cluster.elected()
     await cluster.start("n3")
-    await eventually(lambda: cluster.rafts["n3"].status().member_role == "removed", 30)
+    await until(lambda: cluster.rafts["n3"].status().member_role == "removed", 30)
     assert "was removed" in cluster.rafts["n3"].waiting()
     term = cluster.rafts["n1"].status().term
     await cluster.stop("n3")
@@ -162,9 +163,9 @@ async def test_removing_the_leader_transfers_leadership_first(cluster, measured)
     other = await cluster.follower()
     async with WriteLoad(cluster, other) as load:
         await cluster.admin(leader).remove(leader)
-        await eventually(lambda: cluster.rafts[leader].status().member_role == "removed")
+        await until(lambda: cluster.rafts[leader].status().member_role == "removed")
         count = len(load.acknowledged)
-        await eventually(lambda: len(load.acknowledged) > count + 20)
+        await until(lambda: len(load.acknowledged) > count + 20)
     if measured:
         assert load.gap_s < 10.0
     assert cluster.role(leader, other) is None
@@ -179,7 +180,7 @@ async def test_wiped_node_counts_only_after_remove_and_add(cluster, measured):
     async with WriteLoad(cluster, leader) as load:
         await cluster.wipe(wiped)
         await cluster.start(wiped)
-        await eventually(lambda: "must add this node" in cluster.rafts[wiped].waiting())
+        await until(lambda: "must add this node" in cluster.rafts[wiped].waiting())
         assert cluster.rafts[wiped].cluster == ""
         with pytest.raises(Conflict, match="remove it, then add it"):
             await cluster.add(wiped, through=leader)
@@ -201,7 +202,7 @@ async def test_lost_disk_is_replaced_when_catching_up_takes_many_passes(tmp_path
         await cluster.rafts[leader].propose(bytes(512 * 1024), 30.0)
     await cluster.wipe(lost)
     await cluster.start(lost)
-    await eventually(lambda: "must add this node" in cluster.rafts[lost].waiting())
+    await until(lambda: "must add this node" in cluster.rafts[lost].waiting())
     await cluster.admin(leader).remove(lost)
     await cluster.add(lost, through=leader)
     await cluster.wait_for_voter(lost)
@@ -223,7 +224,7 @@ async def test_replaced_member_learns_of_its_removal_from_the_handshake(cluster,
         address = f"127.0.0.1:{sock.getsockname()[1]}"
         old = Raft(cluster.config("n1", directory=tmp_path / "old", raft=address), ItemsMachine())
         await old.start([sock.dup()])
-        await eventually(lambda: old.status().member_role == "removed")
+        await until(lambda: old.status().member_role == "removed")
         await old.stop()
     assert cluster.role("n1", through) in ("follower", "leader")
 
@@ -232,7 +233,7 @@ async def test_replacement_of_a_member_that_cannot_be_stopped_is_added(cluster, 
     """The others dial n3, and are still connected to the old one."""
     if await cluster.elected() == "n3":
         await cluster.admin("n3").transfer_leadership("n1", 30.0)
-    await eventually(lambda: cluster.leader() in ("n1", "n2"))
+    await until(lambda: cluster.leader() in ("n1", "n2"))
     old = cluster.rafts.pop("n3")
     cluster.sockets["n3"].close()
     cluster.reserve("n3")
@@ -252,7 +253,7 @@ async def test_removed_node_with_intact_data_can_be_added_again(cluster):
     removed = await cluster.follower()
     through = await cluster.elected()
     await cluster.admin(through).remove(removed)
-    await eventually(lambda: cluster.rafts[removed].status().member_role == "removed")
+    await until(lambda: cluster.rafts[removed].status().member_role == "removed")
     await cluster.add(removed, through=through)
     await cluster.wait_for_voter(removed)
     assert cluster.rafts[removed].status().member_role == "voter"
@@ -272,7 +273,7 @@ async def test_member_replaced_at_another_address_is_notified_at_the_old_one(clu
         await cluster.wait_for_voter("n3")
         former = Raft(old, ItemsMachine())
         await former.start([old_socket.dup()])
-        await eventually(lambda: former.status().member_role == "removed")
+        await until(lambda: former.status().member_role == "removed")
         await former.stop()
     assert cluster.role("n3", through) in ("follower", "leader")
 
@@ -290,7 +291,7 @@ async def test_restarted_member_finds_a_leader_that_joined_while_it_was_down(clu
     await cluster.admin(through).transfer_leadership("n4")
     await cluster.rafts["n4"].propose(b"news", 30.0)
     await cluster.start("n1", peers=former)
-    await eventually(lambda: b"news" in cluster.machines["n1"].items)
+    await until(lambda: b"news" in cluster.machines["n1"].items)
 
 
 async def test_learner_that_never_connects_is_harmless_and_removable(cluster):
@@ -362,5 +363,5 @@ async def test_leader_is_removed_after_a_failed_first_transfer(cluster, monkeypa
 
     monkeypatch.setattr(engine, "transfer", skip_first_target)
     await cluster.admin(other).remove(leader, 30.0)
-    await eventually(lambda: cluster.role(leader, other) is None)
+    await until(lambda: cluster.role(leader, other) is None)
     assert targets[:1] != targets[1:2], "each attempt pauses writes, so the second must try another voter"

@@ -17,6 +17,7 @@ import time
 import pytest
 
 from harness.cluster.measuring import also_measured
+from harness.waiting import until
 
 IDS = ("n1", "n2", "n3")
 TICKS = os.sysconf("SC_CLK_TCK")
@@ -316,13 +317,6 @@ async def test_throughput_of_three_processes_with_every_write_synced(members):
             print(" ".join(f"{cell:>8}" for cell in row))
             if callers == 256:
                 assert response["per_s"] > 5_000
-
-
-async def until(condition, within_s=30.0):
-    end = time.monotonic() + within_s
-    while not condition():
-        assert time.monotonic() < end, "timed out waiting for the condition"
-        await asyncio.sleep(0.01)
 
 
 def longest_gap(times, since):

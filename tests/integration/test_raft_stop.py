@@ -13,8 +13,8 @@ from discovery.errors import DiskFull
 from discovery.raft import Raft, RaftConfig, driver
 from discovery.raft.protocol.types import Settings
 from discovery.raft.storage import snapshots
-from harness.checkers.guarantees import wait_until
 from harness.fakes.raft_member import ItemsMachine
+from harness.waiting import until
 
 SETTINGS = Settings(snapshot_bytes=80_000, startup_retained_bytes=5_000)
 COMMANDS = [b"%04d" % number * 250 for number in range(20)]  # a quarter of the snapshot interval
@@ -32,7 +32,7 @@ async def start(directory, node="n1", peers=None, sock=None):
 
 async def start_and_write(directory, commands):
     raft, machine = await start(directory)
-    await wait_until(lambda: raft.status().ready, "a leader")
+    await until(lambda: raft.status().ready, what="a leader")
     for command in commands:
         await raft.propose(command, 30.0)
     return raft, machine
@@ -90,7 +90,7 @@ async def test_stop_abandons_a_snapshot_that_hangs_and_loses_nothing(tmp_path, m
         patch.setattr(snapshots.Writer, "commit_sync", commit_sync)
         patch.setattr(driver, "_CLOSE_TIMEOUT_S", 0.1)
         await raft.stop()
-        await wait_until(lambda: bool(threads), "the snapshot")
+        await until(lambda: bool(threads), what="the snapshot")
     assert threads[0].is_alive()
     assert threads[0].daemon, "the interpreter would wait for it at exit"
     killed = shutil.copytree(tmp_path / "n1", tmp_path / "killed")
@@ -103,7 +103,7 @@ async def test_leadership_is_transferred_before_the_snapshot_starts(tmp_path, mo
     sockets = {node: socket.create_server(("127.0.0.1", 0)) for node in ("n1", "n2", "n3")}
     peers = {node: f"127.0.0.1:{sock.getsockname()[1]}" for node, sock in sockets.items()}
     rafts = [(await start(tmp_path / node, node, peers, sock))[0] for node, sock in sockets.items()]
-    await wait_until(lambda: all(raft.status().leader for raft in rafts), "a leader")
+    await until(lambda: all(raft.status().leader for raft in rafts), what="a leader")
     await asyncio.gather(*(rafts[0].propose(command, 30.0) for command in COMMANDS))
     for raft in rafts:
         await raft.read_barrier(30.0)

@@ -14,8 +14,9 @@ import pytest
 from discovery import limits
 from discovery.security.cert_reloader import CertReloader
 from harness.cluster.certificates import Authority
+from harness.waiting import until
 
-from .test_raft_transport import IDS, Node, eventually, frame
+from .test_raft_transport import IDS, Node, frame
 
 SECRET = b"sixteen bytes or more"
 WITHIN_S = 30.0
@@ -57,7 +58,7 @@ def refused(caplog, *fragments):
 
 
 async def stays_refused(nodes, caplog, *fragments):
-    await eventually(lambda: refused(caplog, *fragments), WITHIN_S)
+    await until(lambda: refused(caplog, *fragments), WITHIN_S)
     assert [node.events for node in nodes] == [[], []]
 
 
@@ -118,18 +119,18 @@ async def test_reloaded_certificate_applies_to_new_connections_only(authority):
     files = {node: authority.files(node) for node in IDS}
     reloaders = {node: CertReloader(files[node], node) for node in IDS}
     async with running(*((reloaders[node], None) for node in IDS)) as (one, other):
-        await eventually(lambda: connected(one, other), WITHIN_S)
+        await until(lambda: connected(one, other), WITHIN_S)
         connection = one.transport._connections["n2"]
         before = serial(other, "n1")
         authority.install(files["n1"], authority.issue("n1"))
         reloaders["n1"].poll()
         reloaders["n1"].poll()
         one.transport.send("n2", [frame(1)])
-        await eventually(lambda: ("message", 1) in other.events, WITHIN_S)
+        await until(lambda: ("message", 1) in other.events, WITHIN_S)
         assert one.transport._connections["n2"] is connection
         assert serial(other, "n1") == before
         connection._transport.abort()
-        await eventually(lambda: other.events.count(("connected", "n1")) == 2, WITHIN_S)
+        await until(lambda: other.events.count(("connected", "n1")) == 2, WITHIN_S)
         assert serial(other, "n1") != before
 
 
@@ -143,7 +144,7 @@ async def test_ca_rotation_with_a_bundle_keeps_peers_connected(authority, other_
     old = {node: msgspec.structs.replace(authority.files(node), ca=str(both)) for node in IDS}
     new = msgspec.structs.replace(other_authority.files("n2"), ca=str(both))
     async with running((CertReloader(old["n1"], "n1"), None), (CertReloader(new, "n2"), None)) as nodes:
-        await eventually(lambda: connected(*nodes), WITHIN_S)
+        await until(lambda: connected(*nodes), WITHIN_S)
 
 
 async def test_node_with_invalid_certificate_files_refuses_peers_until_they_are_fixed(authority, caplog):
@@ -157,13 +158,13 @@ async def test_node_with_invalid_certificate_files_refuses_peers_until_they_are_
         Path(files["n2"].key).rename(missing_key.key)
         reloader.poll()
         reloader.poll()
-        await eventually(lambda: connected(*nodes), WITHIN_S)
+        await until(lambda: connected(*nodes), WITHIN_S)
 
 
 async def test_stalled_tls_handshakes_are_bounded_and_do_not_affect_peers(authority, monkeypatch):
     monkeypatch.setattr(limits, "PEER_HANDSHAKE_S_MAX", 5.0)  # on a busy host, they must not expire before all are open
     async with running(*((CertReloader(authority.files(node), node), None) for node in IDS)) as (one, other):
-        await eventually(lambda: connected(one, other), WITHIN_S)
+        await until(lambda: connected(one, other), WITHIN_S)
         hello = one.transport.create_tls_stream(server=False).outgoing()
         port = other.sockets["n2"].getsockname()[1]
         strangers = []
@@ -172,13 +173,13 @@ async def test_stalled_tls_handshakes_are_bounded_and_do_not_affect_peers(author
             # a partial ClientHello, or a full one and then silence
             writer.write(hello[: number * 7] if number % 2 else hello)
             strangers.append((reader, writer))
-        await eventually(lambda: len(other.transport._handshakes) == limits.PEER_HANDSHAKES_MAX, WITHIN_S)
+        await until(lambda: len(other.transport._handshakes) == limits.PEER_HANDSHAKES_MAX, WITHIN_S)
         for number in range(200):
             one.transport.send("n2", [frame(number)])
-            await eventually(lambda n=number: ("message", n) in other.events, WITHIN_S)
+            await until(lambda n=number: ("message", n) in other.events, WITHIN_S)
             assert len(other.transport._handshakes) <= limits.PEER_HANDSHAKES_MAX
         one.transport._connections["n2"]._transport.abort()
-        await eventually(lambda: other.events.count(("connected", "n1")) == 2, WITHIN_S)
+        await until(lambda: other.events.count(("connected", "n1")) == 2, WITHIN_S)
         start = time.monotonic()
         for reader, writer in strangers:
             with contextlib.suppress(ConnectionResetError):

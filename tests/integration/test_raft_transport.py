@@ -19,6 +19,7 @@ from discovery.raft.transport.handshake import NONCE_BYTES, Dialer, Hello
 from discovery.raft.transport.pool import Transport
 from discovery.security.cert_reloader import CertReloader
 from harness.cluster.certificates import Authority
+from harness.waiting import until
 
 IDS = ("n1", "n2")
 
@@ -70,13 +71,6 @@ def frame(number, payload=b""):
     return messages.frame(messages.encode(AppRequest(number, "k", payload)))
 
 
-async def eventually(condition, within_s=30.0):
-    until = time.monotonic() + within_s
-    while not condition():
-        assert time.monotonic() < until, "timed out waiting for the condition"
-        await asyncio.sleep(0.002)
-
-
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory):
     return Authority(tmp_path_factory.mktemp("authority"))
@@ -109,7 +103,7 @@ async def pair(secret, reloader_of):
     nodes = [Node(node, sockets, secret, reloader_of(node)) for node in IDS]
     for node in nodes:
         await node.start()
-    await eventually(lambda: all(("connected", other) in n.events for n, other in zip(nodes, IDS[::-1], strict=True)))
+    await until(lambda: all(("connected", other) in n.events for n, other in zip(nodes, IDS[::-1], strict=True)))
     yield nodes
     for node in nodes:
         await node.transport.stop()
@@ -122,7 +116,7 @@ async def test_messages_arrive_in_order_in_both_directions(pair):
     for number in range(1000):
         one.transport.send("n2", [frame(number), frame(number + 5000, os.urandom(200))])
         other.transport.send("n1", [frame(number)])
-    await eventually(lambda: len(other.events) == 2001 and len(one.events) == 1001)
+    await until(lambda: len(other.events) == 2001 and len(one.events) == 1001)
     assert [number for _, number in other.events[1::2]] == list(range(1000))
     assert [number for _, number in one.events[1:]] == list(range(1000))
 
@@ -130,16 +124,16 @@ async def test_messages_arrive_in_order_in_both_directions(pair):
 async def test_frame_above_the_limit_closes_the_connection(pair):
     one, other = pair
     one.transport.send("n2", [frame(1, bytes(limits.PEER_FRAME_BYTES_MAX - 100))])
-    await eventually(lambda: ("message", 1) in other.events)
+    await until(lambda: ("message", 1) in other.events)
     one.transport.send("n2", [(limits.PEER_FRAME_BYTES_MAX + 1).to_bytes(4, "big")])
-    await eventually(lambda: ("disconnected", "n1", True) in other.events)
+    await until(lambda: ("disconnected", "n1", True) in other.events)
 
 
 @pytest.mark.parametrize("garbage", [b"\x00\x00\x00\x05hello", b"\x00\x00\x00\x00", b"\x00\x00\x00\x02\x91\xa3"])
 async def test_garbage_after_the_handshake_causes_a_reconnect(pair, garbage):
     one, other = pair
     one.transport.send("n2", [garbage])
-    await eventually(lambda: other.events == [("connected", "n1"), ("disconnected", "n1", True), ("connected", "n1")])
+    await until(lambda: other.events == [("connected", "n1"), ("disconnected", "n1", True), ("connected", "n1")])
 
 
 async def test_injected_message_closes_the_connection(pair, protection, caplog):
@@ -148,24 +142,24 @@ async def test_injected_message_closes_the_connection(pair, protection, caplog):
         pytest.skip("on loopback, without a secret, nothing is checked")
     one, other = pair
     one.transport.send("n2", [frame(1)])
-    await eventually(lambda: ("message", 1) in other.events)
+    await until(lambda: ("message", 1) in other.events)
     one.transport._connections["n2"]._transport.write(frame(666) + bytes(16))
-    await eventually(lambda: ("disconnected", "n1", True) in other.events)
+    await until(lambda: ("disconnected", "n1", True) in other.events)
     assert ("message", 666) not in other.events
     fragment = "message with an invalid authentication tag" if protection == "secret" else "sent an invalid TLS record"
-    await eventually(lambda: fragment in caplog.text)
+    await until(lambda: fragment in caplog.text)
 
 
 async def test_lost_connection_is_reported_with_a_hint_and_redialed(pair):
     one, other = pair
     start = time.monotonic()
     one.transport._connections["n2"]._transport.abort()
-    await eventually(lambda: ("disconnected", "n1", True) in other.events)
+    await until(lambda: ("disconnected", "n1", True) in other.events)
     assert time.monotonic() - start < 10.0
-    await eventually(lambda: other.events.count(("connected", "n1")) == 2)
+    await until(lambda: other.events.count(("connected", "n1")) == 2)
     assert time.monotonic() - start < 20.0
     # One side may see the new connection slightly before the other.
-    await eventually(lambda: one.events[1:] == [("disconnected", "n2", True), ("connected", "n2")])
+    await until(lambda: one.events[1:] == [("disconnected", "n2", True), ("connected", "n2")])
 
 
 async def test_restarted_peer_replaces_its_old_connection(pair, secret, reloader_of):
@@ -176,11 +170,11 @@ async def test_restarted_peer_replaces_its_old_connection(pair, secret, reloader
     for task in one.transport._dialers.values():
         task.cancel()
     await restarted.start()
-    await eventually(lambda: len(other.events) == 3)
+    await until(lambda: len(other.events) == 3)
     assert other.events[1:] == [("disconnected", "n1", False), ("connected", "n1")]
-    await eventually(lambda: ("disconnected", "n2", True) in one.events)
+    await until(lambda: ("disconnected", "n2", True) in one.events)
     other.transport.send("n1", [frame(7)])
-    await eventually(lambda: ("message", 7) in restarted.events)
+    await until(lambda: ("message", 7) in restarted.events)
     await restarted.transport.stop()
     restarted.sockets["n1"].close()
 
@@ -191,11 +185,11 @@ async def test_duplicate_node_id_does_not_disconnect_the_connected_peer(pair, se
     sockets = {"n1": socket.create_server(("127.0.0.1", 0)), "n2": other.sockets["n2"]}
     second = Node("n1", sockets, secret, reloader_of("n1"))
     await second.start()
-    await eventually(lambda: "is a second node" in caplog.text and "see its log for the reason" in caplog.text)
+    await until(lambda: "is a second node" in caplog.text and "see its log for the reason" in caplog.text)
     assert (one.events, other.events) == ([("connected", "n2")], [("connected", "n1")])
     assert set(second.events) == {("rejected by", "n2")}, "it still receives n2's announcement"
     await one.transport.stop()  # frees the id
-    await eventually(lambda: ("connected", "n2") in second.events)
+    await until(lambda: ("connected", "n2") in second.events)
     await second.transport.stop()
     sockets["n1"].close()
 
@@ -207,7 +201,7 @@ async def test_disconnect_redials_the_first_address(pair):
         for node, peer in ((one, "n2"), (other, "n1")):
             node.transport.disconnect(peer)
             assert node.events[-1] == ("disconnected", peer, False)
-            await eventually(lambda: one.events[-1] == ("connected", "n2") and other.events[-1] == ("connected", "n1"))
+            await until(lambda: one.events[-1] == ("connected", "n2") and other.events[-1] == ("connected", "n1"))
         unused.setblocking(False)
         with pytest.raises(BlockingIOError):
             unused.accept()
@@ -225,7 +219,7 @@ async def test_idle_handshakes_are_limited_in_number_and_time(pair, monkeypatch)
     _, other = pair
     port = other.sockets["n2"].getsockname()[1]
     strangers = [await asyncio.open_connection("127.0.0.1", port) for _ in range(limits.PEER_HANDSHAKES_MAX + 10)]
-    await eventually(lambda: len(other.transport._handshakes) == limits.PEER_HANDSHAKES_MAX)
+    await until(lambda: len(other.transport._handshakes) == limits.PEER_HANDSHAKES_MAX)
     start = time.monotonic()
     for position, (reader, writer) in enumerate(strangers):
         with contextlib.suppress(ConnectionResetError):
@@ -242,7 +236,7 @@ async def test_connection_flood_does_not_lock_out_a_peer(pair):
     port = other.sockets["n2"].getsockname()[1]
     strangers = [await asyncio.open_connection("127.0.0.1", port) for _ in range(200)]
     one.transport._connections["n2"]._transport.abort()
-    await eventually(lambda: other.events.count(("connected", "n1")) == 2, within_s=2.0)
+    await until(lambda: other.events.count(("connected", "n1")) == 2, timeout_s=2.0)
     for _, writer in strangers:
         writer.close()
 
@@ -252,7 +246,7 @@ async def test_reading_pauses_until_messages_are_processed(pair):
     blob = bytes(2**20)
     for number in range(40):
         one.transport.send("n2", [frame(number, blob)])
-    await eventually(lambda: other.transport._connections["n1"]._paused)
+    await until(lambda: other.transport._connections["n1"]._paused)
     delivered = len(other.events)
     assert delivered < 25
     while len(other.events) < 41:
@@ -271,7 +265,7 @@ async def test_full_send_buffer_closes_the_connection(pair, monkeypatch):
         sent += 1
         assert sent < 100
         await asyncio.sleep(0)
-    await eventually(lambda: ("disconnected", "n1", True) in other.events)
+    await until(lambda: ("disconnected", "n1", True) in other.events)
 
 
 async def test_address_of_the_wrong_node_is_logged(pair, caplog, reloader_of):
@@ -280,7 +274,7 @@ async def test_address_of_the_wrong_node_is_logged(pair, caplog, reloader_of):
     misconfigured = Node("n1", sockets, other.transport._secret, reloader_of("n1"))
     await misconfigured.start()
     fragment = "either the address leads to another node" if reloader_of("n1") else "that address leads to this node"
-    await eventually(lambda: fragment in caplog.text)
+    await until(lambda: fragment in caplog.text)
     assert misconfigured.events == []
     await misconfigured.transport.stop()
     sockets["n1"].close()

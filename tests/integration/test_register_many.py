@@ -4,19 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 from discovery.client import AsyncClient, Client, InvalidRequest, bulk
-from harness.cluster.nodes import Node, eventually, running_cluster
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    with running_cluster(tmp_path_factory.mktemp("many"), 1) as (node,):
-        yield node
+from harness.cluster.nodes import Node
+from harness.waiting import eventually
 
 
 async def done(result: Any) -> Any:

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
+from harness.waiting import eventually
 
 TIMEOUT_S = 30.0
 

@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 
 from harness.cluster.build import OUT, build, cache
-from harness.cluster.nodes import eventually
 from harness.cluster.requirements import require_tool
 from harness.containers.netns import OUTSIDE_ADDRESSES, OUTSIDE_NAME, Container, forwarding_container
+from harness.waiting import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 

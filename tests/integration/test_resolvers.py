@@ -16,8 +16,8 @@ from pathlib import Path
 import dnslib
 import pytest
 
-from harness.cluster.nodes import eventually
 from harness.containers.netns import OPTIONS, OUTSIDE_ADDRESSES, Container, container, forwarding_container
+from harness.waiting import eventually
 
 PAGE = Path(__file__).parents[2] / "docs/guides/clients.md"
 NOT_FOUND = ("Name or service not known", "Name does not resolve")

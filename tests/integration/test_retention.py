@@ -8,7 +8,6 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
 
 import pytest
 
@@ -17,13 +16,8 @@ from discovery.containers.agent.reconciler import Reconciler
 from discovery.containers.agent.tasks import BackgroundTasks
 from discovery.containers.agent.telemetry import Telemetry
 from discovery.containers.model.desired import Claim
-from harness.cluster.nodes import Node, eventually, free_port, running_cluster
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    with running_cluster(tmp_path_factory.mktemp("cluster"), 1) as cluster:
-        yield cluster.nodes[0]
+from harness.cluster.nodes import Node, free_port
+from harness.waiting import eventually
 
 
 def path(service: str) -> str:

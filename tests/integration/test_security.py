@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
+from harness.cluster.nodes import Cluster, Node, running_cluster
+from harness.waiting import eventually
 
 PROGRAM = str(Path(sys.executable).with_name("discovery"))
 

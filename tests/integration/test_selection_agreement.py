@@ -28,8 +28,9 @@ from discovery.core.selection import TIERS, Position
 from discovery.model import Instance, Policy, Port
 from harness.checkers import assignments
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import HOST, Node, eventually, free_port, running_cluster
+from harness.cluster.nodes import HOST, Node, free_port, running_cluster
 from harness.cluster.xds_client import EndpointStream
+from harness.waiting import eventually
 
 WEB = "namespaces/default/services/web"
 SITES = {"": 0, "east": 20, "west": 40}

@@ -13,7 +13,8 @@ from click.testing import CliRunner, Result
 from discovery.cli.root import group
 from discovery.client import Client, Selection
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import Node, eventually, running_cluster
+from harness.cluster.nodes import Node, running_cluster
+from harness.waiting import eventually
 
 SAMPLES = 5_000
 TOLERANCE = 0.03  # seven standard deviations

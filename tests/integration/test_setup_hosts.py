@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.hosts import NETWORK, RAFT_PORT
-from harness.cluster.nodes import eventually
 from harness.cluster.setup_hosts import Machine, join_commands, machines
 from harness.cluster.systemd import running_systemd
+from harness.waiting import eventually
 
 pytestmark = pytest.mark.system
 GUIDE = Path(__file__).parents[2] / "docs/security.md"

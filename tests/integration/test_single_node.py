@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.measuring import also_measured
-from harness.cluster.nodes import HOST, Node, eventually
+from harness.cluster.nodes import HOST, Node
+from harness.waiting import eventually
 
 SLACK_S = 0.25  # guarantee 4 in docs/guarantees.md
 

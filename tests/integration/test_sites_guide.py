@@ -10,7 +10,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from harness.cluster.nodes import eventually, free_port
+from harness.cluster.nodes import free_port
+from harness.waiting import eventually
 
 PAGE = Path(__file__).parents[2] / "docs/guides/sites.md"
 

@@ -9,7 +9,8 @@ from contextlib import closing
 from pathlib import Path
 
 from discovery.security import ca
-from harness.cluster.nodes import Cluster, eventually
+from harness.cluster.nodes import Cluster
+from harness.waiting import eventually
 
 PROGRAM = str(Path(sys.executable).with_name("discovery"))
 DAY_S = 86_400

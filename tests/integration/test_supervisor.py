@@ -15,8 +15,8 @@ import pytest
 
 from discovery.supervisor.child import RESTART_S_MAX, STABLE_UPTIME_S, Backoff
 from discovery.supervisor.main import FORCE_STOP_AFTER_S
-from harness.cluster.nodes import eventually
 from harness.cluster.processes import alive, children
+from harness.waiting import eventually
 
 STAND_INS = Path(__file__).with_name("stand_ins")
 PYTHONPATH = os.pathsep.join([str(STAND_INS), *filter(None, [os.environ.get("PYTHONPATH")])])

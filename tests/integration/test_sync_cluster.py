@@ -20,7 +20,8 @@ from discovery.security import client_tls
 from harness.cluster.certificates import Authority
 from harness.cluster.link import Link
 from harness.cluster.mirrors import WAIT_S, instances, is_stale, running_sync, site_node, wait_for_mirror
-from harness.cluster.nodes import HOST, Node, eventually, running_cluster
+from harness.cluster.nodes import HOST, Node, running_cluster
+from harness.waiting import eventually
 
 PROGRAM = str(Path(sys.executable).with_name("discovery"))
 A, B, C = "10.0.0.1", "10.0.0.2", "10.0.0.3"

@@ -23,7 +23,8 @@ from discovery.sync.engine.records import AdapterSource
 from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.work_queue import WorkQueue
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import Node, eventually, running_cluster
+from harness.cluster.nodes import Node, running_cluster
+from harness.waiting import eventually
 
 WAIT_S = 60.0
 BLUE = Owner("blue", "owner")

@@ -18,11 +18,12 @@ from discovery.sync.zookeeper.adapter import ZooKeeperAdapter
 from discovery.sync.zookeeper.session import Ensemble
 from harness.cluster.link import Link
 from harness.cluster.mirrors import instances
-from harness.cluster.nodes import HOST, Node, eventually, free_port, request
+from harness.cluster.nodes import HOST, Node, free_port, request
 from harness.kubernetes.pki import ClusterCa
 from harness.kubernetes.sync import wait_for_dns
 from harness.sources.following import following, run_sync, running_sync, take_over_and_hand_back, wait_for_stale
 from harness.sources.zookeeper import ZooKeeper
+from harness.waiting import eventually
 
 pytestmark = pytest.mark.system
 
@@ -44,12 +45,6 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ZooKeeper]:
 def zk(server: ZooKeeper) -> Iterator[KazooClient]:
     with server.session() as client:
         yield client
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    with contextlib.closing(Node("n1", tmp_path_factory.mktemp("node"))) as node:
-        yield node.start().wait_ready()
 
 
 def curator(address: str, **fields: object) -> bytes:

@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.dns_query import query_dns
-from harness.cluster.nodes import eventually, request
+from harness.cluster.nodes import request
 from harness.cluster.systemd import UNITS, Systemd, running_systemd
+from harness.waiting import eventually
 
 EXPOSURE_MAX = {
     "discovery": 20,

@@ -17,20 +17,12 @@ from typing import Any
 
 import pytest
 
-from harness.cluster.nodes import HOST, HttpResponse, Node, eventually, free_port, request, running_cluster
+from harness.cluster.nodes import HOST, HttpResponse, Node, free_port, request, running_cluster
 from harness.cluster.requirements import require_client, require_tool
+from harness.waiting import eventually
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 WAIT_S = 60.0
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    node = Node("n1", tmp_path_factory.mktemp("tools"))
-    try:
-        yield node.start().wait_ready()
-    finally:
-        node.close()
 
 
 @contextlib.contextmanager

@@ -20,9 +20,10 @@ from discovery.model import Instance, Port
 from discovery.store import Store
 from discovery.store.snapshot import backup
 from harness.cluster.measuring import also_measured
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
 from harness.cluster.processes import freeze
 from harness.cluster.requirements import require_npm
+from harness.waiting import eventually
 
 pytestmark = pytest.mark.system
 
@@ -54,15 +55,6 @@ def large_backup() -> bytes:
     snapshot = store.snapshot()
     head = backup.header(snapshot, version="1", node="n1", zone="cluster.local", time_ms=1_700_000_000_000)
     return b"".join(backup.write(snapshot, head))
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    node = Node("n1", tmp_path_factory.mktemp("ui"))
-    try:
-        yield node.start().wait_ready(60)
-    finally:
-        node.close()
 
 
 @pytest.fixture(scope="module")

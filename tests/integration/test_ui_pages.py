@@ -11,7 +11,8 @@ import pytest
 
 from discovery import limits
 from harness.cluster.edges import Edge, running_edge
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
+from harness.waiting import eventually
 
 pytestmark = pytest.mark.system
 

@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import HOST, Cluster, Node, eventually, free_port, running_cluster
+from harness.cluster.nodes import HOST, Cluster, Node, free_port, running_cluster
+from harness.waiting import eventually
 
 NAME = "web.default"
 DONE = "upgrade complete"

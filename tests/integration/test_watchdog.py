@@ -13,8 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, Node
 from harness.cluster.processes import alive
+from harness.waiting import eventually
 
 SHORT_DEADLINE = Path(__file__).with_name("stand_ins") / "short_deadline.py"
 TIMEOUT_S = 60

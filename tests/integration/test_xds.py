@@ -22,8 +22,9 @@ from typing import Any
 import pytest
 
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import HOST, Node, eventually, free_port
+from harness.cluster.nodes import HOST, Node, free_port
 from harness.cluster.requirements import require_client
+from harness.waiting import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
 

@@ -14,8 +14,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from harness.bench.http_clusters import PER_SERVICE, Request
-from harness.cluster.nodes import HOST, eventually, free_port
+from harness.cluster.nodes import HOST, free_port
 from harness.cluster.requirements import CLIENTS
+from harness.waiting import eventually
 
 CONSUL: Final = CLIENTS / "bin/consul"
 _FILL_CLIENTS: Final = 16

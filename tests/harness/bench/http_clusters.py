@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
 from harness.bench.cpu import node_pss_mib, pss_mib
-from harness.cluster.nodes import HOST, Cluster, Node, eventually, free_port, request, running_cluster
+from harness.cluster.nodes import HOST, Cluster, Node, free_port, request, running_cluster
+from harness.waiting import eventually
 
 PER_SERVICE: Final = 5
 PER_NAMESPACE: Final = 100_000

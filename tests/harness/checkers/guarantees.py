@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from base64 import b64decode
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
@@ -17,20 +17,13 @@ import aiohttp
 
 from discovery.drill.workload import DnsProbe, Instances, Writers, running, session
 from harness.cluster.nodes import Cluster, Node
+from harness.waiting import until
 
 TIMEOUT_S: Final = 45.0
 TTL_S: Final = 3.0
 POLL_S: Final = 0.02
 BUSY_TTL_S: Final = 6.0  # with a heartbeat every third of it, an instance survives a stall of 3 s
 HTTP_TIMEOUT: Final = aiohttp.ClientTimeout(total=60)  # the drill's session allows only 1 s to connect
-
-
-async def wait_until(condition: Callable[[], bool], what: str, timeout_s: float = TIMEOUT_S) -> None:
-    """Wait for a condition. Raises :class:`AssertionError` with the description ``what`` on timeout."""
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out after {timeout_s:g} s waiting for {what}"
-        await asyncio.sleep(POLL_S)
 
 
 async def register_all(instances: Instances, http: aiohttp.ClientSession) -> None:
@@ -100,7 +93,7 @@ class GuaranteeChecker:
     async def wait_for_writes(self, count: int) -> float:
         """Wait for ``count`` more acknowledged writes and return the seconds until the first."""
         since = time.monotonic()
-        await wait_until(lambda: self.writers.acknowledged_since(since) >= count, f"{count} more acknowledged writes")
+        await until(lambda: self.writers.acknowledged_since(since) >= count, what=f"{count} more acknowledged writes")
         completion_times = (
             attempt.answered for attempt in self.writers.attempts if attempt.acknowledged and attempt.sent >= since
         )

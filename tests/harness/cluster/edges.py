@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
+from harness.waiting import eventually
 
 
 @dataclass

@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from discovery.core import sync_keys
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
+from harness.waiting import eventually
 
 WAIT_S = 90.0
 

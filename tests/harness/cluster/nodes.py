@@ -20,41 +20,18 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from harness.cluster.dns_query import DnsResponse, query_dns
 from harness.cluster.processes import alive, children
+from harness.waiting import eventually
 
 HOST: Final = "127.0.0.1"
 PORTS: Final = range(12_000, 32_000)
-POLL_S: Final = 0.02
-POLL_S_MAX: Final = 0.3
-_T = TypeVar("_T")
 _held_ports: Final[dict[int, int]] = {}
-
-
-def eventually(attempt: Callable[[], _T], timeout_s: float = 30.0, what: str = "the condition") -> _T:
-    """Call ``attempt`` until it returns a true value, and return that value.
-
-    Raises:
-        TimeoutError: it returned false values or raised OSError for ``timeout_s`` seconds.
-    """
-    deadline = time.monotonic() + timeout_s
-    last: object = None
-    while (started := time.monotonic()) < deadline:
-        try:
-            if value := attempt():
-                return value
-            last = value
-        except (OSError, http.client.HTTPException) as error:
-            last = error
-        # An attempt that starts a process is expensive. Pause as long as it took, so that polling leaves CPU time.
-        time.sleep(min(max(POLL_S, time.monotonic() - started), POLL_S_MAX))
-    raise TimeoutError(f"timed out after {timeout_s:.1f} s waiting for {what}; last result: {last!r}")
 
 
 def free_port() -> int:
@@ -369,6 +346,13 @@ def _leader_of(node: Node) -> str | None:
         leader = node.request("GET", "cluster", timeout_s=1).json().get("leader")
         return leader if isinstance(leader, str) else None
     return None
+
+
+@contextlib.contextmanager
+def running_node(folder: Path, **settings: Any) -> Iterator[Node]:
+    """Run the single node n1 for the duration of the block."""
+    with contextlib.closing(Node("n1", folder, **settings)) as node:
+        yield node.start().wait_ready()
 
 
 @contextlib.contextmanager

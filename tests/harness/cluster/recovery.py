@@ -10,7 +10,8 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, Node
+from harness.waiting import eventually
 
 COMMAND = [sys.executable, "-P", "-m", "discovery"]
 KEYS = 40

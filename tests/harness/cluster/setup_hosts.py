@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import Final
 
 from harness.cluster.hosts import NETWORK, Hosts, hosts, run
-from harness.cluster.nodes import eventually
 from harness.cluster.processes import children
 from harness.cluster.requirements import require_root, require_tool
+from harness.waiting import eventually
 
 TIMEOUT_S: Final = 200.0
 _BOOT: Final = """

@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from harness.cluster.edges import Edge, running_edge
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
+from harness.waiting import eventually
 
 CLIENT_PATH: Final = "namespaces/default/services/live/instances/live-0"
 CLIENT_ADDRESS: Final = "10.0.0.20"

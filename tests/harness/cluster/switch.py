@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Final
 
 from harness.cluster.hosts import Hosts, enter_namespace, run
+from harness.waiting import until
 
 FRAME_BYTES_MAX: Final = 65_536
 QUEUED_FRAMES_MAX: Final = 100_000  # further frames are dropped, as on a real switch
@@ -53,7 +54,7 @@ class Switch:
         self._queue: list[tuple[float, int, int, bytes]] = []
         self._numbers = itertools.count()
 
-    def run(self, until: int) -> None:
+    def run(self) -> None:
         """Forward frames until the file descriptor ``until`` reaches end of file."""
         selector = selectors.DefaultSelector()
         for port, device in enumerate(self._ports):

@@ -9,8 +9,8 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-from harness.cluster.nodes import eventually
 from harness.cluster.processes import traced
+from harness.waiting import eventually
 
 
 @contextlib.contextmanager

@@ -19,10 +19,10 @@ from pathlib import Path
 from typing import Final
 
 from harness.cluster.hosts import in_namespace
-from harness.cluster.nodes import eventually
 from harness.cluster.processes import children
 from harness.cluster.requirements import require_root, require_tool
 from harness.containers.sandbox import cgroup_roots
+from harness.waiting import eventually
 
 ROOT: Final = Path(__file__).parents[3]
 UNITS: Final = ROOT / "deploy/systemd"

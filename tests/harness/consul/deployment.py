@@ -15,9 +15,10 @@ from typing import Final
 
 from harness.cluster.edges import Edge
 from harness.cluster.hosts import DNS_PORT, HTTP_PORT, RAFT_PORT, Hosts, cluster_on, hosts
-from harness.cluster.nodes import HOST, Node, eventually
+from harness.cluster.nodes import HOST, Node
 from harness.cluster.requirements import require_client, require_root, require_tool
 from harness.consul.host import Host, named_prefix
+from harness.waiting import eventually
 
 NAMES: Final = ("n1", "n2", "n3", "n4", "n5")
 SERVERS: Final = 3

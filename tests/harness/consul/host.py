@@ -13,7 +13,8 @@ from typing import Any, Final
 
 from harness.cluster.dns_query import DnsResponse, query_dns
 from harness.cluster.hosts import DNS_PORT, HTTP_PORT, Hosts, in_namespace
-from harness.cluster.nodes import HOST, HttpResponse, Node, eventually, request
+from harness.cluster.nodes import HOST, HttpResponse, Node, request
+from harness.waiting import eventually
 
 _ENTER: Final = (
     'hostname "$1" && mount --bind "$2/hosts" /etc/hosts && mount --bind "$2/resolv.conf" /etc/resolv.conf'

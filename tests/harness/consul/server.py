@@ -10,8 +10,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from harness.cluster.nodes import Node, eventually, free_port
+from harness.cluster.nodes import Node, free_port
 from harness.cluster.requirements import require_client
+from harness.waiting import eventually
 
 MANAGEMENT_TOKEN: Final = "6f1c2a34-0000-4000-8000-00000000c0de"  # noqa: S105
 

@@ -7,8 +7,8 @@ import sys
 from collections.abc import Iterator
 from typing import Final
 
-from harness.cluster.nodes import eventually
 from harness.consul.host import Host, Program
+from harness.waiting import eventually
 
 WEB_PORT: Final = 8080
 WAIT_S: Final = 60.0

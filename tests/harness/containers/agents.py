@@ -17,10 +17,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from harness.cluster.nodes import Cluster, Node, eventually
+from harness.cluster.nodes import Cluster, Node
 from harness.cluster.processes import alive, freeze
 from harness.containers.engine_api import EngineError
 from harness.containers.engine_base import Container, Engine
+from harness.waiting import eventually
 
 TIMEOUT_S: Final = 60.0
 DNS_TIMEOUT_S: Final = 30.0  # less than the 60 s resync interval, which would hide a missed event

@@ -19,12 +19,12 @@ from typing import Any, Final
 import dnslib
 
 from harness.cluster.hosts import in_namespace
-from harness.cluster.nodes import eventually
 from harness.cluster.requirements import require_client
 from harness.containers import image
 from harness.containers.engines import Docker, require_docker
 from harness.containers.sandbox import open_sandbox
 from harness.fakes.dns_upstream import Upstream, reply_to, upstream
+from harness.waiting import eventually
 
 EXAMPLE: Final = "docs/examples/compose"
 BUSYBOX: Final = "busybox:1.37"

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from harness.cluster.nodes import eventually
+from harness.waiting import eventually
 
 VERSION: Final = "/v1.41"
 TIMEOUT_S: Final = 60.0

@@ -13,11 +13,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from harness.cluster.nodes import eventually
 from harness.cluster.processes import freeze
 from harness.containers import busybox
 from harness.containers.engine_api import EngineApi
 from harness.containers.sandbox import TIMEOUT_S, Sandbox
+from harness.waiting import eventually
 
 IMAGE: Final = "bb:1"
 SHIM_PROGRAMS: Final = ("conmon", "containerd-shim-runc-v2")

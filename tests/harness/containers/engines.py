@@ -24,11 +24,11 @@ import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from harness.cluster.nodes import eventually
 from harness.cluster.requirements import require_tool
 from harness.containers import busybox
 from harness.containers.engine_base import IMAGE, Container, Engine
 from harness.containers.sandbox import TIMEOUT_S, Sandbox, open_sandbox, require_sandbox
+from harness.waiting import eventually
 
 
 class Docker(Engine):

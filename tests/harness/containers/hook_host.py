@@ -18,9 +18,10 @@ from typing import Any
 
 from discovery.containers.hooks.records import RecordDirectory
 from harness.cluster.hosts import cluster_on, hosts
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
 from harness.cluster.processes import alive
 from harness.cluster.requirements import require_root, require_tool
+from harness.waiting import eventually
 
 TIMEOUT_S = 30.0
 

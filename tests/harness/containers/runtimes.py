@@ -20,10 +20,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from harness.cluster.nodes import eventually
 from harness.cluster.requirements import require_tool
 from harness.containers import busybox
 from harness.containers.sandbox import TIMEOUT_S, Sandbox, open_sandbox, require_sandbox
+from harness.waiting import eventually
 
 Hooks = Mapping[str, Sequence[Mapping[str, Any]]]
 

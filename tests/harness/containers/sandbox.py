@@ -25,9 +25,9 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from harness.cluster.nodes import eventually
 from harness.cluster.processes import alive
 from harness.cluster.requirements import require_root, require_tool
+from harness.waiting import eventually
 
 CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
 TIMEOUT_S: Final = 60.0

@@ -12,8 +12,9 @@ import threading
 from pathlib import Path
 from typing import Any, Final
 
-from harness.cluster.nodes import Cluster, Node, eventually, running_cluster
+from harness.cluster.nodes import Cluster, Node, running_cluster
 from harness.cluster.requirements import require_package, require_tool
+from harness.waiting import eventually
 
 SERVICES: Final = {"api": 5, "auth": 2, "checkout": 3, "mail": 2, "postgres": 2, "redis": 3, "search": 4, "web": 4}
 SILENT: Final = ("checkout", "checkout-1")

@@ -20,7 +20,8 @@ from typing import Final, TypeVar
 from discovery.feed import frames
 from discovery.model import InstanceRecord, ServiceRecord
 from discovery.security.server_tls import TlsFiles
-from harness.cluster.nodes import POLL_S, free_port
+from harness.cluster.nodes import free_port
+from harness.waiting import POLL_S
 
 WAIT_S_MAX: Final = 10.0
 _Frame = TypeVar("_Frame", bound=frames.FromWorker)

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from discovery.sync.kubernetes.objects import Object, ReflectorStatus, Resource
 from discovery.sync.kubernetes.reflector import Reflector
 from discovery.sync.kubernetes.transport import ApiConfig
-from harness.cluster.nodes import eventually
+from harness.waiting import eventually
 
 WAIT_S = 60.0
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from harness.cluster.hosts import hosts
-from harness.cluster.nodes import HttpResponse, eventually
+from harness.cluster.nodes import HttpResponse
 from harness.cluster.requirements import require_root, require_tool
 from harness.consul.deployment import NAMES, Deployment
 from harness.consul.host import Host
@@ -37,6 +37,7 @@ from harness.fleet.plan import (
     Plan,
     Round,
 )
+from harness.waiting import eventually
 
 PROGRAM: Final = os.environ.get("FLEET_PROGRAM", "")
 """The path of the ``discovery`` program to test, if it is not the one of this environment."""

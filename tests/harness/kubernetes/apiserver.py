@@ -18,10 +18,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from harness.cluster.nodes import HOST, HttpResponse, eventually, free_port
+from harness.cluster.nodes import HOST, HttpResponse, free_port
 from harness.cluster.requirements import require_client
 from harness.kubernetes.etcd import Etcd
 from harness.kubernetes.pki import ClusterCa, write_key
+from harness.waiting import eventually
 
 Json = dict[str, Any]
 

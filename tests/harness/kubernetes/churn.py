@@ -7,8 +7,9 @@ import random
 import time
 from typing import Final
 
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
 from harness.kubernetes.apiserver import ApiServer, Json, pod
+from harness.waiting import eventually
 
 SERVICES: Final = tuple(f"svc-{number}" for number in range(6))
 _LABEL: Final = "kubernetes.io/service-name"

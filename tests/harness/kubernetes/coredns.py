@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Final
 
 from harness.cluster.dns_query import query_dns
-from harness.cluster.nodes import eventually
 from harness.cluster.requirements import require_client
 from harness.kubernetes.apiserver import ApiServer
+from harness.waiting import eventually
 
 MANIFESTS: Final = Path(__file__).parents[3] / "deploy/kubernetes"
 _CLUSTER_BLOCK: Final = """

@@ -10,8 +10,9 @@ from typing import Any, Final
 
 import msgspec
 
-from harness.cluster.nodes import HOST, eventually, free_port, request
+from harness.cluster.nodes import HOST, free_port, request
 from harness.cluster.requirements import require_tool
+from harness.waiting import eventually
 
 _OPERATIONS_MAX: Final = 128  # in one transaction
 

@@ -9,7 +9,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from harness.cluster.nodes import Node, eventually
+from harness.cluster.nodes import Node
+from harness.waiting import eventually
 
 WAIT_S: Final = 60.0
 PROGRAM: Final = Path(sys.executable).with_name("discovery")

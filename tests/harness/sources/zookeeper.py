@@ -12,9 +12,10 @@ from typing import Final
 from cryptography.hazmat.primitives import serialization
 from kazoo.client import KazooClient
 
-from harness.cluster.nodes import HOST, eventually, free_port
+from harness.cluster.nodes import HOST, free_port
 from harness.cluster.requirements import require, require_tool
 from harness.kubernetes.pki import ClusterCa
+from harness.waiting import eventually
 
 _JARS: Final = Path("/usr/share/java")
 

@@ -14,8 +14,8 @@ from discovery.sync.kubernetes.cache import ObjectCache
 from discovery.sync.kubernetes.credentials import PLUGIN_VERSIONS, ExecPlugin
 from discovery.sync.kubernetes.source import Cluster
 from discovery.sync.kubernetes.transport import ApiConfig
-from harness.cluster.nodes import eventually
 from harness.fakes.kubernetes import ApiServer, Fault, error, event, pod, status
+from harness.waiting import eventually
 
 WAIT_S = 60
 inspected = set()

@@ -8,7 +8,7 @@ import json
 import pkgutil
 import socket
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import pytest
@@ -18,6 +18,7 @@ from discovery.api.http import read_budget
 from discovery.command import Put, Register
 from discovery.model import Instance, Port
 from discovery.security import tokens
+from harness.waiting import until
 
 NATIVE = "/api/v1/namespaces/default/services/web/instances"
 HEALTH = "/v1/health/service/web"
@@ -96,12 +97,6 @@ async def register(registry: Any, *numbers: int) -> None:
 async def web(client: Any, registry: Any) -> None:
     await register(registry, *range(INSTANCES))
     await client.request("POST", "/v1/query", {"Name": "web", "Service": {"Service": "web"}})
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():
-            await asyncio.sleep(0.002)
 
 
 async def responses(readers: list[Reader]) -> list[tuple[int, bytes]]:

@@ -8,6 +8,7 @@ import pytest
 
 from discovery.api.request import quorum
 from discovery.errors import Unavailable
+from harness.waiting import until
 
 PATHS = [
     "/v1/kv/a?consistent", "/v1/kv/a?recurse&consistent", "/v1/kv/?keys&consistent", "/v1/session/list?consistent",
@@ -21,12 +22,6 @@ PATHS = [
 def _short_timeouts(monkeypatch) -> None:
     monkeypatch.setattr(quorum, "POLL_S", 0.01)
     monkeypatch.setattr(quorum, "CONFIRM_S", 0.1)
-
-
-async def until(condition) -> None:
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 async def start_queries(registry, client, paths):

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from discovery.checks import scripts
 from discovery.checks.results import SCRIPT_OUTPUT_BYTES_MAX, ConsulCheck, Outcome, Script
 from discovery.model import Check
-from harness.cluster.nodes import eventually
+from harness.waiting import eventually
 
 SCHEDULE = Check("alias", 0, timeout_ms=60_000)
 STORED = ConsulCheck("consul/check//n1/c", "", Check("alias", 0, timeout_ms=10), "n1", "host", script_id="c")

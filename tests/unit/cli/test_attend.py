@@ -18,8 +18,8 @@ from discovery.cli.attend import HookAgent
 from discovery.containers.hooks.records import Record, RecordDirectory
 from discovery.containers.hooks.tracked_container import IDLE_S, ClientPool, TrackedContainer
 from discovery.containers.linux import liveness
-from harness.cluster.nodes import eventually
 from harness.fakes import http_server
+from harness.waiting import eventually
 
 TIMEOUT_S = 30
 

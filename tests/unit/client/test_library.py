@@ -18,8 +18,9 @@ import pytest
 import discovery.client as library
 from discovery.client import AsyncClient, Client, InvalidArgument, cache_state, failback, operations, profile
 from harness.cluster.certificates import Authority
-from harness.cluster.nodes import eventually, free_port
+from harness.cluster.nodes import free_port
 from harness.fakes import http_server
+from harness.waiting import eventually
 
 EMPTY = (200, {"instances": []})
 VIEW = {"namespace": "default", "service": "web", "addresses": ["10.0.0.1"], "ports": [], "status": "ready"}

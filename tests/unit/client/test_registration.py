@@ -11,7 +11,7 @@ import pytest
 
 from discovery.client.http import Response, Unreachable
 from discovery.client.registration import KeepAlive, Registration
-from harness.cluster.nodes import eventually
+from harness.waiting import eventually
 
 PATH = "/api/v1/namespaces/default/services/web/instances/web-0"
 TTL_S = 9.0

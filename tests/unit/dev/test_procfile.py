@@ -15,7 +15,7 @@ from click.testing import CliRunner
 
 from discovery.cli.admin.dev import dev
 from discovery.dev import cluster, greeting, procfile
-from harness.cluster.nodes import eventually
+from harness.waiting import eventually
 
 ROOT = Path(__file__).parents[3]
 

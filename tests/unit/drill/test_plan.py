@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from discovery.drill.fault_injector import CommandInjector, InjectionError
 from discovery.drill.plan import InvalidPlan, parse
+from harness.waiting import until
 
 KILL_AND_START = '[commands]\nkill = "ssh {id} kill"\nstart = "ssh {id} start"\n'
 
@@ -70,7 +70,7 @@ async def test_cancelled_action_waits_for_its_command(tmp_path: Path) -> None:
     started, go, done = tmp_path / "begun", tmp_path / "go", tmp_path / "done"
     code = f"touch {started}; until [ -e {go} ]; do sleep 0.02; done; touch {done}"
     task = asyncio.create_task(injector(["sh", "-c", code], 60).perform("kill", "n1"))
-    await eventually(started.exists)
+    await until(started.exists)
     task.cancel()
     await asyncio.sleep(0)
     go.touch()
@@ -86,7 +86,7 @@ async def test_timed_out_command_is_killed_with_its_children(tmp_path: Path) -> 
     code = f"sh -c 'exec 9> {tmp_path}/alive; sleep 600' & wait"
     with pytest.raises(InjectionError, match="timed out after"):
         await injector(["sh", "-c", code], 1.0).perform("kill", "n1")
-    await eventually(lambda: at_eof(reader))
+    await until(lambda: at_eof(reader))
     os.close(reader)
 
 
@@ -96,12 +96,6 @@ def at_eof(reader: int) -> bool:
         return os.read(reader, 1) == b""
     except BlockingIOError:
         return False
-
-
-async def eventually(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 async def test_action_without_command_fails() -> None:

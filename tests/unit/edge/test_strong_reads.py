@@ -15,6 +15,7 @@ from discovery.edge import feed_client
 from discovery.edge.replica import Replica
 from discovery.errors import Unavailable
 from discovery.feed.server import FeedHub
+from harness.waiting import until
 
 
 @contextlib.asynccontextmanager
@@ -37,12 +38,6 @@ async def stub_node():
         yield node
     finally:
         await runner.cleanup()
-
-
-async def until(condition) -> None:
-    async with asyncio.timeout(20):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 @pytest.fixture

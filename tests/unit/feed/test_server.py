@@ -17,6 +17,7 @@ from discovery.feed import frames, server
 from discovery.feed.connection import kernel_pid
 from discovery.feed.server import FeedHub, kill_worker
 from discovery.store import Store
+from harness.waiting import until
 
 
 class Feed:
@@ -62,7 +63,7 @@ def counted(node, *workers):
     return lambda: all(first.has_view() and first.pid in node.hub._on_port for first in workers)
 
 
-async def test_changes_of_one_iteration_are_sent_in_one_write(node, worker, register, until, monkeypatch):
+async def test_changes_of_one_iteration_are_sent_in_one_write(node, worker, register, monkeypatch):
     first = await worker(node.path)
     await until(counted(node, first))
     [connection] = node.hub._connections
@@ -79,7 +80,7 @@ async def test_changes_of_one_iteration_are_sent_in_one_write(node, worker, regi
     assert written == [50]
 
 
-async def test_new_worker_gets_full_view_then_changes(node, worker, register, until):
+async def test_new_worker_gets_full_view_then_changes(node, worker, register):
     for number in range(600):
         node.write(register(f"i{number}"))
     first = await worker(node.path)
@@ -93,7 +94,7 @@ async def test_new_worker_gets_full_view_then_changes(node, worker, register, un
     assert first.kinds() == ["Begin", "Items", "Items", "Items", "End", "Changes", "Changes"]
 
 
-async def test_changes_during_full_view_are_sent_after_it(node, worker, register, until):
+async def test_changes_during_full_view_are_sent_after_it(node, worker, register):
     for number in range(3_000):
         node.write(register(f"i{number}"))
     first = await worker(node.path)
@@ -104,7 +105,7 @@ async def test_changes_during_full_view_are_sent_after_it(node, worker, register
     assert first.kinds()[-2:] == ["End", "Changes"]
 
 
-async def test_reconnecting_worker_resumes(node, worker, register, until):
+async def test_reconnecting_worker_resumes(node, worker, register):
     node.write(register("a"))
     first = await worker(node.path)
     await until(lambda: first.revision == 1)
@@ -117,7 +118,7 @@ async def test_reconnecting_worker_resumes(node, worker, register, until):
     assert first.ids == {"a", "b"}
 
 
-async def test_worker_with_compacted_revision_gets_full_view(node, worker, register, until):
+async def test_worker_with_compacted_revision_gets_full_view(node, worker, register):
     node.write(register("a"))
     first = await worker(node.path)
     await until(lambda: first.revision == 1)
@@ -132,7 +133,7 @@ async def test_worker_with_compacted_revision_gets_full_view(node, worker, regis
     assert len(first.ids) == 2_001
 
 
-async def test_node_behind_worker_sends_only_state_until_caught_up(node, worker, register, until):
+async def test_node_behind_worker_sends_only_state_until_caught_up(node, worker, register):
     for number in range(3):
         node.write(register(f"i{number}"))
     early = copy(node.store)
@@ -163,7 +164,7 @@ async def test_node_behind_worker_sends_only_state_until_caught_up(node, worker,
     assert first.revision == fresh.revision == 6
 
 
-async def test_worker_ahead_of_node_keeps_serving_and_replacement_gets_older_state(node, worker, register, until):
+async def test_worker_ahead_of_node_keeps_serving_and_replacement_gets_older_state(node, worker, register):
     """During an outage the node may never catch up. Slightly older DNS data is better than none."""
     node.write(register("a"))
     early = copy(node.store)
@@ -190,7 +191,7 @@ async def test_worker_ahead_of_node_keeps_serving_and_replacement_gets_older_sta
     await until(lambda: second.ids == {"a"} and second.frames[-1] == frames.State(False, 60_000, 1, counted=True))
 
 
-async def test_interrupted_full_view_restarts(node, worker, register, until):
+async def test_interrupted_full_view_restarts(node, worker, register):
     """A worker cannot resume from a partial view."""
     for number in range(3_000):
         node.write(register(f"i{number}"))
@@ -206,7 +207,7 @@ async def test_interrupted_full_view_restarts(node, worker, register, until):
     await until(lambda: first.kinds()[-1] == "Resume")
 
 
-async def test_no_view_is_sent_before_bootstrap(tmp_path, worker, until):
+async def test_no_view_is_sent_before_bootstrap(tmp_path, worker):
     hub = FeedHub(lambda pid: None, time.monotonic, lambda sock: 0)
     await hub.start(str(tmp_path / "feed"))
     store = Store()
@@ -220,7 +221,7 @@ async def test_no_view_is_sent_before_bootstrap(tmp_path, worker, until):
     await hub.stop()
 
 
-async def test_new_history_sends_full_view(node, worker, register, until):
+async def test_new_history_sends_full_view(node, worker, register):
     node.write(register("a"))
     first = await worker(node.path)
     await until(lambda: first.revision == 1)
@@ -233,7 +234,7 @@ async def test_new_history_sends_full_view(node, worker, register, until):
     assert first.ids == {"n0", "n1", "n2"}
 
 
-async def test_snapshot_install_resumes_when_change_log_allows(node, worker, register, until):
+async def test_snapshot_install_resumes_when_change_log_allows(node, worker, register):
     node.write(register("a"))
     first = await worker(node.path)
     await until(lambda: first.revision == 1)
@@ -245,7 +246,7 @@ async def test_snapshot_install_resumes_when_change_log_allows(node, worker, reg
     assert first.kinds() == ["Resume", "Changes"]
 
 
-async def test_oversized_revision_is_sent_as_full_view(node, worker, register, until, monkeypatch):
+async def test_oversized_revision_is_sent_as_full_view(node, worker, register, monkeypatch):
     """Everything attached to one lease is removed in one revision, however large."""
     node.write(Grant(7, 60_000))
     for number in range(200):
@@ -264,7 +265,7 @@ async def test_oversized_revision_is_sent_as_full_view(node, worker, register, u
     await until(lambda: first.ids == late.ids == {"stays", "new"})
 
 
-async def test_key_changes_advance_revision_through_state_frame(node, worker, until):
+async def test_key_changes_advance_revision_through_state_frame(node, worker):
     first = await worker(node.path)
     await until(lambda: first.kinds())
     node.write(Put("k", b"1"))
@@ -273,7 +274,7 @@ async def test_key_changes_advance_revision_through_state_frame(node, worker, un
     assert first.kinds() == ["Begin", "End"]
 
 
-async def test_state_frame_reports_leader_and_staleness(node, worker, until):
+async def test_state_frame_reports_leader_and_staleness(node, worker):
     first = await worker(node.path)
     await until(lambda: first.kinds())
     node.hub.publish_state(False, 1_500)
@@ -282,7 +283,7 @@ async def test_state_frame_reports_leader_and_staleness(node, worker, until):
     await until(lambda: first.frames[-1] == frames.State(True, 0, 0, counted=True))
 
 
-async def test_visible_waits_for_slowest_worker(node, worker, register, until):
+async def test_visible_waits_for_slowest_worker(node, worker, register):
     quick, slow = await worker(node.path), await worker(node.path)
     await until(counted(node, quick, slow))
     slow.silent = True
@@ -294,7 +295,7 @@ async def test_visible_waits_for_slowest_worker(node, worker, register, until):
     assert await waiting
 
 
-async def test_visible_times_out_and_lagging_worker_is_killed(node, worker, register, until):
+async def test_visible_times_out_and_lagging_worker_is_killed(node, worker, register):
     first = await worker(node.path)
     await until(counted(node, first))
     first.silent = True
@@ -306,7 +307,7 @@ async def test_visible_times_out_and_lagging_worker_is_killed(node, worker, regi
     assert await node.hub.visible(revision), "the killed worker must no longer count"
 
 
-async def test_worker_is_not_lagging_before_visibility_timeout(node, worker, register, until):
+async def test_worker_is_not_lagging_before_visibility_timeout(node, worker, register):
     """Otherwise ``/readyz`` would fail whenever a write is in flight to a worker."""
     first = await worker(node.path)
     await until(counted(node, first))
@@ -319,15 +320,15 @@ async def test_worker_is_not_lagging_before_visibility_timeout(node, worker, reg
     assert node.hub.lagging_workers() == [f"DNS worker 0 (pid {first.pid}) serves revision 0 of 1"]
 
 
-async def test_lagging_worker_is_killed_without_waiters(node, worker, register, until):
+async def test_lagging_worker_is_killed_without_waiters(node, worker, register):
     first = await worker(node.path)
     await until(counted(node, first))
     first.silent = True
     node.write(register("a"))
-    await until(lambda: node.killed == [first.pid], within_s=30)
+    await until(lambda: node.killed == [first.pid], timeout_s=30)
 
 
-async def test_slow_worker_that_makes_progress_is_not_killed(node, worker, register, until, monkeypatch):
+async def test_slow_worker_that_makes_progress_is_not_killed(node, worker, register, monkeypatch):
     """A node that is catching up outruns all its workers. Killing them would stop DNS entirely."""
     monkeypatch.setattr(limits, "VISIBLE_TIMEOUT_S", 0.3)
     first = await worker(node.path)
@@ -341,10 +342,10 @@ async def test_slow_worker_that_makes_progress_is_not_killed(node, worker, regis
     assert await node.hub.visible(10)
     assert node.killed == []
     node.write(register("j"))
-    await until(lambda: node.killed == [first.pid], within_s=30)
+    await until(lambda: node.killed == [first.pid], timeout_s=30)
 
 
-async def test_repeated_acknowledgment_extends_the_deadline(node, worker, register, until):
+async def test_repeated_acknowledgment_extends_the_deadline(node, worker, register):
     first = await worker(node.path)
     await until(lambda: first.has_view() and not node.hub.lagging_workers())
     [connection], now = node.hub._connections, time.monotonic()
@@ -357,7 +358,7 @@ async def test_repeated_acknowledgment_extends_the_deadline(node, worker, regist
     assert not await node.hub.visible(node.store.revision, 0)
 
 
-async def test_full_view_has_no_deadline_while_worker_reads(node, register, until, monkeypatch):
+async def test_full_view_has_no_deadline_while_worker_reads(node, register, monkeypatch):
     """Sending a million instances takes more than half a minute."""
     monkeypatch.setattr(frames, "ITEMS_PER_FRAME", 16)
     command, meta = register("i0"), tuple((key, 1_000 * "x") for key in "abcd")
@@ -381,7 +382,7 @@ async def test_full_view_has_no_deadline_while_worker_reads(node, register, unti
         assert connection.is_overdue(now + limits.FEED_SYNC_S_MAX)
 
 
-async def test_workers_listed_at_startup_count_before_connecting(node, worker, register, until):
+async def test_workers_listed_at_startup_count_before_connecting(node, worker, register):
     node.hub.set_workers([(0, 4711), (1, 4712)])
     revision = node.write(register("a")).revision
     assert not await node.hub.visible(revision, timeout_s=0.05)
@@ -395,7 +396,7 @@ async def test_workers_listed_at_startup_count_before_connecting(node, worker, r
     assert [status[1:] for status in node.hub.workers()] == [(revision, True)] * 2
 
 
-async def test_replacement_counts_from_first_ack(node, worker, register, until):
+async def test_replacement_counts_from_first_ack(node, worker, register):
     node.hub.set_workers([(0, 4711)])
     first = await worker(node.path, 4711)
     await until(lambda: not node.hub.lagging_workers())
@@ -413,14 +414,14 @@ async def test_replacement_counts_from_first_ack(node, worker, register, until):
     assert not await node.hub.visible(revision, timeout_s=0.05)
 
 
-async def test_replacement_is_notified_when_it_may_bind(node, worker, until):
+async def test_replacement_is_notified_when_it_may_bind(node, worker):
     first = await worker(node.path)
     await until(lambda: first.kinds() == ["Begin", "End"])
     acked = first.frames.index(next(frame for frame in first.frames if isinstance(frame, frames.End)))
     await until(lambda: any(isinstance(frame, frames.State) and frame.counted for frame in first.frames[acked:]))
 
 
-async def test_replacement_is_not_notified_before_it_counts(node, worker, register, until):
+async def test_replacement_is_not_notified_before_it_counts(node, worker, register):
     node.hub.set_workers([(0, 4711)])
     node.hub.set_workers([(0, 4799)])
     second = await worker(node.path, 4799)
@@ -435,7 +436,7 @@ async def test_replacement_is_not_notified_before_it_counts(node, worker, regist
     assert not await node.hub.visible(node.write(register("b")).revision, timeout_s=0.05)
 
 
-async def test_node_behind_worker_does_not_let_it_bind(node, worker, register, until):
+async def test_node_behind_worker_does_not_let_it_bind(node, worker, register):
     """The worker may still lack writes that the previous node process acknowledged without it."""
     node.write(register("a"))
     first = await worker(node.path, 4711)
@@ -452,7 +453,7 @@ async def test_node_behind_worker_does_not_let_it_bind(node, worker, register, u
     await until(lambda: first.frames[-1] == frames.State(True, 0, 0))
 
 
-async def test_disconnected_worker_still_counts(node, worker, register, until):
+async def test_disconnected_worker_still_counts(node, worker, register):
     node.hub.set_workers([(0, 4711)])
     first = await worker(node.path, 4711)
     await until(lambda: not node.hub.lagging_workers())
@@ -461,14 +462,14 @@ async def test_disconnected_worker_still_counts(node, worker, register, until):
     assert not await node.hub.visible(node.write(register("a")).revision, timeout_s=0.05)
 
 
-async def test_listed_worker_that_never_connects_is_killed(node, until, monkeypatch):
+async def test_listed_worker_that_never_connects_is_killed(node, monkeypatch):
     monkeypatch.setattr(limits, "WORKER_CONNECT_S_MAX", 0.05)
     node.hub.set_workers([(0, 4711)])
     await until(lambda: node.killed == [4711])
 
 
 @pytest.mark.parametrize("host_too", [False, True])
-async def test_node_stall_does_not_kill_workers(node, worker, register, until, monkeypatch, host_too):
+async def test_node_stall_does_not_kill_workers(node, worker, register, monkeypatch, host_too):
     monkeypatch.setattr(limits, "VISIBLE_TIMEOUT_S", 0.1)
     monkeypatch.setattr(server, "STALL_S", 0.05)
     first = await worker(node.path)
@@ -487,7 +488,7 @@ async def test_node_stall_does_not_kill_workers(node, worker, register, until, m
     assert node.killed == []
 
 
-async def test_stats_are_stored_by_worker_index(node, worker, until):
+async def test_stats_are_stored_by_worker_index(node, worker):
     first = await worker(node.path)
     samples = (frames.Sample("queries_total", (("protocol", "udp"),), 3.0),)
     first.send(frames.Stats(samples))
@@ -499,7 +500,7 @@ async def test_stats_are_stored_by_worker_index(node, worker, until):
     [b"\xff\xff\xff\xff", b"\x00\x00\x00\x03abc", frames.encode(frames.Ack(99)), frames.encode(frames.Hello(0, 1))],
     ids=["huge", "garbage", "ack of unsent revision", "duplicate hello"],
 )
-async def test_protocol_error_closes_only_that_connection(node, worker, register, until, data):
+async def test_protocol_error_closes_only_that_connection(node, worker, register, data):
     good, bad = await worker(node.path), await worker(node.path)
     await until(counted(node, good, bad))
     bad.write(data)
@@ -509,7 +510,7 @@ async def test_protocol_error_closes_only_that_connection(node, worker, register
     assert "a" in good.ids
 
 
-async def test_connection_without_hello_times_out(node, until, monkeypatch):
+async def test_connection_without_hello_times_out(node, monkeypatch):
     monkeypatch.setattr(limits, "FEED_HELLO_S_MAX", 0.05)
     reader, writer = await asyncio.open_unix_connection(node.path)
     assert await reader.read(1) == b""
@@ -525,7 +526,7 @@ async def test_connections_above_limit_are_rejected(node, monkeypatch):
     second.close()
 
 
-async def test_worker_with_full_backlog_is_disconnected(node, register, until, monkeypatch):
+async def test_worker_with_full_backlog_is_disconnected(node, register, monkeypatch):
     monkeypatch.setattr(limits, "FEED_BACKLOG_BYTES_MAX", 10_000)
     sock = socket.socket(socket.AF_UNIX)
     sock.connect(node.path)

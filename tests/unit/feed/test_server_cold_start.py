@@ -10,6 +10,7 @@ from discovery.command import Meta, StartHistory, encode
 from discovery.feed import frames
 from discovery.feed.server import FeedHub
 from discovery.store import Store
+from harness.waiting import until
 
 
 @pytest.fixture
@@ -28,7 +29,7 @@ def counted(worker):
     return any(isinstance(frame, frames.State) and frame.counted for frame in worker.frames)
 
 
-async def test_worker_may_not_bind_while_another_has_no_view(hub, worker, until, tmp_path):
+async def test_worker_may_not_bind_while_another_has_no_view(hub, worker, tmp_path):
     """Otherwise some queries would get SERVFAIL although another worker could answer them."""
     second = await worker(str(tmp_path / "feed"), 4799)
     await until(second.has_view)
@@ -40,7 +41,7 @@ async def test_worker_may_not_bind_while_another_has_no_view(hub, worker, until,
     assert not hub.lagging_workers()
 
 
-async def test_worker_may_bind_after_viewless_worker_is_replaced(hub, worker, until, tmp_path):
+async def test_worker_may_bind_after_viewless_worker_is_replaced(hub, worker, tmp_path):
     second = await worker(str(tmp_path / "feed"), 4799)
     await until(second.has_view)
     hub.set_workers([(0, 4712), (1, 4799)])

@@ -31,6 +31,7 @@ from discovery.lease.evictions import BrakeTimers
 from discovery.lease.lessor import Lessor
 from discovery.model import Instance, Service
 from discovery.store import Store
+from harness.waiting import until
 
 TTL_S = 2.0
 BRAKE_S = 10.0
@@ -445,7 +446,7 @@ async def brake(node, fraction: float, seconds: float) -> None:
     await node.registry.write(SetService(spec))
 
 
-async def test_leader_brakes_and_evicts_after_brake_timeout(node, register, until) -> None:
+async def test_leader_brakes_and_evicts_after_brake_timeout(node, register) -> None:
     await brake(node, 1.0, 1.0)
     begin = time.monotonic()
     await node.registry.write(register("a", 1_000, lease=7))
@@ -456,7 +457,7 @@ async def test_leader_brakes_and_evicts_after_brake_timeout(node, register, unti
     assert [event.kind for event in node.registry.store.events()] == ["registered", "braked", "expired"]
 
 
-async def test_heartbeat_releases_brake_in_log(node, register, until) -> None:
+async def test_heartbeat_releases_brake_in_log(node, register) -> None:
     await brake(node, 1.0, 60.0)
     await node.registry.write(register("a", 1_000, lease=7))
     await until(lambda: node.registry.store.braked("default", "web") == 1)
@@ -466,7 +467,7 @@ async def test_heartbeat_releases_brake_in_log(node, register, until) -> None:
     assert web(node) == ["a"]
 
 
-async def test_braked_lease_is_evicted_after_rejected_proposal(node, register, until, monkeypatch) -> None:
+async def test_braked_lease_is_evicted_after_rejected_proposal(node, register, monkeypatch) -> None:
     """The lease must go back on the wheel, or the dead instance would stay forever."""
     await brake(node, 1.0, 1.0)
     await node.registry.write(register("a", 1_000, lease=7))
@@ -484,7 +485,7 @@ async def test_braked_lease_is_evicted_after_rejected_proposal(node, register, u
     assert refused
 
 
-async def test_heartbeat_during_braked_eviction_is_acknowledged(node, register, until, monkeypatch) -> None:
+async def test_heartbeat_during_braked_eviction_is_acknowledged(node, register, monkeypatch) -> None:
     await brake(node, 1.0, 60.0)
     gate, propose, seen = asyncio.Event(), node.raft.propose, []
 

@@ -12,6 +12,7 @@ from discovery.command import Evict, Grant, Put, decode
 from discovery.errors import NotApplied, OutcomeUnknown
 from discovery.lease import evictions
 from discovery.lease.lessor import CHECKPOINT_STEP_S
+from harness.waiting import until
 
 
 def beat(id: str, holder: int = 0) -> tuple[str, str, str, int]:
@@ -54,7 +55,7 @@ async def advance(node, seconds):
     node.registry.evictions._wakeup.set()
 
 
-async def test_expired_instance_is_evicted_on_time_with_event(node, register, until):
+async def test_expired_instance_is_evicted_on_time_with_event(node, register):
     wall = time.time() * 1000
     begin = time.monotonic()
     await node.registry.write(register("a", 1_000, lease=7))
@@ -76,7 +77,7 @@ async def test_renewed_instance_is_not_evicted(node, register):
     assert ids(node) == ["a"]
 
 
-async def test_mass_expiry_takes_one_revision(node, register, until, monkeypatch):
+async def test_mass_expiry_takes_one_revision(node, register, monkeypatch):
     proposals = Proposals(node, Evict, monkeypatch)
     await asyncio.gather(*(node.registry.write(register(f"i{number}", 1_000)) for number in range(2_000)))
     # Each registration started its own clock. Restart them all at the same instant.
@@ -89,7 +90,7 @@ async def test_mass_expiry_takes_one_revision(node, register, until, monkeypatch
     assert node.registry.store.revision == revision + 1
 
 
-async def test_leases_with_many_attachments_are_evicted_in_several_commands(node, until, monkeypatch):
+async def test_leases_with_many_attachments_are_evicted_in_several_commands(node, monkeypatch):
     """Attachments count toward the limit, or a few leases could remove 100,000 keys in one command."""
     monkeypatch.setattr(limits, "EVICTIONS_PER_COMMAND_MAX", 5)
     for lease in (1, 2, 3):
@@ -105,7 +106,7 @@ async def test_leases_with_many_attachments_are_evicted_in_several_commands(node
 
 
 @pytest.mark.parametrize(("wait_s", "proposed"), [(60.0, 1), (0.01, 2)])
-async def test_evictions_wait_while_too_many_are_in_flight(node, register, until, monkeypatch, wait_s, proposed):
+async def test_evictions_wait_while_too_many_are_in_flight(node, register, monkeypatch, wait_s, proposed):
     """Applying all evictions at once would delay the heartbeats of live instances."""
     monkeypatch.setattr(limits, "EVICTIONS_OPEN_MAX", 1)
     monkeypatch.setattr(evictions, "BACKPRESSURE_S_MAX", wait_s)
@@ -123,7 +124,7 @@ async def test_evictions_wait_while_too_many_are_in_flight(node, register, until
     assert [len(evict.leases) for evict in proposals.seen] == [1, 1]
 
 
-async def test_eviction_is_bound_to_its_term(node, register, until, monkeypatch):
+async def test_eviction_is_bound_to_its_term(node, register, monkeypatch):
     proposals = Proposals(node, Evict, monkeypatch)
     await node.registry.write(register("a", 1_000))
     await advance(node, 1.2)
@@ -131,7 +132,7 @@ async def test_eviction_is_bound_to_its_term(node, register, until, monkeypatch)
     assert proposals.terms == [proposals.seen[0].term] == [node.registry.lead.term]
 
 
-async def test_lease_renewed_during_leadership_round_is_not_evicted(node, register, until, monkeypatch):
+async def test_lease_renewed_during_leadership_round_is_not_evicted(node, register, monkeypatch):
     proposals = Proposals(node, Evict, monkeypatch)
     await node.registry.write(register("a", 1_000, lease=7))
     confirm, started, gate = node.raft.confirm, asyncio.Event(), asyncio.Event()
@@ -166,7 +167,7 @@ async def test_eviction_requires_leadership_round(node, register, monkeypatch):
         assert ids(node) == ["a"]
 
 
-async def test_heartbeat_waits_for_pending_eviction_and_reports_missing(node, register, until, monkeypatch):
+async def test_heartbeat_waits_for_pending_eviction_and_reports_missing(node, register, monkeypatch):
     proposals = Proposals(node, Evict, monkeypatch)
     proposals.gate.clear()
     await node.registry.write(register("a", 1_000, lease=7))
@@ -180,7 +181,7 @@ async def test_heartbeat_waits_for_pending_eviction_and_reports_missing(node, re
     assert ids(node) == []
 
 
-async def test_registration_during_eviction_keeps_lease_and_acknowledges_heartbeat(node, register, until, monkeypatch):
+async def test_registration_during_eviction_keeps_lease_and_acknowledges_heartbeat(node, register, monkeypatch):
     proposals = Proposals(node, Evict, monkeypatch)
     proposals.gate.clear()
     await node.registry.write(register("a", 1_000, lease=7))
@@ -197,7 +198,7 @@ async def test_registration_during_eviction_keeps_lease_and_acknowledges_heartbe
     await until(lambda: not ids(node))
 
 
-async def test_heartbeat_after_eviction_is_checked_against_new_holder(node, register, until, monkeypatch):
+async def test_heartbeat_after_eviction_is_checked_against_new_holder(node, register, monkeypatch):
     """A "missing" result would make the old holder register again and displace the new one."""
     proposals = Proposals(node, Evict, monkeypatch)
     proposals.gate.clear()
@@ -213,7 +214,7 @@ async def test_heartbeat_after_eviction_is_checked_against_new_holder(node, regi
     assert (await anonymous).ttls == [10_000]
 
 
-async def test_unapplied_eviction_is_retried(node, register, until, monkeypatch):
+async def test_unapplied_eviction_is_retried(node, register, monkeypatch):
     proposals = Proposals(node, Evict, monkeypatch)
     proposals.error = NotApplied("queue full")
     await node.registry.write(register("a", 1_000, lease=7))
@@ -223,7 +224,7 @@ async def test_unapplied_eviction_is_retried(node, register, until, monkeypatch)
     await until(lambda: not ids(node))
 
 
-async def test_heartbeat_fails_when_eviction_outcome_is_unknown(node, register, until, monkeypatch):
+async def test_heartbeat_fails_when_eviction_outcome_is_unknown(node, register, monkeypatch):
     proposals = Proposals(node, Evict, monkeypatch)
     proposals.error = OutcomeUnknown("lost")
     await node.registry.write(register("a", 1_000, lease=7))
@@ -262,21 +263,21 @@ async def test_process_stall_does_not_expire_leases(node, register):
     assert node.registry.lead.stalls == 1
 
 
-async def test_follower_has_no_lease_clocks(cluster, register, leader, until):
+async def test_follower_has_no_lease_clocks(cluster, register, leader):
     nodes = await cluster(3)
     await nodes[0].registry.write(register("a", 1_000))
     assert [len(node.registry.lead.lessor) for node in nodes if node is not leader(nodes)] == [0, 0]
     await until(lambda: all(not ids(node) for node in nodes))
 
 
-async def test_keys_are_deleted_with_expired_lease(node, until):
+async def test_keys_are_deleted_with_expired_lease(node):
     await node.registry.write(Grant(9, 1_000))
     await node.registry.write(Put("k", b"1", lease=9))
     await advance(node, 1.2)
     await until(lambda: node.registry.store.key("k") is None)
 
 
-async def test_heartbeat_clears_checkpoint_before_acknowledgment(node, register, until):
+async def test_heartbeat_clears_checkpoint_before_acknowledgment(node, register):
     await node.registry.write(register("a", 60_000, lease=7))
     await advance(node, 31.0 + CHECKPOINT_STEP_S)
     await until(lambda: node.registry.store.lease(7).remaining_ms is not None)
@@ -286,7 +287,7 @@ async def test_heartbeat_clears_checkpoint_before_acknowledgment(node, register,
     assert not node.registry.lead.lessor.checkpointed
 
 
-async def test_heartbeat_fails_when_leadership_ends_before_checkpoint_is_cleared(node, register, until, monkeypatch):
+async def test_heartbeat_fails_when_leadership_ends_before_checkpoint_is_cleared(node, register, monkeypatch):
     """The next leader would continue from the checkpoint and evict a client that was promised its full TTL."""
     await node.registry.write(register("a", 60_000, lease=7))
     await advance(node, 31.0 + CHECKPOINT_STEP_S)
@@ -303,7 +304,7 @@ async def test_heartbeat_fails_when_leadership_ends_before_checkpoint_is_cleared
         await node.registry.heartbeat([beat("a")])
 
 
-async def test_heartbeat_fails_when_leader_is_reelected_before_round(node, register, until, monkeypatch):
+async def test_heartbeat_fails_when_leader_is_reelected_before_round(node, register, monkeypatch):
     """The renewal was recorded in the old clocks. The new clocks continue from the checkpoint."""
     await node.registry.write(register("a", 60_000, lease=7))
     await advance(node, 31.0 + CHECKPOINT_STEP_S)
@@ -326,7 +327,7 @@ async def test_heartbeat_fails_when_leader_is_reelected_before_round(node, regis
     assert (await node.registry.remaining([7]))[7] > 50_000
 
 
-async def test_heartbeat_fails_when_checkpoint_cannot_be_cleared(node, register, until, monkeypatch):
+async def test_heartbeat_fails_when_checkpoint_cannot_be_cleared(node, register, monkeypatch):
     await node.registry.write(register("a", 60_000, lease=7))
     await advance(node, 31.0 + CHECKPOINT_STEP_S)
     await until(lambda: node.registry.store.lease(7).remaining_ms is not None)

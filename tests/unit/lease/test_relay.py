@@ -8,6 +8,7 @@ import pytest
 
 from discovery.core import feature_levels
 from discovery.errors import NotApplied
+from harness.waiting import until
 
 
 def cut(first, second) -> None:
@@ -17,7 +18,7 @@ def cut(first, second) -> None:
         transport.send = lambda to, frames, send=transport.send, peer=peer: to == peer.name or send(to, frames)
 
 
-async def cut_off_follower(cluster, leader, followers, register, until, level):
+async def cut_off_follower(cluster, leader, followers, register, level):
     nodes = await cluster(3, level)
     await until(lambda: all(node.registry.level == level for node in nodes))
     follower = followers(nodes)[0]
@@ -27,7 +28,7 @@ async def cut_off_follower(cluster, leader, followers, register, until, level):
     return follower
 
 
-async def test_heartbeats_go_through_the_third_node(cluster, leader, followers, register, until) -> None:
+async def test_heartbeats_go_through_the_third_node(cluster, leader, followers, register) -> None:
     follower = await cut_off_follower(cluster, leader, followers, register, until, feature_levels.LEVEL)
     result = None
     async with asyncio.timeout(20):
@@ -40,7 +41,7 @@ async def test_heartbeats_go_through_the_third_node(cluster, leader, followers, 
     assert follower.registry.lead.leader is None
 
 
-async def test_nothing_is_relayed_to_an_older_release(cluster, leader, followers, register, until) -> None:
+async def test_nothing_is_relayed_to_an_older_release(cluster, leader, followers, register) -> None:
     follower = await cut_off_follower(cluster, leader, followers, register, until, feature_levels.SITES)
     await asyncio.sleep(0.3)  # for the first pre-vote responses
     with pytest.raises(NotApplied, match="no leader is known"):

@@ -27,7 +27,7 @@ FUNCTION_LINES_MAX = 70
 BANS = [
     (r"^\s*(?:import|from)\s+(?:pickle|marshal|shelve|dill|cloudpickle)\b", "code", "msgspec, which runs no code"),
     (r"\b(?:TODO|FIXME|XXX|HACK)\b", "code tests docs", "the missing code, or an issue"),
-    (r"\btime\.sleep\((?:0\.[3-9]|[1-9])", "tests", "a wait for a condition (harness.cluster.nodes.eventually)"),
+    (r"\btime\.sleep\((?:0\.[3-9]|[1-9])", "tests", "a wait for a condition (harness.waiting)"),
     (r"\basyncio\.get_event_loop\(", "code tests", "asyncio.get_running_loop()"),
     (r"\bdatetime\.(?:utcnow|now)\(\)", "code tests", "datetime.now(UTC)"),
     (r"\blogging\.(?:debug|info|warning|error|exception)\(", "code", "a call to the module's logger"),

@@ -21,8 +21,9 @@ from discovery.model import Instance, Port
 from discovery.raft import Raft, RaftConfig
 from discovery.raft.protocol.types import Settings
 from discovery.registry.service import Registry
+from harness.waiting import until
 
-__all__ = ["_followers", "_leader", "_register", "_until", "cluster", "node", "worker"]
+__all__ = ["_followers", "_leader", "_register", "cluster", "node", "worker"]
 
 # Generous timeouts, so that a late timer on a busy machine does not cause an election.
 SETTINGS = Settings(election_min_s=1.0, election_max_s=2.0, fallback_s=2.0)
@@ -143,13 +144,6 @@ def register(id: str, ttl_ms: int | None = 10_000, *, holder: int = 0, lease: in
     return Register(instance, True, None if join else ttl_ms, not join, join, holder, new)
 
 
-async def until(condition: Callable[[], object], within_s: float = 30.0) -> None:
-    """Return once ``condition`` holds."""
-    async with asyncio.timeout(within_s):
-        while not condition():
-            await asyncio.sleep(0.002)
-
-
 def leader_of(nodes: list[Node]) -> Node:
     return next(node for node in nodes if node.registry.lead.ready)
 
@@ -244,11 +238,6 @@ def _listener() -> socket.socket:
 @pytest.fixture(name="register")
 def _register() -> Callable[..., Register]:
     return register
-
-
-@pytest.fixture(name="until")
-def _until() -> Callable[..., Awaitable[None]]:
-    return until
 
 
 @pytest.fixture(name="leader")

@@ -13,6 +13,7 @@ from discovery.errors import ConfigError, NotApplied
 from discovery.node.bootstrap import Bootstrap, Offer, choose_source, verify
 from discovery.store import Store
 from discovery.store.snapshot import backup
+from harness.waiting import until
 
 OFFERS = st.sampled_from([Offer(), Offer(True), Offer(True, "a"), Offer(True, "b")])
 
@@ -45,7 +46,7 @@ def test_inconsistent_backup_is_refused_despite_a_valid_checksum(tmp_path):
         verify(file)
 
 
-async def test_members_that_predate_the_bootstrap_request_do_not_block_it(cluster, leader, until, tmp_path):
+async def test_members_that_predate_the_bootstrap_request_do_not_block_it(cluster, leader, tmp_path):
     registry = leader(await cluster(3)).registry
     await until(lambda: all(member.alive for member in registry.status().members))
     Bootstrap(registry, registry.consensus(), tmp_path, "")

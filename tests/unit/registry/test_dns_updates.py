@@ -15,13 +15,14 @@ from discovery.dns.zone.settings import Settings
 from discovery.feed import frames
 from discovery.model import Instance
 from discovery.node.dns_updates import UpdateHandler
+from harness.waiting import until
 
 PAIRS = 10
 CONCURRENT = 40
 
 
 @pytest.fixture
-async def send(node, until):
+async def send(node):
     """Return a function that adds a host by dynamic update, with prerequisites, and returns the response code."""
     await until(lambda: node.registry.status().level >= feature_levels.EXACT)
     updates = UpdateHandler(node.registry, "cluster.local", Settings())

@@ -13,9 +13,10 @@ from discovery.command import Put
 from discovery.errors import NotApplied
 from discovery.registry import forwarded
 from discovery.registry.forwarded import ForwardedRequest
+from harness.waiting import until
 
 
-async def test_write_is_dropped_if_the_edge_leaves_while_the_node_works_on_it(node, until) -> None:
+async def test_write_is_dropped_if_the_edge_leaves_while_the_node_works_on_it(node) -> None:
     registry, listener = node.registry, socket.create_server(("127.0.0.1", 0))
     server = make_app(registry, resolver=None, settings=Settings())
     runner = await serve(server, [listener], shutdown_timeout_s=0.2)

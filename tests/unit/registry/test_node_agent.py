@@ -9,9 +9,10 @@ from discovery.core.agents import AgentInfo
 from discovery.errors import Conflict
 from discovery.lease.leadership import log_task_failure
 from discovery.node.agent import REGISTERING, NodeAgent, supports_agents
+from harness.waiting import until
 
 
-async def test_node_in_another_datacenter_is_refused(cluster, leader, followers, until):
+async def test_node_in_another_datacenter_is_refused(cluster, leader, followers):
     nodes = await cluster(3)
     await until(lambda: all(node.registry.status().level >= 8 for node in nodes))
     infos = {node: AgentInfo(node.name, "10.0.0.1") for node in nodes}

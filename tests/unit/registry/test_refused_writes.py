@@ -27,6 +27,7 @@ from discovery.dns.zone.settings import Settings as DnsSettings
 from discovery.feed import frames
 from discovery.node.dns_updates import UpdateHandler
 from discovery.security import tokens
+from harness.waiting import until
 
 SERVICE = "/api/v1/namespaces/default/services/web"
 INSTANCE = f"{SERVICE}/instances/i1"
@@ -159,7 +160,7 @@ class Client:
 
 
 @pytest.fixture(params=[feature_levels.ATOMIC - 1, feature_levels.LEVEL], ids="level{}".format)
-async def client(request, cluster, until, monkeypatch):
+async def client(request, cluster, monkeypatch):
     [node] = await cluster(1, request.param)
     await until(lambda: node.registry.status().level == request.param)
     secret, token = tokens.generate("operator@n1", ("operate",))

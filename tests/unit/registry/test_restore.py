@@ -11,6 +11,7 @@ from discovery.errors import Conflict
 from discovery.store import Store
 from discovery.store.apply.restore import STEP
 from discovery.store.snapshot import backup
+from harness.waiting import until
 
 
 @pytest.fixture
@@ -38,7 +39,7 @@ async def restore(node, store):
     return await node.registry.write(Switch(1, len(parts), "new", store.revision, store.serial))
 
 
-async def test_restore_switches_every_node(cluster, saved, until, register, followers):
+async def test_restore_switches_every_node(cluster, saved, register, followers):
     nodes = await cluster(3)
     result = await restore(followers(nodes)[0], saved)
     assert result.revision == saved.revision + STEP
@@ -48,7 +49,7 @@ async def test_restore_switches_every_node(cluster, saved, until, register, foll
     assert (await nodes[2].registry.write(Put("k", b"w"))).revision == result.revision + 1
 
 
-async def test_restored_leases_start_with_full_ttl(node, saved, until):
+async def test_restored_leases_start_with_full_ttl(node, saved):
     begin = asyncio.get_running_loop().time()
     await restore(node, saved)
     left = await node.registry.remaining([7, 8, 9])
@@ -60,7 +61,7 @@ async def test_restored_leases_start_with_full_ttl(node, saved, until):
     assert node.registry.store.lease(9) is None
 
 
-async def test_restore_sends_workers_full_view_and_waits_for_them(node, saved, worker, until):
+async def test_restore_sends_workers_full_view_and_waits_for_them(node, saved, worker):
     dns_worker = await worker(node)
     await until(lambda: dns_worker.history == node.registry.store.history)
     result = await restore(node, saved)

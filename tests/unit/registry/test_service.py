@@ -23,6 +23,7 @@ from discovery.feed import frames
 from discovery.feed.server import FeedHub
 from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.service import Registry
+from harness.waiting import until
 
 
 async def test_write_returns_its_revision(node, register):
@@ -101,13 +102,13 @@ async def test_single_node_is_never_stale(node):
     assert node.registry.readiness() == []
 
 
-async def test_healthy_cluster_has_low_staleness(cluster, until):
+async def test_healthy_cluster_has_low_staleness(cluster):
     nodes = await cluster(3)
     await until(lambda: all(0 <= node.registry.staleness_ms() < 1_000 for node in nodes))
     assert all(node.registry.readiness() == [] for node in nodes)
 
 
-async def test_readiness_reports_lagging_workers(node, worker, until):
+async def test_readiness_reports_lagging_workers(node, worker):
     node.hub.set_workers([(0, 4711)])
     (problem,) = node.registry.readiness()
     assert (problem.name, problem.areas) == ("dns_workers", {"dns"})
@@ -115,7 +116,7 @@ async def test_readiness_reports_lagging_workers(node, worker, until):
     await until(lambda: node.registry.readiness() == [])
 
 
-async def test_registration_is_visible_when_all_workers_serve_it(node, worker, register, until):
+async def test_registration_is_visible_when_all_workers_serve_it(node, worker, register):
     workers = [await worker(node) for _ in range(2)]
     await until(lambda: all(dns_worker.has_view() and dns_worker.pid in node.hub._on_port for dns_worker in workers))
     for number in range(50):
@@ -124,7 +125,7 @@ async def test_registration_is_visible_when_all_workers_serve_it(node, worker, r
         assert all(f"i{number}" in dns_worker.ids for dns_worker in workers)
 
 
-async def test_key_write_does_not_wait_for_workers(node, worker, until):
+async def test_key_write_does_not_wait_for_workers(node, worker):
     silent = await worker(node)
     silent.silent = True
     await until(silent.has_view)
@@ -133,7 +134,7 @@ async def test_key_write_does_not_wait_for_workers(node, worker, until):
         assert await node.registry.visible(result) == (True, [])
 
 
-async def test_cluster_visibility_names_lagging_nodes(cluster, worker, register, until):
+async def test_cluster_visibility_names_lagging_nodes(cluster, worker, register):
     nodes = await cluster(3)
     workers = [await worker(node) for node in nodes]
     await until(
@@ -216,7 +217,7 @@ async def replay(registry, raft, register, first, last):
         await asyncio.sleep(0)
 
 
-async def test_workers_do_not_see_old_states_during_log_replay(restarted, worker, register, until):
+async def test_workers_do_not_see_old_states_during_log_replay(restarted, worker, register):
     """Feeding workers during replay would make DNS deny names that exist."""
     registry, path, raft, _ = restarted
     dns_worker = await worker(path)
@@ -231,7 +232,7 @@ async def test_workers_do_not_see_old_states_during_log_replay(restarted, worker
     assert [frame.revision for frame in dns_worker.frames if isinstance(frame, frames.Begin)] == [4]
 
 
-async def test_state_is_not_current_until_caught_up_with_leader(restarted, register, until):
+async def test_state_is_not_current_until_caught_up_with_leader(restarted, register):
     registry, _, raft, _ = restarted
     raft.leader, raft.caught_up = "n2", False
     raft.commit = 1
@@ -241,7 +242,7 @@ async def test_state_is_not_current_until_caught_up_with_leader(restarted, regis
     await until(registry.current.is_set)
 
 
-async def test_local_state_is_served_after_timeout_without_leader(restarted, worker, register, until):
+async def test_local_state_is_served_after_timeout_without_leader(restarted, worker, register):
     registry, path, raft, clock = restarted
     dns_worker = await worker(path)
     await replay(registry, raft, register, 1, 5)
@@ -255,7 +256,7 @@ async def test_local_state_is_served_after_timeout_without_leader(restarted, wor
     assert len(dns_worker.ids) == 4
 
 
-async def test_nothing_is_visible_before_feed_starts(restarted, worker, register, until):
+async def test_nothing_is_visible_before_feed_starts(restarted, worker, register):
     registry, path, raft, _ = restarted
     registry.hub.set_workers([(0, 4711)])
     dns_worker = await worker(path, 4711)

@@ -8,6 +8,7 @@ import pytest
 
 from discovery.command import Delete, Grant, Put, Txn
 from discovery.errors import RegistryError
+from harness.waiting import until
 
 WRITES = {
     "key": Put("k", b"1"),
@@ -18,7 +19,7 @@ WRITES = {
 
 
 @pytest.mark.parametrize("name", WRITES)
-async def test_non_dns_write_waits_for_nodes_but_not_workers(cluster, worker, until, name):
+async def test_non_dns_write_waits_for_nodes_but_not_workers(cluster, worker, name):
     nodes = await cluster(3)
     silent = await worker(nodes[1])
     await until(silent.has_view)

@@ -13,6 +13,7 @@ import pytest
 from discovery.security import cert_reloader, server_tls
 from discovery.security.cert_reloader import CertReloader
 from harness.cluster.certificates import Authority
+from harness.waiting import until
 
 DAY_S = 24 * 3600
 
@@ -133,13 +134,6 @@ def test_expiry_warns_daily_and_then_logs_an_error(authority, caplog):
     reloader.poll()
     assert reminder_levels() == ["ERROR"]
     assert reloader.current is not None
-
-
-async def until(condition, within_s=30.0):
-    deadline = time.monotonic() + within_s
-    while not condition():
-        assert time.monotonic() < deadline
-        await asyncio.sleep(0.005)
 
 
 async def test_run_reloads_periodically_and_on_request(authority, monkeypatch):

@@ -24,8 +24,8 @@ from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.source_claim import SourceConflict
 from discovery.sync.engine.staleness import CONNECTED_TTL_S
 from discovery.sync.engine.work_queue import WorkQueue
-from harness.cluster.nodes import eventually
 from harness.fakes.sync_registry import Registry
+from harness.waiting import eventually
 
 OWNER = Owner("old", kind="etcd")
 TTL_S = 60.0

@@ -13,6 +13,7 @@ import pytest
 
 from discovery import limits
 from discovery.api.http import server as server_module
+from harness.waiting import until
 
 Dial = Callable[..., Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]]
 PROBLEM = b"Content-Type: application/problem+json"
@@ -51,12 +52,6 @@ async def read_until_closed(reader: asyncio.StreamReader) -> bytes:
         return await asyncio.wait_for(reader.read(), 10)
     except ConnectionError:
         return b""
-
-
-async def until(condition: Any) -> None:
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -25,15 +25,9 @@ from discovery.model import Token
 from discovery.security import tokens
 from discovery.store import Store
 from discovery.store.recovery import with_new_history
+from harness.waiting import until
 
 INSTANCE = "/api/v1/namespaces/default/services/web/instances/web-0"
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Wait until the condition holds."""
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 @dataclasses.dataclass

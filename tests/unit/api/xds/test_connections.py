@@ -12,14 +12,9 @@ from h2.connection import H2Connection
 from discovery import limits
 from discovery.api.xds.connection import PREFACE
 from discovery.api.xds.messages import CLUSTER, ENDPOINTS
+from harness.waiting import until
 
 DELTA = "/envoy.service.discovery.v3.AggregatedDiscoveryService/DeltaAggregatedResources"
-
-
-async def until(condition: Any) -> None:
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0)
 
 
 async def test_http1_client_gets_http1_error(xds: Any) -> None:

@@ -18,8 +18,8 @@ import pytest
 
 from discovery.cli.services.run import NEVER, Shutdown
 from harness.cluster import requirements
-from harness.cluster.nodes import eventually
 from harness.cluster.processes import alive, children
+from harness.waiting import eventually
 
 LEASE = {"lease": {"id": "00aa", "ttl": 1.0, "remaining": 1.0}, "ttl": 1.0}
 SHOW_SIGNALS = """

@@ -16,6 +16,7 @@ from discovery.containers.agent.reconciler import Reconciler
 from discovery.containers.agent.tasks import BackgroundTasks
 from discovery.containers.agent.telemetry import Telemetry
 from discovery.containers.model.desired import Claim, Key
+from harness.waiting import until
 
 WEB: Key = ("default", "web", "c1")
 ENGINE = "/run/d.sock"
@@ -151,13 +152,6 @@ async def reconciler(registry: FakeRegistry) -> Any:
     tasks.start(instance.run_heartbeats())
     yield instance
     tasks.close()
-
-
-async def until(condition: Callable[[], Any]) -> None:
-    """Wait until the condition holds."""
-    async with asyncio.timeout(30):
-        while not condition():
-            await asyncio.sleep(0.001)
 
 
 def event_details(reconciler: Reconciler, kind: str) -> list[str]:

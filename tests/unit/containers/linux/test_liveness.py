@@ -12,8 +12,8 @@ import threading
 import pytest
 
 from discovery.containers.linux import liveness
-from harness.cluster.nodes import eventually
 from harness.cluster.requirements import require_root
+from harness.waiting import eventually
 
 
 def test_start_time_is_stable_and_none_after_exit() -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from discovery.sync.kubernetes import credentials
 from discovery.sync.kubernetes.credentials import PLUGIN_INTERVAL_S_MIN, PLUGIN_VERSIONS, CredentialError, ExecPlugin
-from harness.cluster.nodes import eventually
+from harness.waiting import eventually
 
 V1 = PLUGIN_VERSIONS[0]
 

@@ -1,0 +1,50 @@
+"""Wait for a condition: :func:`eventually` in a synchronous test, and :func:`until` in an asynchronous one."""
+
+from __future__ import annotations
+
+import asyncio
+import http.client
+import time
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+POLL_S: Final = 0.02
+POLL_S_MAX: Final = 0.3
+_T = TypeVar("_T")
+
+
+def eventually(attempt: Callable[[], _T], timeout_s: float = 30.0, what: str = "the condition") -> _T:
+    """Call ``attempt`` until it returns a true value, and return that value.
+
+    Raises:
+        TimeoutError: it returned false values or raised OSError for ``timeout_s`` seconds.
+    """
+    deadline = time.monotonic() + timeout_s
+    last: object = None
+    while (started := time.monotonic()) < deadline:
+        try:
+            if value := attempt():
+                return value
+            last = value
+        except (OSError, http.client.HTTPException) as error:
+            last = error
+        # An attempt that starts a process is expensive. Pause as long as it took, so that polling leaves CPU time.
+        time.sleep(min(max(POLL_S, time.monotonic() - started), POLL_S_MAX))
+    raise TimeoutError(f"timed out after {timeout_s:.1f} s waiting for {what}; last result: {last!r}")
+
+
+async def until(condition: Callable[[], _T], timeout_s: float = 60.0, what: str = "the condition") -> _T:
+    """Let the event loop run until ``condition`` returns a true value, and return that value.
+
+    The first checks follow every turn of the loop, so a test can act between two steps of a task. Later ones are rarer.
+
+    Raises:
+        TimeoutError: it returned false values for ``timeout_s`` seconds.
+    """
+    started = time.monotonic()
+    while not (value := condition()):
+        waited_s = time.monotonic() - started
+        if waited_s > timeout_s:
+            raise TimeoutError(f"timed out after {timeout_s:.1f} s waiting for {what}; last result: {value!r}")
+        await asyncio.sleep(0 if waited_s < POLL_S else min(waited_s / 20, POLL_S))
+    return value
