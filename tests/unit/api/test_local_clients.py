@@ -21,6 +21,7 @@ from discovery.definitions.reconciler import Reconciler
 from discovery.definitions.record_file import FILE, RecordFile
 from discovery.errors import NotApplied
 from discovery.node.local_services import NodeTransport
+from harness.waiting import until
 
 REGISTER = "/v1/agent/service/register"
 WEB = {"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}}
@@ -145,9 +146,7 @@ async def test_edge_saves_a_drain_as_soon_as_it_sees_it(agent: Agent, tmp_path: 
     edge.regain_contact(agent.now)
     saver = asyncio.create_task(edge.save_regularly())
     assert await agent.put(f"{DB}/status", {"status": "draining"}) == 200
-    async with asyncio.timeout(10):
-        while b"draining" not in (folder / FILE).read_bytes():
-            await asyncio.sleep(0.01)
+    await until(lambda: b"draining" in (folder / FILE).read_bytes())
     saver.cancel()
 
 

@@ -431,8 +431,7 @@ async def test_key_list_is_built_over_several_iterations_from_one_state(client: 
     request = ("PUT", "/v1/txn", [{"KV": {"Verb": "get-tree"}}]) if query == "txn" else ("GET", f"/v1/kv/?{query}")
     with calls_per_iteration("consul.protocol.names.kv_name") as calls:
         reading = asyncio.create_task(client.request(*request))
-        while not (calls or reading.done()):
-            await asyncio.sleep(0)
+        await until(lambda: calls or reading.done())
         await registry.write(Put("consul/kv/later", b""))
         reply = await reading
     assert max(calls.values()) < 100

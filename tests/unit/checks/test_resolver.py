@@ -9,6 +9,7 @@ import pytest
 
 from discovery.checks import resolver
 from discovery.checks.resolver import Resolver
+from harness.waiting import until
 
 
 class Names:
@@ -53,8 +54,7 @@ async def test_hanging_lookups_are_limited_and_do_not_break_known_names(names):
     names.now += resolver.CACHE_S
     tasks = [asyncio.create_task(names.resolver.resolve(f"slow{n}")) for n in range(2 * resolver.LOOKUPS_MAX)]
     async with asyncio.timeout(20):
-        while len(names.lookups) <= resolver.LOOKUPS_MAX:
-            await asyncio.sleep(0.01)
+        await until(lambda: len(names.lookups) > resolver.LOOKUPS_MAX)
         assert await names.resolver.resolve("db") == ("10.0.0.7",)
         assert len(names.lookups) == 1 + resolver.LOOKUPS_MAX
         tasks.pop(0).cancel()

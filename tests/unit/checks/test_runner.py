@@ -14,6 +14,7 @@ from discovery.checks.runner import PROBES_PER_ROUND, TLS_PAUSE_S, Backend, Runn
 from discovery.command import Grant, Meta, Put, Register, encode
 from discovery.model import Check, Checks, Instance
 from discovery.store import Store
+from harness.waiting import until
 
 CHECKS = Checks("n1", (Check("tcp", 80, interval_ms=3_600_000),))
 OWN, GRANTED = 7, 8
@@ -95,7 +96,5 @@ async def test_rate_of_tls_probes_is_limited(node):
     for number in range(100):
         node.register(f"i{number}", join=GRANTED, checks=checks)
     start = time.monotonic()
-    async with asyncio.timeout(60):
-        while tried() < 100:
-            await asyncio.sleep(0.02)
+    await until(lambda: tried() >= 100)
     assert tried() <= PROBES_PER_ROUND + 1.2 * (time.monotonic() - start) / TLS_PAUSE_S

@@ -18,6 +18,7 @@ from discovery.feed.server import FeedHub
 from discovery.security import client_tls
 from harness.cluster.certificates import Authority
 from harness.fakes import http_server
+from harness.waiting import until
 
 
 @pytest.fixture
@@ -61,9 +62,7 @@ async def test_forwarder_refuses(secure) -> None:
 
 async def test_feed_client_refuses(secure) -> None:
     following = asyncio.ensure_future(FeedClient(Replica("e1", FeedHub()), [secure.url]).run())
-    async with asyncio.timeout(30):
-        while len(secure.requests) < 2:
-            await asyncio.sleep(0.01)
+    await until(lambda: len(secure.requests) >= 2)
     following.cancel()
     await asyncio.wait([following])
 

@@ -21,6 +21,7 @@ from discovery.feed.server import FeedHub
 from discovery.security import ca, client_tls
 from harness.cluster.certificates import Authority
 from harness.fakes import http_server
+from harness.waiting import until
 
 DAY_S = 86_400
 REMEDIES = {
@@ -80,9 +81,7 @@ async def test_async_client_explains_the_error(tmp_path, monkeypatch, case: str)
 async def test_edge_warning_explains_the_error(tmp_path, monkeypatch, caplog, case: str) -> None:
     with failing_server(case, tmp_path, monkeypatch) as url:
         task = asyncio.create_task(FeedClient(Replica("e1", FeedHub()), [url]).run())
-        async with asyncio.timeout(30):
-            while "cannot follow any node" not in caplog.text:
-                await asyncio.sleep(0.01)
+        await until(lambda: "cannot follow any node" in caplog.text)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
     assert_explained(caplog.text, case)

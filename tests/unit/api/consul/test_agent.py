@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from discovery.command import Evict, Txn, encode
+from harness.waiting import until
 
 pytestmark = pytest.mark.usefixtures("level")
 
@@ -33,9 +34,7 @@ def waiters(client: Any) -> Callable[[int], Awaitable[None]]:
     """Return a function that waits until this many blocking queries are open."""
 
     async def wait_for(count: int) -> None:
-        async with asyncio.timeout(30):
-            while client.server.app.long_polls.count != count:
-                await asyncio.sleep(0.002)
+        await until(lambda: client.server.app.long_polls.count == count)
 
     return wait_for
 

@@ -12,6 +12,7 @@ from discovery.api.consul.backend import catalog_index
 from discovery.api.consul.protocol import names
 from discovery.command import Delete, Put
 from discovery.store import Store
+from harness.waiting import until
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
 
@@ -42,9 +43,7 @@ async def block(client: Any, known: dict[str, int]) -> list[asyncio.Task[Any]]:
     """Start a blocking query for each path, and return once all of them wait."""
     paths = [f"{path}{'&' if '?' in path else '?'}index={number}&wait=60s" for path, number in known.items()]
     queries = [asyncio.create_task(index(client, path)) for path in paths]
-    async with asyncio.timeout(30):
-        while client.server.app.long_polls.count < len(queries):
-            await asyncio.sleep(0.001)
+    await until(lambda: client.server.app.long_polls.count >= len(queries))
     return queries
 
 

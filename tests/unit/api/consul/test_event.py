@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from harness.waiting import until
+
 
 def index_of(id: str) -> str:
     """Compute the index of an event as Consul clients do to find their last event in a list."""
@@ -33,8 +35,7 @@ async def test_event_index_is_derived_from_last_event_id(client: Any) -> None:
     waiting = asyncio.create_task(
         client.request("GET", f"/v1/event/list?name=deploy&index={index_of(ids[0])}&wait=60s")
     )
-    while not client.server.app.long_polls.count:
-        await asyncio.sleep(0.002)
+    await until(lambda: client.server.app.long_polls.count)
     await client.request("PUT", "/v1/event/fire/other")
     ids.append((await client.request("PUT", "/v1/event/fire/deploy")).json["ID"])
     response = await waiting

@@ -13,6 +13,7 @@ from discovery import limits
 from discovery.command import Put, PutToken
 from discovery.core import feature_levels
 from discovery.security import tokens
+from harness.waiting import until
 
 
 async def put(client: Any, key: str, value: bytes = b"v", query: str = "") -> Any:
@@ -336,8 +337,7 @@ async def test_query_for_nothing_ends_when_neighbor_changes(client: Any, query: 
     assert await index_of(client, query) == index
     waiting = asyncio.create_task(client.request("GET", f"/v1/kv/{query}&index={index}&wait=10m"))
     async with asyncio.timeout(30):
-        while not client.server.app.long_polls.count:
-            await asyncio.sleep(0.01)
+        await until(lambda: client.server.app.long_polls.count)
         await put(client, "config/orders/greeting", b"changed")
         response = await waiting
     assert (response.status, int(response.headers["X-Consul-Index"]) > index) == (404, True)

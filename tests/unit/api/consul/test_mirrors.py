@@ -24,6 +24,7 @@ from discovery.errors import PreconditionFailed
 from discovery.model import Instance, InstanceRecord, Mirror, MirroredCheck, Port, is_instance_id
 from discovery.security import tokens
 from discovery.store import Store
+from harness.waiting import until
 
 SERF = MirroredCheck("serfHealth", "Serf Health Status", "passing", of_node=True)
 OWN = MirroredCheck("service:w1", "Service 'Web' check", "passing")
@@ -222,8 +223,7 @@ async def test_removal_wakes_blocking_query(client: Any, registry: Any, route: s
     await put(registry, spec)
     first = await client.request("GET", f"/v1/{route}?dc={dc}")
     waiting = asyncio.create_task(get(client, f"{route}?dc={dc}&index={first.headers['X-Consul-Index']}"))
-    while not registry.waiting._topics:
-        await asyncio.sleep(0.001)
+    await until(lambda: registry.waiting._topics)
     await registry.write(Deregister(spec.namespace, "web", spec.id))
     assert b'"h1"' in first.body
     assert '"h1"' not in json.dumps(await asyncio.wait_for(waiting, 30))

@@ -26,6 +26,7 @@ from discovery.command import PutToken
 from discovery.core.agents import AgentInfo
 from discovery.errors import FieldError, NotApplied, OutcomeUnknown, Unavailable
 from discovery.security import tokens
+from harness.waiting import until
 
 INSTANCES = "/api/v1/namespaces/default/services/web/instances"
 AGENT = SimpleNamespace(registered=True, refusal="")
@@ -173,8 +174,7 @@ async def test_edge_of_release_0_2_is_followed_to_its_node(client: Any, edge: An
 async def test_blocking_query_ends_at_the_node_when_the_edge_shuts_down(registry: Any, edge: Any) -> None:
     async with scripted_node(None) as node, edge(url(node)) as client:
         query = asyncio.ensure_future(client.request("GET", "/api/v1/agents?index=5"))
-        while not node.heads:
-            await asyncio.sleep(0.01)
+        await until(lambda: node.heads)
         registry.waiting.close()
         assert (await query).status == 503
 
@@ -201,8 +201,7 @@ async def test_write_goes_to_the_next_node_if_it_was_not_applied(client, edge, d
 async def test_write_waits_for_an_election(edge: Any) -> None:
     async with scripted_node(NO_LEADER) as node, edge(url(node)) as client:
         write = asyncio.ensure_future(client.request("PUT", "/v1/kv/a", b"1"))
-        while len(node.heads) < 2:
-            await asyncio.sleep(0.01)
+        await until(lambda: len(node.heads) >= 2)
         node.response = OK
         assert (await write).json is True
 
@@ -262,8 +261,7 @@ async def test_write_keeps_waiting_for_a_slow_node(registry, client, edge, dead,
     registry.write = slow_write
     async with edge(url(client), dead) as local:
         response = asyncio.ensure_future(local.request("PUT", "/api/v1/kv/a", b"1"))
-        while local.server.app.link.upstream.requests < 5:
-            await asyncio.sleep(0.01)
+        await until(lambda: local.server.app.link.upstream.requests >= 5)
         commits.set()
         assert (await response).status < 300
 
@@ -292,8 +290,7 @@ async def test_renewal_does_not_wait_for_writes_that_a_silent_node_holds(edge, m
     monkeypatch.setattr(upstream, "QUEUED_MAX", 0)
     async with scripted_node(None) as node, edge(url(node)) as client:
         write = asyncio.ensure_future(client.request("PUT", "/api/v1/kv/a", b"1"))
-        while not node.heads:
-            await asyncio.sleep(0.01)
+        await until(lambda: node.heads)
         node.response = OK
         response = await client.request("PUT", path)
         write.cancel()
@@ -328,8 +325,7 @@ async def test_node_drops_a_request_that_the_edge_has_abandoned(registry: Any, c
     for key, header in (("forwarded", "X-Registry-Client: 10.0.0.9 remote\r\n"), ("direct", "")):
         with socket.create_connection(("127.0.0.1", client.port)) as sock:  # blocks the node, as if it were paused
             sock.sendall(head.format(key, header).encode())
-    while registry.store.key("direct") is None:
-        await asyncio.sleep(0.01)
+    await until(lambda: registry.store.key("direct") is not None)
     assert (await client.request("GET", "/api/v1/kv/forwarded")).status == 404
 
 

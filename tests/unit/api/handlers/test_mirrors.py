@@ -14,6 +14,7 @@ from discovery.core import feature_levels, placement
 from discovery.feed import edge_frames
 from discovery.feed.frames import Splitter
 from discovery.security import tokens
+from harness.waiting import until
 
 SHOP = "/api/v1/namespaces/shop/services/web"
 EAST = "/api/v1/namespaces/shop@east/services/web"
@@ -163,8 +164,7 @@ async def test_blocking_selection_ends_when_another_site_changes(
         headers = {"If-None-Match": response.headers["ETag"]}
         async with asyncio.timeout(30):
             poll = asyncio.create_task(client.request("GET", url, headers=headers))
-            while not client.server.app.long_polls.count:
-                await asyncio.sleep(0.002)
+            await until(lambda: client.server.app.long_polls.count)
             revision = (await client.request(method, path, body)).revision
             response = await poll
         assert (len(response.json["groups"]), response.json["stale"]) == expected

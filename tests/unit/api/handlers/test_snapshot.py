@@ -14,6 +14,7 @@ from discovery.command import Stage, Switch, Unstage
 from discovery.store import Snapshot
 from discovery.store.apply.restore import STEP
 from discovery.store.snapshot import backup
+from harness.waiting import until
 
 PATH = "/api/v1/snapshot"
 WEB = "/api/v1/namespaces/default/services/web"
@@ -109,9 +110,7 @@ async def test_disconnect_frees_the_backup_slot(client: Any) -> None:
         async with client.session.get(f"http://127.0.0.1:{client.port}{PATH}") as response:
             assert response.status == 200
             response.close()
-        async with asyncio.timeout(5):
-            while client.server.is_busy():
-                await asyncio.sleep(0.01)
+        await until(lambda: not client.server.is_busy())
 
 
 async def test_concurrent_backups_are_limited(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -247,12 +246,9 @@ async def test_disconnect_during_a_restore_leaves_the_cluster_empty(
     _, writer = await asyncio.open_connection("127.0.0.1", client.port)
     head = f"PUT {PATH} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(saved)}\r\n\r\n"
     writer.write(head.encode() + saved[:-100])
-    async with asyncio.timeout(5):
-        while not proposed:
-            await asyncio.sleep(0.01)
-        writer.close()
-        while not any(isinstance(command, Unstage) for command in proposed):
-            await asyncio.sleep(0.01)
+    await until(lambda: proposed)
+    writer.close()
+    await until(lambda: any(isinstance(command, Unstage) for command in proposed))
     assert registry.store.digest() == before
 
 

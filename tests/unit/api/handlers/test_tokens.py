@@ -24,6 +24,7 @@ from discovery.model import Service, Token
 from discovery.security import tokens
 from harness.fakes.dns_case import Registry as DnsRegistry
 from harness.fakes.static_names import load_static
+from harness.waiting import until
 
 OPERATOR, OWN = tokens.generate("operator@n1", ("operate",))
 
@@ -259,8 +260,7 @@ async def test_blocking_query_never_gets_the_response_of_another_token(closed: A
     waiting = [
         asyncio.create_task(closed.request("GET", path, headers=auth_headers)) for auth_headers in (operator, reader)
     ]
-    while closed.server.app.waiting_count < len(waiting):
-        await asyncio.sleep(0)
+    await until(lambda: closed.server.app.waiting_count >= len(waiting))
     await closed.request("PUT", "/api/v1/namespaces/a/services/web/instances/x", {"address": "10.0.0.1"}, operator)
     assert [len((await task).json["instances"]) for task in waiting] == [1, 0]
 
@@ -313,8 +313,7 @@ async def test_revoked_token_ends_watches_and_blocking_queries(closed: Any, monk
         waiting = asyncio.create_task(
             closed.request("GET", f"/api/v1/instances?index={index}&wait=20s", headers=reader)
         )
-        while closed.server.app.waiting_count < 3:
-            await asyncio.sleep(0)
+        await until(lambda: closed.server.app.waiting_count >= 3)
         await closed.request("DELETE", "/api/v1/tokens/reader", headers=operator)
         assert (await watch.until("end"))[-1]["reason"] == "token"
         await closed.request("PUT", "/api/v1/namespaces/a/services/web/instances/x", {"address": "10.0.0.1"}, operator)
@@ -391,8 +390,7 @@ async def test_short_watches_share_one_recheck_timer(monkeypatch: pytest.MonkeyP
         with authorizer.on_token_invalid(auth.TokenAccess(token, acl.global_access("none")), lambda: None):
             pass
     with authorizer.on_token_invalid(auth.TokenAccess(token, acl.global_access("none")), lambda: None):
-        while not lookups:
-            await asyncio.sleep(0)
+        await until(lambda: lookups)
         assert lookups == 1
 
 

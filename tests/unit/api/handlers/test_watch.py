@@ -13,6 +13,7 @@ from discovery.api.watch.encoding import ChangeEncoder
 from discovery.api.watch.group import WatchGroup
 from discovery.command import Delete, Meta, Put, StartHistory, Txn, TxnOp, encode
 from discovery.store import Store
+from harness.waiting import until
 
 WEB = "/api/v1/namespaces/default/services/web"
 WEB_QUERY = "?namespace=default&service=web"
@@ -169,9 +170,7 @@ async def test_future_revision_is_waited_for(client: Any, monkeypatch: pytest.Mo
             return lines[-1]
 
     task = asyncio.ensure_future(first_change())
-    async with asyncio.timeout(30):
-        while not client.server.app.long_polls.count:
-            await asyncio.sleep(0.002)
+    await until(lambda: client.server.app.long_polls.count)
     for _ in range(3):
         assert not task.done()
         await put(client, "a")
@@ -317,9 +316,7 @@ async def test_disconnected_watcher_is_removed(client: Any) -> None:
     async with client.watch(WEB_QUERY) as watch:
         await watch.next()
         assert (app.watches.count, app.long_polls.count) == (1, 1)
-    async with asyncio.timeout(30):
-        while app.watches.count or app.long_polls.count:
-            await asyncio.sleep(0.005)
+    await until(lambda: not app.watches.count and not app.long_polls.count)
     assert not app.watches._groups
     assert not app.watches._topics
 
@@ -338,13 +335,9 @@ async def test_disconnect_before_the_watch_starts_is_not_an_internal_error(
     writer.write(b"GET /api/v1/watch?consistency=strong HTTP/1.1\r\nHost: localhost\r\n\r\n")
     await asyncio.wait_for(waiting.wait(), 30)
     writer.transport.abort()
-    async with asyncio.timeout(30):
-        while client.server.connection_count:
-            await asyncio.sleep(0.005)
+    await until(lambda: not client.server.connection_count)
     gone.set()
-    async with asyncio.timeout(30):
-        while not (counted := client.server.app.counters.requests):
-            await asyncio.sleep(0.005)
+    counted = await until(lambda: client.server.app.counters.requests)
     assert list(counted) == [("watch", "GET", 400)]
     assert not caplog.records
 

@@ -13,6 +13,7 @@ from aiohttp import web
 
 from discovery import limits
 from discovery.api.http.server import Connection, Server
+from harness.waiting import until
 
 TIMEOUT_S = 20.0
 CHUNKED = b"PUT / HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -103,9 +104,7 @@ async def test_body_does_not_count_against_the_head_limit(echo: Echo, split: int
 async def test_blank_line_does_not_always_complete_a_head(echo: Echo, data: bytes) -> None:
     """The parser waits for more. The connection must not count as busy, which would protect it from eviction."""
     echo.writer.write(data)
-    async with asyncio.timeout(TIMEOUT_S):
-        while not echo.server.awaiting_head:
-            await asyncio.sleep(0)
+    await until(lambda: echo.server.awaiting_head)
     assert echo.connection.is_idle()
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from discovery import limits
 from discovery.api.routes import ROUTES
+from harness.waiting import until
 
 WEB = "/api/v1/namespaces/default/services/web"
 READS = [
@@ -33,13 +34,11 @@ READS = [
 
 
 @pytest.fixture
-def until(client: Any) -> Callable[[int], Awaitable[None]]:
+def waiters(client: Any) -> Callable[[int], Awaitable[None]]:
     """A function that waits until exactly ``count`` requests are blocked."""
 
     async def wait(count: int) -> None:
-        async with asyncio.timeout(30):
-            while client.server.app.long_polls.count != count:
-                await asyncio.sleep(0.002)
+        await until(lambda: client.server.app.long_polls.count == count)
 
     return wait
 
@@ -61,20 +60,22 @@ def test_every_read_has_a_topic() -> None:
 
 
 @pytest.mark.parametrize(("path", "changed"), READS, ids=[path.removeprefix("/api/v1/") for path, _ in READS])
-async def test_blocking_query_returns_when_its_topic_changes(client: Any, until: Any, path: str, changed: str) -> None:
+async def test_blocking_query_returns_when_its_topic_changes(
+    client: Any, waiters: Any, path: str, changed: str
+) -> None:
     before = await client.request("GET", path)
     index = int(before.headers["X-Registry-Index"])
     task = blocked(client, path, index)
-    await until(1)
+    await waiters(1)
     await change(client, changed)
     response = await asyncio.wait_for(task, 30)
     assert int(response.headers["X-Registry-Index"]) == 1 > index
-    await until(0)
+    await waiters(0)
 
 
-async def test_unrelated_change_does_not_end_the_wait(client: Any, until: Any) -> None:
+async def test_unrelated_change_does_not_end_the_wait(client: Any, waiters: Any) -> None:
     task = blocked(client, f"{WEB}/instances", 0)
-    await until(1)
+    await waiters(1)
     await change(client, "/api/v1/namespaces/default/services/db/instances/db-0")
     await change(client, "/api/v1/kv/web")
     assert not task.done()
@@ -92,21 +93,21 @@ async def test_old_index_returns_at_once(client: Any) -> None:
     assert (await client.request("GET", "/api/v1/kv/a?index=0&wait=10m")).body == b"v"
 
 
-async def test_deletion_ends_the_wait(client: Any, until: Any) -> None:
+async def test_deletion_ends_the_wait(client: Any, waiters: Any) -> None:
     await change(client, "/api/v1/kv/a")
     task = blocked(client, "/api/v1/kv/a", 1)
-    await until(1)
+    await waiters(1)
     await client.request("DELETE", "/api/v1/kv/a")
     response = await task
     assert (response.status, response.headers["X-Registry-Index"]) == (404, "2")
 
 
-async def test_future_index_waits_for_the_revision_and_then_for_a_change(client: Any, until: Any) -> None:
+async def test_future_index_waits_for_the_revision_and_then_for_a_change(client: Any, waiters: Any) -> None:
     task = blocked(client, "/api/v1/kv/a", 2)
-    await until(1)
+    await waiters(1)
     await change(client, "/api/v1/kv/a")
     await change(client, "/api/v1/kv/b")
-    await until(1)
+    await waiters(1)
     assert not task.done()
     await change(client, "/api/v1/kv/a")
     assert (await task).headers["X-Registry-Index"] == "3"
@@ -119,34 +120,34 @@ async def test_unreachable_index_is_503(client: Any, monkeypatch: pytest.MonkeyP
     assert "has not reached 5" in response.json["detail"]
 
 
-async def test_strong_read_passes_the_barrier_after_the_wait(client: Any, registry: Any, until: Any) -> None:
+async def test_strong_read_passes_the_barrier_after_the_wait(client: Any, registry: Any, waiters: Any) -> None:
     task = blocked(client, "/api/v1/kv/a?consistency=strong", 0)
-    await until(1)
+    await waiters(1)
     assert registry.barriers == 0
     await change(client, "/api/v1/kv/a")
     assert (await task).headers["X-Registry-Staleness-Ms"] == "0"
     assert registry.barriers == 1
 
 
-async def test_head_blocks_like_get(client: Any, until: Any) -> None:
+async def test_head_blocks_like_get(client: Any, waiters: Any) -> None:
     task = asyncio.ensure_future(client.request("HEAD", "/api/v1/kv/a?index=0"))
-    await until(1)
+    await waiters(1)
     await change(client, "/api/v1/kv/a")
     response = await task
     assert (response.status, response.body, response.headers["X-Registry-Index"]) == (200, b"", "1")
 
 
-async def test_disconnect_ends_the_wait(client: Any, registry: Any, until: Any) -> None:
+async def test_disconnect_ends_the_wait(client: Any, registry: Any, waiters: Any) -> None:
     task = blocked(client, "/api/v1/kv/a", 0)
-    await until(1)
+    await waiters(1)
     task.cancel()
-    await until(0)
+    await waiters(0)
     assert not registry.waiting._topics
 
 
-async def test_shutdown_ends_blocking_queries_with_503(client: Any, registry: Any, until: Any) -> None:
+async def test_shutdown_ends_blocking_queries_with_503(client: Any, registry: Any, waiters: Any) -> None:
     tasks = [blocked(client, "/api/v1/kv/a", 0), blocked(client, WEB, 7)]
-    await until(2)
+    await waiters(2)
     registry.waiting.close()
     responses = [*await asyncio.gather(*tasks), await client.request("GET", "/api/v1/kv/a?index=0")]
     assert [response.status for response in responses] == [503, 503, 503]
@@ -155,11 +156,11 @@ async def test_shutdown_ends_blocking_queries_with_503(client: Any, registry: An
 
 
 async def test_blocking_query_limit_rejects_only_new_ones(
-    client: Any, until: Any, monkeypatch: pytest.MonkeyPatch
+    client: Any, waiters: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "FOLLOWERS_PER_CLIENT_MAX", 2)
     tasks = [blocked(client, "/api/v1/kv/a", 0) for _ in range(2)]
-    await until(2)
+    await waiters(2)
     rejected = await client.request("GET", "/api/v1/kv/a?index=0")
     assert (rejected.status, rejected.json["type"]) == (503, "/problems/overloaded")
     await change(client, "/api/v1/kv/a")

@@ -15,6 +15,7 @@ from discovery.api.request import coalescing
 from discovery.api.request.coalescing import ResponseReady
 from discovery.command import Put, Register
 from discovery.model import Instance
+from harness.waiting import until
 
 WEB = "/api/v1/namespaces/default/services/web"
 TAGGED = [
@@ -125,9 +126,7 @@ async def waiting(client: Any, count: int, path: str, index: int) -> list[asynci
     """Start ``count`` more blocking queries and wait until they block."""
     before = client.server.app.long_polls.count
     tasks = [asyncio.ensure_future(client.request("GET", f"{path}index={index}&wait=60s")) for _ in range(count)]
-    async with asyncio.timeout(30):
-        while client.server.app.long_polls.count < before + count:
-            await asyncio.sleep(0.002)
+    await until(lambda: client.server.app.long_polls.count >= before + count)
     return tasks
 
 
@@ -177,8 +176,7 @@ async def test_blocking_resolve_is_not_shared_across_client_addresses(client: An
 
     sources = ["127.0.0.1", "127.0.0.2", "127.0.0.2", "127.0.0.3"]
     tasks = [asyncio.create_task(resolve(source)) for source in sources]
-    while client.server.app.long_polls.count < len(sources):
-        await asyncio.sleep(0.01)
+    await until(lambda: client.server.app.long_polls.count >= len(sources))
     await fill(registry)
     data = await asyncio.gather(*tasks)
     assert [json.loads(response.partition(b'"data":')[2][:-2]) for response in data] == sources
@@ -196,9 +194,7 @@ async def test_served_subscriber_is_released_without_a_wakeup(client: Any, regis
     with pytest.raises(ResponseReady):
         await server.coalescer.publish(flight, server.respond(200, b"shared", "text/plain"), 99, request)
     assert [(await task).body for task in (first, other)] == [b"shared"] * 2
-    async with asyncio.timeout(30):
-        while key in server.coalescer._subscribers:
-            await asyncio.sleep(0.05)
+    await until(lambda: key not in server.coalescer._subscribers)
 
 
 async def test_response_is_shared_only_within_one_revision(client: Any, registry: Any) -> None:
@@ -231,9 +227,7 @@ async def test_cached_shared_responses_are_bounded(client: Any, registry: Any, m
         await registry.write(Put(f"k{number}", bytes(1_000)))
         await asyncio.gather(*tasks)
         assert coalescer._bytes == sum(flight.size for flight in coalescer._flights.values()) <= 3_000
-    async with asyncio.timeout(30):
-        while coalescer._flights:
-            await asyncio.sleep(0.02)
+    await until(lambda: not coalescer._flights)
     assert coalescer._bytes == 0
 
 

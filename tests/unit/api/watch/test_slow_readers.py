@@ -13,6 +13,7 @@ import pytest
 from discovery import limits
 from discovery.api.watch import manager
 from discovery.command import Put
+from harness.waiting import until
 
 VALUE = bytes(150_000)
 Reader = asyncio.StreamReader
@@ -97,9 +98,7 @@ async def test_backlogs_share_one_memory_limit(
     monkeypatch.setattr(limits, "WATCH_BACKLOGS_BYTES_MAX", 300_000)
     reader = await slow()
     count = await fill(registry, watches)
-    async with asyncio.timeout(30):
-        while watches._busy:
-            await asyncio.sleep(0.005)
+    await until(lambda: not watches._busy)
     assert watches._backlog_bytes == sum(group.bytes for group in watches._groups.values()) <= 300_000
     assert [line["revision"] for line in await read_objects(reader, count + 1)] == list(range(count + 1))
 
@@ -120,9 +119,7 @@ async def test_stalled_reader_is_terminated_with_a_reason(
     monkeypatch.setattr(manager, "TICK_S", 0.01)
     reader = await slow()
     await fill(registry, watches)
-    async with asyncio.timeout(30):
-        while not watches.ended:
-            await asyncio.sleep(0.005)
+    await until(lambda: watches.ended)
     assert watches.ended == {"slow_reader": 1}
     lines = await read_objects(reader)
     assert (lines[-1]["kind"], lines[-1]["reason"]) == ("end", "slow_reader")
@@ -150,9 +147,7 @@ async def _stall_in_initial_state(registry: Any, watches: Any, slow: Any) -> Rea
     for number in range(200):
         await registry.write(Put(f"k{number:03}", VALUE[:20_000]))
     reader: Reader = await slow()
-    async with asyncio.timeout(30):
-        while not watches.blocked:
-            await asyncio.sleep(0.005)
+    await until(lambda: watches.blocked)
     return reader
 
 

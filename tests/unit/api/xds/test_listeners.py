@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import pytest
@@ -14,6 +13,7 @@ from discovery import limits
 from discovery.api.handlers.envoy_endpoints import split_prefix
 from discovery.api.xds.messages import CLUSTER, LISTENER
 from discovery.model import Policy
+from harness.waiting import until
 
 TARGETS = {
     "web.default": "_proxyless.web.default",
@@ -71,9 +71,7 @@ async def test_listener_follows_alias_until_a_service_has_that_name(xds: Any, se
     await services.remove("db", "a", namespace="internal")
     assert await clusters(client, name) == {name: "_proxyless.web.default"}
     client.writer.close()
-    async with asyncio.timeout(20):
-        while xds.server.cache.subscription_count or xds.server.cache.alias_subscribers:
-            await asyncio.sleep(0)
+    await until(lambda: not xds.server.cache.subscription_count and not xds.server.cache.alias_subscribers)
 
 
 async def test_listener_has_one_weighted_cluster_per_tag_with_a_share(xds: Any, services: Any) -> None:

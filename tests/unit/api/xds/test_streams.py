@@ -16,6 +16,7 @@ from discovery.command import DropToken, PutToken, SetService, StartHistory, enc
 from discovery.model import Port, Service, Token
 from discovery.security import tokens
 from discovery.store import Store
+from harness.waiting import until
 
 HEALTHY, UNHEALTHY, DRAINING = 1, 2, 3
 
@@ -501,7 +502,6 @@ async def test_disconnect_releases_stream_and_subscriptions(xds: Any) -> None:
     await envoy.receive()
     assert (xds.server.stream_count, xds.server.connection_count, xds.server.cache.subscription_count) == (1, 1, 1)
     envoy.writer.close()
-    async with asyncio.timeout(20):
-        while xds.server.stream_count or xds.server.connection_count or xds.server.cache.subscription_count:
-            await asyncio.sleep(0)
+    server = xds.server
+    await until(lambda: server.stream_count == server.connection_count == server.cache.subscription_count == 0)
     assert xds.server.unread_bytes == 0

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import io
 import sys
-import time
 
 import click
 import pytest
 
 from discovery.cli.common import output
 from discovery.cli.common.progress import Progress
+from harness.waiting import eventually
 
 
 class Terminal(io.StringIO):
@@ -26,12 +26,9 @@ def test_progress_prints_nothing_without_a_terminal(capsys: pytest.CaptureFixtur
 
 def test_progress_is_redrawn_on_a_terminal_and_erased_before_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stderr", screen := Terminal())
-    deadline = time.monotonic() + 30
     with click.Context(click.Command("test")), Progress("importing", 2000, "keys") as progress:
         progress.done = 500
-        while "importing: 500 of 2,000 keys (25%)" not in screen.getvalue():
-            assert time.monotonic() < deadline
-            time.sleep(0.01)
+        eventually(lambda: "importing: 500 of 2,000 keys (25%)" in screen.getvalue())
         with pytest.raises(SystemExit):
             output.fail("no quorum")
     assert screen.getvalue().endswith("\r\x1b[Kerror: no quorum\n")

@@ -25,6 +25,7 @@ from discovery.containers.model.desired import Claim, Options
 from discovery.containers.model.selection import Sources
 from harness.containers.samples import ID, inspection
 from harness.fakes.container_engine import FakeEngine
+from harness.waiting import until
 
 
 class FakeReconciler:
@@ -83,11 +84,8 @@ class WatcherEnv:
         await self.until(lambda: self.watcher.synced and self.events("engine_up"))
 
     async def until(self, condition: Callable[[], Any]) -> None:
-        async with asyncio.timeout(30):
-            while not condition():
-                if self.task is not None and self.task.done():
-                    self.task.result()
-                await asyncio.sleep(0.002)
+        """Wait for ``condition``, or raise the error that ended the watcher."""
+        await until(lambda: condition() or (self.task is not None and self.task.done() and self.task.result()))
 
     async def wait_for_state(self, text: str, id: str = ID) -> None:
         """Wait until the container's latest recorded state starts with ``text``."""

@@ -15,6 +15,7 @@ from discovery.api.consul.protocol import known_fields, parsing
 from discovery.api.consul.protocol.request import ConsulError, decode_object
 from discovery.core import feature_levels
 from discovery.core.agents import AgentInfo
+from harness.waiting import until
 
 REGISTER = "/v1/agent/service/register"
 
@@ -172,8 +173,7 @@ async def test_watchers_on_different_agents_do_not_share_a_response(client: Any,
     index = (await client.request("GET", "/v1/agent/services")).headers["X-Consul-Index"]
     async with asyncio.timeout(30):
         waiting = asyncio.gather(*(host.request("GET", f"/v1/agent/services?index={index}") for host in hosts))
-        while client.server.app.long_polls.count < len(hosts):
-            await asyncio.sleep(0.01)
+        await until(lambda: client.server.app.long_polls.count >= len(hosts))
         await client.request("PUT", REGISTER, {"Name": "other"})
         assert [response.json["web"]["Port"] for response in await waiting] == [1, 2]
 

@@ -21,6 +21,7 @@ from discovery.api.consul.protocol import request
 from discovery.api.consul.protocol.request import ConsulError, duration_ms, fold, fold_keys
 from discovery.api.consul.routes import ROUTES
 from discovery.command import Put
+from harness.waiting import until
 
 
 @pytest.mark.parametrize(
@@ -172,9 +173,8 @@ async def test_identical_blocking_queries_share_one_response(
     for number in range(3):
         path = f"/v1/catalog/service/web?index={head['index']}&wait=60s"
         requests = [asyncio.create_task(client.request("GET", path)) for _ in range(40 if number else 1)]
-        while number and client.server.app.long_polls.count < len(requests):
-            await asyncio.sleep(0.01)
         if number:
+            await until(lambda: client.server.app.long_polls.count >= 40)
             calls.clear()
             await client.request(
                 "PUT", f"/api/v1/namespaces/default/services/web/instances/{number}", {"address": "10.0.0.7"}
@@ -216,7 +216,6 @@ async def test_lagging_node_catches_up_before_treating_index_as_foreign(
 
     monkeypatch.setattr(registry, "barrier", barrier)
     waiting = asyncio.create_task(client.request("GET", "/v1/kv/a?index=2&wait=60s"))
-    while registry.store.revision < 2 or not client.server.app.long_polls.count:
-        await asyncio.sleep(0.002)
+    await until(lambda: registry.store.revision >= 2 and client.server.app.long_polls.count)
     await client.request("PUT", "/v1/kv/a", b"2")
     assert (await waiting).headers["X-Consul-Index"] == "3"
