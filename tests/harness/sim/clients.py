@@ -12,7 +12,6 @@ from discovery.command import Idempotency, Put, Register, Written, encode
 from discovery.core import feature_levels
 from discovery.model import Instance
 from harness.sim.invariants import Violation
-from harness.waiting import until
 
 if TYPE_CHECKING:
     from discovery.store import Store
@@ -146,7 +145,7 @@ class Clients:
         self.quiet = False
         """When set, clients send no further writes that they do not need."""
 
-    def start(self) -> None:
+    def start(self, until: float) -> None:
         """Send requests until the time ``until``. Half of the lease holders die before then."""
         self.until = until
         self.world.after(0.1, self._write)
