@@ -25,7 +25,6 @@ from pathlib import Path
 from typing import Final
 
 from harness.cluster.hosts import Hosts, enter_namespace, run
-from harness.waiting import until
 
 FRAME_BYTES_MAX: Final = 65_536
 QUEUED_FRAMES_MAX: Final = 100_000  # further frames are dropped, as on a real switch
@@ -54,7 +53,7 @@ class Switch:
         self._queue: list[tuple[float, int, int, bytes]] = []
         self._numbers = itertools.count()
 
-    def run(self) -> None:
+    def run(self, until: int) -> None:
         """Forward frames until the file descriptor ``until`` reaches end of file."""
         selector = selectors.DefaultSelector()
         for port, device in enumerate(self._ports):
