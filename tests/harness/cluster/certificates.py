@@ -27,10 +27,10 @@ class Authority:
         subject = ca.Subject(node, (), addresses)
         return ca.issue(self.pair, subject, days, time.time() - age_days * _DAY_S)
 
-    def files(self, node: str, *, name: str = "", days: int = 30, age_days: float = 0.0) -> TlsFiles:
+    def files(self, node: str, *addresses: str, name: str = "", days: int = 30, age_days: float = 0.0) -> TlsFiles:
         """Write a node's certificate and key. If ``name`` is set, the certificate is issued to that name instead."""
         files = TlsFiles(str(self.folder / f"{node}.pem"), str(self.folder / f"{node}-key.pem"), str(self.ca))
-        self.install(files, self.issue(name or node, days=days, age_days=age_days))
+        self.install(files, self.issue(name or node, *addresses, days=days, age_days=age_days))
         return files
 
     def install(self, files: TlsFiles, pair: ca.Pair) -> None:

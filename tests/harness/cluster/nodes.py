@@ -92,6 +92,11 @@ def request(
         connection.close()
 
 
+def bearer(token: str) -> dict[str, str]:
+    """Return the headers that send a token."""
+    return {"Authorization": f"Bearer {token.strip()}"}
+
+
 @dataclass
 class Node:
     """One node. ``options`` are appended to its command line, and ``prefix`` (such as strace) is prepended."""
@@ -130,6 +135,11 @@ class Node:
         """The data directory."""
         return self.folder / self.id
 
+    @property
+    def operator(self) -> dict[str, str]:
+        """The headers that send the local operator token, which changes at each start."""
+        return bearer((self.data / "operator-token").read_text())
+
     def command(self) -> list[str]:
         """Return the ``discovery serve`` command line."""
         argv = [*self.prefix, str(self.program), "serve", "--id", self.id]
@@ -152,9 +162,11 @@ class Node:
         assert self.process is None, "the node is already running"
         self.starts += 1
         self.folder.mkdir(parents=True, exist_ok=True)
+        # aiohttp parses the system's CA bundle on import, which is 6% of a start. OpenSSL still has the CA directory.
+        env = {**os.environ, "SSL_CERT_FILE": os.devnull}
         with self._file("out").open("wb") as out, self._file("err").open("wb") as err:
             self.process = subprocess.Popen(  # noqa: S603
-                self.command(), stdin=subprocess.DEVNULL, stdout=out, stderr=err, start_new_session=True
+                self.command(), stdin=subprocess.DEVNULL, stdout=out, stderr=err, env=env, start_new_session=True
             )
         return self
 
@@ -199,6 +211,12 @@ class Node:
         """Register an instance. ``fields`` are added to the request body."""
         path = f"namespaces/{namespace}/services/{service}/instances/{id}"
         return self.request("PUT", path, {"address": address, **fields})
+
+    def create_token(self, name: str, *rules: str) -> str:
+        """Create an API token as the operator and return its secret."""
+        response = self.request("POST", "tokens", {"name": name, "allow": rules}, headers=self.operator)
+        assert response.status == 201, response.body
+        return str(response.json()["token"])
 
     # Faults
 
@@ -314,9 +332,10 @@ class Cluster:
         return [node.url for node in self.nodes]
 
     def start(self) -> Cluster:
-        """Start all nodes and wait until they serve."""
+        """Start the nodes that are not running, and wait until all serve."""
         for node in self.nodes:
-            node.start()
+            if node.process is None:
+                node.start()
         for node in self.nodes:
             node.wait_ready()
         return self
