@@ -30,7 +30,7 @@ from typing import NamedTuple
 from discovery import limits
 from discovery.dns.protocol.cookies import FULL_BYTES
 from discovery.feed import frames
-from harness.bench import dns_containers, dns_policies, http_load, release
+from harness.bench import dns_containers, dns_policies, http_load
 from harness.bench.cpu import pss_mib
 from harness.bench.dns_containers import Exchange, check_responses, with_cookies
 from harness.bench.dns_discovery import MINIMAL, ChangeGenerator, all_features, check_zone, forwarding, running_workers
@@ -78,8 +78,6 @@ WORKERS_MAX, CHANGES_MAX, HTTP_MAX, TCP_MAX = 1.1, 1.3, 2.0, 3.0
 MEMORY_MAX_MIB, WARM_MEMORY_MAX_MIB = 60, 110
 PLAIN_HIT_MAX = 2.0  # the cost of a forwarded name or a cookie, relative to a plain cache hit
 POLICY_MAX = 1.3  # the cost of an answer under a policy, relative to a plain answer with as many records
-BEFORE_POLICIES = "15611fb3"  # 0.5.0
-PLAIN_MAX = 1.05  # the cost of a plain answer relative to that version; the margin is the noise between rounds
 NEW_COOKIES = 20  # per name; in total more than a worker remembers
 PLAIN, FORWARDED = "cached A", "cached forwarded A"
 CLIENT_COOKIE, SERVER_COOKIE = "A with a client cookie", "A with a valid server cookie"
@@ -351,21 +349,6 @@ class Bench:
                 self.report.row(POLICIES, case.label, f"{result.median_us:.2f} us", str(ratio), *changing)
                 self.report.check_goal(f"CPU time relative to a plain answer: {case.label}", ratio, POLICY_MAX)
 
-    def before_policies(self, title: str) -> None:
-        """Compare plain answers with those of the last version that had no selection policies."""
-        site = self.folder / "site"
-        release.install(release.check_out(BEFORE_POLICIES, self.folder / "release"), site)
-        with (
-            running_workers(self.folder, self.settings) as (new, _),
-            running_workers(self.folder, self.settings, site=site) as (old, _),
-        ):
-            pin((*new.pids, *old.pids), SERVER_CPU)
-            for load in ("A", "mixed"):
-                contenders = [Contender("now", new), Contender("0.5.0", old)]
-                results = compare(f"{title}: {load}", self.loads[load], contenders, rounds=CLOSE_ROUNDS)
-                ratio = results["now"].relative_to(results["0.5.0"])
-                self._effect(f"CPU per response without a policy vs. version 0.5.0, {load} queries", ratio, PLAIN_MAX)
-
     def changes(self, title: str) -> None:
         """Compare the worker with and without a stream of changes. The other servers' zones are static."""
         changes = ChangeGenerator(self.feed, CHANGES_PER_S)
@@ -521,7 +504,6 @@ ROWS: dict[str, Callable[[Bench, str], None]] = {
     "forwarded and cookies": Bench.forwarded_and_cookies,
     "containers": Bench.containers,
     "policies": Bench.policies,
-    "before policies": Bench.before_policies,
     "changes": Bench.changes,
     "workers": Bench.two_workers,
     "half load": Bench.latency,

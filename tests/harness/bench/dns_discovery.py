@@ -94,13 +94,12 @@ def check_zone(server: Server) -> None:
 @contextmanager
 def running_workers(
     folder: Path, settings: dict[str, object], services: int = SERVICES, workers: int = 1,
-    contents: tuple[Sequence[InstanceRecord], Sequence[ServiceRecord]] | None = None, site: Path | None = None,
+    contents: tuple[Sequence[InstanceRecord], Sequence[ServiceRecord]] | None = None,
 ) -> Iterator[tuple[Server, FeedNode]]:  # fmt: skip
     """Run DNS workers that share one port and are fed by this process. Yield the server and the first worker's feed.
 
     Args:
         contents: the instances and service settings to serve instead of the benchmark zone.
-        site: a directory with another version of the package to run.
     """
     with ExitStack() as stack:
         started: list[DnsWorker] = []
@@ -109,7 +108,7 @@ def running_workers(
             node = FeedNode(folder / f"feed{next(_feed_numbers)}")
             stack.callback(node.close)
             shared = started[0].listener.dup() if index else None
-            worker = DnsWorker(node.path, settings=settings, index=index, listener=shared, site=site)
+            worker = DnsWorker(node.path, settings=settings, index=index, listener=shared)
             stack.enter_context(worker)
             node.accept()
             node.sync(*contents or (records(services), ()))

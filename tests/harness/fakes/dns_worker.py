@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import select
 import signal
 import socket
@@ -122,7 +121,6 @@ class DnsWorker:
 
     Args:
         certificate: if set, the worker also serves DNS over TLS and HTTPS on separate ports.
-        site: a directory with another version of the package to run.
     """
 
     def __init__(
@@ -136,7 +134,6 @@ class DnsWorker:
         index: int = 0,
         listener: socket.socket | None = None,
         certificate: TlsFiles | None = None,
-        site: Path | None = None,
     ) -> None:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         # Avoid ephemeral ports. While the UDP port is closed, a client could be assigned it and receive its own query.
@@ -155,8 +152,7 @@ class DnsWorker:
             arguments += ["--tls-fd", str(fds[1]), "--https-fd", str(fds[2])]
         arguments += ["--zone", zone, "--settings", json.dumps(settings or {}), "--join", join]
         command = [sys.executable, "-P", "-m", "discovery.dns.worker", *arguments]
-        env = None if site is None else os.environ | {"PYTHONPATH": str(site)}
-        self.process = subprocess.Popen(command, pass_fds=fds, env=env, stderr=subprocess.PIPE)  # noqa: S603 -- runs our own module
+        self.process = subprocess.Popen(command, pass_fds=fds, stderr=subprocess.PIPE)  # noqa: S603 -- runs our own module
 
     def __enter__(self) -> DnsWorker:
         return self

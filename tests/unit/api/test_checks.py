@@ -84,7 +84,7 @@ async def test_registration_from_another_host_does_not_use_loopback_of_first_age
 
 
 async def test_active_consul_check_needs_feature_level_8(client, registry):
-    registry.level = 7
+    registry.level = 6
     response = await consul(client, **TCP)
     assert (response.status, b"feature level 8" in response.body) == (400, True)
     assert (await native(client, target="127.0.0.1")).status == 400

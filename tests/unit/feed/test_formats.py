@@ -32,7 +32,7 @@ def test_format_0_gets_no_host_names_or_checks() -> None:
     assert frames.decode_from_node(list(view)[1][4:]).instances == (sent(CHECKED, 0).record,)
 
 
-@pytest.mark.parametrize("format", range(frames.FORMAT))
+@pytest.mark.parametrize("format", [0, frames.INCOMPLETE_FORMAT])
 def test_older_formats_get_no_mirrors_or_query_failover(format: int) -> None:
     remote = instance("web", "a", "10.0.1.1", namespace="default@east")
     assert sent(remote, frames.FORMAT).record.spec == remote
@@ -67,10 +67,9 @@ def test_format_0_refuses_queries_with_criteria_that_it_lacks(fields: bytes, ref
     ("format", "view_format", "first"),
     [
         (0, 0, frames.Resume),
-        (1, 1, frames.Resume),
-        (1, 0, frames.Begin),
-        (2, 2, frames.Resume),
-        (2, 1, frames.Begin),
+        (frames.FORMAT, frames.FORMAT, frames.Resume),
+        (frames.FORMAT, 0, frames.Begin),
+        (frames.FORMAT, frames.INCOMPLETE_FORMAT, frames.Begin),
         (frames.FORMAT + 1, frames.FORMAT + 1, frames.Begin),
         (frames.FORMAT + 1, frames.FORMAT, frames.Resume),
     ],

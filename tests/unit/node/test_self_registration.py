@@ -30,7 +30,7 @@ class FakeRegistry:
     written: list[Any] = field(default_factory=list)
     beats: asyncio.Queue[Any] = field(default_factory=asyncio.Queue)
     conflict: bool = False
-    level: int = feature_levels.POLICIES - 1
+    level: int = feature_levels.EXACT
 
     async def write(self, command: Any, **_: Any) -> Any:
         self.written.append(command)

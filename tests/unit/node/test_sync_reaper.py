@@ -164,8 +164,8 @@ def test_policy_written_just_before_the_deletion_stays(leader: Leader, monkeypat
     assert leader.sweep() == (theirs, False)
 
 
-def test_settings_are_deleted_below_feature_level_10(leader: Leader) -> None:
-    leader.level = feature_levels.NAMES
+def test_settings_are_deleted_at_the_level_of_release_0_1(leader: Leader) -> None:
+    leader.level = feature_levels.EXACT
     assert leader.sweep() == (None, False)
 
 

@@ -91,7 +91,7 @@ def test_worker_gets_every_dns_address_with_its_tcp_listener(make_launcher: Any)
 
 
 def test_new_options_reach_the_node_process_only_if_they_are_set(make_launcher: Any) -> None:
-    """A node process of release 0.2 rejects keys that it does not know, and would serve a zone named auto."""
+    """A node process of release 0.1.0 rejects keys that it does not know, and would serve a zone named auto."""
     launcher = make_launcher()
     text = launcher.node(99)[0][2]
     config = json.loads(text)["config"]

@@ -219,7 +219,7 @@ async def test_large_tree_is_deleted_in_steps(client: Any, registry: Any, monkey
     assert registry.store.keys("consul/") == []
 
 
-@pytest.mark.parametrize(("feature_level", "size"), [(1, 512 * 1024 - 512), (feature_levels.AGENTS, 512 * 1024)])
+@pytest.mark.parametrize(("feature_level", "size"), [(1, 512 * 1024 - 512), (feature_levels.LEVEL, 512 * 1024)])
 async def test_value_of_maximum_size_round_trips(client: Any, registry: Any, feature_level: int, size: int) -> None:
     registry.level = feature_level
     value = bytes(range(256)) * (size // 256)
@@ -279,10 +279,10 @@ async def index_of(client: Any, query: str, headers: dict[str, str] | None = Non
 async def test_largest_key_and_value_need_feature_level(
     client: Any, registry: Any, key: str, size: int, status: int
 ) -> None:
-    registry.level = feature_levels.AGENTS - 1
+    registry.level = feature_levels.EXACT
     response = await client.request("PUT", f"/v1/kv/{key}", b"v" * size)
     assert (response.status, b"feature level 8" in response.body) == (status, True)
-    registry.level = feature_levels.AGENTS
+    registry.level = feature_levels.LEVEL
     session = (await client.request("PUT", "/v1/session/create")).json["ID"]
     assert await put(client, key, b"v" * size, f"?flags={2**64 - 1}&acquire={session}") is True
     assert (await client.request("PUT", f"/v1/session/destroy/{session}")).status == 200

@@ -284,12 +284,13 @@ async def test_registration_has_no_takeover_guards_without_mirrors(h1: Any, regi
         guards.append((len(command.guards.keys), len(command.guards.instances)))
         return await apply(command, **options)
 
-    await put(registry, spec := copy_of())
-    await registry.write(Deregister("default", "web", spec.id))
-    registry.write = recording
-    for registry.level in (feature_levels.POLICIES, feature_levels.SITES):
-        await write(h1, REGISTER, {"Name": (name := f"web{registry.level}")})
+    for name in ("before", "after"):
+        registry.write = recording
+        await write(h1, REGISTER, {"Name": name})
         await write(h1, "/v1/agent/check/register", {"Name": name, "ServiceID": name, "TTL": "10s"})
+        registry.write = apply
+        await put(registry, spec := copy_of())
+        await registry.write(Deregister("default", "web", spec.id))
     assert guards[:2] == guards[2:]
 
 

@@ -20,7 +20,7 @@ async def holder(client, *keys: str, value: bytes = b"v", **fields) -> str:
     return session
 
 
-@pytest.mark.parametrize("level", [feature_levels.ATOMIC], indirect=True)
+@pytest.mark.parametrize("level", [feature_levels.LEVEL], indirect=True)
 async def test_create_and_destroy_are_one_command_each(client, registry) -> None:
     index = registry.index
     session = await holder(client, "a", "b", TTL="10s")

@@ -13,7 +13,7 @@ from discovery.core import feature_levels
 from discovery.security import tokens
 
 
-@pytest.fixture(params=[feature_levels.ATOMIC, feature_levels.AGENTS])
+@pytest.fixture(params=[feature_levels.SITES, feature_levels.LEVEL])
 def batches(request: pytest.FixtureRequest, registry: Any) -> None:
     registry.level = request.param
 

@@ -163,7 +163,7 @@ async def test_bulk_registration_has_the_edges_address_and_policy(registry: Any,
     assert response.headers["X-Registry-Visible"] == "true"
 
 
-async def test_edge_of_release_0_2_is_followed_to_its_node(client: Any, edge: Any) -> None:
+async def test_edge_of_release_0_1_is_followed_to_its_node(client: Any, edge: Any) -> None:
     redirect = (
         f"HTTP/1.1 307 R\r\nX-Registry-History: h1\r\nLocation: {url(client)}/v1/kv/a\r\nContent-Length: 0\r\n\r\n"
     )
@@ -415,8 +415,8 @@ async def test_edge_that_is_no_agent_refuses_agent_writes_only_in_agent_scope(re
         assert (await local.request("PUT", "/v1/kv/a", b"1")).json is True
 
 
-@pytest.mark.parametrize("level", [7, 8])
-async def test_open_node_grants_no_more_than_the_policy_of_the_edge(registry, client, edge, level) -> None:
+@pytest.mark.parametrize(("level", "forwarded"), [(6, 1), (11, 2)])
+async def test_open_node_grants_no_more_than_the_policy_of_the_edge(registry, client, edge, level, forwarded) -> None:
     """A node that relies on client certificates trusts every request that comes through the edge's."""
     registry.level = level
     scoped = bearer(await create_token(registry, "app", "register:key:app/*"))
@@ -427,7 +427,7 @@ async def test_open_node_grants_no_more_than_the_policy_of_the_edge(registry, cl
         assert (await local.request("PUT", "/api/v1/kv/app/a", b"1", scoped)).status == 200
         batch = {"instances": [["default", "web", "a"]]}
         assert (await local.request("POST", "/api/v1/heartbeats", batch, scoped)).status == 403
-        assert local.server.app.link.upstream.requests == level - 6
+        assert local.server.app.link.upstream.requests == forwarded
 
 
 async def test_edge_that_inherits_its_policy_reloads_only_for_operators(registry, client, node, edge) -> None:

@@ -240,11 +240,11 @@ async def test_token_for_one_service_cannot_describe_a_node(registry: Any, node:
         assert (await client.request("PUT", f"{SHOP}/instances/a", body)).status == status
 
 
-@pytest.mark.parametrize("level", [7, 10, 11])
-async def test_edge_below_level_11_gets_a_placeholder_for_another_site(client: Any, level: int) -> None:
+@pytest.mark.parametrize("level", [0, 11])
+async def test_edge_of_release_0_1_gets_a_placeholder_for_another_site(client: Any, level: int) -> None:
     await add(client, "shop", "a")
     await add(client, "shop@east", "a", tags=["v1"])
-    for other in ("7", "10", "11"):  # edges of different kinds must not share a file
+    for other in ("0", "11"):  # edges of different kinds must not share a file
         await client.request("GET", "/api/v1/feed", headers={edge_frames.LEVEL_HEADER: other})
     headers = {edge_frames.LEVEL_HEADER: str(level)}
     state = edge_frames.unpack([(await client.request("GET", "/api/v1/feed", headers=headers)).body])
@@ -258,12 +258,3 @@ async def test_edge_below_level_11_gets_a_placeholder_for_another_site(client: A
     assert (local.status, len(local.ports)) == ("ready", 1)
     shown = remote.status, len(remote.ports), "10.0.0.7" in remote.addresses
     assert shown == (("ready", 1, True) if level == 11 else ("draining", 0, False))
-
-
-async def test_write_through_an_edge_at_level_10_keeps_failover(client: Any) -> None:
-    await client.request("PUT", SHOP, {"failover": ["east"], "use_weight": True})
-    edge = client.remote("192.0.2.7")
-    view = (await edge.request("PUT", SHOP, {"use_priority": True}, {"X-Registry-Level": "10"})).json
-    assert (view["failover"], view["use_weight"], view["use_priority"]) == (["east"], False, True)
-    assert (await edge.request("PUT", SHOP, {"use_weight": True})).json["failover"] == ["east"]
-    assert (await edge.request("PUT", SHOP, {}, {"X-Registry-Level": "11"})).json["failover"] == []

@@ -6,12 +6,12 @@ import pytest
 
 from discovery.cli.common.diagnosis import ClusterView, NodeReport, diagnose
 
-MEMBER = {"id": "n1", "role": "leader", "alive": True, "raft": "127.0.0.1:8300", "http": "", "applied": 9, "level": 8}
-CLUSTER = {"node": "n1", "leader": "n1", "term": 1, "revision": 9, "history": "h", "level": 8, "members": [MEMBER]}
+MEMBER = {"id": "n1", "role": "leader", "alive": True, "raft": "127.0.0.1:8300", "http": "", "applied": 9, "level": 11}
+CLUSTER = {"node": "n1", "leader": "n1", "term": 1, "revision": 9, "history": "h", "level": 11, "members": [MEMBER]}
 
 
 def agent(name, role="edge", status="alive", lag=0):
-    fields = {"address": "10.0.0.4", "version": "0.3.0", "last_contact_ms": 700}
+    fields = {"address": "10.0.0.4", "version": "0.7.0", "last_contact_ms": 700}
     return {"name": name, "role": role, "status": status, "lag_revisions": lag, **fields}
 
 
@@ -22,8 +22,8 @@ def test_members_lists_edges_with_their_lag(cli, server):
     server.respond_with((200, CLUSTER), (200, {"agents": AGENTS}))
     assert cli("members").stdout.partition("\n\n")[2].splitlines() == [
         "EDGE   ALIVE  ADDRESS   LAG  LAST CONTACT  VERSION",
-        "web-1  yes    10.0.0.4  3    700 ms ago    0.3.0",
-        "web-2  no     10.0.0.4  -    700 ms ago    0.3.0",
+        "web-1  yes    10.0.0.4  3    700 ms ago    0.7.0",
+        "web-2  no     10.0.0.4  -    700 ms ago    0.7.0",
     ]
     server.respond_with((200, CLUSTER), (200, {"agents": AGENTS}))
     assert json.loads(cli("members", "--json").stdout) == {"members": [MEMBER], "agents": AGENTS}

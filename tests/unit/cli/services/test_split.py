@@ -116,21 +116,12 @@ def test_server_of_an_earlier_release_is_shown_but_not_changed(cli: Any, server:
     assert {request.method for request in server.requests} == {"GET"}
 
 
-@pytest.mark.parametrize(("level", "methods"), [(9, ["GET", "GET", "PUT"]), (10, ["GET", "GET"])])
+@pytest.mark.parametrize(("level", "methods"), [(6, ["GET", "GET", "PUT"]), (11, ["GET", "GET"])])
 def test_older_edge_cannot_drop_the_policy(cli: Any, server: Any, level: int, methods: list[str]) -> None:
     server.respond_with((200, OLD), (200, {"level": level}), (200, OLD))
     result = cli("service", "set", "web", "--dns-ttl", "2")
     assert [request.method for request in server.requests] == methods
-    assert ("older than the cluster" in result.stderr) == bool(result.exit_code) == (level == 10)
-
-
-@pytest.mark.parametrize(("level", "methods"), [(10, ["GET", "GET", "PUT"]), (11, ["GET", "GET"])])
-def test_older_edge_cannot_drop_the_failover_list(cli: Any, server: Any, level: int, methods: list[str]) -> None:
-    view = {name: value for name, value in CURRENT.items() if name != "failover"}
-    server.respond_with((200, view), (200, {"level": level}), (200, view))
-    result = cli("service", "set", "web", "--dns-ttl", "2")
-    assert [request.method for request in server.requests] == methods
-    assert ("would delete the service's failover list" in result.stderr) == (level == 11)
+    assert ("older than the cluster" in result.stderr) == bool(result.exit_code) == (level == 11)
 
 
 @pytest.mark.parametrize(

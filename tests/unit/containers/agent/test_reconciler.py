@@ -194,7 +194,7 @@ async def test_deregistration_sends_cause_and_lease(reconciler: Reconciler, regi
     assert registry.instances == {}
 
 
-async def test_deregistration_omits_reason_for_older_server(reconciler: Reconciler, registry: FakeRegistry) -> None:
+async def test_rejected_cause_is_omitted_from_deregistration(reconciler: Reconciler, registry: FakeRegistry) -> None:
     registry.old_version = True
     reconciler.set_claims("c1", [claim()])
     await until(lambda: reconciler.planner.registered)

@@ -17,8 +17,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from discovery import command, errors, model
-from discovery.api.schema import requests
+from discovery import command, model
 from discovery.client.protocol import Response
 from discovery.node.sync_reaper import SyncReaper
 from discovery.sync.engine.model import CLUSTER_META_KEY, DesiredState, Key, Owner, SourceUnavailable
@@ -560,8 +559,8 @@ def test_settings_of_a_sync_without_the_replica_key_last_until_it_dies(world: Wo
     assert types == ["headless", "external", "headless"]
 
 
-@pytest.mark.parametrize(("level", "name"), [(8, None), (9, "http-legacy-discovery")])
-def test_long_port_name_is_kept_from_feature_level_9(world: World, level: int, name: str | None) -> None:
+@pytest.mark.parametrize(("level", "name"), [(6, None), (11, "http-legacy-discovery")])
+def test_long_port_name_is_kept_if_the_cluster_allows_it(world: World, level: int, name: str | None) -> None:
     world.registry.level = level
     world.cluster.set("web", "a", port="http-legacy-discovery")
     world.start()
@@ -1027,40 +1026,3 @@ def test_policy_written_just_before_the_settings_are_deleted_stays(world: World)
     world.cluster.delete("web")
     world.run(2)
     assert world.registry.settings() == theirs
-
-
-def test_policy_that_an_older_edge_hides_is_not_deleted(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Such an edge omits the policy from reads, and the node keeps it in the writes that the edge forwards."""
-    registry, theirs = world.registry, model.Service("default", "web", policy=model.Policy(("zone",)))
-    get_service = registry.get_service
-
-    def put_service(name: str, query: Any, body: bytes, headers: Any) -> Any:
-        spec = msgspec.structs.replace(requests.service("default", "web", body), policy=theirs.policy)
-        registry.apply(command.SetService(spec))
-        return get_service(name, query, body, headers)
-
-    monkeypatch.setattr(registry, "get_service", lambda *request: {**get_service(*request), "prefer": []})
-    monkeypatch.setattr(registry, "put_service", put_service)
-    world.cluster.set("web", "a", **PUBLISH)
-    world.start()
-    world.run(2)
-    world.cluster.delete("web")
-    world.run(2)
-    assert registry.settings() == theirs
-
-
-def test_settings_are_deleted_through_an_edge_that_rejects_the_condition(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def delete_service(name: str, query: Any, body: Any, headers: Any) -> None:
-        if query:
-            raise errors.InvalidInput("if_revision is unknown")
-        world.registry.apply(command.DeleteService("default", "web"))
-
-    monkeypatch.setattr(world.registry, "delete_service", delete_service)
-    world.cluster.set("web", "a", **PUBLISH)
-    world.start()
-    world.run(2)
-    world.cluster.delete("web")
-    world.run(2)
-    assert world.registry.store.service("default", "web") is None
