@@ -62,7 +62,7 @@ logger: Final = logging.getLogger("discovery.edge")
 
 STATE_FILE: Final = "edge.state2"
 LEGACY_STATE_FILE: Final = "edge.state"
-"""Written by release 0.2, which cannot read newer records and receives substitutes for them."""
+"""Written by release 0.1.0, which cannot read newer records and receives substitutes for them."""
 METADATA_FILE: Final = "edge.json"
 SAVE_INTERVAL_S: Final = 5.0
 SAVE_TIME_FRACTION: Final = 0.01  # saving may take at most this share of the time
@@ -78,7 +78,6 @@ class Metadata(msgspec.Struct, frozen=True):
 
     Args:
         level: the feature level of the version that saved the state. A version drops the fields of later levels.
-            Versions below level 10 rewrite the metadata without it before they first save.
     """
 
     token_required: bool
@@ -114,7 +113,7 @@ class StateFile:
 
     @property
     def is_legacy(self) -> bool:
-        """Whether the loaded state was saved by an older version, so that a snapshot must replace it."""
+        """Whether the loaded state lacks fields that an older version dropped, so that a snapshot must replace it."""
         return self._legacy_store is not None
 
     async def load(self, replica: Replica) -> None:
@@ -130,7 +129,7 @@ class StateFile:
         except (OSError, CorruptData) as problem:
             logger.warning("cannot load the saved state from %s, waiting for a node: %s", path, problem)
             return
-        if path == self._legacy_path or metadata.level < feature_levels.supported():
+        if path == self._legacy_path or metadata.level < edge_frames.RECORDS_LEVEL:
             self._legacy_store = store
         else:
             self._saved, self._saved_level = (store.history, store.revision, store.token_table), metadata.level

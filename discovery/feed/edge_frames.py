@@ -9,7 +9,7 @@ same format. Frames are length-prefixed msgpack arrays, as in :mod:`discovery.fe
 * :class:`End`: the last frame, if the node has time to give a reason.
 
 Unknown trailing fields are ignored, so either side can be upgraded first. An edge announces its feature level in
-:data:`LEVEL_HEADER`; below level 11 it gets instances as :mod:`.edge_compat` describes.
+:data:`LEVEL_HEADER`; below :data:`RECORDS_LEVEL` it gets instances as :mod:`.edge_compat` describes.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from typing import Final
 
 import msgspec
 
+from discovery.core import feature_levels
 from discovery.errors import CorruptData
 from discovery.feed import frames
 from discovery.model import Group, Token
@@ -31,6 +32,8 @@ from discovery.store.snapshot.writer import NODE_ONLY, ChangeRow, Converter, cha
 CONTENT_TYPE: Final = "application/vnd.discovery.feed"
 STATE_TYPE: Final = "application/gzip"
 LEVEL_HEADER: Final = "X-Registry-Level"
+RECORDS_LEVEL: Final = feature_levels.SITES
+"""The last feature level that added to the records of this feed. An edge below it drops or misreads some of them."""
 _GZIP: Final = 16 + zlib.MAX_WBITS
 _COMPRESSION_LEVEL: Final = 1  # compresses to a fifth; higher levels save only another 10%
 _CHUNK_BYTES: Final = 256 * 1024

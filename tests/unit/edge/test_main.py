@@ -78,7 +78,7 @@ async def test_saved_state_is_readable_only_by_its_owner(config: Config) -> None
     assert file.stat().st_mode & 0o777 == 0o600, "an unchanged file from an earlier version is corrected too"
 
 
-async def test_state_of_release_0_2_is_served_but_kept_only_until_a_snapshot_replaces_it(config: Config) -> None:
+async def test_state_of_release_0_1_is_served_but_kept_only_until_a_snapshot_replaces_it(config: Config) -> None:
     before, edge = await saved(config), replica()
     file, legacy = Path(config.data_dir) / STATE_FILE, Path(config.data_dir) / LEGACY_STATE_FILE
     file.rename(legacy)
@@ -96,6 +96,13 @@ async def loads_as_legacy(config: Config) -> bool:
     await state_file.load(replica())
     state_file.close()
     return state_file.is_legacy
+
+
+async def test_state_of_release_0_7_is_complete(config: Config) -> None:
+    """An incomplete state is served without its mirrors, so the edge could not fail over until it reached a node."""
+    await saved(config)
+    (Path(config.data_dir) / METADATA_FILE).write_text('{"token_required": false, "level": 11}')
+    assert not await loads_as_legacy(config)
 
 
 async def test_state_of_an_older_version_needs_a_snapshot_until_one_is_saved(
