@@ -47,7 +47,7 @@ def test_every_node_reports_the_lag_of_all_agents(tmp_path: Path) -> None:
 
 
 def test_older_cluster_and_its_backup_keep_their_settings(tmp_path: Path) -> None:
-    older = Node("n1", tmp_path / "older", prefix=("env", "DISCOVERY_TESTING_LEVEL=7"))
+    older = Node("n1", tmp_path / "older", prefix=("env", "DISCOVERY_TESTING_LEVEL=6"))
     restored = Node("n1", tmp_path / "restored", options=["--restore", str(tmp_path / "backup")])
     with closing(older), closing(restored):
         older.start().wait_ready()

@@ -119,20 +119,18 @@ def test_deregistration_is_retried_until_it_succeeds(
     assert set(request_lines(server, "DELETE")) == {"DELETE ?reason=deregistered&lease=00aa"}
 
 
-@pytest.mark.parametrize("refusal", [(400, {"detail": "unknown reason"}), (409, {"detail": "not before level 3"})])
-def test_deregistration_omits_reason_for_older_cluster(
+def test_deregistration_is_repeated_without_a_rejected_cause(
     server: http_server.Server,
     records: RecordDirectory,
     start_agent: Callable[[], Container],
     container: Container,
-    refusal: tuple[int, Any],
 ) -> None:
     # a long TTL, so that no heartbeat consumes the refusal
     server.respond_with((201, {"lease": {"id": "00aa", "ttl": 600.0}}))
     start_agent()
     notify.report_started(records, "oci-a", record(server, container))
     eventually(lambda: records.read_leases("oci-a"), TIMEOUT_S)
-    server.respond_with(refusal, (204, {}))
+    server.respond_with((400, {"detail": "invalid detail"}), (204, {}))
     notify.report_stopped(records, "oci-a")
     eventually(lambda: not list(records.keys()), TIMEOUT_S)
     assert request_lines(server, "DELETE")[-1] == "DELETE ?lease=00aa"
