@@ -16,11 +16,19 @@ import pytest
 import discovery.raft  # noqa: F401 - must come before any import of PySyncObj, which would patch the socket module
 from harness.cluster import requirements
 from harness.cluster.nodes import Cluster, Node, running_cluster, running_node
+from harness.scale import scaled
 
 CI = os.environ.get("TESTS_FORBID_SKIPS") == "1"  # set by .ci/run
 
 # A slow machine is not a failure. CI uses fixed seeds, so that its result depends on the commit and not on chance.
-hypothesis.settings.register_profile("project", deadline=None, print_blob=True, derandomize=CI)
+hypothesis.settings.register_profile(
+    "project",
+    max_examples=scaled(40, 100),
+    deadline=None,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
+    print_blob=True,
+    derandomize=CI,
+)
 hypothesis.settings.load_profile("project")
 
 os.environ["DISCOVERY_PROFILE"] = ""  # no test may use the machine's client profile
