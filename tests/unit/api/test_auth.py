@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,6 +15,7 @@ from discovery.api.routes import ROUTES
 from discovery.command import PutToken
 from discovery.core.acl import LEVEL
 from discovery.security import tokens
+from harness.api.server import serving
 
 PAGE: Final = Path(__file__).parents[3] / "SECURITY.md"
 _ROW: Final = re.compile(r"\| `(/[^`]*)` \| ([A-Z, ]+) \| (\w+) \| ([\w ]+|—) \|")
@@ -73,9 +73,7 @@ CALLERS: Final[dict[str, Sequence[str]]] = {
 
 
 @pytest.mark.parametrize("caller", CALLERS)
-async def test_routes_enforce_the_documented_permissions(
-    caller: str, registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]
-) -> None:
+async def test_routes_enforce_the_documented_permissions(caller: str, registry: Any) -> None:
     """Call both APIs without a body. An authorized request either succeeds or fails for another reason."""
     text, token = tokens.generate("one", CALLERS[caller] or ("read",))
     await registry.write(PutToken(token))
@@ -83,7 +81,7 @@ async def test_routes_enforce_the_documented_permissions(
         caller, {"Authorization": f"Bearer {text}"}
     )
     wrong = []
-    async with node(registry, "none") as client:
+    async with serving(registry, "none") as client:
         for path, method, permission, scope in sorted(table()):
             is_for_agents = path.startswith("/api/v1/agents/")  # the handler requires system/agents
             expected = allowed(permission, "all" if is_for_agents else scope, CALLERS[caller])
@@ -96,20 +94,16 @@ async def test_routes_enforce_the_documented_permissions(
     assert wrong == []
 
 
-async def test_anonymous_requests_get_the_configured_permission(
-    registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]
-) -> None:
-    async with node(registry, "register") as client:
+async def test_anonymous_requests_get_the_configured_permission(registry: Any) -> None:
+    async with serving(registry, "register") as client:
         assert (await client.request("PUT", "/api/v1/kv/k", b"1")).status == 200
         assert (await client.request("GET", "/api/v1/tokens")).status == 401
 
 
-async def test_denial_names_the_permission_but_hides_existence(
-    registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]
-) -> None:
-    async with node(registry, "register") as client:
+async def test_denial_names_the_permission_but_hides_existence(registry: Any) -> None:
+    async with serving(registry, "register") as client:
         await client.request("PUT", "/api/v1/kv/there", b"1")
-    async with node(registry, "none") as client:
+    async with serving(registry, "none") as client:
         existing, absent = [await client.request("GET", f"/api/v1/kv/{name}") for name in ("there", "other")]
         assert (existing.status, absent.status) == (401, 401)
         assert existing.headers["WWW-Authenticate"] == 'Bearer realm="discovery"'
@@ -120,10 +114,8 @@ async def test_denial_names_the_permission_but_hides_existence(
         assert (consul.status, consul.headers["Content-Type"]) == (403, "text/plain; charset=utf-8")
 
 
-async def test_internal_consul_keys_are_not_writable_by_clients(
-    registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]
-) -> None:
-    async with node(registry, "register") as client:
+async def test_internal_consul_keys_are_not_writable_by_clients(registry: Any) -> None:
+    async with serving(registry, "register") as client:
         assert (await client.request("PUT", "/api/v1/kv/consul/session/x", b"{}")).status == 401
         assert (await client.request("DELETE", "/api/v1/kv/?prefix=true")).status == 401
         assert (await client.request("PUT", "/api/v1/kv/consul/kv/x", b"1")).status == 200
@@ -131,7 +123,7 @@ async def test_internal_consul_keys_are_not_writable_by_clients(
         assert (await client.request("POST", "/api/v1/txn", put)).status == 401
 
 
-async def test_rate_limit_returns_429(registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]) -> None:
-    async with node(registry, rate_limit=1) as client:
+async def test_rate_limit_returns_429(registry: Any) -> None:
+    async with serving(registry, rate_limit=1) as client:
         statuses = {(await client.request("GET", "/healthz")).status for _ in range(20)}
         assert statuses == {200, 429}

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from discovery import limits
 from discovery.api.schema import requests
 from discovery.core import feature_levels
+from harness.api.server import serving
 
 WEB = "/api/v1/namespaces/default/services/web"
 FIRST = f"{WEB}/instances/web-0"
@@ -402,10 +403,10 @@ Send = Callable[..., Any]
 
 
 @pytest.fixture
-def send(registry: Any, node: Any) -> Iterator[Send]:
+def send(registry: Any) -> Iterator[Send]:
     """A function that sends a request from a synchronous test."""
     with asyncio.Runner() as runner:
-        context = node(registry)
+        context = serving(registry)
         client = runner.run(context.__aenter__())
         yield lambda *request: runner.run(client.request(*request))
         runner.run(context.__aexit__(None, None, None))

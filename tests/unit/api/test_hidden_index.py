@@ -2,9 +2,8 @@
 
 import pytest
 
-from discovery.command import Register
-from discovery.model import Instance
 from discovery.security import tokens
+from harness.api.server import serving
 
 PATHS = [
     "/api/v1/events?namespace=default&service={}",
@@ -19,12 +18,12 @@ PATHS = [
 
 
 @pytest.mark.parametrize("path", PATHS)
-async def test_hidden_service_has_the_index_of_an_absent_one(registry, node, path):
+async def test_hidden_service_has_the_index_of_an_absent_one(registry, path):
     for namespace, service in (("default", "web"), ("default", "hidden"), ("hidden", "web")):
-        await registry.write(Register(Instance(namespace, service, "a", ("10.0.0.7",)), True, None, True, 0, 0, 0))
+        registry.register("a", namespace=namespace, service=service)
     secret, token = tokens.generate("reader@n1", ("read:default/web",))
     header = "X-Consul-Index" if path.startswith("/v1/") else "X-Registry-Index"
-    async with node(registry, "none", token) as client:
+    async with serving(registry, "none", token) as client:
         client.session.headers["Authorization"] = f"Bearer {secret}"
         hidden, absent = [await client.request("GET", path.format(name)) for name in ("hidden", "absent")]
     assert (hidden.headers[header], hidden.body) == (absent.headers[header], absent.body)

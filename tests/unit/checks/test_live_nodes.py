@@ -46,7 +46,7 @@ class Node:
 
 
 @pytest.fixture
-async def nodes():
+async def registries():
     net = {}
     cluster = [Node(f"n{number}", net) for number in (1, 2, 3)]
     cluster[0].lead.ready = True
@@ -57,24 +57,28 @@ async def nodes():
         task.cancel()
 
 
-async def test_all_nodes_adopt_leader_list_and_start_empty(nodes):
-    assert [node.live_nodes.nodes() for node in nodes] == [{"n1", "n2", "n3"}] * 3
-    assert [node.changes for node in nodes] == [1, 1, 1]
+async def test_all_nodes_adopt_leader_list_and_start_empty(registries):
+    assert [node.live_nodes.nodes() for node in registries] == [{"n1", "n2", "n3"}] * 3
+    assert [node.changes for node in registries] == [1, 1, 1]
     assert Node("n4", {}).live_nodes.nodes() == frozenset()
 
 
-async def test_dead_or_silent_member_is_omitted(nodes):
-    nodes[0].members = [member("n1"), member("n2", alive=False), member("n3", contact_ms=CONTACT_TIMEOUT_S * 1000 + 1)]
-    nodes[0].live_nodes._broadcast()
-    assert nodes[0].live_nodes.nodes() == {"n1"}
+async def test_dead_or_silent_member_is_omitted(registries):
+    registries[0].members = [
+        member("n1"),
+        member("n2", alive=False),
+        member("n3", contact_ms=CONTACT_TIMEOUT_S * 1000 + 1),
+    ]
+    registries[0].live_nodes._broadcast()
+    assert registries[0].live_nodes.nodes() == {"n1"}
 
 
-async def test_expired_list_is_empty(nodes):
-    nodes[2].now += LIST_TTL_S + 0.1
-    assert nodes[2].live_nodes.nodes() == frozenset()
+async def test_expired_list_is_empty(registries):
+    registries[2].now += LIST_TTL_S + 0.1
+    assert registries[2].live_nodes.nodes() == frozenset()
 
 
-async def test_list_from_follower_or_malformed_list_is_ignored(nodes):
-    nodes[1].handler("n3", msgspec.msgpack.encode(["n3"]))
-    nodes[1].handler("n1", b"\xc1")
-    assert nodes[1].live_nodes.nodes() == {"n1", "n2", "n3"}
+async def test_list_from_follower_or_malformed_list_is_ignored(registries):
+    registries[1].handler("n3", msgspec.msgpack.encode(["n3"]))
+    registries[1].handler("n1", b"\xc1")
+    assert registries[1].live_nodes.nodes() == {"n1", "n2", "n3"}

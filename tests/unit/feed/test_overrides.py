@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.command import Deregister, Meta, Register, StartHistory, encode
+from discovery.command import Deregister, Meta, StartHistory, encode
 from discovery.dns.server.feed_client import FeedClient
 from discovery.dns.server.responder import Responder
 from discovery.dns.transport.loop import Loop
@@ -21,6 +21,7 @@ from discovery.feed import frames
 from discovery.feed.server import FeedHub
 from discovery.model import Policy, Service
 from discovery.store import Store
+from harness.commands import registration
 from harness.fakes.dns_case import Registry, instance, instance_record, query_packet
 
 KEY = ("default", "web", "a")
@@ -60,7 +61,7 @@ class Host:
 
     def set_store(self, history, *specs):
         self.store, self.index = Store(), 0
-        for command in (StartHistory(history), *map(register, specs)):
+        for command in (StartHistory(history), *map(registration, specs)):
             self._apply(command)
         self.hub.set_store(self.store)
 
@@ -89,10 +90,6 @@ class Host:
             is_current = (self.feed.history, self.feed.revision) == (self.store.history, self.store.revision)
             idle = idle + 1 if is_current and self.hub.stats() and not self.feed.pending else 0
         return seen
-
-
-def register(spec):
-    return Register(spec, True, None, True, 0, 0, 1000)
 
 
 @pytest.fixture(name="host")
@@ -136,7 +133,7 @@ async def test_override_that_ends_during_a_full_sync_does_not_uncover_the_old_vi
     host.set_store("h1", FAILED)
     await host.run()
     host.set_store("h2", FAILED)
-    host.write(register(LIVE))
+    host.write(registration(LIVE))
     host.hub.override({})
     assert await host.run() == [True]
     assert not host.feed.zone.overridden

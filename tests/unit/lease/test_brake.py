@@ -31,6 +31,7 @@ from discovery.lease.evictions import BrakeTimers
 from discovery.lease.lessor import Lessor
 from discovery.model import Instance, Service
 from discovery.store import Store
+from harness.commands import leased
 from harness.waiting import until
 
 TTL_S = 2.0
@@ -67,9 +68,9 @@ class Leader:
         return outcome.result
 
     def register(self, number: int, service: str = "web", status: str = "ready") -> None:
-        spec = Instance("default", service, f"i{number}", ("10.0.0.1",), status=status)
-        holder = number if self.store.instance("default", service, spec.id) else 0
-        self.apply(Register(spec, True, round(TTL_S * 1000), True, 0, holder, number))
+        id = f"i{number}"
+        holder = number if self.store.instance("default", service, id) else 0
+        self.apply(leased(id, round(TTL_S * 1000), service=service, status=status, holder=holder, new_lease=number))
 
     def beat(self, number: int) -> bool:
         if not self.lessor.heartbeat(number, self.now):
@@ -446,33 +447,33 @@ async def brake(node, fraction: float, seconds: float) -> None:
     await node.registry.write(SetService(spec))
 
 
-async def test_leader_brakes_and_evicts_after_brake_timeout(node, register) -> None:
-    await brake(node, 1.0, 1.0)
+async def test_leader_brakes_and_evicts_after_brake_timeout(member) -> None:
+    await brake(member, 1.0, 1.0)
     begin = time.monotonic()
-    await node.registry.write(register("a", 1_000, lease=7))
-    await until(lambda: node.registry.store.braked("default", "web") == 1)
-    assert web(node) == ["a"]
-    await until(lambda: not web(node))
+    await member.registry.write(leased("a", 1_000, new_lease=7))
+    await until(lambda: member.registry.store.braked("default", "web") == 1)
+    assert web(member) == ["a"]
+    await until(lambda: not web(member))
     assert 2.0 <= time.monotonic() - begin <= 2.0 + 10 * 0.25
-    assert [event.kind for event in node.registry.store.events()] == ["registered", "braked", "expired"]
+    assert [event.kind for event in member.registry.store.events()] == ["registered", "braked", "expired"]
 
 
-async def test_heartbeat_releases_brake_in_log(node, register) -> None:
-    await brake(node, 1.0, 60.0)
-    await node.registry.write(register("a", 1_000, lease=7))
-    await until(lambda: node.registry.store.braked("default", "web") == 1)
-    assert (await node.registry.heartbeat([("default", "web", "a", 7)])).renewed == 1
-    await until(lambda: node.registry.store.braked("default", "web") == 0)
-    assert 800 < (await node.registry.remaining([7]))[7] <= 1_000
-    assert web(node) == ["a"]
+async def test_heartbeat_releases_brake_in_log(member) -> None:
+    await brake(member, 1.0, 60.0)
+    await member.registry.write(leased("a", 1_000, new_lease=7))
+    await until(lambda: member.registry.store.braked("default", "web") == 1)
+    assert (await member.registry.heartbeat([("default", "web", "a", 7)])).renewed == 1
+    await until(lambda: member.registry.store.braked("default", "web") == 0)
+    assert 800 < (await member.registry.remaining([7]))[7] <= 1_000
+    assert web(member) == ["a"]
 
 
-async def test_braked_lease_is_evicted_after_rejected_proposal(node, register, monkeypatch) -> None:
+async def test_braked_lease_is_evicted_after_rejected_proposal(member, monkeypatch) -> None:
     """The lease must go back on the wheel, or the dead instance would stay forever."""
-    await brake(node, 1.0, 1.0)
-    await node.registry.write(register("a", 1_000, lease=7))
-    await until(lambda: node.registry.store.braked("default", "web") == 1)
-    propose, refused = node.raft.propose, []
+    await brake(member, 1.0, 1.0)
+    await member.registry.write(leased("a", 1_000, new_lease=7))
+    await until(lambda: member.registry.store.braked("default", "web") == 1)
+    propose, refused = member.raft.propose, []
 
     async def refuse_once(command, timeout_s, term=None):
         if isinstance(decode(command).command, Evict) and not refused:
@@ -480,14 +481,14 @@ async def test_braked_lease_is_evicted_after_rejected_proposal(node, register, m
             raise NotApplied("too many commands wait")
         return await propose(command, timeout_s, term)
 
-    monkeypatch.setattr(node.raft, "propose", refuse_once)
-    await until(lambda: not web(node))
+    monkeypatch.setattr(member.raft, "propose", refuse_once)
+    await until(lambda: not web(member))
     assert refused
 
 
-async def test_heartbeat_during_braked_eviction_is_acknowledged(node, register, monkeypatch) -> None:
-    await brake(node, 1.0, 60.0)
-    gate, propose, seen = asyncio.Event(), node.raft.propose, []
+async def test_heartbeat_during_braked_eviction_is_acknowledged(member, monkeypatch) -> None:
+    await brake(member, 1.0, 60.0)
+    gate, propose, seen = asyncio.Event(), member.raft.propose, []
 
     async def held(command, timeout_s, term=None):
         if isinstance(decode(command).command, Evict):
@@ -495,13 +496,13 @@ async def test_heartbeat_during_braked_eviction_is_acknowledged(node, register, 
             await gate.wait()
         return await propose(command, timeout_s, term)
 
-    monkeypatch.setattr(node.raft, "propose", held)
-    await node.registry.write(register("a", 1_000, lease=7))
+    monkeypatch.setattr(member.raft, "propose", held)
+    await member.registry.write(leased("a", 1_000, new_lease=7))
     await until(lambda: seen)
-    late = asyncio.ensure_future(node.registry.heartbeat([("default", "web", "a", 7)]))
+    late = asyncio.ensure_future(member.registry.heartbeat([("default", "web", "a", 7)]))
     await asyncio.sleep(0.05)
     assert not late.done()
     gate.set()
     assert (await late).renewed == 1
-    await until(lambda: node.registry.store.braked("default", "web") == 0)
-    assert web(node) == ["a"]
+    await until(lambda: member.registry.store.braked("default", "web") == 0)
+    assert web(member) == ["a"]

@@ -11,6 +11,7 @@ from discovery.errors import InvalidInput, NotApplied
 from discovery.lease import carryover
 from discovery.lease.lessor import CARRYOVER_GRACE_S, SLOT_S, Lessor
 from discovery.model import Lease
+from harness.commands import leased
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -46,13 +47,13 @@ def test_carried_leases_are_due_neither_early_nor_late(seed):
     ("change", "error"),
     [({"term": 99}, NotApplied), ({"history": "other"}, NotApplied), ({"leases": [[7, 1], [8, -1]]}, InvalidInput)],
 )
-async def test_invalid_batch_changes_nothing(node, register, change, error):
-    registry = node.registry
-    await registry.write(register("a", 50_000, lease=7))
+async def test_invalid_batch_changes_nothing(member, change, error):
+    registry = member.registry
+    await registry.write(leased("a", 50_000, new_lease=7))
     registry.lead.lessor.promote(registry.lead.now(), registry.store.lease_terms())
     batch = {"term": registry.lead.term - 1, "history": registry.store.history, "leases": [[7, 10_000]]}
     with pytest.raises(error):
-        await node.raft.request(node.name, carryover.KIND, msgspec.msgpack.encode(batch | change), 5)
+        await member.raft.request(member.name, carryover.KIND, msgspec.msgpack.encode(batch | change), 5)
     assert (await registry.remaining([7]))[7] > 10_000
-    await node.raft.request(node.name, carryover.KIND, msgspec.msgpack.encode(batch), 5)
+    await member.raft.request(member.name, carryover.KIND, msgspec.msgpack.encode(batch), 5)
     assert (await registry.remaining([7]))[7] <= 10_000

@@ -10,6 +10,7 @@ from discovery import limits
 from discovery.command import Deregister, Grant
 from discovery.errors import NotApplied, Overloaded
 from discovery.lease import heartbeats
+from harness.commands import leased
 
 
 def beat(id: str, holder: int = 0) -> tuple[str, str, str, int]:
@@ -32,53 +33,55 @@ class Rounds:
         return await self._confirm()
 
 
-async def test_results_are_returned_in_request_order(node, register):
-    await node.registry.write(register("a", 10_000, lease=7))
-    await node.registry.write(register("p", None))
-    result = await node.registry.heartbeat([beat("a"), beat("x"), beat("a", 7), beat("a", 8), beat("p"), beat("p", 7)])
+async def test_results_are_returned_in_request_order(member):
+    await member.registry.write(leased("a", 10_000, new_lease=7))
+    await member.registry.write(leased("p", None))
+    result = await member.registry.heartbeat(
+        [beat("a"), beat("x"), beat("a", 7), beat("a", 8), beat("p"), beat("p", 7)]
+    )
     assert result.renewed == 3
     assert result.missing == [("default", "web", "x")]
     assert result.conflict == [("default", "web", "a"), ("default", "web", "p")]
     assert result.ttls == [10_000, None, 10_000, None, None, None]
 
 
-async def test_empty_request_returns_no_results(node):
-    assert (await node.registry.heartbeat([])).ttls == []
+async def test_empty_request_returns_no_results(member):
+    assert (await member.registry.heartbeat([])).ttls == []
 
 
-async def test_heartbeat_renews_without_log_entry(node, register):
-    await node.registry.write(register("a", 10_000, lease=7))
-    before = (node.registry.store.revision, node.raft.status().last_index)
-    node.clock.ahead_s += 0.15
-    node.registry.lead.now()
-    assert (await node.registry.remaining([7]))[7] <= 9_850
-    await node.registry.heartbeat([beat("a")])
-    assert (await node.registry.remaining([7]))[7] > 9_950
-    assert (node.registry.store.revision, node.raft.status().last_index) == before
+async def test_heartbeat_renews_without_log_entry(member):
+    await member.registry.write(leased("a", 10_000, new_lease=7))
+    before = (member.registry.store.revision, member.raft.status().last_index)
+    member.clock.ahead_s += 0.15
+    member.registry.lead.now()
+    assert (await member.registry.remaining([7]))[7] <= 9_850
+    await member.registry.heartbeat([beat("a")])
+    assert (await member.registry.remaining([7]))[7] > 9_950
+    assert (member.registry.store.revision, member.raft.status().last_index) == before
 
 
 @pytest.mark.parametrize("size", [1, 3])
-async def test_every_node_accepts_heartbeats(cluster, register, size):
-    nodes = await cluster(size)
-    await nodes[0].registry.write(register("a"))
+async def test_every_node_accepts_heartbeats(start_members, size):
+    nodes = await start_members(size)
+    await nodes[0].registry.write(leased("a"))
     for node in nodes:
         results = await asyncio.gather(*(node.registry.heartbeat([beat("a"), beat("x")]) for _ in range(10)))
         assert all(result.ttls == [10_000, None] and len(result.missing) == 1 for result in results)
 
 
-async def test_heartbeat_sees_latest_write_through_any_node(cluster, register, followers):
-    nodes = await cluster(3)
+async def test_heartbeat_sees_latest_write_through_any_node(start_members, followers):
+    nodes = await start_members(3)
     first, second = followers(nodes)
     for number in range(30):
-        await first.registry.write(register(f"i{number}"))
+        await first.registry.write(leased(f"i{number}"))
         assert (await second.registry.heartbeat([beat(f"i{number}")])).renewed == 1
     await second.registry.write(Deregister("default", "web", "i0"))
     assert (await first.registry.heartbeat([beat("i0")])).missing == [beat("i0")[:3]]
 
 
-async def test_follower_batches_concurrent_heartbeats(cluster, register, followers, monkeypatch):
-    nodes = await cluster(3)
-    await nodes[0].registry.write(register("a"))
+async def test_follower_batches_concurrent_heartbeats(start_members, followers, monkeypatch):
+    nodes = await start_members(3)
+    await nodes[0].registry.write(leased("a"))
     follower = followers(nodes)[0]
     messages = []
     request = follower.raft.request
@@ -92,15 +95,15 @@ async def test_follower_batches_concurrent_heartbeats(cluster, register, followe
     assert messages == ["heartbeat"]
 
 
-async def test_acknowledgment_waits_for_round_started_after_renewal(node, register, monkeypatch):
-    await node.registry.write(register("a"))
-    rounds = Rounds(node.raft, monkeypatch)
+async def test_acknowledgment_waits_for_round_started_after_renewal(member, monkeypatch):
+    await member.registry.write(leased("a"))
+    rounds = Rounds(member.raft, monkeypatch)
     rounds.gate.clear()
-    first = asyncio.ensure_future(node.registry.heartbeat([beat("a")]))
-    missing = asyncio.ensure_future(node.registry.heartbeat([beat("x")]))
+    first = asyncio.ensure_future(member.registry.heartbeat([beat("a")]))
+    missing = asyncio.ensure_future(member.registry.heartbeat([beat("x")]))
     await asyncio.sleep(0.01)
     assert rounds.count == 1, "one round serves both"
-    later = asyncio.ensure_future(node.registry.heartbeat([beat("a")]))
+    later = asyncio.ensure_future(member.registry.heartbeat([beat("a")]))
     await asyncio.sleep(0.01)
     assert rounds.count == 2, "the first round started before the third renewal"
     assert [task.done() for task in (first, missing, later)] == [False] * 3
@@ -109,39 +112,39 @@ async def test_acknowledgment_waits_for_round_started_after_renewal(node, regist
     assert len((await missing).missing) == 1
 
 
-async def test_failed_round_acknowledges_nothing(node, register, monkeypatch):
-    await node.registry.write(register("a"))
+async def test_failed_round_acknowledges_nothing(member, monkeypatch):
+    await member.registry.write(leased("a"))
 
     async def deposed():
         raise NotApplied("deposed")
 
-    monkeypatch.setattr(node.raft, "confirm", deposed)
+    monkeypatch.setattr(member.raft, "confirm", deposed)
     for items in ([beat("a")], [beat("x")]):
         with pytest.raises(NotApplied):
-            await node.registry.heartbeat(items)
+            await member.registry.heartbeat(items)
 
 
-async def test_heartbeat_fails_without_leader(node, register):
-    await node.registry.write(register("a"))
-    node.registry.role("follower", 2, None, False)
+async def test_heartbeat_fails_without_leader(member):
+    await member.registry.write(leased("a"))
+    member.registry.role("follower", 2, None, False)
     with pytest.raises(NotApplied):
-        await node.registry.heartbeat([beat("a")])
+        await member.registry.heartbeat([beat("a")])
 
 
-async def test_non_leader_rejects_forwarded_batch(cluster, register, followers):
-    nodes = await cluster(3)
-    await nodes[0].registry.write(register("a"))
+async def test_non_leader_rejects_forwarded_batch(start_members, followers):
+    nodes = await start_members(3)
+    await nodes[0].registry.write(leased("a"))
     first, second = followers(nodes)
     first.registry.role("follower", first.registry.lead.term, second.name, False)
     with pytest.raises(NotApplied, match="is not the leader"):
         await first.registry.heartbeat([beat("a")])
 
 
-async def test_follower_flushes_batch_before_responding_to_round(cluster, register, followers, leader, monkeypatch):
+async def test_follower_flushes_batch_before_responding_to_round(start_members, followers, leader, monkeypatch):
     monkeypatch.setattr(heartbeats, "BATCH_S", 60.0)
     monkeypatch.setattr(heartbeats, "ROUND_S", 0.0)  # so that no round is pending when they arrive
-    nodes = await cluster(3)
-    await nodes[0].registry.write(register("a", 10_000, lease=7))
+    nodes = await start_members(3)
+    await nodes[0].registry.write(leased("a", 10_000, new_lease=7))
     leader_node, (first, second) = leader(nodes), followers(nodes)
     for follower in (first, second):
         await follower.registry.heartbeat([beat("x"), beat("y")])  # makes the next batch wait for the interval
@@ -155,38 +158,38 @@ async def test_follower_flushes_batch_before_responding_to_round(cluster, regist
     await asyncio.gather(*waiting)
 
 
-async def test_holder_is_checked_when_all_instances_exist(node, register):
-    await node.registry.write(register("a", 10_000, lease=7))
-    await node.registry.write(register("b", 20_000, lease=8))
-    assert (await node.registry.heartbeat([beat("a", 7), beat("b", 8)])).ttls == [10_000, 20_000]
-    assert (await node.registry.heartbeat([beat("a", 8), beat("b", 7)])).ttls == [None, None]
-    assert (await node.registry.heartbeat([beat("a"), beat("b", 7)])).ttls == [10_000, None]
+async def test_holder_is_checked_when_all_instances_exist(member):
+    await member.registry.write(leased("a", 10_000, new_lease=7))
+    await member.registry.write(leased("b", 20_000, new_lease=8))
+    assert (await member.registry.heartbeat([beat("a", 7), beat("b", 8)])).ttls == [10_000, 20_000]
+    assert (await member.registry.heartbeat([beat("a", 8), beat("b", 7)])).ttls == [None, None]
+    assert (await member.registry.heartbeat([beat("a"), beat("b", 7)])).ttls == [10_000, None]
 
 
-async def test_too_many_waiting_heartbeats_raise_overloaded(cluster, followers):
-    follower = followers(await cluster(3))[0]
+async def test_too_many_waiting_heartbeats_raise_overloaded(start_members, followers):
+    follower = followers(await start_members(3))[0]
     follower.registry._heartbeats._waiting = limits.HEARTBEATS_WAITING_MAX
     with pytest.raises(Overloaded):
         await follower.registry.heartbeat([beat("a")])
 
 
-async def test_follower_forwards_largest_request(cluster, register, followers):
-    nodes = await cluster(3)
-    await nodes[0].registry.write(register("a"))
+async def test_follower_forwards_largest_request(start_members, followers):
+    nodes = await start_members(3)
+    await nodes[0].registry.write(leased("a"))
     items = [beat("a")] * limits.HEARTBEATS_PER_REQUEST_MAX
     result = await followers(nodes)[0].registry.heartbeat(items)
     assert result.renewed == len(items)
 
 
-async def test_heartbeat_renews_shared_lease(node, register):
-    await node.registry.write(Grant(9, 20_000))
-    await node.registry.write(register("a", join=9))
-    assert (await node.registry.heartbeat([beat("a", 9)])).ttls == [20_000]
+async def test_heartbeat_renews_shared_lease(member):
+    await member.registry.write(Grant(9, 20_000))
+    await member.registry.write(leased("a", join=9))
+    assert (await member.registry.heartbeat([beat("a", 9)])).ttls == [20_000]
 
 
-async def test_canceled_request_does_not_affect_its_batch(cluster, register, followers):
-    nodes = await cluster(3)
-    await nodes[0].registry.write(register("a"))
+async def test_canceled_request_does_not_affect_its_batch(start_members, followers):
+    nodes = await start_members(3)
+    await nodes[0].registry.write(leased("a"))
     follower = followers(nodes)[0]
     canceled = asyncio.ensure_future(follower.registry.heartbeat([beat("a")]))
     other = asyncio.ensure_future(follower.registry.heartbeat([beat("a")]))
@@ -195,9 +198,9 @@ async def test_canceled_request_does_not_affect_its_batch(cluster, register, fol
     assert (await other).renewed == 1
 
 
-async def test_heartbeat_that_times_out_at_the_previous_leader_is_retried(node, register, monkeypatch):
-    await node.registry.write(register("a"))
-    service, lead = node.registry._heartbeats, node.registry.lead
+async def test_heartbeat_that_times_out_at_the_previous_leader_is_retried(member, monkeypatch):
+    await member.registry.write(leased("a"))
+    service, lead = member.registry._heartbeats, member.registry.lead
     attempt, term = service._attempt, lead.term
 
     async def time_out(*_):
@@ -208,4 +211,4 @@ async def test_heartbeat_that_times_out_at_the_previous_leader_is_retried(node, 
     lead.term = term - 1
     monkeypatch.setattr(service, "_attempt", time_out)
     monkeypatch.setattr(lead, "term_age_s", lambda: limits.HEARTBEAT_TIMEOUT_S + 0.05)
-    assert (await node.registry.heartbeat([beat("a")])).renewed == 1
+    assert (await member.registry.heartbeat([beat("a")])).renewed == 1

@@ -8,6 +8,7 @@ import pytest
 
 from discovery.core import feature_levels
 from discovery.errors import NotApplied
+from harness.commands import leased
 from harness.waiting import until
 
 
@@ -18,18 +19,18 @@ def cut(first, second) -> None:
         transport.send = lambda to, frames, send=transport.send, peer=peer: to == peer.name or send(to, frames)
 
 
-async def cut_off_follower(cluster, leader, followers, register, level):
-    nodes = await cluster(3, level)
+async def cut_off_follower(start_members, leader, followers, level):
+    nodes = await start_members(3, level)
     await until(lambda: all(node.registry.level == level for node in nodes))
     follower = followers(nodes)[0]
-    await follower.registry.write(register("a", 60_000, lease=7))
+    await follower.registry.write(leased("a", 60_000, new_lease=7))
     cut(leader(nodes), follower)
     await until(lambda: follower.registry.lead.leader is None)
     return follower
 
 
-async def test_heartbeats_go_through_the_third_node(cluster, leader, followers, register) -> None:
-    follower = await cut_off_follower(cluster, leader, followers, register, until, feature_levels.LEVEL)
+async def test_heartbeats_go_through_the_third_node(start_members, leader, followers) -> None:
+    follower = await cut_off_follower(start_members, leader, followers, feature_levels.LEVEL)
     result = None
     async with asyncio.timeout(20):
         while result is None:
@@ -41,8 +42,8 @@ async def test_heartbeats_go_through_the_third_node(cluster, leader, followers, 
     assert follower.registry.lead.leader is None
 
 
-async def test_nothing_is_relayed_to_an_older_release(cluster, leader, followers, register) -> None:
-    follower = await cut_off_follower(cluster, leader, followers, register, until, feature_levels.SITES)
+async def test_nothing_is_relayed_to_an_older_release(start_members, leader, followers) -> None:
+    follower = await cut_off_follower(start_members, leader, followers, feature_levels.SITES)
     await asyncio.sleep(0.3)  # for the first pre-vote responses
     with pytest.raises(NotApplied, match="no leader is known"):
         await follower.registry.renew_lease(7)

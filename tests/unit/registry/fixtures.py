@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -13,17 +12,15 @@ from pathlib import Path
 
 import pytest
 
-from discovery.command import Register
 from discovery.core import feature_levels
 from discovery.feed import frames
 from discovery.feed.server import FeedHub
-from discovery.model import Instance, Port
 from discovery.raft import Raft, RaftConfig
 from discovery.raft.protocol.types import Settings
 from discovery.registry.service import Registry
 from harness.waiting import until
 
-__all__ = ["_followers", "_leader", "_register", "cluster", "node", "worker"]
+__all__ = ["_followers", "_leader", "member", "start_members", "worker"]
 
 # Generous timeouts, so that a late timer on a busy machine does not cause an election.
 SETTINGS = Settings(election_min_s=1.0, election_max_s=2.0, fallback_s=2.0)
@@ -137,13 +134,6 @@ class Worker:
         return [type(frame).__name__ for frame in self.frames if not isinstance(frame, frames.State)]
 
 
-def register(id: str, ttl_ms: int | None = 10_000, *, holder: int = 0, lease: int = 0, join: int = 0) -> Register:
-    """Return a registration of ``default/web/ID``."""
-    instance = Instance("default", "web", id, ("10.0.0.7",), (Port("http", 8080),))
-    new = lease or int.from_bytes(os.urandom(7), "big") + 1
-    return Register(instance, True, None if join else ttl_ms, not join, join, holder, new)
-
-
 def leader_of(nodes: list[Node]) -> Node:
     return next(node for node in nodes if node.registry.lead.ready)
 
@@ -183,7 +173,7 @@ async def _node(name: str, sock: socket.socket, peers: dict[str, str], path: Pat
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Callable[[int], Awaitable[list[Node]]]]:
+async def start_members(tmp_path: Path) -> AsyncIterator[Callable[[int], Awaitable[list[Node]]]]:
     """Yield a function that starts N nodes and waits for a leader and a history."""
     async with AsyncExitStack() as stack:
 
@@ -202,9 +192,9 @@ async def cluster(tmp_path: Path) -> AsyncIterator[Callable[[int], Awaitable[lis
 
 
 @pytest.fixture
-async def node(cluster: Callable[[int], Awaitable[list[Node]]]) -> Node:
+async def member(start_members: Callable[[int], Awaitable[list[Node]]]) -> Node:
     """A cluster of one."""
-    (only,) = await cluster(1)
+    (only,) = await start_members(1)
     return only
 
 
@@ -233,11 +223,6 @@ def _listener() -> socket.socket:
     sock = socket.create_server(("127.0.0.1", 0))
     sock.setblocking(False)
     return sock
-
-
-@pytest.fixture(name="register")
-def _register() -> Callable[..., Register]:
-    return register
 
 
 @pytest.fixture(name="leader")

@@ -48,8 +48,8 @@ class Schedule:
 
 
 @pytest.fixture
-def schedule(node, tmp_path):
-    return Schedule(node.registry, tmp_path / "backups")
+def schedule(member, tmp_path):
+    return Schedule(member.registry, tmp_path / "backups")
 
 
 def names(*offsets_s, node="n1", history="h-n1"):

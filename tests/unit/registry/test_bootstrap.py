@@ -46,15 +46,15 @@ def test_inconsistent_backup_is_refused_despite_a_valid_checksum(tmp_path):
         verify(file)
 
 
-async def test_members_that_predate_the_bootstrap_request_do_not_block_it(cluster, leader, tmp_path):
-    registry = leader(await cluster(3)).registry
+async def test_members_that_predate_the_bootstrap_request_do_not_block_it(start_members, leader, tmp_path):
+    registry = leader(await start_members(3)).registry
     await until(lambda: all(member.alive for member in registry.status().members))
     Bootstrap(registry, registry.consensus(), tmp_path, "")
     await registry.before_founding()
 
 
-async def test_existing_history_does_not_get_new_settings(cluster, tmp_path):
-    [node] = await cluster(1)
+async def test_existing_history_does_not_get_new_settings(start_members, tmp_path):
+    [node] = await start_members(1)
     Bootstrap(node.registry, node.raft, tmp_path, "")
     await node.registry.before_founding()
     assert node.registry.store.key(SETTINGS_KEY) is None

@@ -22,10 +22,10 @@ CONCURRENT = 40
 
 
 @pytest.fixture
-async def send(node):
+async def send(member):
     """Return a function that adds a host by dynamic update, with prerequisites, and returns the response code."""
-    await until(lambda: node.registry.status().level >= feature_levels.EXACT)
-    updates = UpdateHandler(node.registry, "cluster.local", Settings())
+    await until(lambda: member.registry.status().level >= feature_levels.EXACT)
+    updates = UpdateHandler(member.registry, "cluster.local", Settings())
     number = itertools.count()
 
     def send(host, *, absent=(), present=()):
@@ -47,23 +47,23 @@ async def test_only_one_of_two_exclusive_updates_is_applied(send):
         assert sorted(outcomes) == [codes.NOERROR, codes.YXDOMAIN]
 
 
-async def test_concurrent_updates_with_valid_prerequisites_are_all_applied(node, send):
+async def test_concurrent_updates_with_valid_prerequisites_are_all_applied(member, send):
     assert await send("first.web") == codes.NOERROR
     outcomes = await asyncio.gather(
         *(send(f"h{number}.web", present=["web.default.svc"]) for number in range(CONCURRENT))
     )
     assert set(outcomes) == {codes.NOERROR}
-    assert len(node.registry.store.instances("default", "web")) == CONCURRENT + 1
+    assert len(member.registry.store.instances("default", "web")) == CONCURRENT + 1
 
 
 @pytest.mark.parametrize(("busy", "prerequisite"), [("web", "web.default.svc"), ("other", "@")])
-async def test_valid_prerequisite_survives_concurrent_registrations(node, send, busy, prerequisite):
+async def test_valid_prerequisite_survives_concurrent_registrations(member, send, busy, prerequisite):
     assert await send("first.web") == codes.NOERROR
 
     async def register() -> None:
         for number in itertools.count():
             spec = Instance("default", busy, f"c{number % 50}", (f"10.0.1.{number % 250}",))
-            await node.registry.write(Register(spec, True, None, True, 0, 0, 0))
+            await member.registry.write(Register(spec, True, None, True, 0, 0, 0))
 
     others = asyncio.create_task(register())
     assert {await send(f"h{index}.web", present=[prerequisite]) for index in range(5)} == {codes.NOERROR}

@@ -16,8 +16,8 @@ from discovery.registry.forwarded import ForwardedRequest
 from harness.waiting import until
 
 
-async def test_write_is_dropped_if_the_edge_leaves_while_the_node_works_on_it(node) -> None:
-    registry, listener = node.registry, socket.create_server(("127.0.0.1", 0))
+async def test_write_is_dropped_if_the_edge_leaves_while_the_node_works_on_it(member) -> None:
+    registry, listener = member.registry, socket.create_server(("127.0.0.1", 0))
     server = make_app(registry, resolver=None, settings=Settings())
     runner = await serve(server, [listener], shutdown_timeout_s=0.2)
     write, outcomes, started, resumed = registry.write, [], asyncio.Event(), asyncio.Event()
@@ -42,15 +42,15 @@ async def test_write_is_dropped_if_the_edge_leaves_while_the_node_works_on_it(no
     assert outcomes == [None]
 
 
-async def test_write_is_dropped_if_it_waited_long_for_the_leader(node) -> None:
+async def test_write_is_dropped_if_it_waited_long_for_the_leader(member) -> None:
     with forwarded.serving(ForwardedRequest(time.monotonic() - 600, bool)), pytest.raises(NotApplied, match="too long"):
-        await node.registry.write(Put("a", b""))
+        await member.registry.write(Put("a", b""))
     with forwarded.serving(ForwardedRequest(time.monotonic(), bool)):
-        await node.registry.write(Put("b", b""))
-    assert [key for key, _ in node.registry.store.keys("")] == ["b"]
+        await member.registry.write(Put("b", b""))
+    assert [key for key, _ in member.registry.store.keys("")] == ["b"]
 
 
-async def test_task_that_outlives_the_request_may_write(node) -> None:
+async def test_task_that_outlives_the_request_may_write(member) -> None:
     with forwarded.serving(ForwardedRequest(time.monotonic(), lambda: True)):
-        write = asyncio.ensure_future(node.registry.write(Put("a", b"")))
+        write = asyncio.ensure_future(member.registry.write(Put("a", b"")))
     assert (await write).changed

@@ -12,8 +12,8 @@ from discovery.node.agent import REGISTERING, NodeAgent, supports_agents
 from harness.waiting import until
 
 
-async def test_node_in_another_datacenter_is_refused(cluster, leader, followers):
-    nodes = await cluster(3)
+async def test_node_in_another_datacenter_is_refused(start_members, leader, followers):
+    nodes = await start_members(3)
     await until(lambda: all(node.registry.status().level >= 8 for node in nodes))
     infos = {node: AgentInfo(node.name, "10.0.0.1") for node in nodes}
     same, other = followers(nodes)
@@ -25,8 +25,8 @@ async def test_node_in_another_datacenter_is_refused(cluster, leader, followers)
     assert [agent.name for agent in agent_membership.all_agents(same.registry.store)] == [same.name]
 
 
-async def test_node_becomes_ready_without_agents_below_their_level(cluster):
-    [node] = await cluster(1, 7)
+async def test_node_becomes_ready_without_agents_below_their_level(start_members):
+    [node] = await start_members(1, 7)
     agent = NodeAgent(node.registry, AgentInfo("n1", "10.0.0.1"), log_task_failure)
     agent.start()
     assert (REGISTERING in node.registry.readiness(), supports_agents(node.registry.status())) == (True, False)

@@ -160,8 +160,8 @@ class Client:
 
 
 @pytest.fixture(params=[feature_levels.ATOMIC - 1, feature_levels.LEVEL], ids="level{}".format)
-async def client(request, cluster, monkeypatch):
-    [node] = await cluster(1, request.param)
+async def client(request, start_members, monkeypatch):
+    [node] = await start_members(1, request.param)
     await until(lambda: node.registry.status().level == request.param)
     secret, token = tokens.generate("operator@n1", ("operate",))
     listener = socket.create_server(("127.0.0.1", 0))

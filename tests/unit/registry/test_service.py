@@ -23,64 +23,65 @@ from discovery.feed import frames
 from discovery.feed.server import FeedHub
 from discovery.raft.protocol.types import RaftStatus
 from discovery.registry.service import Registry
+from harness.commands import leased
 from harness.waiting import until
 
 
-async def test_write_returns_its_revision(node, register):
-    result = await node.registry.write(register("a"))
+async def test_write_returns_its_revision(member):
+    result = await member.registry.write(leased("a"))
     assert (result.changed, result.created, result.revision, result.dns) == (True, True, 1, 1)
-    assert node.registry.store.instance("default", "web", "a") is not None
+    assert member.registry.store.instance("default", "web", "a") is not None
 
 
-async def test_failure_is_raised_with_its_field(node, register):
-    await node.registry.write(register("a", lease=7))
+async def test_failure_is_raised_with_its_field(member):
+    await member.registry.write(leased("a", new_lease=7))
     with pytest.raises(HolderConflict) as caught:
-        await node.registry.write(Deregister("default", "web", "a", holder=8))
+        await member.registry.write(Deregister("default", "web", "a", holder=8))
     assert caught.value.errors[0].field == "lease"
     with pytest.raises(PreconditionFailed):
-        await node.registry.write(Put("k", b"1", if_revision=99))
+        await member.registry.write(Put("k", b"1", if_revision=99))
 
 
-async def test_oversized_command_is_not_proposed(node):
-    applied = node.raft.status().applied
+async def test_oversized_command_is_not_proposed(member):
+    applied = member.raft.status().applied
     with pytest.raises(TooLarge):
-        await node.registry.write(Put("k", b"x" * limits.COMMAND_BYTES_MAX))
-    assert node.raft.status().applied == applied
+        await member.registry.write(Put("k", b"x" * limits.COMMAND_BYTES_MAX))
+    assert member.raft.status().applied == applied
 
 
-async def test_idempotency_key_replays_result_and_rejects_other_body(node):
-    first = await node.registry.write(Put("k", b"1"), idempotency=Idempotency("once", b"d"))
-    retry = await node.registry.write(Put("k", b"1"), idempotency=Idempotency("once", b"d"))
-    assert (retry.revision, node.registry.store.revision) == (first.revision, first.revision)
+async def test_idempotency_key_replays_result_and_rejects_other_body(member):
+    first = await member.registry.write(Put("k", b"1"), idempotency=Idempotency("once", b"d"))
+    retry = await member.registry.write(Put("k", b"1"), idempotency=Idempotency("once", b"d"))
+    assert (retry.revision, member.registry.store.revision) == (first.revision, first.revision)
     with pytest.raises(IdempotencyMismatch):
-        await node.registry.write(Put("k", b"2"), idempotency=Idempotency("once", b"e"))
+        await member.registry.write(Put("k", b"2"), idempotency=Idempotency("once", b"e"))
 
 
-async def test_write_before_attach_is_not_applied(register):
+async def test_write_before_attach_is_not_applied():
     registry = Registry("n1", FeedHub(), history=lambda: "h")
     with pytest.raises(NotApplied):
-        await registry.write(register("a"))
+        await registry.write(leased("a"))
 
 
-async def test_first_leader_starts_history(node):
-    assert node.registry.store.history == "h-n1"
+async def test_first_leader_starts_history(member):
+    assert member.registry.store.history == "h-n1"
 
 
-async def test_all_nodes_share_one_history(cluster):
-    nodes = await cluster(3)
+async def test_all_nodes_share_one_history(start_members):
+    nodes = await start_members(3)
     assert len({node.registry.store.history for node in nodes}) == 1
 
 
-async def test_renew_lease_by_id_until_revoked(node):
-    await node.registry.write(Grant(5, 10_000))
-    assert (await node.registry.renew_lease(5)).ttl_ms == 10_000
-    await node.registry.write(Revoke(5))
+async def test_renew_lease_by_id_until_revoked(member):
+    await member.registry.write(Grant(5, 10_000))
+    assert (await member.registry.renew_lease(5)).ttl_ms == 10_000
+    await member.registry.write(Revoke(5))
     with pytest.raises(NotFound):
-        await node.registry.renew_lease(5)
+        await member.registry.renew_lease(5)
 
 
-async def test_remaining_ttl_is_available_on_every_node(cluster):
-    nodes = await cluster(3)
+async def test_remaining_ttl_is_available_on_every_node(start_members):
+    nodes = await start_members(3)
     await nodes[0].registry.write(Grant(5, 60_000))
     for node in nodes:
         left = await node.registry.remaining([5, 6])
@@ -88,83 +89,83 @@ async def test_remaining_ttl_is_available_on_every_node(cluster):
         assert left[6] is None
 
 
-async def test_barrier_on_follower_sees_acknowledged_writes(cluster, register, followers):
-    nodes = await cluster(3)
+async def test_barrier_on_follower_sees_acknowledged_writes(start_members, followers):
+    nodes = await start_members(3)
     first, second = followers(nodes)
     for number in range(20):
-        await first.registry.write(register(f"i{number}"))
+        await first.registry.write(leased(f"i{number}"))
         await second.registry.barrier()
         assert second.registry.store.instance("default", "web", f"i{number}") is not None
 
 
-async def test_single_node_is_never_stale(node):
-    assert node.registry.staleness_ms() == 0
-    assert node.registry.readiness() == []
+async def test_single_node_is_never_stale(member):
+    assert member.registry.staleness_ms() == 0
+    assert member.registry.readiness() == []
 
 
-async def test_healthy_cluster_has_low_staleness(cluster):
-    nodes = await cluster(3)
+async def test_healthy_cluster_has_low_staleness(start_members):
+    nodes = await start_members(3)
     await until(lambda: all(0 <= node.registry.staleness_ms() < 1_000 for node in nodes))
     assert all(node.registry.readiness() == [] for node in nodes)
 
 
-async def test_readiness_reports_lagging_workers(node, worker):
-    node.hub.set_workers([(0, 4711)])
-    (problem,) = node.registry.readiness()
+async def test_readiness_reports_lagging_workers(member, worker):
+    member.hub.set_workers([(0, 4711)])
+    (problem,) = member.registry.readiness()
     assert (problem.name, problem.areas) == ("dns_workers", {"dns"})
-    await worker(node, 4711)
-    await until(lambda: node.registry.readiness() == [])
+    await worker(member, 4711)
+    await until(lambda: member.registry.readiness() == [])
 
 
-async def test_registration_is_visible_when_all_workers_serve_it(node, worker, register):
-    workers = [await worker(node) for _ in range(2)]
-    await until(lambda: all(dns_worker.has_view() and dns_worker.pid in node.hub._on_port for dns_worker in workers))
+async def test_registration_is_visible_when_all_workers_serve_it(member, worker):
+    workers = [await worker(member) for _ in range(2)]
+    await until(lambda: all(dns_worker.has_view() and dns_worker.pid in member.hub._on_port for dns_worker in workers))
     for number in range(50):
-        result = await node.registry.write(register(f"i{number}"))
-        assert await node.registry.visible(result) == (True, [])
+        result = await member.registry.write(leased(f"i{number}"))
+        assert await member.registry.visible(result) == (True, [])
         assert all(f"i{number}" in dns_worker.ids for dns_worker in workers)
 
 
-async def test_key_write_does_not_wait_for_workers(node, worker):
-    silent = await worker(node)
+async def test_key_write_does_not_wait_for_workers(member, worker):
+    silent = await worker(member)
     silent.silent = True
     await until(silent.has_view)
-    result = await node.registry.write(Put("k", b"1"))
+    result = await member.registry.write(Put("k", b"1"))
     async with asyncio.timeout(limits.VISIBLE_TIMEOUT_S / 2):
-        assert await node.registry.visible(result) == (True, [])
+        assert await member.registry.visible(result) == (True, [])
 
 
-async def test_cluster_visibility_names_lagging_nodes(cluster, worker, register):
-    nodes = await cluster(3)
+async def test_cluster_visibility_names_lagging_nodes(start_members, worker):
+    nodes = await start_members(3)
     workers = [await worker(node) for node in nodes]
     await until(
         lambda: all(dns_worker.pid in node.hub._on_port for node, dns_worker in zip(nodes, workers, strict=True))
     )
-    result = await nodes[0].registry.write(register("a"))
+    result = await nodes[0].registry.write(leased("a"))
     assert await nodes[0].registry.visible(result, cluster=True) == (True, [])
     assert all("a" in dns_worker.ids for dns_worker in workers)
     workers[2].silent = True
-    result = await nodes[0].registry.write(register("b"))
+    result = await nodes[0].registry.write(leased("b"))
     assert await nodes[0].registry.visible(result, cluster=True) == (True, ["n3"])
     await until(lambda: nodes[2].killed == [workers[2].pid])
 
 
-async def test_snapshot_load_and_install_preserve_state(node, register, cluster):
-    await node.registry.write(register("a"))
-    before = node.registry.store.digest()
-    loaded = node.registry.load(node.registry.snapshot()())
+async def test_snapshot_load_and_install_preserve_state(member, start_members):
+    await member.registry.write(leased("a"))
+    before = member.registry.store.digest()
+    loaded = member.registry.load(member.registry.snapshot()())
     assert loaded.digest() == before
-    node.registry.install(loaded)
-    assert node.registry.store.instance("default", "web", "a") is not None
+    member.registry.install(loaded)
+    assert member.registry.store.instance("default", "web", "a") is not None
 
 
-async def test_command_above_feature_level_is_not_proposed(node, register, monkeypatch):
-    command = register("a")
+async def test_command_above_feature_level_is_not_proposed(member, monkeypatch):
+    command = leased("a")
     monkeypatch.setitem(SINCE, type(command), LEVEL + 1)
-    before = node.registry.status().last_index
+    before = member.registry.status().last_index
     with pytest.raises(Conflict, match=f"needs feature level {LEVEL + 1}, but the cluster is at level {LEVEL}"):
-        await node.registry.write(command)
-    assert node.registry.status().last_index == before
+        await member.registry.write(command)
+    assert member.registry.status().last_index == before
 
 
 class RestartedRaft:
@@ -217,35 +218,35 @@ async def replay(registry, raft, register, first, last):
         await asyncio.sleep(0)
 
 
-async def test_workers_do_not_see_old_states_during_log_replay(restarted, worker, register):
+async def test_workers_do_not_see_old_states_during_log_replay(restarted, worker):
     """Feeding workers during replay would make DNS deny names that exist."""
     registry, path, raft, _ = restarted
     dns_worker = await worker(path)
     raft.leader = "n2"
-    await replay(registry, raft, register, 1, 3)
+    await replay(registry, raft, leased, 1, 3)
     registry.role("follower", 1, "n2", False)
     await asyncio.sleep(0.02)
     assert dns_worker.kinds() == [], "the log is not fully applied yet"
-    await replay(registry, raft, register, 4, 5)
+    await replay(registry, raft, leased, 4, 5)
     await until(dns_worker.has_view)
     assert dns_worker.ids == {"i2", "i3", "i4", "i5"}
     assert [frame.revision for frame in dns_worker.frames if isinstance(frame, frames.Begin)] == [4]
 
 
-async def test_state_is_not_current_until_caught_up_with_leader(restarted, register):
+async def test_state_is_not_current_until_caught_up_with_leader(restarted):
     registry, _, raft, _ = restarted
     raft.leader, raft.caught_up = "n2", False
     raft.commit = 1
-    await replay(registry, raft, register, 1, 1)
+    await replay(registry, raft, leased, 1, 1)
     assert not registry.current.is_set()
     raft.caught_up = True  # by a no-op, which is not applied to the registry
     await until(registry.current.is_set)
 
 
-async def test_local_state_is_served_after_timeout_without_leader(restarted, worker, register):
+async def test_local_state_is_served_after_timeout_without_leader(restarted, worker):
     registry, path, raft, clock = restarted
     dns_worker = await worker(path)
-    await replay(registry, raft, register, 1, 5)
+    await replay(registry, raft, leased, 1, 5)
     clock.now += limits.STALE_AFTER_S  # a large data directory was read
     await registry.start()
     await asyncio.sleep(0.02)
@@ -256,14 +257,14 @@ async def test_local_state_is_served_after_timeout_without_leader(restarted, wor
     assert len(dns_worker.ids) == 4
 
 
-async def test_nothing_is_visible_before_feed_starts(restarted, worker, register):
+async def test_nothing_is_visible_before_feed_starts(restarted, worker):
     registry, path, raft, _ = restarted
     registry.hub.set_workers([(0, 4711)])
     dns_worker = await worker(path, 4711)
     raft.leader = "n2"
-    await replay(registry, raft, register, 1, 3)
+    await replay(registry, raft, leased, 1, 3)
     assert not await registry.hub.visible(1, timeout_s=0.02)
     waiting = asyncio.ensure_future(registry.hub.visible(4))
-    await replay(registry, raft, register, 4, 5)
+    await replay(registry, raft, leased, 4, 5)
     assert await waiting
     assert "i5" in dns_worker.ids

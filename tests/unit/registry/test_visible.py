@@ -19,8 +19,8 @@ WRITES = {
 
 
 @pytest.mark.parametrize("name", WRITES)
-async def test_non_dns_write_waits_for_nodes_but_not_workers(cluster, worker, name):
-    nodes = await cluster(3)
+async def test_non_dns_write_waits_for_nodes_but_not_workers(start_members, worker, name):
+    nodes = await start_members(3)
     silent = await worker(nodes[1])
     await until(silent.has_view)
     silent.silent = True
@@ -29,8 +29,8 @@ async def test_non_dns_write_waits_for_nodes_but_not_workers(cluster, worker, na
     assert {node.registry.store.revision for node in nodes} == {result.revision}
 
 
-async def test_lagging_node_is_awaited_then_reported(cluster):
-    nodes = await cluster(3)
+async def test_lagging_node_is_awaited_then_reported(start_members):
+    nodes = await start_members(3)
     result = await nodes[0].registry.write(WRITES["key"])
     ahead = type(result)(result.revision + 1, True)
     asyncio.get_running_loop().call_later(0.05, lambda: asyncio.ensure_future(nodes[0].registry.write(Put("k2", b"2"))))
@@ -40,6 +40,6 @@ async def test_lagging_node_is_awaited_then_reported(cluster):
 
 
 @pytest.mark.parametrize("payload", [b"", b"\xc1", b"\x01", b"\x91\x01", b"\x92\x01\xa1x"])
-async def test_malformed_visibility_request_is_rejected(node, payload):
+async def test_malformed_visibility_request_is_rejected(member, payload):
     with pytest.raises(RegistryError):
-        await node.registry._handle_visible("n2", payload)
+        await member.registry._handle_visible("n2", payload)

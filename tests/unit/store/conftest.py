@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 
 from discovery.command import Command, Deregister, Failure, Idempotency, Meta, Register, Result, Written, encode
-from discovery.model import Group, Instance, Port
+from discovery.model import Group
 from discovery.store import Outcome, Store
+from harness.commands import leased
 
 START_MS = 1_700_000_000_000
 
@@ -46,26 +47,7 @@ class Log:
 
     def registration(self, instance_id: str = "web-0", **fields: Any) -> Register:
         """Return a registration of ``default/web``. ``fields`` override fields of the instance or the command."""
-        command: dict[str, Any] = {
-            "status_given": "status" in fields,
-            "ttl_ms": 10_000,
-            "ttl_given": True,
-            "join": 0,
-            "holder": 0,
-            "new_lease": self.new_lease(),
-            "if_revision": None,
-        }
-        command.update({name: fields.pop(name) for name in list(fields) if name in command})
-        if command["join"]:
-            command["ttl_ms"] = None
-        spec: dict[str, Any] = {
-            "namespace": "default",
-            "service": "web",
-            "id": instance_id,
-            "addresses": ("10.0.0.7",),
-            "ports": (Port("http", 8080),),
-        }
-        return Register(Instance(**{**spec, **fields}), **command)
+        return leased(instance_id, **{"status_given": "status" in fields, "new_lease": self.new_lease(), **fields})
 
     def register(self, instance_id: str = "web-0", **fields: Any) -> Written:
         result = self(self.registration(instance_id, **fields))

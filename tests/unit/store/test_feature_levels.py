@@ -18,7 +18,6 @@ from discovery.command import (
     Idempotency,
     Meta,
     Put,
-    Register,
     ReportChecks,
     Stage,
     Switch,
@@ -29,6 +28,7 @@ from discovery.command import (
 from discovery.core import feature_levels
 from discovery.model import Check, Checks, Instance, Port, Verdict
 from discovery.store import Store
+from harness.commands import registration
 
 NEW = 3
 PUT = encode(Put("k", b"v"), Idempotency("once", b"d"))
@@ -82,28 +82,24 @@ def test_delete_limit_requires_bounded_level():
 ON_BLUE = Instance("default", "web", "a", ("10.0.0.1", "10.1.0.1"), networks=(None, "blue"))
 
 
-def registered(instance):
-    return Register(instance, True, None, True, 0, 0, 0)
-
-
 def test_address_network_requires_networks_level():
     plain = msgspec.structs.replace(ON_BLUE, networks=())
-    assert commands.level_of(registered(ON_BLUE)) == feature_levels.NETWORKS
-    assert commands.level_of(registered(plain)) == feature_levels.BASE
+    assert commands.level_of(registration(ON_BLUE)) == feature_levels.NETWORKS
+    assert commands.level_of(registration(plain)) == feature_levels.BASE
     store = Store()
-    assert "feature level 3" in apply_at(store, registered(ON_BLUE), 2, feature_levels.NETWORKS - 1).detail
-    assert isinstance(apply_at(store, registered(plain), 3, feature_levels.NETWORKS - 1), Written)
-    assert isinstance(apply_at(store, registered(ON_BLUE), 4, feature_levels.NETWORKS), Written)
+    assert "feature level 3" in apply_at(store, registration(ON_BLUE), 2, feature_levels.NETWORKS - 1).detail
+    assert isinstance(apply_at(store, registration(plain), 3, feature_levels.NETWORKS - 1), Written)
+    assert isinstance(apply_at(store, registration(ON_BLUE), 4, feature_levels.NETWORKS), Written)
     assert store.instance("default", "web", "a").spec == ON_BLUE
 
 
 def test_checks_and_their_backup_require_checks_level():
     checked = msgspec.structs.replace(ON_BLUE, checks=Checks("n1", (Check("tcp", 80),)))
-    assert commands.level_of(registered(checked)) == commands.level_of(ReportChecks(())) == feature_levels.CHECKS
+    assert commands.level_of(registration(checked)) == commands.level_of(ReportChecks(())) == feature_levels.CHECKS
     store = Store()
-    assert isinstance(apply_at(store, registered(checked), 2, feature_levels.CHECKS - 1), Failure)
+    assert isinstance(apply_at(store, registration(checked), 2, feature_levels.CHECKS - 1), Failure)
     assert store.snapshot().level() == 0
-    assert isinstance(apply_at(store, registered(checked), 3, feature_levels.CHECKS), Written)
+    assert isinstance(apply_at(store, registration(checked), 3, feature_levels.CHECKS), Written)
     assert store.snapshot().level() == feature_levels.CHECKS
 
 
@@ -167,7 +163,7 @@ def with_check(check, **fields):
 
 def wrapped(spec):
     """Return every command that can register an instance."""
-    return [registered(spec), Guarded(registered(spec), 9, ()), Batch(Guards(), instances=(registered(spec),))]
+    return [registration(spec), Guarded(registration(spec), 9, ()), Batch(Guards(), instances=(registration(spec),))]
 
 
 NEW_FIELDS = [
@@ -215,7 +211,7 @@ def test_new_value_is_a_stored_validation_failure_below_agents_level(command):
     assert apply_at(store, command, 3, feature_levels.AGENTS, key="once") == failure
 
 
-@pytest.mark.parametrize("command", [*NEW_VALUES, *map(registered, NEW_FIELDS)])
+@pytest.mark.parametrize("command", [*NEW_VALUES, *map(registration, NEW_FIELDS)])
 def test_new_data_survives_snapshots_and_restores_only_at_agents_level(command):
     store, target = Store(), Store()
     assert apply_at(store, command, 2, feature_levels.AGENTS).changed

@@ -9,15 +9,12 @@ from msgspec.structs import replace
 from discovery import command as c
 from discovery import limits
 from discovery.core.feature_levels import NAMES, POLICIES
-from discovery.model import Instance, Policy, Service, Token
+from discovery.model import Policy, Service, Token
 from discovery.store import Store
 from discovery.store.snapshot import reader
+from harness.commands import registration
 
 SPLIT = Policy(split=(("v1", 9_000), ("v2", 1_000)))
-
-
-def register(**fields):
-    return c.Register(Instance("default", "web", "a", ("10.0.0.1",), **fields), True, None, True, 0, 0, 0)
 
 
 def with_aliases(name, *aliases, retained=()):
@@ -33,13 +30,13 @@ def catalog_bytes(store):
 
 
 WRITES = [
-    register(host="h1"),
-    register(locality="eu/a"),
-    register(inherits_locality=True),
-    register(inherits_host=True),
-    register(locality="eu", hostname="needs_level_9"),
-    c.Guarded(register(host="h1"), 9, ()),
-    c.Batch(c.Guards(), instances=(register(host="h1"),)),
+    registration(host="h1"),
+    registration(locality="eu/a"),
+    registration(inherits_locality=True),
+    registration(inherits_host=True),
+    registration(locality="eu", hostname="needs_level_9"),
+    c.Guarded(registration(host="h1"), 9, ()),
+    c.Batch(c.Guards(), instances=(registration(host="h1"),)),
     c.SetService(Service("default", "web", policy=SPLIT)),
     with_aliases("proj_db", "db.example"),
     c.PutToken(Token("ci", bytes(32), ("read", "operate:alias:*.example"))),
@@ -70,8 +67,14 @@ def test_backup_restores_only_at_its_level(command):
 
 def test_digest_covers_every_new_field():
     digests = set()
-    plain = [register(), register(node="n1"), with_aliases("web")]
-    for command in [*plain, *WRITES[:4], register(node="n1", host="h1"), WRITES[7], with_aliases("web", "a.example")]:
+    plain = [registration(), registration(node="n1"), with_aliases("web")]
+    for command in [
+        *plain,
+        *WRITES[:4],
+        registration(node="n1", host="h1"),
+        WRITES[7],
+        with_aliases("web", "a.example"),
+    ]:
         store = Store()
         apply_at(store, command, POLICIES)
         digests.add(store.digest())
@@ -81,9 +84,9 @@ def test_digest_covers_every_new_field():
 @pytest.mark.parametrize(
     ("command", "field"),
     [
-        (register(host="H 1"), "host"),
-        (register(locality="eu/a/b"), "locality"),
-        (register(locality="eu/"), "locality"),
+        (registration(host="H 1"), "host"),
+        (registration(locality="eu/a/b"), "locality"),
+        (registration(locality="eu/"), "locality"),
         (with_aliases("web", "A.example"), "aliases[0]"),
         (with_aliases("web", "a.example", "a.example"), "aliases[1]"),
         *(
@@ -149,8 +152,8 @@ def test_new_fields_count_in_the_quota_but_shares_do_not(log):
         c.SetService(Service("default", "web", policy=SPLIT)),
         c.SetService(Service("default", "web", policy=shifted)),
         c.SetService(Service("default", "web", policy=shifted, aliases=("a.example",))),
-        register(),
-        register(host="h1", locality="eu/a"),
+        registration(),
+        registration(host="h1", locality="eu/a"),
     ):
         log(command)
         sizes.append(catalog_bytes(log.store))

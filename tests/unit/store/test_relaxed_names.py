@@ -9,14 +9,11 @@ from discovery.core import consul_names, validation
 from discovery.core.feature_levels import AGENTS, NAMES
 from discovery.model import Check, Checks, Instance, Port, Service, Token
 from discovery.store import Store
+from harness.commands import registration
 
 
 def instance(namespace="default", service="web", **fields):
     return Instance(namespace, service, "a", ("10.0.0.1",), **fields)
-
-
-def register(spec):
-    return c.Register(spec, True, None, True, 0, 0, 0)
 
 
 def apply_at(store, command, level):
@@ -31,9 +28,9 @@ SPECS = [
     instance(checks=Checks("n1", (Check("alias", 0, alias=("default", "proj_db", "")),))),
 ]
 WRITES = [
-    *map(register, SPECS),
-    c.Guarded(register(SPECS[0]), 9, ()),
-    c.Batch(c.Guards(), instances=(register(SPECS[0]),)),
+    *map(registration, SPECS),
+    c.Guarded(registration(SPECS[0]), 9, ()),
+    c.Batch(c.Guards(), instances=(registration(SPECS[0]),)),
     c.SetService(Service("default", "proj_db")),
     c.SetService(Service("default", "db", "external", external_name="my_db.corp.example")),
     c.SetService(Service("default", "db", "virtual", ("10.9.0.1",), (Port("http-legacy-discovery", 80),))),
@@ -73,7 +70,7 @@ def test_backup_with_relaxed_name_restores_only_at_its_level(command):
 @pytest.mark.parametrize(
     "command",
     [
-        register(Instance("default", "web", "web_1", ("10.0.0.1",), (Port("http", 80), Port(None, 81)))),
+        registration(Instance("default", "web", "web_1", ("10.0.0.1",), (Port("http", 80), Port(None, 81)))),
         c.SetService(Service("default", "db", "external", external_name="_sip._tcp.example")),
         c.PutToken(Token("ci", bytes(32), ("read:key:my_app/*",))),
     ],
@@ -98,13 +95,13 @@ def test_underscore_that_was_always_valid_needs_no_new_level(command):
     ],
 )
 def test_ambiguous_name_is_refused_with_its_reason(spec, field, reason):
-    failure = apply_at(Store(), register(spec), NAMES)
+    failure = apply_at(Store(), registration(spec), NAMES)
     assert (failure.field, reason in failure.rule) == (field, True)
     assert [error.rule for error in validation.instance(spec)] == [failure.rule]
 
 
 def test_dry_run_names_the_missing_level():
-    batch = c.Batch(c.Guards(), instances=(register(SPECS[0]),))
+    batch = c.Batch(c.Guards(), instances=(registration(SPECS[0]),))
     assert "needs feature level 9, but the cluster is at level 8" in Store().refusal(batch, "", AGENTS).detail
     assert Store().refusal(batch, "", NAMES) is None
 

@@ -12,17 +12,14 @@ from discovery import limits
 from discovery.core import sites
 from discovery.core.feature_levels import POLICIES, SITES
 from discovery.core.sync_keys import site_sync, stale_key
-from discovery.model import Check, Checks, Instance, Mirror, MirroredCheck, Policy, Service, Token
+from discovery.model import Check, Checks, Mirror, MirroredCheck, Policy, Service, Token
 from discovery.registry import topics
 from discovery.store import Store
+from harness.commands import registration
 
 SERF = MirroredCheck("serfHealth", "Serf Health Status", "passing", True)
 ORIGIN = Mirror("consul/old", "Host 1", "10.0.0.1", (("rack", "7"),), "web:80", "Web", (SERF,))
 LONG = "x" * (limits.INSTANCE_NODE_CHARS_MAX + 1)
-
-
-def register(namespace="default", service="web", id="a", **fields):
-    return c.Register(Instance(namespace, service, id, ("10.0.0.1",), **fields), True, None, True, 0, 0, 0)
 
 
 def failover(*names, **fields):
@@ -38,18 +35,18 @@ def catalog_bytes(store):
 
 
 WRITES = [
-    register("shop@east"),
-    register(mirror=ORIGIN),
-    c.Guarded(register("shop@east"), 9, ()),
-    c.Guarded(register(mirror=ORIGIN), 9, ()),
-    c.Batch(c.Guards(), instances=(register("shop@east"),)),
-    c.Batch(c.Guards(), instances=(register(mirror=ORIGIN),)),
+    registration(namespace="shop@east"),
+    registration(mirror=ORIGIN),
+    c.Guarded(registration(namespace="shop@east"), 9, ()),
+    c.Guarded(registration(mirror=ORIGIN), 9, ()),
+    c.Batch(c.Guards(), instances=(registration(namespace="shop@east"),)),
+    c.Batch(c.Guards(), instances=(registration(mirror=ORIGIN),)),
     failover("east", "*"),
     c.PutToken(Token("sync", bytes(32), ("register:*@east",))),
 ]
 
 
-@pytest.mark.parametrize("command", [*WRITES, c.Deregister("shop@east", "web", "a")])
+@pytest.mark.parametrize("command", [*WRITES, c.Deregister("shop@east", "web", "web-0")])
 def test_write_is_refused_below_its_level(command):
     store = Store()
     assert c.level_of(command) == SITES
@@ -74,7 +71,7 @@ def test_backup_restores_only_at_its_level(command):
 
 def test_digest_covers_every_new_field():
     origins = [None, ORIGIN, replace(ORIGIN, checks=(replace(SERF, status="critical"),))]
-    commands = [*(register(host="h1", mirror=origin) for origin in origins), failover("east"), failover("west")]
+    commands = [*(registration(host="h1", mirror=origin) for origin in origins), failover("east"), failover("west")]
     stores = [Store() for _ in commands]
     for store, command in zip(stores, commands, strict=True):
         apply_at(store, command)
@@ -84,21 +81,27 @@ def test_digest_covers_every_new_field():
 @pytest.mark.parametrize(
     ("command", "field"),
     [
-        *[(register(name), "namespace") for name in ("shop@", "@east", "shop@east@west", "shop@*", "shop@East")],
-        (register("shop@" + "e" * 64), "namespace"),
-        (register(service="web@east"), "service"),
-        *[(register(mirror=Mirror(sync)), "mirror.sync") for sync in ("", "consul", "consul/", "a/b/c", "a/b c")],
         *[
-            (register(mirror=replace(ORIGIN, **{name: LONG})), f"mirror.{name}")
+            (registration(namespace=name), "namespace")
+            for name in ("shop@", "@east", "shop@east@west", "shop@*", "shop@East")
+        ],
+        (registration(namespace="shop@" + "e" * 64), "namespace"),
+        (registration(service="web@east"), "service"),
+        *[(registration(mirror=Mirror(sync)), "mirror.sync") for sync in ("", "consul", "consul/", "a/b/c", "a/b c")],
+        *[
+            (registration(mirror=replace(ORIGIN, **{name: LONG})), f"mirror.{name}")
             for name in ("node", "node_address", "id", "name")
         ],
-        (register(mirror=replace(ORIGIN, node_meta=(("b", ""), ("a", "")))), "mirror.node_meta"),
-        (register(mirror=replace(ORIGIN, checks=(replace(SERF, name=LONG),))), "mirror.checks[0].name"),
-        (register(mirror=replace(ORIGIN, checks=(SERF,) * (limits.MIRROR_CHECKS_MAX + 1))), "mirror.checks"),
-        (register("shop@east", checks=Checks("n1", (Check("tcp", 80),))), "checks"),
-        (register(mirror=ORIGIN, checks=Checks("n1", (Check("tcp", 80),))), "checks"),
-        (register("shop@east", node="n1"), "node"),
-        (register(checks=Checks("n1", (Check("alias", 0, alias=("a@b", "web", "")),))), "checks[0].alias.namespace"),
+        (registration(mirror=replace(ORIGIN, node_meta=(("b", ""), ("a", "")))), "mirror.node_meta"),
+        (registration(mirror=replace(ORIGIN, checks=(replace(SERF, name=LONG),))), "mirror.checks[0].name"),
+        (registration(mirror=replace(ORIGIN, checks=(SERF,) * (limits.MIRROR_CHECKS_MAX + 1))), "mirror.checks"),
+        (registration(namespace="shop@east", checks=Checks("n1", (Check("tcp", 80),))), "checks"),
+        (registration(mirror=ORIGIN, checks=Checks("n1", (Check("tcp", 80),))), "checks"),
+        (registration(namespace="shop@east", node="n1"), "node"),
+        (
+            registration(checks=Checks("n1", (Check("alias", 0, alias=("a@b", "web", "")),))),
+            "checks[0].alias.namespace",
+        ),
         (c.SetService(Service("shop@east", "web")), "namespace"),
         (failover("east", "east"), "failover[1]"),
         (failover("*", "*"), "failover[1]"),
@@ -115,7 +118,7 @@ def test_invalid_write_names_its_field(refused, command, field):
 def test_origin_and_failover_count_in_the_quota_but_a_check_result_does_not(log):
     sizes = []
     for origin in (None, ORIGIN, replace(ORIGIN, checks=(replace(SERF, status="critical"),)), None):
-        log(register(mirror=origin))
+        log(registration(mirror=origin))
         sizes.append(catalog_bytes(log.store))
     assert sizes[0] == sizes[3] < sizes[1] - 50
     assert sizes[1] == sizes[2]
@@ -128,13 +131,13 @@ def test_origin_and_failover_count_in_the_quota_but_a_check_result_does_not(log)
 def test_large_origins_are_compacted_out_of_the_change_log(log, monkeypatch):
     monkeypatch.setattr(limits, "CHANGE_LOG_BYTES_MAX", 10_000)
     for number in range(10):
-        log(register(id=f"i{number}", mirror=replace(ORIGIN, node=LONG[1:], id=LONG[1:])))
+        log(registration(f"i{number}", mirror=replace(ORIGIN, node=LONG[1:], id=LONG[1:])))
     assert log.store.floor > 0
 
 
 def test_equal_origins_and_node_data_are_shared(log):
     for id, origin in (("a", ORIGIN), ("b", ORIGIN), ("c", replace(ORIGIN, id="web:81"))):
-        log(register(id=id, mirror=origin))
+        log(registration(id, mirror=origin))
     for store in (log.store, Store.load(log.store.snapshot().chunks())):
         first, second, third = (store.instance("default", "web", id).spec.mirror for id in "abc")
         assert first is second
@@ -143,10 +146,10 @@ def test_equal_origins_and_node_data_are_shared(log):
 
 
 def test_change_in_a_mirror_namespace_waits_for_dns_but_keeps_the_serial(log):
-    assert log(register("shop@east")).dns == 1
-    assert log(c.Deregister("shop@east", "web", "a")).dns == 2
+    assert log(registration(namespace="shop@east")).dns == 1
+    assert log(c.Deregister("shop@east", "web", "web-0")).dns == 2
     assert log.store.serial == 0
-    log(register(mirror=ORIGIN))
+    log(registration(mirror=ORIGIN))
     assert log.store.serial == 1
 
 
@@ -192,7 +195,7 @@ def random_command(rng):
     key = rng.choice((stale_key(site_sync("east")), stale_key(site_sync("west")), "sync/cluster/east/other"))
     return rng.choice(
         [
-            register(*names, weight=rng.randrange(9)),
+            registration(names[2], namespace=names[0], service=names[1], weight=rng.randrange(9)),
             *[c.Deregister(*names)] * 2,
             c.Put(key, b"{}"),
             c.Delete(key),

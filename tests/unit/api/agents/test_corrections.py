@@ -12,6 +12,7 @@ from discovery.api.agents import entries
 from discovery.api.agents.entries import Correction, Name
 from discovery.command import Deregister, Revoke
 from discovery.core.agents import FILE_CLIENT
+from harness.api.server import serving
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
 
@@ -76,14 +77,14 @@ async def test_client_of_an_edge_cannot_send_corrections(client: Any, registry: 
         assert (await sender.request("POST", "/api/v1/agents/e1/corrections", body)).status == 403
 
 
-async def test_restoring_needs_the_permission_for_the_service(client: Any, registry: Any, node: Any) -> None:
+async def test_restoring_needs_the_permission_for_the_service(client: Any, registry: Any) -> None:
     restoration = await lost_service(client, registry)
 
     async def create(name: str, rule: str) -> str:
         return (await client.request("POST", "/api/v1/tokens", {"name": name, "allow": [rule]})).json["token"]
 
     own, app = await create("edge", "register:system/agents"), await create("app", "register:default/web")
-    async with node(registry, "none") as closed:
+    async with serving(registry, "none") as closed:
         for token, status in ((own, 403), (app, 200)):
             headers = {"X-Registry-Agent-Token": own, "Authorization": f"Bearer {token}"}
             assert (await send(closed, restoration, headers=headers)).status == status

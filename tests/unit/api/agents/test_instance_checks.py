@@ -8,16 +8,12 @@ from discovery.api.consul.protocol import names
 from discovery.command import PutToken, ReportChecks
 from discovery.model import Verdict
 from discovery.security import tokens
+from harness.api.server import serving
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
 SERVICE = "/api/v1/namespaces/default/services/web"
 TCP = {"type": "tcp", "port": 80}
 HTTP = {"type": "http", "port": 81, "path": "/healthz", "headers": {"Authorization": "s3cret"}}
-
-
-async def register(client, id, **fields):
-    response = await client.request("PUT", f"{SERVICE}/instances/{id}", {"address": "10.0.0.7", **fields})
-    assert response.status == 201, response.body
 
 
 async def decide(registry, id, to, detail=""):
@@ -38,7 +34,7 @@ async def states(client):
 
 async def test_native_results_follow_the_status_and_the_last_event(client, registry):
     failure, warning = "http 10.0.0.7:81/healthz: status 500", "http 10.0.0.7:81/healthz: status 429"
-    await register(client, "a", checks=[TCP, HTTP], status="not_ready")
+    await client.register("a", checks=[TCP, HTTP], status="not_ready")
     assert await states(client) == [("unknown", "")] * 2
     await decide(registry, "a", "ready", "all checks passed")
     assert await states(client) == [("passing", "")] * 2
@@ -50,9 +46,9 @@ async def test_native_results_follow_the_status_and_the_last_event(client, regis
 
 
 async def test_failure_of_a_previous_registration_is_not_reported(client, registry):
-    await register(client, "a", checks=[TCP])
+    await client.register("a", checks=[TCP])
     await decide(registry, "a", "gone", "tcp 10.0.0.7:80: connection refused")
-    await register(client, "a", checks=[TCP], status="not_ready")
+    await client.register("a", checks=[TCP], status="not_ready")
     assert await states(client) == [("unknown", "")]
 
 
@@ -79,7 +75,7 @@ async def test_consul_results_have_the_original_name_and_the_checks_of_the_node(
 
 async def test_results_are_filtered_and_paginated(client):
     for id, status in (("a", "ready"), ("b", "draining"), ("c", "ready")):
-        await register(client, id, status=status)
+        await client.register(id, status=status)
     for query, ids in {"": "abc", "?id=c,a,z": "ac", "?status=draining": "b", "?after=a&limit=1": "b"}.items():
         assert "".join(instance["id"] for instance in await results(client, query)) == ids
     assert (await client.request("GET", f"{SERVICE}/checks?limit=2")).json["next"] == "b"
@@ -88,11 +84,11 @@ async def test_results_are_filtered_and_paginated(client):
         assert (await client.request("GET", f"{SERVICE}/checks?{query}")).status == 400
 
 
-async def test_results_need_permission_to_read_the_service(registry, node):
+async def test_results_need_permission_to_read_the_service(registry):
     text, token = tokens.generate("one", ("read:default/web",))
     await registry.write(PutToken(token))
     headers = {"Authorization": f"Bearer {text}"}
-    async with node(registry, "none") as client:
+    async with serving(registry, "none") as client:
         assert (await client.request("GET", f"{SERVICE}/checks")).status == 401
         assert (await client.request("GET", f"{SERVICE}/checks", headers=headers)).status == 200
         assert (await client.request("GET", f"{SERVICE}2/checks", headers=headers)).status == 403

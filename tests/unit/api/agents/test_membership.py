@@ -15,7 +15,7 @@ from discovery.api.consul.backend import agent_membership
 from discovery.api.consul.backend.agent_reaper import REAP_AFTER_S
 from discovery.api.consul.backend.check_reaper import CheckReaper
 from discovery.api.consul.protocol.records import NodeRecord
-from discovery.command import Evict, encode
+from discovery.command import Evict
 from discovery.core.agents import AgentInfo, liveness_key
 from discovery.registry.agent_contacts import Lag
 
@@ -57,7 +57,7 @@ class Leader:
 
     async def fail(self, name: str) -> None:
         lease = self.registry.store.lease(self.registry.store.key(liveness_key(name)).lease)
-        self.registry._apply(encode(Evict(1, ((lease.id, lease.version, None),))))
+        self.registry.apply(Evict(1, ((lease.id, lease.version, None),)))
         await self.settle()
 
 
@@ -67,7 +67,7 @@ def leader(registry: Any) -> Leader:
     return Leader(registry)
 
 
-async def register(client: Any, name: str = "h4", **fields: Any) -> Any:
+async def put_agent(client: Any, name: str = "h4", **fields: Any) -> Any:
     return await client.request("PUT", f"/api/v1/agents/{name}", {"address": "10.0.0.4", "id": FIRST, **fields})
 
 
@@ -107,9 +107,9 @@ async def sessions(client: Any) -> dict[str, str]:
 
 
 async def test_repeated_registration_and_heartbeats_write_nothing(client: Any, registry: Any, leader: Leader) -> None:
-    first = await register(client, meta={"rack": "r1"}, version="0.3.0", url="http://10.0.0.4:8500")
+    first = await put_agent(client, meta={"rack": "r1"}, version="0.3.0", url="http://10.0.0.4:8500")
     index = registry.index
-    again = await register(client, meta={"rack": "r1"}, version="0.3.0", url="http://10.0.0.4:8500")
+    again = await put_agent(client, meta={"rack": "r1"}, version="0.3.0", url="http://10.0.0.4:8500")
     assert (again.json, await heartbeat(client, first, revision=7), registry.index) == (first.json, 204, index)
     assert registry.agents.renewed == [registry.store.key(liveness_key("h4")).lease]
     assert (await client.request("GET", "/api/v1/agents")).json["agents"] == [
@@ -130,10 +130,10 @@ async def test_repeated_registration_and_heartbeats_write_nothing(client: Any, r
 
 
 async def test_heartbeat_gets_404_after_expiry_or_replacement(client: Any, leader: Leader) -> None:
-    first = await register(client)
+    first = await put_agent(client)
     await leader.fail("h4")
     assert (await heartbeat(client, first), await statuses(client)) == (404, {"h4": "failed"})
-    second = await register(client, id=SECOND)
+    second = await put_agent(client, id=SECOND)
     assert (await heartbeat(client, first), await heartbeat(client, second)) == (404, 204)
 
 
@@ -155,41 +155,41 @@ async def test_refused_registration_changes_nothing(
     client: Any, registry: Any, name: str, fields: dict[str, Any], status: int, text: str
 ) -> None:
     index = registry.index
-    response = await register(client, name, **fields)
+    response = await put_agent(client, name, **fields)
     assert (response.status, registry.index) == (status, index)
     assert text in response.json["detail"]
 
 
 async def test_registration_needs_feature_level(client: Any, registry: Any) -> None:
     registry.level = 7
-    response = await register(client)
+    response = await put_agent(client)
     assert (response.status, "feature level 8" in response.json["detail"]) == (409, True)
 
 
 async def test_number_of_agents_is_limited(client: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "AGENTS_MAX", 2)
-    assert [(await register(client, name)).status for name in ("a", "b", "c", "a")] == [200, 200, 409, 200]
+    assert [(await put_agent(client, name)).status for name in ("a", "b", "c", "a")] == [200, 200, 409, 200]
 
 
 @pytest.mark.parametrize(
     ("old", "new", "status"), [("10.0.0.4", "10.0.0.5", 409), ("10.0.0.4", "10.0.0.4", 200), ("::1", "::1", 409)]
 )
 async def test_live_name_passes_only_to_the_same_host(client: Any, old: str, new: str, status: int) -> None:
-    await register(client, address=old)
-    assert (await register(client, address=new, id=SECOND)).status == status
+    await put_agent(client, address=old)
+    assert (await put_agent(client, address=new, id=SECOND)).status == status
 
 
 async def test_second_edge_on_one_host_does_not_take_a_live_name(client: Any, leader: Leader) -> None:
-    await register(client, url="http://10.0.0.4:8500")
-    assert (await register(client, id=SECOND, url="http://10.0.0.4:8501")).status == 409
+    await put_agent(client, url="http://10.0.0.4:8500")
+    assert (await put_agent(client, id=SECOND, url="http://10.0.0.4:8501")).status == 409
     await leader.fail("h4")
-    assert (await register(client, id=SECOND, url="http://10.0.0.4:8501")).status == 200
+    assert (await put_agent(client, id=SECOND, url="http://10.0.0.4:8501")).status == 200
 
 
 @pytest.mark.parametrize(("address", "status"), [("10.0.0.4", 200), ("10.0.0.5", 409)])
 async def test_catalog_node_is_adopted_if_address_matches(client: Any, address: str, status: int) -> None:
     await client.request("PUT", "/v1/catalog/register", {"Node": "h4", "Address": address})
-    assert (await register(client)).status == status
+    assert (await put_agent(client)).status == status
 
 
 @pytest.mark.parametrize(
@@ -198,12 +198,12 @@ async def test_catalog_node_is_adopted_if_address_matches(client: Any, address: 
 async def test_local_services_return_only_with_their_host(
     client: Any, registry: Any, leader: Leader, fields: dict[str, str], left: int
 ) -> None:
-    await register(client)
+    await put_agent(client)
     await add_service(client.via("h4"), "local")
     await add_service(client.via("h4", "10.0.0.9", "remote"), "far")
     await leader.fail("h4")
     assert services(registry) == {"local": "not_ready", "far": "ready"}
-    assert (await register(client, **fields)).status == 200
+    assert (await put_agent(client, **fields)).status == 200
     assert services(registry) == dict.fromkeys(["far", "local"][:left], "ready")
 
 
@@ -234,7 +234,7 @@ def test_edge_never_displaces_member_or_other_live_host(
 async def test_only_failed_agent_can_be_removed(
     client: Any, registry: Any, leader: Leader, method: str, path: str
 ) -> None:
-    await register(client)
+    await put_agent(client)
     await add_service(client.via("h4"), "local")
     await add_service(client.via("h4", "10.0.0.9", "remote"), "far")
     assert (await client.request(method, path)).status == 409
@@ -243,15 +243,15 @@ async def test_only_failed_agent_can_be_removed(
     assert (await statuses(client), services(registry)) == ({}, {"far": "ready"})
     assert len((await client.request("GET", "/v1/health/service/far?passing")).json) == 1
     assert (await client.request("DELETE", "/api/v1/agents/h4")).status == 404
-    assert (await register(client, address="10.0.0.5", id=SECOND)).status == 200
+    assert (await put_agent(client, address="10.0.0.5", id=SECOND)).status == 200
 
 
 async def test_failed_edge_is_reaped_after_three_days_despite_elections(client: Any, leader: Leader) -> None:
     for name in ("h4", "h5"):
-        await register(client, name)
+        await put_agent(client, name)
         await leader.fail(name)
     leader.now = REAP_AFTER_S - 1
-    await register(client, "h5")
+    await put_agent(client, "h5")
     await leader.fail("h5")
     await leader.reaper._start_term(2)
     await leader.settle()
@@ -277,7 +277,7 @@ async def test_former_member_keeps_its_local_services_until_it_joins_again(
     client: Any, registry: Any, leader: Leader
 ) -> None:
     agent = AgentInfo("n2", "10.0.0.2")
-    await register(client, "n2", address=agent.address)
+    await put_agent(client, "n2", address=agent.address)
     await add_service(client.via("n2"), "local")
     await agent_membership.register(registry, agent, "n2")
     await leader.fail("n2")
@@ -295,7 +295,7 @@ async def test_former_member_keeps_its_local_services_until_it_joins_again(
 
 
 async def test_agent_failure_ends_only_sessions_that_depend_on_it(client: Any, leader: Leader) -> None:
-    await register(client)
+    await put_agent(client)
     local, remote = client.via("h4"), client.via("h4", "10.0.0.9", "remote")
     await create_session(local, "default")
     await create_session(client.via("h4", "172.17.0.2", "container"), "container", TTL="1h")
@@ -328,7 +328,7 @@ async def test_session_uses_its_own_agents_check(client: Any, leader: Leader) ->
 
 
 async def test_session_finds_check_that_its_client_registered_elsewhere(client: Any, leader: Leader) -> None:
-    await register(client)
+    await put_agent(client)
     there, here = client.via("h4", "10.0.0.9", "remote"), client.remote("10.0.0.9")
     await add_service(there, "web", Check={"TTL": "1h", "Status": "passing"})
     await create_session(here, "s", Checks=["service:web"])

@@ -14,6 +14,7 @@ from discovery.core.agents import AgentInfo, liveness_key
 from discovery.node import relocation
 from discovery.node.relocation import Relocator
 from discovery.registry.agent_directory import AgentDirectory
+from harness.api.server import serving
 
 WEB = "/api/v1/namespaces/default/services/web/instances"
 OWN = AgentInfo("n1", "10.0.0.1", locality="eu/a")
@@ -50,10 +51,10 @@ class Cluster:
 
 
 @pytest.fixture
-async def cluster(registry, node, monkeypatch):
+async def hosts(registry, monkeypatch):
     monkeypatch.setattr(relocation, "SCAN_SHARE", float("inf"))
     registry.enable_agents()
-    async with node(registry, agent=OWN) as client:
+    async with serving(registry, agent=OWN) as client:
         cluster = Cluster(registry, client)
         cluster.set_level(feature_levels.POLICIES)
         await agent_membership.register(registry, OWN, "n1")
@@ -84,197 +85,197 @@ def position(view):
         (None, "remote", {"address": "10.0.0.2", "host": ""}, (None, None)),
     ],
 )
-async def test_registration_inherits(cluster, agent, where, body, expected):
-    client = cluster.n1 if (agent, where) == (None, "host") else cluster.n1.via(agent, "10.8.0.1", where)
-    view = await cluster.put(client, **body)
+async def test_registration_inherits(hosts, agent, where, body, expected):
+    client = hosts.n1 if (agent, where) == (None, "host") else hosts.n1.via(agent, "10.8.0.1", where)
+    view = await hosts.put(client, **body)
     item = {"namespace": "default", "service": "web", "id": "b", "body": {"address": "10.9.0.1", **body}}
     bulk = await client.request("POST", "/api/v1/registrations", {"instances": [item]})
     assert position(view) == position(bulk.json["results"][0]["instance"]) == expected
-    revision = cluster.registry.store.revision
-    await cluster.relocator.step()
-    assert cluster.registry.store.revision == revision, "the leader agrees"
+    revision = hosts.registry.store.revision
+    await hosts.relocator.step()
+    assert hosts.registry.store.revision == revision, "the leader agrees"
 
 
-async def test_agents_show_their_locality(cluster):
-    agents = (await cluster.n1.request("GET", "/api/v1/agents")).json["agents"]
+async def test_agents_show_their_locality(hosts):
+    agents = (await hosts.n1.request("GET", "/api/v1/agents")).json["agents"]
     assert {agent["name"]: agent["locality"] for agent in agents} == {"h2": "eu/b", "h3": "", "n1": "eu/a"}
-    nodes = {node["Node"]: node.get("Locality") for node in (await cluster.n1.request("GET", "/v1/catalog/nodes")).json}
+    nodes = {node["Node"]: node.get("Locality") for node in (await hosts.n1.request("GET", "/v1/catalog/nodes")).json}
     assert (nodes["h2"], nodes["h3"]) == ({"Region": "eu", "Zone": "b"}, None)
-    response = await cluster.n1.request("PUT", "/api/v1/agents/h4", {"address": "10.0.0.4", "locality": "a/b/c"})
+    response = await hosts.n1.request("PUT", "/api/v1/agents/h4", {"address": "10.0.0.4", "locality": "a/b/c"})
     assert [field for field, _ in response.errors] == ["locality"]
 
 
 @pytest.mark.parametrize("first", ["remote", "host"])
 @pytest.mark.parametrize("second", ["remote", "host"])
 @pytest.mark.parametrize("body", [{}, {"locality": "us/c"}])
-async def test_failover_to_another_agent_is_a_renewal(cluster, first, second, body):
-    before = await cluster.put(cluster.n1.via("h2", "10.8.0.1", first), **body)
-    other = cluster.n1 if second == "host" else cluster.n1.remote("10.8.0.1")
-    after = await cluster.put(other, query=f"?lease={before['lease']['id']}", **body)
+async def test_failover_to_another_agent_is_a_renewal(hosts, first, second, body):
+    before = await hosts.put(hosts.n1.via("h2", "10.8.0.1", first), **body)
+    other = hosts.n1 if second == "host" else hosts.n1.remote("10.8.0.1")
+    after = await hosts.put(other, query=f"?lease={before['lease']['id']}", **body)
     if (first, second) == ("remote", "host"):
         assert position(after) == ("n1", body.get("locality", "eu/a")), "a known host replaces a guess"
     else:
         assert (position(after), after["revision"]) == (position(before), before["revision"])
 
 
-async def test_instance_moves_with_new_address_or_new_local_client(cluster):
-    await cluster.put(cluster.h2)
-    assert position(await cluster.put(cluster.n1)) == ("n1", "eu/a")
-    assert position(await cluster.put(cluster.n1.via("h2", "10.8.0.1", "remote"), address="10.9.0.2")) == (None, "eu/b")
+async def test_instance_moves_with_new_address_or_new_local_client(hosts):
+    await hosts.put(hosts.h2)
+    assert position(await hosts.put(hosts.n1)) == ("n1", "eu/a")
+    assert position(await hosts.put(hosts.n1.via("h2", "10.8.0.1", "remote"), address="10.9.0.2")) == (None, "eu/b")
 
 
-async def test_instance_without_lease_moves_only_after_its_agent_fails(cluster):
-    before = await cluster.put(cluster.h2, ttl=None)
-    for client in (cluster.n1, cluster.h3, cluster.n1.remote("10.8.0.1"), cluster.h2):
-        assert await cluster.put(client, query=f"?if_revision={before['revision']}", ttl=None) == before
-    await cluster.registry.write(Revoke(cluster.registry.store.key(liveness_key("h2")).lease))
-    assert position(await cluster.put(cluster.n1, ttl=None)) == ("n1", "eu/a")
-    assert position(await cluster.put(cluster.h3, ttl=None, address="10.9.0.2")) == ("h3", None)
+async def test_instance_without_lease_moves_only_after_its_agent_fails(hosts):
+    before = await hosts.put(hosts.h2, ttl=None)
+    for client in (hosts.n1, hosts.h3, hosts.n1.remote("10.8.0.1"), hosts.h2):
+        assert await hosts.put(client, query=f"?if_revision={before['revision']}", ttl=None) == before
+    await hosts.registry.write(Revoke(hosts.registry.store.key(liveness_key("h2")).lease))
+    assert position(await hosts.put(hosts.n1, ttl=None)) == ("n1", "eu/a")
+    assert position(await hosts.put(hosts.h3, ttl=None, address="10.9.0.2")) == ("h3", None)
 
 
 @pytest.mark.parametrize("body", [{}, {"host": ""}, {"host": "h3", "locality": "us/c"}])
-async def test_response_of_older_edge_is_sent_back_without_loss(cluster, body):
-    view = await cluster.put(cluster.h2, ttl=None, **body)
+async def test_response_of_older_edge_is_sent_back_without_loss(hosts, body):
+    view = await hosts.put(hosts.h2, ttl=None, **body)
     shown = {name: value for name, value in view.items() if name not in ("host", "locality")}
-    response = await cluster.h3.request("PUT", f"{WEB}/a", shown, {"X-Registry-Level": "9"})
+    response = await hosts.h3.request("PUT", f"{WEB}/a", shown, {"X-Registry-Level": "9"})
     assert response.json == view
 
 
 @pytest.mark.parametrize(("body", "expected"), [({}, "h2"), ({"host": ""}, ""), ({"host": "h3"}, "h3")])
-async def test_dynamic_update_keeps_a_given_host(cluster, body, expected):
-    await cluster.put(cluster.n1, ttl=None, **body)
-    spec = cluster.registry.store.instance("default", "web", "a").spec
+async def test_dynamic_update_keeps_a_given_host(hosts, body, expected):
+    await hosts.put(hosts.n1, ttl=None, **body)
+    spec = hosts.registry.store.instance("default", "web", "a").spec
     updated = msgspec.structs.replace(spec, addresses=("10.0.0.2",))
-    assert placement.by_address(updated, AgentDirectory.of(cluster.registry)).host == expected
+    assert placement.by_address(updated, AgentDirectory.of(hosts.registry)).host == expected
 
 
-async def test_omitting_own_host_and_locality_removes_them(cluster):
-    remote = cluster.n1.remote("10.8.0.1")
-    await cluster.put(remote, host="h2", locality="us/c")
-    assert position(await cluster.put(remote)) == (None, "eu/a")
+async def test_omitting_own_host_and_locality_removes_them(hosts):
+    remote = hosts.n1.remote("10.8.0.1")
+    await hosts.put(remote, host="h2", locality="us/c")
+    assert position(await hosts.put(remote)) == (None, "eu/a")
 
 
-async def test_resubmitted_values_stay_inherited(cluster):
-    views = {id: await cluster.put(cluster.h2, id) for id in ("same", "pinned", "moved")}
-    views["own"] = await cluster.put(cluster.h2, "own", locality="us/c")
+async def test_resubmitted_values_stay_inherited(hosts):
+    views = {id: await hosts.put(hosts.h2, id) for id in ("same", "pinned", "moved")}
+    views["own"] = await hosts.put(hosts.h2, "own", locality="us/c")
     views["own"].pop("locality")
     edits = {"same": {}, "pinned": {"locality": "us/c"}, "moved": {"host": "n1"}, "own": {}}
     for id, edit in edits.items():
-        response = await cluster.n1.request("PUT", f"{WEB}/{id}", views[id] | edit)
+        response = await hosts.n1.request("PUT", f"{WEB}/{id}", views[id] | edit)
         assert (response.json["revision"] == views[id]["revision"]) == (id == "same")
-    await cluster.start_edge("h2", "eu/c")
-    await cluster.relocator.step()
-    assert cluster.positions() == {
+    await hosts.start_edge("h2", "eu/c")
+    await hosts.relocator.step()
+    assert hosts.positions() == {
         "same": ("h2", "eu/c"), "pinned": ("h2", "us/c"), "moved": ("n1", "eu/a"), "own": ("h2", "eu/c"),
     }  # fmt: skip
 
 
-async def test_instances_follow_their_agent_and_keep_their_state(cluster, monkeypatch):
+async def test_instances_follow_their_agent_and_keep_their_state(hosts, monkeypatch):
     monkeypatch.setattr(relocation, "SLICE", 2)
     for id in "abcde":
-        await cluster.put(cluster.h3, id)
-    await cluster.put(cluster.h3, "own", locality="us/c")
-    await cluster.n1.request("PUT", f"{WEB}/a/status", {"status": "draining"})
-    store = cluster.registry.store
+        await hosts.put(hosts.h3, id)
+    await hosts.put(hosts.h3, "own", locality="us/c")
+    await hosts.n1.request("PUT", f"{WEB}/a/status", {"status": "draining"})
+    store = hosts.registry.store
     before = dict(store.instances("default", "web"))
     leases = list(store.leases())
     for locality in ("eu/c", "us", ""):
-        await cluster.start_edge("h3", locality)
-        await cluster.relocator.step()
-        assert cluster.positions() == dict.fromkeys("abcde", ("h3", locality)) | {"own": ("h3", "us/c")}
+        await hosts.start_edge("h3", locality)
+        await hosts.relocator.step()
+        assert hosts.positions() == dict.fromkeys("abcde", ("h3", locality)) | {"own": ("h3", "us/c")}
     after = store.instances("default", "web")
     assert [(record.spec, record.lease) for record in after.values()] == [(r.spec, r.lease) for r in before.values()]
     assert (after["a"].spec.status, after["own"], list(store.leases())) == ("draining", before["own"], leases)
 
 
-async def test_leader_pauses_after_each_full_batch(cluster, monkeypatch):
+async def test_leader_pauses_after_each_full_batch(hosts, monkeypatch):
     for id in "abcde":
-        await cluster.put(cluster.h3, id)
-    await cluster.start_edge("h3", "eu/c")
+        await hosts.put(hosts.h3, id)
+    await hosts.start_edge("h3", "eu/c")
     moved = []
 
     async def sleep(seconds):
         if seconds:
-            moved.append(list(cluster.positions().values()).count(("h3", "eu/c")))
+            moved.append(list(hosts.positions().values()).count(("h3", "eu/c")))
 
     monkeypatch.setattr(relocation, "SLICE", 2)
     monkeypatch.setattr(relocation, "asyncio", SimpleNamespace(sleep=sleep))
-    await cluster.relocator.step()
+    await hosts.relocator.step()
     assert moved == [2, 4]
 
 
-async def test_instance_follows_agent_that_registers_later(cluster):
-    await cluster.put(cluster.n1, host="h4")
-    await cluster.relocator.step()
-    await cluster.start_edge("h4", "eu/d")
-    await cluster.relocator.step()
-    assert cluster.positions() == {"a": ("h4", "eu/d")}
+async def test_instance_follows_agent_that_registers_later(hosts):
+    await hosts.put(hosts.n1, host="h4")
+    await hosts.relocator.step()
+    await hosts.start_edge("h4", "eu/d")
+    await hosts.relocator.step()
+    assert hosts.positions() == {"a": ("h4", "eu/d")}
 
 
-async def test_outdated_registration_is_corrected_without_a_scan(cluster):
-    await cluster.relocator.step()
-    cluster.n1.server.app.agent = msgspec.structs.replace(OWN, locality="old/a")
-    assert position(await cluster.put(cluster.n1)) == ("n1", "old/a")
-    await cluster.relocator.step()
-    assert cluster.positions() == {"a": ("n1", "eu/a")}
+async def test_outdated_registration_is_corrected_without_a_scan(hosts):
+    await hosts.relocator.step()
+    hosts.n1.server.app.agent = msgspec.structs.replace(OWN, locality="old/a")
+    assert position(await hosts.put(hosts.n1)) == ("n1", "old/a")
+    await hosts.relocator.step()
+    assert hosts.positions() == {"a": ("n1", "eu/a")}
 
 
-async def test_upgrade_attributes_only_certain_instances(cluster):
-    cluster.set_level(feature_levels.POLICIES - 1)
+async def test_upgrade_attributes_only_certain_instances(hosts):
+    hosts.set_level(feature_levels.POLICIES - 1)
     for name, address in (("h4", "10.0.0.4"), ("h5", "10.0.0.4"), ("h6", "127.0.0.1"), ("h7", "10.0.0.7")):
-        await cluster.start_edge(name, "eu/d", address)
-    await cluster.registry.write(Revoke(cluster.registry.store.key(liveness_key("h7")).lease))
+        await hosts.start_edge(name, "eu/d", address)
+    await hosts.registry.write(Revoke(hosts.registry.store.key(liveness_key("h7")).lease))
     addresses = {"one": "10.0.0.2", "two": "10.0.0.4", "loopback": "127.0.0.1", "dead": "10.0.0.7", "no": "10.9.0.1"}
     for id, address in addresses.items():
-        assert position(await cluster.put(cluster.h2, id, address=address)) == (None, None)
+        assert position(await hosts.put(hosts.h2, id, address=address)) == (None, None)
     blue = {"addresses": [{"address": "10.0.0.2", "network": "blue"}]}
-    assert (await cluster.n1.request("PUT", f"{WEB}/network", blue)).status == 201
-    await cluster.consul(cluster.h2, "agent/service/register", Name="web", ID="consul")
-    await cluster.relocator.step()
-    assert {locality for _, locality in cluster.positions().values()} == {""}
-    cluster.set_level(feature_levels.POLICIES)
-    await cluster.relocator.step()
-    placed = {id: where for id, where in cluster.positions().items() if any(where)}
+    assert (await hosts.n1.request("PUT", f"{WEB}/network", blue)).status == 201
+    await hosts.consul(hosts.h2, "agent/service/register", Name="web", ID="consul")
+    await hosts.relocator.step()
+    assert {locality for _, locality in hosts.positions().values()} == {""}
+    hosts.set_level(feature_levels.POLICIES)
+    await hosts.relocator.step()
+    placed = {id: where for id, where in hosts.positions().items() if any(where)}
     assert placed == {"one": ("h2", "eu/b"), "consul": ("h2", "eu/b")}
 
 
-async def test_consul_service_has_its_own_locality_or_that_of_its_node(cluster):
+async def test_consul_service_has_its_own_locality_or_that_of_its_node(hosts):
     own = {"Region": "US", "Zone": "c"}
-    await cluster.consul(cluster.h2, "agent/service/register", Name="web", ID="a")
-    await cluster.consul(cluster.h2, "agent/service/register", Name="web", ID="b", Locality=own)
-    await cluster.consul(cluster.h2, "agent/service/register", Name="web", ID="c", Locality={"Region": "no label"})
-    assert cluster.positions() == {"a": ("h2", "eu/b"), "b": ("h2", "us/c"), "c": ("h2", "eu/b")}
-    entries = (await cluster.n1.request("GET", "/v1/catalog/service/web")).json
+    await hosts.consul(hosts.h2, "agent/service/register", Name="web", ID="a")
+    await hosts.consul(hosts.h2, "agent/service/register", Name="web", ID="b", Locality=own)
+    await hosts.consul(hosts.h2, "agent/service/register", Name="web", ID="c", Locality={"Region": "no label"})
+    assert hosts.positions() == {"a": ("h2", "eu/b"), "b": ("h2", "us/c"), "c": ("h2", "eu/b")}
+    entries = (await hosts.n1.request("GET", "/v1/catalog/service/web")).json
     assert [entry.get("ServiceLocality") for entry in entries][:2] == [None, own]
-    await cluster.start_edge("h2", "eu/c")
-    await cluster.consul(cluster.h2, "agent/service/register", Name="web", ID="c")
-    assert cluster.positions() == {"a": ("h2", "eu/c"), "b": ("h2", "us/c"), "c": ("h2", "eu/c")}
-    await cluster.consul(cluster.h2, "agent/service/register", Name="web", ID="b")
-    assert cluster.positions()["b"] == ("h2", "eu/c")
-    revision = cluster.registry.store.revision
-    await cluster.consul(cluster.h2, "agent/service/register", Name="web", ID="a")
-    await cluster.relocator.step()
-    assert cluster.registry.store.revision == revision
+    await hosts.start_edge("h2", "eu/c")
+    await hosts.consul(hosts.h2, "agent/service/register", Name="web", ID="c")
+    assert hosts.positions() == {"a": ("h2", "eu/c"), "b": ("h2", "us/c"), "c": ("h2", "eu/c")}
+    await hosts.consul(hosts.h2, "agent/service/register", Name="web", ID="b")
+    assert hosts.positions()["b"] == ("h2", "eu/c")
+    revision = hosts.registry.store.revision
+    await hosts.consul(hosts.h2, "agent/service/register", Name="web", ID="a")
+    await hosts.relocator.step()
+    assert hosts.registry.store.revision == revision
 
 
-async def test_catalog_node_passes_on_its_locality(cluster):
+async def test_catalog_node_passes_on_its_locality(hosts):
     node = {"Node": "db1", "Address": "10.5.0.1"}
-    await cluster.put(cluster.n1, host="db1")
-    await cluster.consul(cluster.n1, "catalog/register", **node, Service={"Service": "web"})
+    await hosts.put(hosts.n1, host="db1")
+    await hosts.consul(hosts.n1, "catalog/register", **node, Service={"Service": "web"})
     for locality, expected in (({"Region": "us", "Zone": ""}, "us"), (None, "")):
-        await cluster.consul(cluster.n1, "catalog/register", **node, Locality=locality)
-        assert (await cluster.n1.request("GET", "/v1/catalog/node/db1")).json["Node"].get("Locality") == locality
-        await cluster.relocator.step()
-        assert list(cluster.positions().values()) == [("db1", expected)] * 2
+        await hosts.consul(hosts.n1, "catalog/register", **node, Locality=locality)
+        assert (await hosts.n1.request("GET", "/v1/catalog/node/db1")).json["Node"].get("Locality") == locality
+        await hosts.relocator.step()
+        assert list(hosts.positions().values()) == [("db1", expected)] * 2
 
 
-async def test_consul_service_with_cluster_wide_id_inherits_from_its_client(cluster):
-    assert (await cluster.n1.request("PUT", "/api/v1/settings", {"consul_ids": "cluster"})).status == 200
+async def test_consul_service_with_cluster_wide_id_inherits_from_its_client(hosts):
+    assert (await hosts.n1.request("PUT", "/api/v1/settings", {"consul_ids": "cluster"})).status == 200
     service = {"Name": "web", "Address": "10.9.0.1"}
-    await cluster.consul(cluster.h2, "agent/service/register", **service)
-    [before] = cluster.registry.store.instances("default", "web").values()
-    await cluster.consul(cluster.n1.remote("10.0.0.2"), "agent/service/register", **service)
-    assert list(cluster.registry.store.instances("default", "web").values()) == [before]
-    await cluster.start_edge("h2", "eu/c")
-    await cluster.relocator.step()
-    assert cluster.positions() == {"web": ("h2", "eu/c")}
+    await hosts.consul(hosts.h2, "agent/service/register", **service)
+    [before] = hosts.registry.store.instances("default", "web").values()
+    await hosts.consul(hosts.n1.remote("10.0.0.2"), "agent/service/register", **service)
+    assert list(hosts.registry.store.instances("default", "web").values()) == [before]
+    await hosts.start_edge("h2", "eu/c")
+    await hosts.relocator.step()
+    assert hosts.positions() == {"web": ("h2", "eu/c")}

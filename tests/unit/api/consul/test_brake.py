@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from discovery.api.consul.backend.check_reaper import CheckReaper
-from discovery.command import Evict, encode
+from discovery.command import Evict
 from discovery.core import feature_levels
 
 
@@ -18,17 +18,16 @@ async def expire(request, client, registry):
 
     async def expire(overdue=False):
         for lease in list(registry.store.leases()):
-            registry._apply(encode(Evict(1, ((lease.id, lease.version, None),), (lease.id,) if overdue else ())))
+            registry.apply(Evict(1, ((lease.id, lease.version, None),), (lease.id,) if overdue else ()))
         assert await reaper._process_due()
 
     return expire
 
 
-async def register(client, checks=1):
+async def add_six_instances(client, checks=1):
     for number in range(6):
         definitions = [{"CheckID": f"c{number}-{n}", "TTL": "3s", "Status": "passing"} for n in range(checks)]
-        body = {"Name": "web", "ID": f"web-{number}", "Address": "10.0.0.7", "Checks": definitions}
-        assert (await client.request("PUT", "/v1/agent/service/register", body)).status == 200
+        await client.register_consul(ID=f"web-{number}", Address="10.0.0.7", Checks=definitions)
 
 
 async def healthy(client, registry):
@@ -40,7 +39,7 @@ async def healthy(client, registry):
 
 @pytest.mark.parametrize("checks", [1, 2])
 async def test_expired_ttl_checks_are_held_until_the_timeout(client, registry, expire, checks):
-    await register(client, checks)
+    await add_six_instances(client, checks)
     await expire()
     assert await healthy(client, registry) == 3
     assert {event.id for event in registry.store.events() if event.kind == "braked"} == {"web-3", "web-4", "web-5"}
@@ -49,7 +48,7 @@ async def test_expired_ttl_checks_are_held_until_the_timeout(client, registry, e
 
 
 async def test_explicit_failure_bypasses_the_brake(client, registry, expire):
-    await register(client)
+    await add_six_instances(client)
     await expire()
     assert (await client.request("PUT", "/v1/agent/check/fail/c5-0")).status == 200
     assert await healthy(client, registry) == 2
@@ -57,7 +56,7 @@ async def test_explicit_failure_bypasses_the_brake(client, registry, expire):
 
 
 async def test_recovered_instance_releases_one_held_check(client, registry, expire):
-    await register(client)
+    await add_six_instances(client)
     await expire()
     assert registry.store.unbraked_leases() == []
     assert (await client.request("PUT", "/v1/agent/check/pass/c0-0")).status == 200

@@ -18,11 +18,12 @@ from discovery.api.consul.backend.catalog_index import ABSENT_SERVICE, CatalogIn
 from discovery.api.consul.backend.catalog_reader import CatalogReader, catalog_json
 from discovery.api.consul.health import health_json
 from discovery.api.consul.protocol import request
-from discovery.command import Put, Register, Revoke
+from discovery.command import Put, Revoke
 from discovery.core import feature_levels
-from discovery.model import Instance
 from discovery.security import tokens
 from discovery.store import Store
+from harness.api.registry import MemoryRegistry
+from harness.api.server import serving
 
 SERVICES = ["web", "my_db"]
 NODES = ["h1", "h1.example", "h 2"]
@@ -39,11 +40,6 @@ async def get(client: Any, path: str) -> Any:
 
 def cache_of(registry: Any) -> CatalogCache:
     return CatalogIndex.of(registry.waiting).cache
-
-
-async def register(registry: Any, service: str, id: object, *tags: str) -> None:
-    spec = Instance("default", service, str(id), ("10.0.0.7",), tags=tags)
-    await registry.write(Register(spec, True, None, True, 0, 0, 0))
 
 
 def uncached(registry: Any) -> dict[str, Any]:
@@ -93,7 +89,7 @@ async def random_write(rng: random.Random, client: Any, agents: list[Any], regis
     [(1, feature_levels.AGENTS, 10_000), (2, feature_levels.AGENTS, 30), (3, feature_levels.ATOMIC - 1, 10_000)],
 )
 async def test_lists_and_indexes_follow_random_writes(
-    client: Any, registry: Any, node: Any, monkeypatch: pytest.MonkeyPatch, seed: int, level: int, log_changes: int
+    client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch, seed: int, level: int, log_changes: int
 ) -> None:
     monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", log_changes)
     monkeypatch.setattr(catalog_lists, "_RESCANNED_INSTANCES_MAX", 1)
@@ -115,9 +111,9 @@ async def test_lists_and_indexes_follow_random_writes(
             last[path] = index, body
     assert CatalogIndex.of(registry.waiting).index(ABSENT_SERVICE) <= 1  # no write was taken for an edit by hand
     if not registry.store.floor:  # a restarted node finds the same indexes in its change log
-        restarted = type(registry)()
+        restarted = MemoryRegistry()
         restarted.store = Store.load(registry.store.snapshot().chunks())
-        async with node(restarted) as other:
+        async with serving(restarted) as other:
             for path, (index, _) in last.items():
                 assert int((await other.request("GET", f"/v1/{path}")).headers["X-Consul-Index"]) == index, path
 
@@ -127,11 +123,11 @@ async def test_one_change_reads_one_instance(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
     for id in range(100):
-        await register(registry, "web" if id < 50 else f"s{id}", id)
+        registry.register(str(id), service="web" if id < 50 else f"s{id}")
     await get(client, path)
     listed, read = catalog_lists.listed, []
     monkeypatch.setattr(catalog_lists, "listed", lambda *args: read.append(args[1].id) or listed(*args))
-    await register(registry, "web", 7, "changed")
+    registry.register("7", tags=("changed",))
     assert "changed" in str(await get(client, path))
     assert read == ["web:7"]
 
@@ -158,9 +154,9 @@ async def test_change_during_a_paused_read_is_not_lost(
 
 async def test_replaced_state_empties_the_cache(client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """An edge that replaces a corrupt state gets other content at the same revision."""
-    other = type(registry)()
-    await register(registry, "web", "a", "old")
-    await register(other, "web", "a", "new")
+    other = MemoryRegistry()
+    registry.register("a", tags=("old",))
+    other.register("a", tags=("new",))
     monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 1)  # so that neither log mentions the instance
     for each in (registry, other):
         await each.write(Put("filler", b""))
@@ -185,7 +181,7 @@ async def test_liveness_from_raft_is_not_cached(client: Any, registry: Any, monk
 async def test_cluster_node_has_the_address_that_each_client_called(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await register(registry, "web", "a")
+    registry.register("a")
     for address in ("192.0.2.1", "192.0.2.2"):
         monkeypatch.setattr(catalog_lists, "local_address", lambda _, address=address: address)
         assert (await get(client, "health/service/web"))[0]["Node"]["Address"] == address
@@ -194,35 +190,35 @@ async def test_cluster_node_has_the_address_that_each_client_called(
 async def test_name_with_two_labels_has_the_index_of_both(client: Any, registry: Any) -> None:
     await client.request("PUT", "/v1/agent/service/register", {"Name": "my_db", "Address": "10.0.0.7"})
     await get(client, "health/service/my_db")
-    await register(registry, "my_db", "a")
+    registry.register("a", service="my_db")
     response = await client.request("GET", "/v1/health/service/my_db")
     assert int(response.headers["X-Consul-Index"]) == registry.store.revision
 
 
 async def test_consistent_read_always_has_its_barrier(client: Any, registry: Any) -> None:
-    await register(registry, "web", "a")
+    registry.register("a")
     barriers = registry.barriers
     for _ in range(2):
         await get(client, "health/service/web?consistent")
     assert registry.barriers == barriers + 2
 
 
-async def test_cache_does_not_cross_tokens(registry: Any, node: Any) -> None:
-    await register(registry, "web", "a")
-    await register(registry, "secret", "a")
+async def test_cache_does_not_cross_tokens(registry: Any) -> None:
+    registry.register("a")
+    registry.register("a", service="secret")
     secret, token = tokens.generate("reader@n1", ("read:default/web",))
-    async with node(registry, "read") as everything:
+    async with serving(registry, "read") as everything:
         assert list(await get(everything, "catalog/services")) == ["consul", "secret", "web"]
         assert await get(everything, "health/service/secret")
         assert await get(everything, "catalog/service/secret")
         cache = cache_of(registry)
-    async with node(registry, "none", token) as narrow:
+    async with serving(registry, "none", token) as narrow:
         assert cache_of(registry) is cache
         narrow.headers = {"Authorization": f"Bearer {secret}"}
         assert list(await get(narrow, "catalog/services")) == ["consul", "web"]
         for path in ("health/service/secret", "catalog/service/secret", "health/service/secret?passing"):
             assert await get(narrow, path) == []
-    async with node(registry, "read") as everything:
+    async with serving(registry, "read") as everything:
         assert await get(everything, "health/service/secret?passing")
 
 
@@ -232,7 +228,7 @@ async def test_cache_is_bounded_in_bytes(client: Any, registry: Any, monkeypatch
     cache, counts = cache_of(registry), {"large": 40, **{f"s{number}": 2 for number in range(20)}}
     for name, count in counts.items():
         for id in range(count):
-            await register(registry, name, id, "t" * 200, f"t{id}")
+            registry.register(str(id), service=name, tags=("t" * 200, f"t{id}"))
     for name, count in [*counts.items()] * 2:
         assert len(await get(client, f"health/service/{name}?tag=t1")) == 1
         assert len(await get(client, f"health/service/{name}")) == count
@@ -249,19 +245,19 @@ async def test_cache_is_bounded_in_bytes(client: Any, registry: Any, monkeypatch
 
 async def test_removed_service_leaves_nothing_in_the_cache(client: Any, registry: Any) -> None:
     """An emptied dictionary keeps its memory, which the cache does not count."""
-    await register(registry, "web", "a")
+    registry.register("a")
     await get(client, "health/service/web")
     await client.request("DELETE", "/api/v1/namespaces/default/services/web/instances/a")
     assert (cache_of(registry)._services, cache_of(registry).instance_bytes) == ({}, 0)
 
 
 async def test_client_that_moves_between_nodes_misses_no_change_and_does_not_spin(
-    client: Any, registry: Any, node: Any, monkeypatch: pytest.MonkeyPatch
+    client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The second node lags, and sometimes loads a snapshot, so its indexes differ from those of the first."""
     monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 30)
     registry.enable_agents()
-    rng, agents, follower = random.Random(4), [await client.add_edge("e1", "192.0.2.9")], type(registry)()
+    rng, agents, follower = random.Random(4), [await client.add_edge("e1", "192.0.2.9")], MemoryRegistry()
     follower.level, blocked, differences = registry.level, [], 0
 
     async def wait_for_change(call: Any, watched: Any, index: int, *_: Any) -> bool:
@@ -273,7 +269,7 @@ async def test_client_that_moves_between_nodes_misses_no_change_and_does_not_spi
         return int(response.headers["X-Consul-Index"]), re.sub(rb'"Output":"[^"]*"', b"", response.body)
 
     monkeypatch.setattr(request, "wait_for_change", wait_for_change)
-    async with node(follower) as other:
+    async with serving(follower) as other:
         last = {path: await query(client, path) for path in PATHS}
         for _ in range(30):
             for _ in range(rng.randint(1, 4)):

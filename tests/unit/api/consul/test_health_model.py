@@ -8,7 +8,7 @@ from discovery import limits
 from discovery.api.consul.backend.catalog_plan import CatalogPlan
 from discovery.api.consul.backend.check_reaper import CheckReaper
 from discovery.api.consul.protocol import parsing
-from discovery.command import Evict, encode
+from discovery.command import Evict
 from discovery.core import feature_levels
 
 INSTANCE = "/api/v1/namespaces/default/services/m/instances/m"
@@ -48,7 +48,7 @@ class Host:
 
     def expire(self):
         leases = tuple((lease.id, lease.version, None) for lease in self.registry.store.leases())
-        self.registry._apply(encode(Evict(1, leases)))
+        self.registry.apply(Evict(1, leases))
 
     def records(self):
         return [key for key, _ in self.registry.store.keys("consul/") if "serfHealth" not in key]
@@ -156,7 +156,7 @@ async def test_removed_instance_leaves_no_records(host, registry, cause):
     registry.lead.ready = cause != "earlier version"
     if cause == "expiry":
         lease = (await host.client.request("PUT", INSTANCE, {"address": "10.0.0.7", "ttl": 5})).json["lease"]["id"]
-        registry._apply(encode(Evict(1, ((int(lease, 16), 1, None),))))
+        registry.apply(Evict(1, ((int(lease, 16), 1, None),)))
     else:
         assert (await host.client.request("DELETE", INSTANCE)).status == 204
     await host.agent("check/pass/service:m", expected=404)

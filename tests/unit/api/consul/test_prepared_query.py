@@ -9,16 +9,13 @@ import pytest
 
 from discovery.core import feature_levels
 
+ENDPOINT = {"Address": "10.0.0.7", "Port": 8080}
+
 TEMPLATE = {"Type": "name_prefix_match"}
 
 
 async def create(client: Any, **fields: Any) -> Any:
     return await client.request("POST", "/v1/query", {"Name": "near", "Service": {"Service": "web"}, **fields})
-
-
-async def register(client: Any, id: str, **fields: Any) -> None:
-    body = {"Name": "web", "ID": id, "Address": "10.0.0.7", "Port": 8080, **fields}
-    assert (await client.request("PUT", "/v1/agent/service/register", body)).status == 200
 
 
 async def execute(client: Any, query: str, extra: str = "") -> list[str]:
@@ -45,13 +42,13 @@ async def test_create_update_and_delete_query(client: Any) -> None:
 
 
 async def test_query_is_executed_by_id_and_by_name(client: Any) -> None:
-    await register(client, "web-1")
+    await client.register_consul(ID="web-1", **ENDPOINT)
     id = (await create(client)).json["ID"]
     response = await client.request("GET", f"/v1/query/{id}/execute")
     assert (response.json["Service"], response.json["Datacenter"], response.json["Failovers"]) == ("web", "dc1", 0)
     assert [check["CheckID"] for check in response.json["Nodes"][0]["Checks"]] == ["serfHealth"]
     assert await execute(client, "near") == ["web-1"]
-    await register(client, "web-2")
+    await client.register_consul(ID="web-2", **ENDPOINT)
     assert len(await execute(client, "near", "?limit=1")) == 1
     explained = (await client.request("GET", "/v1/query/near/explain")).json
     assert explained["Query"]["ID"] == id
@@ -79,8 +76,8 @@ async def test_query_filters_by_tags_meta_and_health(
         ("warning", {"Meta": {"zone": "b"}, "Tags": ["V2"]}),
         ("critical", {}),
     ):
-        await register(client, status, Check={"TTL": "20s", "Status": status}, **extra)
-    await register(client, "bare")
+        await client.register_consul(ID=status, **ENDPOINT, Check={"TTL": "20s", "Status": status}, **extra)
+    await client.register_consul(ID="bare", **ENDPOINT)
     await create(client, Service={"Service": "web", **service})
     expected = ["bare", "critical", "passing", "warning"] if ids is None else ids
     assert sorted(await execute(client, "near")) == expected
@@ -124,8 +121,8 @@ async def test_unsupported_fields_with_zero_values_are_accepted(client: Any) -> 
 
 
 async def test_template_with_longest_prefix_is_rendered(client: Any, agent_scope: None) -> None:
-    await register(client, "web-1", Tags=["v1"])
-    await register(client, "web-2", Tags=["v2"])
+    await client.register_consul(ID="web-1", **ENDPOINT, Tags=["v1"])
+    await client.register_consul(ID="web-2", **ENDPOINT, Tags=["v2"])
     template = {**TEMPLATE, "Regexp": "^geo-([^-]*)(-(.*))?$", "RemoveEmptyTags": True}
     service = {"Service": "${match(1)}", "Tags": ["${match(3)}"]}
     id = (await create(client, Name="geo-", Template=template, Service=service)).json["ID"]
@@ -190,7 +187,7 @@ async def test_query_follows_publish_not_ready(client, only_passing, expected):
     service = "/api/v1/namespaces/default/services/web"
     await client.request("PUT", service, {"publish_not_ready": True})
     for id in ("failing", "drained"):
-        await register(client, id, Check={"TTL": "10s"})
+        await client.register_consul(ID=id, **ENDPOINT, Check={"TTL": "10s"})
     await client.request("PUT", f"{service}/instances/drained/status", {"status": "draining"})
     for status in ("not_ready", "draining", "maintenance"):
         await client.request("PUT", f"{service}/instances/native-{status}", {"address": "10.0.0.8", "status": status})
@@ -200,7 +197,7 @@ async def test_query_follows_publish_not_ready(client, only_passing, expected):
 
 async def test_query_for_a_name_of_both_apis_selects_the_service_that_dns_does(client):
     await client.request("PUT", "/api/v1/namespaces/default/services/my_db/instances/a", {"address": "10.0.0.8"})
-    await register(client, "b", Name="my_db", Check={"TTL": "10s"})
+    await client.register_consul(ID="b", **ENDPOINT, Name="my_db", Check={"TTL": "10s"})
     await create(client, Service={"Service": "my_db"})
     assert await execute(client, "near") == ["my_db:a"]
     await client.request("PUT", "/v1/agent/check/pass/service:b")

@@ -10,6 +10,7 @@ from discovery.api.consul.protocol import names
 from discovery.command import PutToken
 from discovery.core import feature_levels
 from discovery.security import tokens
+from harness.api.server import serving
 
 pytestmark = [
     pytest.mark.usefixtures("level"),
@@ -27,11 +28,11 @@ LIMITS = {
 
 
 @pytest.fixture
-async def put(registry, node):
+async def put(registry):
     """Register some services with one token; return a function that sends a PUT with that token."""
     secret, token = tokens.generate("team", ("operate",))
     await registry.write(PutToken(token))
-    async with node(registry, "none", tokens.generate("operator@n1", ("operate",))[1]) as client:
+    async with serving(registry, "none", tokens.generate("operator@n1", ("operate",))[1]) as client:
 
         async def put(path, body=None, status=200):
             response = await client.request("PUT", f"/v1/{path}", body, {"Authorization": f"Bearer {secret}"})

@@ -21,6 +21,7 @@ from discovery.core import feature_levels
 from discovery.core.agents import AgentInfo, ClusterSettings, liveness_key
 from discovery.model import Instance
 from discovery.security import tokens
+from harness.api.server import serving
 
 TTL = {"TTL": "300s", "Status": "passing"}
 CLUSTER_SCOPE = ClusterSettings("cluster")
@@ -41,10 +42,10 @@ async def kill(registry: Any, name: str) -> None:
 
 
 @pytest.fixture
-async def hosts(registry: Any, node: Any) -> AsyncIterator[Any]:
+async def hosts(registry: Any) -> AsyncIterator[Any]:
     """Local clients of the node ``n1``, which has not registered yet, and of the edges ``h2`` and ``h3``."""
     registry.enable_agents()
-    async with node(registry, agent=AgentInfo("n1", "10.0.0.1")) as client:
+    async with serving(registry, agent=AgentInfo("n1", "10.0.0.1")) as client:
         for number in (2, 3):
             await start_edge(registry, f"h{number}", f"10.0.0.{number}")
         yield SimpleNamespace(n1=client, h2=client.via("h2"), h3=client.via("h3"))
@@ -62,11 +63,8 @@ async def get(client: Any, path: str) -> Any:
     return (await client.request("GET", f"/v1/{path}")).json
 
 
-async def register(client: Any, **fields: Any) -> None:
-    response = await client.request(
-        "PUT", "/v1/agent/service/register", {"Name": "web", "Port": 80, "Check": TTL, **fields}
-    )
-    assert response.status == 200, response.body
+async def add_checked(client: Any, **fields: Any) -> None:
+    await client.register_consul(**{"Port": 80, "Check": TTL, **fields})
 
 
 def ready(registry: Any, service: str = "web") -> list[str]:
@@ -84,7 +82,7 @@ async def nodes_of(client: Any, query: str = "") -> list[str]:
 
 async def test_hosts_that_share_an_id_have_one_instance_each(hosts: Any, registry: Any) -> None:
     for client in (hosts.n1, hosts.h2, hosts.h3):
-        await register(client)
+        await add_checked(client)
     assert ready(registry) == ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
     first = registry.store.instance("default", "web", "web").spec
     assert (first.node, first.inherits_address, first.local) == ("n1", True, True)
@@ -100,8 +98,8 @@ async def test_hosts_that_share_an_id_have_one_instance_each(hosts: Any, registr
 
 
 async def test_agent_endpoints_show_only_the_agents_own_entries(hosts: Any) -> None:
-    await register(hosts.h2, ID="web-a")
-    await register(hosts.h3, ID="web-b")
+    await add_checked(hosts.h2, ID="web-a")
+    await add_checked(hosts.h3, ID="web-b")
     assert await put(hosts.h3, "agent/service/maintenance/web-b?enable=true") == 200
     assert list(await get(hosts.h2, "agent/services")) == ["web-a"]
     assert list(await get(hosts.h2, "agent/checks")) == ["service:web-a"]
@@ -123,8 +121,8 @@ async def test_agent_endpoints_show_only_the_agents_own_entries(hosts: Any) -> N
     [("maintenance?enable=true", "maintenance?enable=false"), ("check/register", "check/pass/disk")],
 )
 async def test_node_check_and_maintenance_affect_one_agent(hosts: Any, registry: Any, start: str, end: str) -> None:
-    await register(hosts.h2)
-    await register(hosts.h3)
+    await add_checked(hosts.h2)
+    await add_checked(hosts.h3)
     assert await put(hosts.h2, f"agent/{start}", {"Name": "disk", "TTL": "300s"} if "check" in start else None) == 200
     assert (ready(registry), await nodes_of(hosts.n1, "?passing")) == (["10.0.0.3"], ["h3"])
     await put(hosts.h3, f"agent/{end}")
@@ -157,7 +155,7 @@ async def test_repeated_registrations_write_nothing(hosts: Any, registry: Any) -
     async def register_all() -> None:
         await start_edge(registry, "h2", "10.0.0.2")
         for client in (hosts.n1, hosts.h2, remote(hosts, "h3")):
-            await register(client)
+            await add_checked(client)
 
     await register_all()
     index = registry.index
@@ -169,8 +167,8 @@ async def test_many_hosts_register_and_remove_one_id_without_conflicts(hosts: An
     clients = [hosts.n1.via(f"e{number}") for number in range(40)]
     for number in range(len(clients)):
         await start_edge(registry, f"e{number}", f"10.1.0.{number + 1}")
-    await register(hosts.h2)
-    await register(hosts.h3)
+    await add_checked(hosts.h2)
+    await add_checked(hosts.h3)
     write, batches = registry.write, []
 
     async def write_together(command: Batch, **options: Any) -> Any:
@@ -179,7 +177,7 @@ async def test_many_hosts_register_and_remove_one_id_without_conflicts(hosts: An
         return await write(command, **options)
 
     registry.write = write_together
-    for request in (register, lambda client: put(client, "agent/service/deregister/web")):
+    for request in (add_checked, lambda client: put(client, "agent/service/deregister/web")):
         planned = asyncio.Barrier(len(clients))
         await asyncio.wait_for(asyncio.gather(*map(request, clients)), 60)  # a second attempt would wait forever
     assert max(len(batch.guards.keys) + sum(guard[1] for guard in batch.guards.prefixes) for batch in batches) < 30
@@ -192,7 +190,7 @@ async def test_many_hosts_register_and_remove_one_id_without_conflicts(hosts: An
 @pytest.mark.parametrize("id", ["web", "web-80", "unique"])
 async def test_second_deregistration_leaves_the_other_replica(hosts: Any, registry: Any, id: str) -> None:
     for client in (hosts.h2, hosts.h3):
-        await register(client, ID=id)
+        await add_checked(client, ID=id)
     assert await put(hosts.h2, f"agent/service/deregister/{id}") == 200
     for client in (hosts.h2, remote(hosts, "h2")):
         for path in ("service/deregister/", "check/pass/service:", "check/fail/service:"):
@@ -203,33 +201,33 @@ async def test_second_deregistration_leaves_the_other_replica(hosts: Any, regist
 
 async def test_id_is_not_shared_after_its_last_owner_left(hosts: Any, registry: Any) -> None:
     for client in (hosts.h2, hosts.h3):
-        await register(client, ID="unique")
+        await add_checked(client, ID="unique")
     for client in (hosts.h2, hosts.h3):
         await put(client, "agent/service/deregister/unique")
     assert not registry.store.keys(names.OWNERS)
-    await register(hosts.h2, ID="unique")
+    await add_checked(hosts.h2, ID="unique")
     assert await put(hosts.h3, "agent/check/pass/service:unique") == 200
     assert await put(hosts.h3, "agent/service/deregister/unique") == 404
     assert await put(remote(hosts, "h3"), "agent/service/deregister/unique") == 200
 
 
 async def test_check_of_a_shared_service_is_unknown_to_other_hosts(hosts: Any) -> None:
-    await register(hosts.h2, ID="unique")
-    await register(hosts.h3, ID="unique", Check=None)
+    await add_checked(hosts.h2, ID="unique")
+    await add_checked(hosts.h3, ID="unique", Check=None)
     assert await put(hosts.h3, "agent/check/pass/service:unique") == 404
 
 
 async def test_default_id_of_another_host_is_unknown(hosts: Any) -> None:
-    await register(hosts.h2)
+    await add_checked(hosts.h2)
     assert await put(hosts.h3, "agent/check/pass/service:web") == 404
     assert await put(remote(hosts, "h3", "10.0.0.2"), "agent/check/pass/service:web") == 200
 
 
 async def test_remote_client_moves_its_entry_with_instance_and_checks(hosts: Any, registry: Any) -> None:
-    await register(remote(hosts, "h2"), Check={"TTL": "300s"})
+    await add_checked(remote(hosts, "h2"), Check={"TTL": "300s"})
     assert await put(remote(hosts, "h3"), "agent/check/pass/service:web?note=fine") == 200
     before = registry.store.instance("default", "web", "web")
-    await register(remote(hosts, "h3"), Check={"TTL": "300s"})
+    await add_checked(remote(hosts, "h3"), Check={"TTL": "300s"})
     [after] = registry.store.instances("default", "web").values()
     assert (after.create_revision, after.spec.status, after.spec.node) == (before.create_revision, "ready", "h3")
     assert (await get(hosts.h3, "agent/checks"))["service:web"]["Output"] == "fine"
@@ -237,9 +235,9 @@ async def test_remote_client_moves_its_entry_with_instance_and_checks(hosts: Any
 
 
 async def test_remote_client_does_not_displace_another_hosts_entry(hosts: Any, registry: Any) -> None:
-    await register(remote(hosts, "h2"))
-    await register(hosts.h3)
-    await register(remote(hosts, "h3"), Tags=["new"])
+    await add_checked(remote(hosts, "h2"))
+    await add_checked(hosts.h3)
+    await add_checked(remote(hosts, "h3"), Tags=["new"])
     assert ready(registry) == ["10.0.0.3", "10.0.0.9"]
     assert (await get(hosts.h2, "agent/services"))["web"]["Tags"] == ["new"]
     assert await put(remote(hosts, "h3"), "agent/service/deregister/web") == 200
@@ -248,20 +246,18 @@ async def test_remote_client_does_not_displace_another_hosts_entry(hosts: Any, r
 
 async def test_agents_of_one_machine_keep_replicas_with_different_ports(hosts: Any, registry: Any) -> None:
     await start_edge(registry, "h3", "10.0.0.2")
-    await register(hosts.h2)
-    await register(hosts.h3)
+    await add_checked(hosts.h2)
+    await add_checked(hosts.h3)
     assert await nodes_of(hosts.n1) == ["h3"]
-    await register(hosts.h2, Port=81)
+    await add_checked(hosts.h2, Port=81)
     assert [await put(hosts.h2, "agent/service/deregister/web") for _ in range(2)] == [200, 404]
     assert await nodes_of(hosts.n1) == ["h3"]
 
 
-async def test_unknown_id_does_not_name_an_owner_that_the_client_may_not_read(
-    hosts: Any, registry: Any, node: Any
-) -> None:
-    await register(hosts.h2)
+async def test_unknown_id_does_not_name_an_owner_that_the_client_may_not_read(hosts: Any, registry: Any) -> None:
+    await add_checked(hosts.h2)
     secret, token = tokens.generate("other", ("register:default/db",))
-    async with node(registry, "none", token) as client:
+    async with serving(registry, "none", token) as client:
         response = await client.request(
             "PUT", "/v1/agent/service/deregister/web", headers={"Authorization": f"Bearer {secret}"}
         )
@@ -272,7 +268,7 @@ async def test_unknown_id_does_not_name_an_owner_that_the_client_may_not_read(
 
 
 async def test_agent_returns_in_a_full_store(hosts: Any, registry: Any, monkeypatch: Any) -> None:
-    await register(hosts.h2)
+    await add_checked(hosts.h2)
     await kill(registry, "h2")
     used = {usage.resource: usage.used for usage in registry.store.usage(0, registry.level)}
     monkeypatch.setattr(limits, "CONSUL_RECORDS_MAX", used["consul_records"])
@@ -282,8 +278,8 @@ async def test_agent_returns_in_a_full_store(hosts: Any, registry: Any, monkeypa
 
 
 async def test_dead_agent_takes_out_only_local_services_until_it_returns(hosts: Any, registry: Any) -> None:
-    await register(hosts.h2, Check=None)
-    await register(remote(hosts, "h2"), ID="far")
+    await add_checked(hosts.h2, Check=None)
+    await add_checked(remote(hosts, "h2"), ID="far")
     await kill(registry, "h2")
     assert ready(registry) == ["10.0.0.9"]
     checks = {
@@ -296,7 +292,7 @@ async def test_dead_agent_takes_out_only_local_services_until_it_returns(hosts: 
 
 
 async def test_node_check_of_a_dead_host_spares_remote_services(hosts: Any, registry: Any) -> None:
-    await register(remote(hosts, "h2"))
+    await add_checked(remote(hosts, "h2"))
     await put(hosts.h2, "agent/check/register", {"Name": "disk", "TTL": "300s"})
     assert ready(registry) == []
     await kill(registry, "h2")
@@ -304,7 +300,7 @@ async def test_node_check_of_a_dead_host_spares_remote_services(hosts: Any, regi
 
 
 async def test_report_through_another_agent_detaches_a_service_once(hosts: Any, registry: Any) -> None:
-    await register(hosts.h2)
+    await add_checked(hosts.h2)
     await kill(registry, "h2")
     client = remote(hosts, "h3", "10.0.0.2")
     assert (await put(client, "agent/check/pass/service:web"), ready(registry)) == (200, ["10.0.0.2"])
@@ -314,8 +310,8 @@ async def test_report_through_another_agent_detaches_a_service_once(hosts: Any, 
 
 
 async def test_removed_agent_leaves_its_node_to_remote_services(hosts: Any, registry: Any) -> None:
-    await register(hosts.h2)
-    await register(remote(hosts, "h2"), ID="far")
+    await add_checked(hosts.h2)
+    await add_checked(remote(hosts, "h2"), ID="far")
     await kill(registry, "h2")
     for name in ("h2", "h3"):
         await plan(registry, lambda catalog, name=name: catalog.remove_agent(name))
@@ -328,8 +324,8 @@ async def test_removed_agent_leaves_its_node_to_remote_services(hosts: Any, regi
 
 
 async def test_inherited_address_follows_its_node(hosts: Any, registry: Any) -> None:
-    await register(hosts.h2)
-    await register(hosts.h2, ID="fixed", Address="10.0.0.2")
+    await add_checked(hosts.h2)
+    await add_checked(hosts.h2, ID="fixed", Address="10.0.0.2")
     await start_edge(registry, "h2", "10.0.0.22")
     assert ready(registry) == ["10.0.0.2", "10.0.0.22"]
     await put(hosts.n1, "catalog/register", {"Node": "ext", "Address": "10.0.1.1", "Service": {"Service": "db"}})
@@ -347,7 +343,7 @@ async def test_service_without_any_address_is_rejected(hosts: Any) -> None:
 
 
 async def test_tagged_address_adds_the_other_family(hosts: Any, registry: Any) -> None:
-    await register(hosts.h2, TaggedAddresses={"lan_ipv6": {"Address": "fd00::7", "Port": 80}})
+    await add_checked(hosts.h2, TaggedAddresses={"lan_ipv6": {"Address": "fd00::7", "Port": 80}})
     assert ready(registry) == ["10.0.0.2", "fd00::7"]
 
 
@@ -359,7 +355,7 @@ async def test_host_name_below_the_level_of_agents_names_the_remedy(client: Any,
 
 async def test_cluster_scope_uses_the_advertised_address(hosts: Any, registry: Any) -> None:
     registry.enable_agents(CLUSTER_SCOPE)
-    await register(hosts.n1)
+    await add_checked(hosts.n1)
     [entry] = await get(hosts.h2, "health/service/web")
     assert (entry["Node"]["Node"], entry["Service"]["Address"]) == ("discovery", "10.0.0.1")
     assert await put(hosts.h2, "agent/service/deregister/web") == 200
@@ -387,28 +383,28 @@ async def test_switch_to_agent_scope_gives_the_entry_to_its_host(
 ) -> None:
     registry.enable_agents(CLUSTER_SCOPE)
     registry.level = level
-    await register(hosts.h2, ID=id)
+    await add_checked(hosts.h2, ID=id)
     created = registry.store.instance("default", "web", id).create_revision
     registry.enable_agents()
     if id == "web":
         assert await put(hosts.h3, "agent/check/pass/service:web") == 404
-    await register(hosts.h3, ID=id)
+    await add_checked(hosts.h3, ID=id)
     assert [await put(hosts.h3, f"agent/service/deregister/{id}") for _ in range(2)] == [200, 404]
     assert await put(hosts.h3, f"agent/check/pass/service:{id}") == 404
     assert await put(hosts.h2, f"agent/check/pass/service:{id}") == 200
-    await register(hosts.h2, ID=id)
+    await add_checked(hosts.h2, ID=id)
     assert await nodes_of(hosts.n1) == ["h2"]
     assert registry.store.instance("default", "web", id).create_revision == created
 
 
 async def test_switch_back_to_cluster_scope_keeps_every_replica(hosts: Any, registry: Any) -> None:
     for client in (hosts.h2, hosts.h3):
-        await register(client)
+        await add_checked(client)
     assert await put(hosts.h3, "agent/maintenance?enable=true") == 200
     registry.enable_agents(CLUSTER_SCOPE)
     assert await put(hosts.h3, "agent/maintenance?enable=false") == 200
     for client in (hosts.h3, hosts.h2) * 2:
-        await register(client)
+        await add_checked(client)
         assert ready(registry) == ["10.0.0.2", "10.0.0.3"]
     assert await put(hosts.h2, "agent/check/fail/service:web") == 200
     assert ready(registry) == ["10.0.0.3"]
@@ -430,7 +426,7 @@ async def test_random_requests_keep_indexes_and_instances_consistent(hosts: Any,
             registry.enable_agents(ClusterSettings(rng.choice(["agent", "cluster"])))
         elif choice < 0.6:
             check = {**TTL, "CheckID": rng.choice(["alive", f"service:{id}"])}
-            await register(client, ID=id, Name=rng.choice(["web", "web", "db"]), Check=check)
+            await add_checked(client, ID=id, Name=rng.choice(["web", "web", "db"]), Check=check)
         else:
             paths = [f"service/deregister/{id}", f"service/maintenance/{id}?enable=true", "check/pass/alive"]
             assert await put(client, f"agent/{rng.choice(paths)}") in (200, 404)
@@ -447,7 +443,7 @@ async def test_random_requests_keep_indexes_and_instances_consistent(hosts: Any,
 
 async def test_result_is_recorded_only_for_the_definition_that_was_run(hosts: Any, registry: Any) -> None:
     definition = {"HTTP": "http://10.0.0.2/", "Interval": "10s", "Header": {"Authorization": ["secret"]}}
-    await register(hosts.h2, Check=definition)
+    await add_checked(hosts.h2, Check=definition)
     _, check = CatalogReader(registry.store, ()).check("h2", "service:web")
 
     async def record(output: str) -> tuple[bool, str, str]:
@@ -459,21 +455,21 @@ async def test_result_is_recorded_only_for_the_definition_that_was_run(hosts: An
     _, _, index = await record("one")
     assert await record("two") == (True, "two", index)
     assert (check.agent, registry.store.instance("default", "web", "web").spec.warning) == ("h2", True)
-    await register(hosts.h2, Check={**definition, "Interval": "20s"})
+    await add_checked(hosts.h2, Check={**definition, "Interval": "20s"})
     assert (await record("three"))[:2] == (False, "two")
 
 
 async def test_script_check_is_critical_even_if_it_replaces_a_passing_check(hosts: Any, registry: Any) -> None:
-    await register(hosts.h2)
-    await register(hosts.h2, Check={"Args": ["/bin/true"], "Interval": "1s", "Status": "passing"})
+    await add_checked(hosts.h2)
+    await add_checked(hosts.h2, Check={"Args": ["/bin/true"], "Interval": "1s", "Status": "passing"})
     assert ready(registry) == []
     assert "script" in (await get(hosts.h2, "agent/checks"))["service:web"]["Output"].lower()
 
 
-async def test_datacenter_is_in_every_response_and_mesh_lists_are_empty(registry: Any, node: Any) -> None:
+async def test_datacenter_is_in_every_response_and_mesh_lists_are_empty(registry: Any) -> None:
     registry.enable_agents()
-    async with node(registry, agent=AgentInfo("n1", "10.0.0.1", datacenter="eu")) as client:
-        await register(client)
+    async with serving(registry, agent=AgentInfo("n1", "10.0.0.1", datacenter="eu")) as client:
+        await add_checked(client)
         for path in (
             "agent/services",
             "agent/service/web",
@@ -492,8 +488,8 @@ async def test_datacenter_is_in_every_response_and_mesh_lists_are_empty(registry
 
 @pytest.mark.parametrize("other", ["local", "remote"])
 async def test_remote_client_without_its_entry_leaves_the_agents_replica(hosts: Any, registry: Any, other: str) -> None:
-    await register(remote(hosts, "h2"))
-    await register(hosts.h3 if other == "local" else remote(hosts, "h3", "10.0.0.3"))
+    await add_checked(remote(hosts, "h2"))
+    await add_checked(hosts.h3 if other == "local" else remote(hosts, "h3", "10.0.0.3"))
     client = remote(hosts, "h3")
     assert await put(client, "agent/service/deregister/web") == 200
     for path in ("service/deregister/web", "check/fail/service:web", "check/pass/service:web"):
@@ -514,8 +510,8 @@ async def test_remote_client_moves_its_node_check(hosts: Any, registry: Any) -> 
 
 
 async def test_node_check_that_expires_before_its_agent_spares_remote_services(hosts: Any, registry: Any) -> None:
-    await register(hosts.h2)
-    await register(remote(hosts, "h2"), ID="far")
+    await add_checked(hosts.h2)
+    await add_checked(remote(hosts, "h2"), ID="far")
     await put(hosts.h2, "agent/check/register", {"Name": "disk", **TTL})
     key, check = CatalogReader(registry.store, ()).check("h2", "disk")
     await registry.write(Revoke(check.lease))
@@ -528,14 +524,14 @@ async def test_node_check_that_expires_before_its_agent_spares_remote_services(h
 
 async def test_repeated_registration_keeps_overridden_tags(hosts: Any) -> None:
     async def tags_after_registration(**fields: Any) -> list[str]:
-        await register(hosts.h2, **fields)
+        await add_checked(hosts.h2, **fields)
         return (await get(hosts.h2, "agent/services"))["web"]["Tags"]
 
     async def override() -> None:
         service = {"Service": "web", "Port": 80, "Tags": ["primary"], "EnableTagOverride": True}
         assert await put(hosts.n1, "catalog/register", {"Node": "h2", "Address": "10.0.0.2", "Service": service}) == 200
 
-    await register(hosts.h2, Tags=["replica"], EnableTagOverride=True)
+    await add_checked(hosts.h2, Tags=["replica"], EnableTagOverride=True)
     for _ in range(2):
         await override()
         assert await tags_after_registration(Tags=["replica"], EnableTagOverride=True) == ["primary"]
@@ -552,7 +548,7 @@ async def test_native_instance_with_a_warning_is_not_passing(hosts: Any, registr
 
 
 async def test_transaction_refuses_the_deletions_that_the_catalog_refuses(hosts: Any, registry: Any) -> None:
-    await register(hosts.n1)
+    await add_checked(hosts.n1)
     await kill(registry, "n1")
     spec = Instance("default", "db", "one", ("10.0.0.7",))
     await registry.write(Register(spec, status_given=True, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0))
@@ -566,7 +562,7 @@ async def test_transaction_refuses_the_deletions_that_the_catalog_refuses(hosts:
 
 async def test_agent_health_follows_a_cluster_wide_entry_after_the_switch(hosts: Any, registry: Any) -> None:
     registry.enable_agents(CLUSTER_SCOPE)
-    await register(hosts.h2)
+    await add_checked(hosts.h2)
     registry.enable_agents()
     for agent, status in (("h2", 200), ("h3", 404)):
         for path in ("id/web", "name/web"):
@@ -584,7 +580,7 @@ async def test_change_of_scope_advances_the_index_of_lists_that_it_changes(
 
     assert await put(hosts.n1, "kv/x") == 200
     assert (await hosts.n1.request("PUT", "/api/v1/settings", {"consul_ids": "cluster"})).status == 200
-    await register(hosts.h2)
+    await add_checked(hosts.h2)
     index, before = await read()
     assert (await hosts.n1.request("PUT", "/api/v1/settings", {"consul_ids": "agent"})).status == 200
     new_index, after = await read()
@@ -593,14 +589,14 @@ async def test_change_of_scope_advances_the_index_of_lists_that_it_changes(
 
 async def test_prepared_query_with_a_limit_selects_among_all_instances(hosts: Any) -> None:
     for client in (hosts.h2, hosts.h3):
-        await register(client)
+        await add_checked(client)
     await hosts.n1.request("POST", "/v1/query", {"Name": "q", "Service": {"Service": "web"}})
     results = [await get(hosts.n1, "query/q/execute?limit=1") for _ in range(40)]
     assert {node["Node"]["Node"] for result in results for node in result["Nodes"]} == {"h2", "h3"}
 
 
-async def test_narrow_token_neither_sees_nor_changes_other_services(hosts: Any, registry: Any, node: Any) -> None:
-    await register(hosts.h2, ID="hidden-id", Tags=["hidden-tag"])
+async def test_narrow_token_neither_sees_nor_changes_other_services(hosts: Any, registry: Any) -> None:
+    await add_checked(hosts.h2, ID="hidden-id", Tags=["hidden-tag"])
     await hosts.n1.request(
         "POST",
         "/v1/query",
@@ -624,7 +620,7 @@ async def test_narrow_token_neither_sees_nor_changes_other_services(hosts: Any, 
         ("PUT", "/api/v1/agents/h2", {"address": "10.0.0.2"}),
         ("PUT", "/api/v1/settings", {"consul_ids": "cluster"}),
     ]
-    async with node(registry, "none", token) as client:
+    async with serving(registry, "none", token) as client:
         revision = registry.store.revision
         for method, path, body in requests:
             response = await client.request(method, path, body, headers)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from discovery.command import Evict, encode
+from discovery.command import Evict
 
 
 async def create(client: Any, **fields: Any) -> str:
@@ -27,7 +27,7 @@ async def get_entry(client: Any, key: str) -> Any:
 def expire(registry: Any) -> None:
     """Expire all leases."""
     pairs = tuple((lease.id, lease.version, None) for lease in registry.store.leases())
-    registry._apply(encode(Evict(1, pairs)))
+    registry.apply(Evict(1, pairs))
 
 
 async def test_create_list_renew_and_destroy_session(client: Any, registry: Any) -> None:

@@ -14,12 +14,13 @@ from discovery.api.edge.forwarder import Link
 from discovery.api.edge.upstream import Upstream
 from discovery.core import feature_levels
 from discovery.core.agents import AgentInfo
+from harness.api.server import serving
 
 AGENT = SimpleNamespace(registered=True, refusal="")
 
 
 @pytest.fixture
-async def hosts(registry, agent_scope, client, node, monkeypatch):
+async def hosts(registry, agent_scope, client, monkeypatch):
     """Two nodes with one state, of which one is paused within each request, and a way to start edges."""
     registry.level = registry.apply_level = feature_levels.LEVEL
     monkeypatch.setattr(forwarder, "RENEWAL_ATTEMPT_S", 1.0)
@@ -32,7 +33,7 @@ async def hosts(registry, agent_scope, client, node, monkeypatch):
         return True
 
     async with contextlib.AsyncExitStack() as stack:
-        paused = await stack.enter_async_context(node(slow))
+        paused = await stack.enter_async_context(serving(slow))
         handle, handled = paused.server.app.counters.count, asyncio.Event()
         monkeypatch.setattr(type(paused.server.app.counters), "count", _notifying(handle, handled))
 
@@ -40,7 +41,7 @@ async def hosts(registry, agent_scope, client, node, monkeypatch):
             urls, replica = [f"http://127.0.0.1:{target.port}" for target in nodes], copy.copy(registry)
             replica.token_required, replica.store = False, state or registry.store
             link, agent = Link(Upstream(lambda: urls), AGENT, str, caught_up), AgentInfo("e1", "10.0.0.4", "edge")
-            return await stack.enter_async_context(node(replica, "inherit", link=link, agent=agent)), urls
+            return await stack.enter_async_context(serving(replica, "inherit", link=link, agent=agent)), urls
 
         async def resume():
             resumed.set()

@@ -13,7 +13,7 @@ from discovery.api.handlers.endpoints import FAMILIES, Owners, dual_stack_groups
 from discovery.api.handlers.envoy import ENCODING
 from discovery.api.handlers.envoy_assignment import AssignmentCache
 from discovery.api.handlers.envoy_endpoints import ResourceName
-from discovery.command import Register, SetService
+from discovery.command import SetService
 from discovery.core.selection import Position
 from discovery.dns.zone.service import ServiceView
 from discovery.model import STATUSES, Instance, InstanceRecord, Port, Service
@@ -73,7 +73,7 @@ async def test_healthy_envoy_endpoints_are_those_that_dns_publishes(registry: An
     view.configure(settings)
     specs = {spec.id: spec for spec in instances(rng)}
     for spec in specs.values():
-        await registry.write(Register(spec, True, None, True, 0, 0, 0))
+        registry.register(spec)
         view.put(spec)
     published = defaultdict(list)
     for spec in (instance.spec for instance in view.published.values()):

@@ -18,10 +18,12 @@ from discovery.api.handlers import envoy, envoy_assignment, envoy_endpoints, env
 from discovery.api.handlers.envoy_assignment import AssignmentCache, cache_of
 from discovery.api.handlers.envoy_endpoints import parse
 from discovery.api.xds import messages
-from discovery.command import Deregister, Put, PutToken, Register, SetService, SetStatus
+from discovery.command import Deregister, Put, PutToken, SetService, SetStatus
 from discovery.core.selection import Position
 from discovery.model import STATUSES, Instance, Policy, Port, Service
 from discovery.security import tokens
+from harness.api.registry import MemoryRegistry
+from harness.api.server import serving
 
 HOSTS = [*(f"10.0.0.{number}" for number in range(1, 9)), *(f"fd00::{number}" for number in range(1, 5))]
 POLICIES = [
@@ -41,7 +43,7 @@ def instance(number: int, service: str = "web", dual_stack: bool = False) -> Ins
 
 async def put(registry: Any, *specs: Instance) -> None:
     for spec in specs:
-        await registry.write(Register(spec, True, None, True, 0, 0, 0))
+        registry.register(spec)
 
 
 async def encode(cache: AssignmentCache, store: Any, name: str = "web.default", encoding: Any = envoy.ENCODING) -> Any:
@@ -128,7 +130,7 @@ async def test_concurrent_and_canceled_updates_give_a_revision_that_is_not_stale
 
 
 async def test_new_history_and_new_store_do_not_reuse_the_cache(registry: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    other = type(registry)()
+    other = MemoryRegistry()
     await put(registry, *map(instance, range(40)))
     await put(other, *(replace(instance(number), weight=7) for number in range(40)))
     first, second = [await encode(cache_of(store), store) for store in (registry.store, other.store)]
@@ -197,9 +199,9 @@ async def test_service_larger_than_the_cache_stays_in_it_under_a_few_names(
     assert cache.bytes < limits.ENVOY_CACHE_COPIES_MAX * three_names / 2
 
 
-async def test_cached_service_still_needs_permission(registry: Any, node: Any) -> None:
+async def test_cached_service_still_needs_permission(registry: Any) -> None:
     await put(registry, *map(instance, range(40)))
-    async with node(registry, "none") as client:
+    async with serving(registry, "none") as client:
         for name, status in (("web", 200), ("db", 403)):
             text, token = tokens.generate(name, (f"read:default/{name}",))
             await registry.write(PutToken(token))

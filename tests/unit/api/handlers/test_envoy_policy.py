@@ -12,7 +12,7 @@ from discovery.api.handlers import envoy_endpoints, envoy_groups, envoy_policy
 from discovery.api.handlers.envoy_assignment import AssignmentCache
 from discovery.api.handlers.envoy_plan import Kind, Role, plan
 from discovery.api.xds import messages
-from discovery.command import Deregister, Register, SetService
+from discovery.command import Deregister, SetService
 from discovery.core import selection
 from discovery.core.selection import Position, Profile
 from discovery.model import Instance, Policy, Port, Service
@@ -39,7 +39,7 @@ class Web:
     async def set(self, policy: Policy | None, *specs: Instance, **settings: Any) -> None:
         await self.registry.write(SetService(Service("default", "web", policy=policy, **settings)))
         for spec in specs:
-            await self.registry.write(Register(spec, True, None, True, 0, 0, 0))
+            self.registry.register(spec)
 
     async def assignment(self, name: str = "web.default", encoding: Any = messages.ENCODING) -> Any:
         query = envoy_endpoints.parse("name", name, "cluster.local")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from discovery.command import Put, Register
+from discovery.command import Put
 from discovery.feed import edge_frames
 from discovery.feed.frames import Splitter
 from discovery.model import Check, Checks, Instance, Port
@@ -13,10 +13,6 @@ WEB = "/api/v1/namespaces/default/services/web/instances"
 NAMED = Instance("default", "web", "db.1", ("db.example",), (Port("http", 80),))
 TCP = Check("tcp", 80)
 CHECKED = Instance("default", "web", "a", ("10.0.0.1",), checks=Checks("e1", (TCP, Check("https", 443, path="/"))))
-
-
-async def register(registry, spec):
-    await registry.write(Register(spec, True, None, True, 0, 0, 0))
 
 
 @pytest.mark.parametrize("body", [{"address": "DB.Example."}, {"addresses": ["db.example"]}])
@@ -54,15 +50,15 @@ async def test_omitted_address_is_that_of_the_clients_host(client, registry, sou
 
 
 async def test_warning_and_node_appear_only_when_set(client, registry):
-    await register(registry, NAMED)
-    await register(registry, Instance("default", "web", "x", ("10.0.0.1",), node="e1", warning=True))
+    registry.register(NAMED)
+    registry.register(Instance("default", "web", "x", ("10.0.0.1",), node="e1", warning=True))
     items = (await client.request("GET", WEB)).json["instances"]
     assert [(item.get("node", ""), item.get("warning", "")) for item in items] == [("", ""), ("e1", True)]
 
 
 async def test_prometheus_gets_the_host_name_and_envoy_omits_it(client, registry):
-    await register(registry, NAMED)
-    await register(registry, Instance("default", "web", "x", ("10.0.0.1",), NAMED.ports, priority=5))
+    registry.register(NAMED)
+    registry.register(Instance("default", "web", "x", ("10.0.0.1",), NAMED.ports, priority=5))
     targets = (await client.request("GET", "/api/v1/sd/prometheus")).json
     assert [group["targets"] for group in targets] == [["db.example:80"], ["10.0.0.1:80"]]
     response = await client.request("POST", "/v3/discovery:endpoints", {"resource_names": ["web.default"]})
@@ -72,8 +68,8 @@ async def test_prometheus_gets_the_host_name_and_envoy_omits_it(client, registry
 
 @pytest.mark.parametrize("headers", [{}, {edge_frames.LEVEL_HEADER: "7"}, {edge_frames.LEVEL_HEADER: "8"}])
 async def test_feed_is_downgraded_for_an_older_edge(client, registry, headers):
-    await register(registry, NAMED)
-    await register(registry, CHECKED)
+    registry.register(NAMED)
+    registry.register(CHECKED)
     for other in ({}, {edge_frames.LEVEL_HEADER: "8"}):  # edges of both kinds must not share a file
         await client.request("GET", "/api/v1/feed", headers=other)
     state = edge_frames.unpack([(await client.request("GET", "/api/v1/feed", headers=headers)).body])

@@ -10,6 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from discovery import limits
 from discovery.api.schema import views
 from discovery.core import feature_levels
+from harness.api.registry import ReadinessProblem
 
 WEB = "/api/v1/namespaces/default/services/web"
 
@@ -128,16 +129,16 @@ async def test_resolve_uses_the_requester_or_the_client_parameter(
         assert client.server.app.resolver.client == client_ip
 
 
-async def test_healthz_succeeds_while_not_ready(client: Any, registry: Any, missing: Any) -> None:
-    registry.unready = [missing("leader", "no leader is known", ("writes",))]
+async def test_healthz_succeeds_while_not_ready(client: Any, registry: Any) -> None:
+    registry.unready = [ReadinessProblem("leader", "no leader is known", ("writes",))]
     response = await client.request("GET", "/healthz?from=docker")
     assert (response.status, response.json) == (200, {"status": "ok"})
 
 
 @pytest.mark.parametrize(("query", "status"), [("", 503), ("?for=writes", 503), ("?for=dns", 200), ("?for=reads", 200)])
-async def test_readyz_names_the_problems(client: Any, registry: Any, missing: Any, query: str, status: int) -> None:
+async def test_readyz_names_the_problems(client: Any, registry: Any, query: str, status: int) -> None:
     assert (await client.request("GET", f"/readyz{query}")).status == 200
-    registry.unready = [missing("leader", "no leader is known", ("writes",))]
+    registry.unready = [ReadinessProblem("leader", "no leader is known", ("writes",))]
     response = await client.request("GET", f"/readyz{query}")
     assert response.status == status
     if status == 503:

@@ -14,6 +14,8 @@ from discovery.api.handlers import instances, registrations
 from discovery.command import Grant, PutToken
 from discovery.errors import NotApplied, OutcomeUnknown, Overloaded, RegistryError
 from discovery.security import tokens
+from harness.api.registry import MemoryRegistry
+from harness.api.server import serving
 
 PATH = "/api/v1/registrations"
 SHARED = "00000000000000aa"
@@ -67,14 +69,14 @@ def fail_after(registry: Any, count: int, error: RegistryError) -> list[Any]:
 
 
 async def test_items_have_the_results_and_effects_of_single_requests(
-    registry: Any, node: Any, monkeypatch: pytest.MonkeyPatch
+    registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    rng, twin, seen = random.Random(1), type(registry)(), set()
+    rng, twin, seen = random.Random(1), MemoryRegistry(), set()
     headers = []
     for target in (registry, twin):
         await target.write(Grant(int(SHARED, 16), 30_000))
         headers.append(await bearer(target, "web", "register:default/web", "register:default/api"))
-    async with node(registry, "none") as bulk, node(twin, "none") as single:
+    async with serving(registry, "none") as bulk, serving(twin, "none") as single:
         for number in range(1, 150):
             monkeypatch.setattr(instances, "new_lease_id", lambda number=number: 1000 + number)
             query = rng.choice([{}, {}, {"if_revision": 0}, {"if_revision": 999}, {"lease": SHARED}])
@@ -142,10 +144,10 @@ async def test_item_has_the_size_limit_of_a_single_request(client: Any) -> None:
 
 
 async def test_denials_are_logged_and_foreign_leases_cannot_be_joined(
-    registry: Any, node: Any, caplog: pytest.LogCaptureFixture
+    registry: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     web, db = [await bearer(registry, name, f"register:default/{name}") for name in ("web", "db")]
-    async with node(registry, "read") as client:
+    async with serving(registry, "read") as client:
         assert (await post(client, [item("a")])).status == 401
         lease = (await post(client, [item("a", "db")], db)).json["results"][0]["instance"]["lease"]["id"]
         joining = [item(id, body={"lease": lease}) for id in "xyz"]
@@ -157,11 +159,9 @@ async def test_denials_are_logged_and_foreign_leases_cannot_be_joined(
     assert registry.store.instance("default", "db", "b") is None
 
 
-async def test_denial_of_a_huge_name_is_logged_briefly(
-    registry: Any, node: Any, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_denial_of_a_huge_name_is_logged_briefly(registry: Any, caplog: pytest.LogCaptureFixture) -> None:
     web = await bearer(registry, "web", "register:default/web")
-    async with node(registry, "none") as client:
+    async with serving(registry, "none") as client:
         with caplog.at_level(logging.INFO, "discovery.audit"):
             assert statuses(await post(client, [item("a", "x" * 100_000)], web)) == [403]
     assert 0 < max(map(len, caplog.messages)) < 2_000
@@ -192,9 +192,9 @@ async def test_repetition_with_an_idempotency_key_applies_only_the_missing_items
     assert second.revision == first.revision + 1
 
 
-async def test_idempotency_key_cannot_be_reused_and_belongs_to_its_token(registry: Any, node: Any) -> None:
+async def test_idempotency_key_cannot_be_reused_and_belongs_to_its_token(registry: Any) -> None:
     one, other = [await bearer(registry, name, "register") | {"Idempotency-Key": "k"} for name in ("one", "other")]
-    async with node(registry, "none") as client:
+    async with serving(registry, "none") as client:
         assert statuses(await post(client, [item("a")], one)) == [201]
         assert (await post(client, [item("a"), item("b")], one)).status == 422
         assert (await client.request("PUT", "/api/v1/kv/x", b"", one)).status == 422

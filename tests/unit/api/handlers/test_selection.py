@@ -12,16 +12,13 @@ from discovery import limits
 from discovery.api.handlers import selection
 from discovery.api.http import read_budget
 from discovery.api.request import candidate_cache
-from discovery.command import Deregister, Register, SetService
+from discovery.command import Deregister, SetService
 from discovery.core.agents import AgentInfo
-from discovery.model import Instance, Policy, Port, Service
+from discovery.model import Policy, Port, Service
+from harness.api.server import serving
 
 SELECTION = "/api/v1/namespaces/default/services/web/selection"
 CANARY = (("v1", 9_000), ("v2", 1_000))
-
-
-async def register(registry: Any, id: str, **fields: Any) -> None:
-    await registry.write(Register(Instance("default", "web", id, ("10.0.0.7",), **fields), True, None, True, 0, 0, 0))
 
 
 async def configure(registry: Any, publish_not_ready: bool = False, **rules: Any) -> None:
@@ -56,17 +53,17 @@ async def test_unknown_service_has_no_groups(client: Any) -> None:
 
 async def test_candidates_are_the_published_instances(client: Any, registry: Any) -> None:
     for status in ("ready", "not_ready", "draining", "maintenance"):
-        await register(registry, status, status=status)
+        registry.register(status, status=status)
     assert await groups(client) == [(None, 100, None, ["ready"])]
     await configure(registry, publish_not_ready=True)
     assert await groups(client) == [(None, 100, None, ["not_ready", "ready"])]
 
 
 async def test_filters_apply_before_the_split(client: Any, registry: Any) -> None:
-    await register(registry, "a", tags=("v1", "eu"), ports=(Port("http", 80),))
-    await register(registry, "b", tags=("v1",), meta=(("rack", "7"),))
-    await register(registry, "c", tags=("v2", "eu"), ports=(Port("grpc", 90),))
-    await register(registry, "d")
+    registry.register("a", tags=("v1", "eu"), ports=(Port("http", 80),))
+    registry.register("b", tags=("v1",), meta=(("rack", "7"),))
+    registry.register("c", tags=("v2", "eu"), ports=(Port("grpc", 90),))
+    registry.register("d")
     await configure(registry, split=CANARY)
     assert await groups(client) == [("v1", 90, None, ["a", "b"]), ("v2", 10, None, ["c"])]
     assert await groups(client, "?tag=eu") == [("v1", 90, None, ["a"]), ("v2", 10, None, ["c"])]
@@ -78,12 +75,12 @@ async def test_filters_apply_before_the_split(client: Any, registry: Any) -> Non
     assert steps == [{"rule": "split", "detail": "Traffic goes 90% to v1, 10% to v2."}]
 
 
-async def test_position_is_the_agents_unless_the_query_has_one(node: Any, registry: Any) -> None:
-    await register(registry, "a", host="n1", locality="eu/a")
-    await register(registry, "b", host="n2", locality="eu/b")
-    await register(registry, "c", host="n3", locality="us/a")
+async def test_position_is_the_agents_unless_the_query_has_one(registry: Any) -> None:
+    registry.register("a", host="n1", locality="eu/a")
+    registry.register("b", host="n2", locality="eu/b")
+    registry.register("c", host="n3", locality="us/a")
     await configure(registry, prefer=("host", "zone", "region"))
-    async with node(registry, agent=agent("n1", "eu/a")) as client:
+    async with serving(registry, agent=agent("n1", "eu/a")) as client:
         assert await groups(client) == [(None, 100, "host", ["a"])]
         assert await groups(client, "?host=n3") == [(None, 100, "host", ["c"])]
         assert await groups(client, "?locality=EU/b") == [(None, 100, "zone", ["b"])]
@@ -97,19 +94,19 @@ async def test_invalid_parameter_is_rejected_before_blocking(client: Any, query:
     assert (response.status, response.errors[0][0]) == (400, query.partition("=")[0])
 
 
-async def test_etag_matches_only_at_the_same_position(node: Any, registry: Any) -> None:
-    await register(registry, "a")
-    async with node(registry, agent=agent("n1", "eu/a")) as client:
+async def test_etag_matches_only_at_the_same_position(registry: Any) -> None:
+    registry.register("a")
+    async with serving(registry, agent=agent("n1", "eu/a")) as client:
         headers = {"If-None-Match": (await client.request("GET", SELECTION)).headers["ETag"]}
         assert (await client.request("GET", SELECTION, headers=headers)).status == 304
     for other in (agent("n2", "eu/a"), agent("n1", "eu/b")):
-        async with node(registry, agent=other) as client:
+        async with serving(registry, agent=other) as client:
             assert (await client.request("GET", SELECTION, headers=headers)).status == 200
 
 
 async def test_policy_change_ends_a_blocking_query(client: Any, registry: Any) -> None:
-    await register(registry, "a", tags=("v1",))
-    await register(registry, "b", tags=("v2",))
+    registry.register("a", tags=("v1",))
+    registry.register("b", tags=("v2",))
     blocked = asyncio.create_task(groups(client, f"?index={registry.store.revision}&wait=1m"))
     while not client.server.app.long_polls.count:
         assert not blocked.done()
@@ -119,11 +116,11 @@ async def test_policy_change_ends_a_blocking_query(client: Any, registry: Any) -
 
 
 async def test_outcomes_are_those_of_the_named_candidates(client: Any, registry: Any) -> None:
-    await register(registry, "a", tags=("v1",), weight=2)
-    await register(registry, "b", tags=("v1",))
-    await register(registry, "c", tags=("v2",), status="draining")
-    await register(registry, "d", tags=("v2",))
-    await register(registry, "e")
+    registry.register("a", tags=("v1",), weight=2)
+    registry.register("b", tags=("v1",))
+    registry.register("c", tags=("v2",), status="draining")
+    registry.register("d", tags=("v2",))
+    registry.register("e")
     await configure(registry, split=CANARY, use_weight=True)
     found = (await client.request("GET", f"{SELECTION}?limit=1&id=e,b,c,zz")).json["outcomes"]
     assert [(each["id"], each["tags"], each["percent"], each["rule"]) for each in found] == [
@@ -134,7 +131,7 @@ async def test_outcomes_are_those_of_the_named_candidates(client: Any, registry:
 
 async def test_each_group_has_its_own_page(client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     for id in "abcd":
-        await register(registry, id, tags=("v2" if id == "d" else "v1",))
+        registry.register(id, tags=("v2" if id == "d" else "v1",))
     await configure(registry, split=CANARY)
     first, second = (await client.request("GET", f"{SELECTION}?limit=2")).json["groups"]
     assert (first["size"], len(first["instances"]), first["next"]) == (3, 2, "b")
@@ -146,7 +143,7 @@ async def test_each_group_has_its_own_page(client: Any, registry: Any, monkeypat
 
 async def test_large_service_is_scanned_in_slices(client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     for number in range(1_000):
-        await register(registry, f"web-{number}", priority=1_000 - number)
+        registry.register(f"web-{number}", priority=1_000 - number)
     await configure(registry, use_priority=True)
     profile, counts = selection.selection.profile, [0]
 
@@ -162,7 +159,7 @@ async def test_large_service_is_scanned_in_slices(client: Any, registry: Any, mo
     assert await groups(client) == [(None, 100, None, ["web-999"])]
     assert sum(counts) == 1_000
     assert max(counts) <= selection.SLICE
-    await register(registry, "web-5", priority=0)
+    registry.register("web-5", priority=0)
     assert await groups(client) == await groups(client, "?limit=1") == [(None, 100, None, ["web-5"])]
     assert sum(counts) == 1_001, "later requests read only the changed instance"
 
@@ -184,7 +181,7 @@ async def test_cached_candidates_equal_a_new_scan(
             await configure(registry, step == 100, prefer=("zone",), use_weight=True, split=CANARY if step else ())
         fields = {"tags": (draw(["v1", "v2"]),), "locality": draw(["eu/a", "eu/b"]), "weight": draw([0, 1, 5])}
         fields |= {"ports": (Port("http", draw([80, 81])),), "meta": (("k", draw("12")),)}
-        await register(registry, draw("abcdef"), status=draw(["ready", "ready", "not_ready"]), **fields)
+        registry.register(draw("abcdef"), status=draw(["ready", "ready", "not_ready"]), **fields)
         if step % 3 == 0:
             await registry.write(Deregister("default", "web", draw("abcdef"), 0))
         query = draw(["limit=2", "tag=v1", "locality=eu/a", "port=80", "meta=k=1"])
@@ -193,10 +190,10 @@ async def test_cached_candidates_equal_a_new_scan(
 
 
 @pytest.mark.parametrize("query", ["", "?limit=5"], ids=["cached", "paged"])
-async def test_list_has_settings_and_position_only_under_a_policy(node: Any, registry: Any, query: str) -> None:
-    await register(registry, "a")
+async def test_list_has_settings_and_position_only_under_a_policy(registry: Any, query: str) -> None:
+    registry.register("a")
     path = SELECTION.replace("selection", "instances") + query
-    async with node(registry, agent=agent("n7", "eu/a")) as client:
+    async with serving(registry, agent=agent("n7", "eu/a")) as client:
         for split in ({}, {"100%b": 100}, {"100%b": 100}, {}):
             await client.request("PUT", SELECTION.removesuffix("/selection"), {"split": split, "dns_ttl": 1})
             response = await client.request("GET", path)

@@ -12,6 +12,7 @@ from discovery.command import PutToken, SetService
 from discovery.core import feature_levels
 from discovery.model import Service
 from discovery.security import tokens
+from harness.api.server import serving
 
 SERVICES = "/api/v1/namespaces/default/services"
 WEB, DB = f"{SERVICES}/web", f"{SERVICES}/db"
@@ -180,10 +181,10 @@ class Team:
 
 
 @pytest.fixture
-async def team(registry: Any, node: Any) -> AsyncIterator[Team]:
+async def team(registry: Any) -> AsyncIterator[Team]:
     text, token = tokens.generate("team", ("operate:default/web", "operate:alias:*.team.corp.internal"))
     await registry.write(PutToken(token))
-    async with node(registry, "none") as client:
+    async with serving(registry, "none") as client:
         yield Team(client, text)
 
 

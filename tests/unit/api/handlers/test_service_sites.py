@@ -6,24 +6,15 @@ from typing import Any
 
 import pytest
 
-from discovery.command import Register
-from discovery.model import Instance
-
 SITES = "/api/v1/namespaces/default/services/web/sites"
 WATCH = "?namespace=default&service=web&sites=true"
 STALE = "/api/v1/kv/sync/cluster/east/stale"
 
 
-async def register(registry: Any, namespace: str, service: str = "web", **fields: Any) -> None:
-    await registry.write(
-        Register(Instance(namespace, service, "a", ("10.0.0.7",), **fields), True, None, True, 0, 0, 0)
-    )
-
-
 async def test_sites_are_listed_with_counts_and_stale_marks(client: Any, registry: Any) -> None:
-    await register(registry, "default@west", status="not_ready")
-    await register(registry, "default@east")
-    await register(registry, "default@north", "db")
+    registry.register("a", namespace="default@west", status="not_ready")
+    registry.register("a", namespace="default@east")
+    registry.register("a", namespace="default@north", service="db")
     await client.request("PUT", STALE, b"{}")
     assert (await client.request("GET", SITES)).json["sites"] == [
         {"site": "east", "instances": 1, "ready": 1, "stale": True},
@@ -32,17 +23,17 @@ async def test_sites_are_listed_with_counts_and_stale_marks(client: Any, registr
 
 
 async def test_watch_has_the_mirrors_and_stale_marks_but_no_key(client: Any, registry: Any) -> None:
-    await register(registry, "default@east")
+    registry.register("a", namespace="default@east")
     await client.request("PUT", STALE, b"secret")
     async with client.watch(WATCH) as watch:
         instance, mark, _ = await watch.take(3)
         assert instance["namespace"] == "default@east"
         assert mark == {"kind": "put", "revision": 2, "resource": "site", "site": "east", "stale": True}
-        await register(registry, "other@east")
-        await register(registry, "default@east", "db")
+        registry.register("a", namespace="other@east")
+        registry.register("a", namespace="default@east", service="db")
         await client.request("PUT", "/api/v1/kv/sync/consul/east/stale", b"{}")
         await client.request("DELETE", STALE)
-        await register(registry, "default")
+        registry.register("a", namespace="default")
         changes = await watch.take(2)
         assert (changes[0]["stale"], changes[1]["namespace"]) == (False, "default")
     async with client.watch(f"{WATCH}&since=2") as watch:
@@ -63,8 +54,8 @@ async def test_sites_need_a_local_service(client: Any, path: str) -> None:
 
 
 async def test_site_name_may_start_with_an_underscore(client: Any, registry: Any) -> None:
-    await register(registry, "default@_lab")
-    await register(registry, "default@east")
+    registry.register("a", namespace="default@_lab")
+    registry.register("a", namespace="default@east")
     await client.request("PUT", STALE.replace("east", "_lab"), b"{}")
     events = (await client.request("GET", "/api/v1/events?site=_Lab")).json["events"]
     assert [event["namespace"] for event in events] == ["default@_lab"]

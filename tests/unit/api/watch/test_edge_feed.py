@@ -25,6 +25,8 @@ from discovery.model import Token
 from discovery.security import tokens
 from discovery.store import Store
 from discovery.store.recovery import with_new_history
+from harness.api.registry import MemoryRegistry
+from harness.api.server import serving
 from harness.waiting import until
 
 INSTANCE = "/api/v1/namespaces/default/services/web/instances/web-0"
@@ -116,12 +118,12 @@ async def test_edge_receives_tokens_although_they_have_no_revision(registry, cli
         await until(lambda: edge.replica.store.token("second"))
 
 
-async def test_edge_resumes_at_another_node_and_never_takes_an_older_state(registry, node) -> None:
+async def test_edge_resumes_at_another_node_and_never_takes_an_older_state(registry) -> None:
     await registry.write(Put("old", b""))
-    behind = type(registry)()
+    behind = MemoryRegistry()
     behind.store = copy(registry)
     await registry.write(Put("new", b""))
-    async with node(registry) as good, node(behind) as bad, following(bad, good, store=copy(registry)) as edge:
+    async with serving(registry) as good, serving(behind) as bad, following(bad, good, store=copy(registry)) as edge:
         await until(lambda: edge.follower.following)
         await registry.write(Put("newest", b""))
         await until(lambda: edge.knows("newest"))
@@ -130,13 +132,13 @@ async def test_edge_resumes_at_another_node_and_never_takes_an_older_state(regis
 
 
 @pytest.mark.parametrize("stale", [False, True])
-async def test_edge_accepts_a_new_history_only_from_a_node_with_a_leader(registry, node, stale: bool) -> None:
-    other = type(registry)()
+async def test_edge_accepts_a_new_history_only_from_a_node_with_a_leader(registry, stale: bool) -> None:
+    other = MemoryRegistry()
     other.store = Store()
-    other._apply(encode(StartHistory("h2")))
+    other.apply(StartHistory("h2"))
     other.stale_ms = 60_000 * stale
     await other.write(Put("restored", b""))
-    async with node(other) as client, following(client, store=copy(registry), accept_history="h2") as edge:
+    async with serving(other) as client, following(client, store=copy(registry), accept_history="h2") as edge:
         if stale:
             await until(lambda: client.server.requests_count >= 4)
         else:
@@ -144,27 +146,27 @@ async def test_edge_accepts_a_new_history_only_from_a_node_with_a_leader(registr
         assert edge.replica.store.history == ("h1" if stale else "h2")
 
 
-async def test_edge_does_not_take_the_previous_history_of_a_node_that_is_catching_up(registry, node) -> None:
+async def test_edge_does_not_take_the_previous_history_of_a_node_that_is_catching_up(registry) -> None:
     """Taking it would mark the cluster's current history as replaced, and the edge would then always reject that."""
-    lagging = type(registry)()
+    lagging = MemoryRegistry()
     lagging.store = with_new_history(copy(registry), "h0", 0)  # as after an earlier restore
 
     async def catch_up() -> None:
         lagging.store = copy(registry)
 
     lagging.barrier = catch_up
-    async with node(lagging) as client, following(client, store=copy(registry)) as edge:
+    async with serving(lagging) as client, following(client, store=copy(registry)) as edge:
         await until(lambda: edge.follower.following)
         assert (edge.replica.store.history, edge.follower.snapshots) == ("h1", 0)
 
 
 @pytest.mark.parametrize("closed", [False, True])
-async def test_unrelated_cluster_changes_neither_state_nor_access(registry, node, closed: bool) -> None:
-    other = type(registry)()
+async def test_unrelated_cluster_changes_neither_state_nor_access(registry, closed: bool) -> None:
+    other = MemoryRegistry()
     other.store = Store()
-    other._apply(encode(StartHistory("h3")))
+    other.apply(StartHistory("h3"))
     async with (
-        node(other, "operate" if closed else "none") as client,
+        serving(other, "operate" if closed else "none") as client,
         following(client, store=copy(registry), accept_history="h2") as edge,
     ):
         edge.replica.token_required = closed
@@ -172,10 +174,10 @@ async def test_unrelated_cluster_changes_neither_state_nor_access(registry, node
         assert (edge.replica.store.history, edge.replica.token_required) == ("h1", closed)
 
 
-async def test_closing_a_cluster_closes_a_chain_of_edges(registry, node) -> None:
+async def test_closing_a_cluster_closes_a_chain_of_edges(registry) -> None:
     first = Replica("e0", FeedHub())
     first.install(copy(registry))
-    async with node(first, "inherit") as client, following(client) as second:
+    async with serving(first, "inherit") as client, following(client) as second:
         await until(lambda: second.follower.following)
         assert not second.replica.token_required
         first.token_required = True
@@ -192,10 +194,10 @@ async def test_edge_reloads_the_state_after_compaction(registry, client, monkeyp
         assert edge.follower.snapshots == 1
 
 
-async def test_edge_leaves_a_leaderless_node_and_reports_its_staleness(registry, node) -> None:
-    leaderless = type(registry)()
+async def test_edge_leaves_a_leaderless_node_and_reports_its_staleness(registry) -> None:
+    leaderless = MemoryRegistry()
     leaderless.store, leaderless.stale_ms = copy(registry), 60_000
-    async with node(registry) as good, node(leaderless) as bad:
+    async with serving(registry) as good, serving(leaderless) as bad:
         async with following(bad, good) as edge:
             await until(lambda: edge.follower.following and edge.follower.url.endswith(str(good.port)))
             await until(lambda: not edge.replica.stale)
@@ -213,12 +215,12 @@ async def test_edge_rejects_a_cluster_with_another_zone(client) -> None:
             await asyncio.wait_for(edge.task, 30)
 
 
-async def test_edge_rereads_its_token_file(registry, node, tmp_path) -> None:
+async def test_edge_rereads_its_token_file(registry, tmp_path) -> None:
     text, token = tokens.generate("edges", ("read",))
     await registry.write(PutToken(token))
     file = tmp_path / "token"
     file.write_text("edges.wrong\n")
-    async with node(registry, "none") as client, following(client, token_file=str(file)) as edge:
+    async with serving(registry, "none") as client, following(client, token_file=str(file)) as edge:
         await until(lambda: client.server.requests_count >= 2)
         assert not edge.follower.following
         file.write_text(text + "\n")
@@ -244,10 +246,10 @@ async def test_edge_skips_a_server_that_is_not_a_node(registry, client, headers:
             await until(lambda: edge.follower.following)
 
 
-async def test_new_token_is_accepted_by_an_edge_at_once(registry, client, node) -> None:
+async def test_new_token_is_accepted_by_an_edge_at_once(registry, client) -> None:
     async with following(client) as edge:
         await until(lambda: edge.follower.following)
-        async with node(edge.replica, "none") as own:
+        async with serving(edge.replica, "none") as own:
             for number in range(3):
                 text, token = tokens.generate(f"one{number}", ("read",))
                 await registry.write(PutToken(token))
@@ -311,11 +313,11 @@ async def test_last_frame_has_the_reason(registry, client) -> None:
 # Redirects
 
 
-async def test_edge_serves_reads_and_forwards_writes(registry, client, node) -> None:
+async def test_edge_serves_reads_and_forwards_writes(registry, client) -> None:
     await registry.write(Put("a", b"1"))
     async with following(client) as edge:
         await until(lambda: edge.follower.following)
-        async with node(edge.replica, elsewhere=lambda: edge.follower.url) as own:
+        async with serving(edge.replica, elsewhere=lambda: edge.follower.url) as own:
             assert (await own.request("GET", "/api/v1/kv/a")).body == b"1"
             await registry.write(Put("a", b"2"))
             assert (await own.request("GET", "/api/v1/kv/a?consistency=strong")).body == b"2"

@@ -10,7 +10,7 @@ from envoy.config.route.v3.route_pb2 import RouteConfiguration
 
 from discovery.api.xds.messages import CLUSTER, ROUTES
 from discovery.api.xds.routes import Destination, RouteTable
-from discovery.command import DeleteService, StartHistory, encode
+from discovery.command import DeleteService, StartHistory
 from discovery.model import Port
 from discovery.store import Store
 
@@ -122,7 +122,7 @@ async def test_routes_are_rebuilt_for_a_replaced_store(xds: Any, registry: Any, 
     routes = Routes(await xds.envoy())
     await routes.next()
     registry.store = Store()
-    registry._apply(encode(StartHistory("h2")))
+    registry.apply(StartHistory("h2"))
     registry.waiting.replaced()
     assert await routes.next() == {}
     await services.put("db", "a")

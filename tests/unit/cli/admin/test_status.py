@@ -22,7 +22,7 @@ Cli = Callable[..., Result]
 
 
 @pytest.fixture
-def cluster(server: http_server.Server, second_server: http_server.Server) -> dict[str, Any]:
+def cluster_status(server: http_server.Server, second_server: http_server.Server) -> dict[str, Any]:
     """Return the cluster status that both fake nodes report. The third node is down."""
     urls = {"n1": "http://192.0.2.1:8500", "n2": second_server.url, "n3": "http://127.0.0.1:1"}
     members = [
@@ -43,21 +43,23 @@ def cluster(server: http_server.Server, second_server: http_server.Server) -> di
     }  # fmt: skip
 
 
-def queue_probe(server: http_server.Server, cluster: dict[str, Any], *ready: Any, first: bool = False) -> None:
+def queue_probe(server: http_server.Server, cluster_status: dict[str, Any], *ready: Any, first: bool = False) -> None:
     """Queue the responses to a probe. ``ready`` is the status and body of ``/readyz``.
 
     ``first`` adds the initial request for the cluster status.
     """
     date = {"Date": formatdate()}
-    server.respond_with(*[(200, cluster)] * first, (*(ready or (200, {})), date), (200, cluster), (200, METRICS))
+    server.respond_with(
+        *[(200, cluster_status)] * first, (*(ready or (200, {})), date), (200, cluster_status), (200, METRICS)
+    )
 
 
 def test_status_probes_every_node_and_prints_remedies(
-    cli: Cli, server: http_server.Server, second_server: http_server.Server, cluster: dict[str, Any]
+    cli: Cli, server: http_server.Server, second_server: http_server.Server, cluster_status: dict[str, Any]
 ) -> None:
-    queue_probe(server, cluster, first=True)
+    queue_probe(server, cluster_status, first=True)
     errors = [{"field": "dns_workers", "rule": "worker 1 is behind"}]
-    queue_probe(second_server, cluster | {"node": "n2"}, 503, {"detail": "not ready", "errors": errors})
+    queue_probe(second_server, cluster_status | {"node": "n2"}, 503, {"detail": "not ready", "errors": errors})
     result = cli("status")
     assert result.exit_code == 1, result.output
     assert "n1    follower  yes    44" in result.stdout
@@ -69,12 +71,12 @@ def test_status_probes_every_node_and_prints_remedies(
 
 
 def test_api_on_another_hosts_loopback_is_only_advice(
-    cli: Cli, server: http_server.Server, second_server: http_server.Server, cluster: dict[str, Any]
+    cli: Cli, server: http_server.Server, second_server: http_server.Server, cluster_status: dict[str, Any]
 ) -> None:
     """The same loopback URL reaches a different node on this host."""
-    del cluster["members"][2]
-    queue_probe(server, cluster, first=True)
-    queue_probe(second_server, cluster)
+    del cluster_status["members"][2]
+    queue_probe(server, cluster_status, first=True)
+    queue_probe(second_server, cluster_status)
     result = cli("status")
     assert result.exit_code == 0, result.output
     assert (
@@ -84,9 +86,9 @@ def test_api_on_another_hosts_loopback_is_only_advice(
 
 
 def test_status_json_has_the_findings_and_the_cluster(
-    cli: Cli, server: http_server.Server, cluster: dict[str, Any]
+    cli: Cli, server: http_server.Server, cluster_status: dict[str, Any]
 ) -> None:
-    alone = cluster | {"leader": "n1", "members": cluster["members"][:1]}
+    alone = cluster_status | {"leader": "n1", "members": cluster_status["members"][:1]}
     queue_probe(server, alone, first=True)
     result = cli("status", "--json")
     report = json.loads(result.stdout)
@@ -99,11 +101,11 @@ def test_status_json_has_the_findings_and_the_cluster(
 
 @pytest.mark.parametrize("ready", [True, False])
 def test_status_of_an_edge_includes_the_edge(
-    cli: Cli, server: http_server.Server, second_server: http_server.Server, cluster: dict[str, Any], ready: bool
+    cli: Cli, server: http_server.Server, second_server: http_server.Server, cluster_status: dict[str, Any], ready: bool
 ) -> None:
-    edge_view = cluster | {"node": "e1", "members": cluster["members"][1:2]}
+    edge_view = cluster_status | {"node": "e1", "members": cluster_status["members"][1:2]}
     problem = {"detail": "not ready", "errors": [{"field": "nodes", "rule": "it follows none"}]}
-    queue_probe(second_server, cluster | {"node": "n2"})
+    queue_probe(second_server, cluster_status | {"node": "n2"})
     queue_probe(server, edge_view, *((200, {}) if ready else (503, problem)), first=True)
     result = cli("status", "--json")
     assert result.exit_code == (not ready), result.output
@@ -112,21 +114,26 @@ def test_status_of_an_edge_includes_the_edge(
     assert "\ne1    -         yes" in cli("status").stdout
 
 
-def test_status_escapes_control_characters(cli: Cli, server: http_server.Server, cluster: dict[str, Any]) -> None:
-    cluster["members"] = [cluster["members"][0] | {"problem": "\x1b[2Jgone"}]
-    queue_probe(server, cluster, first=True)
+def test_status_escapes_control_characters(
+    cli: Cli, server: http_server.Server, cluster_status: dict[str, Any]
+) -> None:
+    cluster_status["members"] = [cluster_status["members"][0] | {"problem": "\x1b[2Jgone"}]
+    queue_probe(server, cluster_status, first=True)
     assert "cannot write: \\x1b[2Jgone" in cli("status").stdout
 
 
 @pytest.mark.parametrize("command", [("status",), ("leader",), ("members",)])
 def test_view_of_a_partitioned_node_is_not_used(
-    server: http_server.Server, second_server: http_server.Server, cluster: dict[str, Any], command: tuple[str, ...]
+    server: http_server.Server,
+    second_server: http_server.Server,
+    cluster_status: dict[str, Any],
+    command: tuple[str, ...],
 ) -> None:
     """An operator who trusted that view might start a second cluster next to one that still accepts writes."""
-    del cluster["members"][2]
-    members = [member | {"alive": member["id"] == "n1", "http": ""} for member in cluster["members"]]
-    server.respond_with((200, cluster | {"leader": None, "members": members}))
-    queue_probe(second_server, cluster | {"node": "n2"}, first=True)
+    del cluster_status["members"][2]
+    members = [member | {"alive": member["id"] == "n1", "http": ""} for member in cluster_status["members"]]
+    server.respond_with((200, cluster_status | {"leader": None, "members": members}))
+    queue_probe(second_server, cluster_status | {"node": "n2"}, first=True)
     both = {"DISCOVERY_SERVER": f"{server.url},{second_server.url}"}
     result = CliRunner().invoke(group, list(command), env=both)
     assert "n2" in result.stdout

@@ -6,14 +6,14 @@ import pytest
 from msgspec.structs import replace
 
 from discovery import limits
-from discovery.command import Batch, Delete, Deregister, Grant, Guards, Meta, Put, Register, SetStatus, encode
+from discovery.command import Batch, Delete, Deregister, Grant, Guards, Meta, Put, SetStatus, encode
 from discovery.core import feature_levels
-from discovery.model import Instance
 from discovery.store import Store
+from harness.commands import registration
 
 
 def permanent(service="web", **fields):
-    return Register(Instance("default", service, "new", ("10.0.0.7",), **fields), True, None, True, 0, 0, 0)
+    return registration("new", service=service, **fields)
 
 
 BATCH = Batch(

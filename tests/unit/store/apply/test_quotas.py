@@ -39,6 +39,7 @@ from discovery.store import Store
 from discovery.store.apply import batch, kv, restore
 from discovery.store.snapshot.writer import CONTENT, NODE_ONLY
 from discovery.store.tables.drains import Drain
+from harness.commands import registration
 
 LEASE_IDS = count(1)
 LEGACY = feature_levels.QUOTAS - 1
@@ -83,9 +84,9 @@ class Machine:
         return self.apply(Switch(1, len(frames), "restored", source.store.revision, 0))
 
 
-def register(id, service="web", size=0, ttl_ms=None, namespace="default", **fields):
-    spec = Instance(namespace, service, id, ("10.0.0.7",), meta=(("m", "x" * size),), **fields)
-    return Register(spec, True, ttl_ms, True, 0, 0, next(LEASE_IDS))
+def padded(id, service="web", size=0, ttl_ms=None, namespace="default", **fields):
+    meta = (("m", "x" * size),)
+    return registration(id, namespace=namespace, service=service, meta=meta, ttl_ms=ttl_ms, **fields)
 
 
 def put(name):
@@ -94,16 +95,16 @@ def put(name):
 
 # A limit, a value that allows 16 records, and a write that adds one.
 RESOURCES = [
-    ("INSTANCES_MAX", 16, register),
-    ("SERVICES_MAX", 16, lambda name: register("0", name)),
+    ("INSTANCES_MAX", 16, padded),
+    ("SERVICES_MAX", 16, lambda name: padded("0", name)),
     ("SERVICES_MAX", 16, lambda name: SetService(Service("default", name))),
-    ("CATALOG_BYTES_MAX", 17_000, lambda name: register(name, size=1_000)),
+    ("CATALOG_BYTES_MAX", 17_000, lambda name: padded(name, size=1_000)),
     ("CATALOG_BYTES_MAX", 16 * 17, lambda name: SetService(Service("default", name))),
     ("LEASES_MAX", 16, lambda name: Grant(next(LEASE_IDS), 1_000)),
-    ("LEASES_MAX", 16, lambda name: register(name, ttl_ms=1_000)),
+    ("LEASES_MAX", 16, lambda name: padded(name, ttl_ms=1_000)),
     ("KEYS_MAX", 16, put),
     ("KEYS_MAX", 16, lambda name: Batch(Guards(), puts=(put(name),))),
-    ("INSTANCES_MAX", 16, lambda name: Batch(Guards(), instances=(register(name),))),
+    ("INSTANCES_MAX", 16, lambda name: Batch(Guards(), instances=(padded(name),))),
     ("KEYS_BYTES_MAX", 1_600, lambda name: Txn((), (Put(name, bytes(96)),), ())),
     ("CONSUL_RECORDS_MAX", 16, lambda name: put(f"consul/session/{name}")),
     ("CONSUL_RECORDS_BYTES_MAX", 1_600, lambda name: Put(f"consul/session/{name}", bytes(81))),
@@ -144,10 +145,10 @@ def test_backup_too_large_for_level_6_restores_at_level_7(monkeypatch):
     monkeypatch.setattr(restore, "_LEGACY_BYTES_MAX", 1_000)
     monkeypatch.setattr(limits, "CATALOG_BYTES_MAX", 250)
     source, target = Machine(LEGACY), Machine()
-    assert source.accepts(register("0", size=1_000), "a")
+    assert source.accepts(padded("0", size=1_000), "a")
     assert Machine(LEGACY).restore(source).code == "too_large"
     assert target.restore(source).changed
-    assert target.accepts(register("0", size=500), "a")
+    assert target.accepts(padded("0", size=500), "a")
 
 
 def test_level_6_has_no_shares_and_keeps_its_limits(monkeypatch):
@@ -156,7 +157,7 @@ def test_level_6_has_no_shares_and_keeps_its_limits(monkeypatch):
     monkeypatch.setattr(limits, "CATALOG_BYTES_MAX", 0)
     machine = Machine(LEGACY)
     assert machine.fill(put, "a", keyed=True) == 16
-    assert machine.accepts(register("0"), "a")
+    assert machine.accepts(padded("0"), "a")
     assert not machine.accepts(put("consul/session/1"))
     assert not machine.accepts(DropToken("a"), key="new")
     assert b"owners" not in b"".join(machine.store.snapshot().chunks())
@@ -167,15 +168,15 @@ def test_level_6_has_no_shares_and_keeps_its_limits(monkeypatch):
 @pytest.mark.parametrize("level", [LEGACY, feature_levels.QUOTAS])
 def test_writes_without_growth_pass_above_every_limit(monkeypatch, level):
     machine = Machine(level)
-    for command in (register("0", size=100, ttl_ms=1_000), Put("key", bytes(100))):
+    for command in (padded("0", size=100, ttl_ms=1_000), Put("key", bytes(100))):
         machine.apply(command, "a")
     machine.level = feature_levels.QUOTAS
     for limit, *_ in RESOURCES:
         monkeypatch.setattr(limits, limit, 0)
-    assert not machine.accepts(register("0", size=101), "a")
+    assert not machine.accepts(padded("0", size=101), "a")
     for command in (
-        register("0", size=100, ttl_ms=1_000, status="maintenance", weight=60_000),
-        register("0", size=50),
+        padded("0", size=100, ttl_ms=1_000, status="maintenance", weight=60_000),
+        padded("0", size=50),
         SetStatus("default", "web", "0", "not_ready"),
         Deregister("default", "web", "0"),
         Put("key", bytes(50)),
@@ -183,7 +184,7 @@ def test_writes_without_growth_pass_above_every_limit(monkeypatch, level):
         Delete("new"),
     ):
         assert machine.accepts(command, "b"), command
-    node = register("n1", "discovery", namespace="system", ttl_ms=1_000)
+    node = padded("n1", "discovery", namespace="system", ttl_ms=1_000)
     assert not machine.accepts(node, "a")
     assert machine.accepts(node, actor="n1")
 
@@ -216,7 +217,7 @@ def test_edges_and_backups_get_no_owners():
 def test_token_cannot_fill_the_idempotency_table(monkeypatch, limit, value):
     monkeypatch.setattr(limits, limit, value)
     machine = Machine()
-    assert machine.fill(lambda _: register("0", size=1_000), "a", keyed=True) == 8
+    assert machine.fill(lambda _: padded("0", size=1_000), "a", keyed=True) == 8
     machine.reload()
     assert not machine.accepts(put("k"), "a", "new")
     for token in ("b", ""):
@@ -241,13 +242,13 @@ def test_tsig_key_has_a_share_only_in_a_cluster_with_tokens(monkeypatch, tokens,
         Deregister("default", "web", "0"),
         Guarded(Deregister("default", "web", "0"), 1, ()),
         SetStatus("default", "web", "0", "not_ready"),
-        register("0", status="not_ready"),
+        padded("0", status="not_ready"),
     ],
 )
 def test_essential_command_passes_a_full_idempotency_table(monkeypatch, command, reserve_full, token):
     monkeypatch.setattr(limits, "IDEMPOTENCY_KEYS_MAX", 16)
     machine = Machine()
-    machine.apply(register("0"))
+    machine.apply(padded("0"))
     machine.apply(Grant(2**40, 1_000))
     machine.fill(put, token, keyed=True)
     for number in range(50 if reserve_full else 0):
@@ -277,8 +278,8 @@ def random_command(rng, store):
     key = rng.choice(("k/", "consul/kv/", "consul/check/")) + id
     lease = rng.choice([0, *store.lease_terms()])
     return rng.choice((
-        register(id, service, size, rng.choice((None, 1_000))),
-        msgspec.structs.replace(register(id, service, size), join=lease),
+        padded(id, service, size, rng.choice((None, 1_000))),
+        msgspec.structs.replace(padded(id, service, size), join=lease),
         Deregister("default", service, id),
         SetStatus("default", service, id, "maintenance"),
         SetService(Service("default", service, "virtual", ("10.0.0.1", "10.0.0.2")[: 1 + size % 2])),
@@ -319,7 +320,7 @@ def catalog_bytes(command):
 def test_counted_sizes_are_fixed_for_level_7():
     """A field added to Port or Check would change them, and versions would disagree on which writes fit."""
     ports, checks = (Port("http", 80),), Checks("n1", (Check("tcp", 80),))
-    assert catalog_bytes(register("0", ports=ports, checks=checks, tags=("é",))) == 80
+    assert catalog_bytes(padded("0", ports=ports, checks=checks, tags=("é",))) == 80
     assert catalog_bytes(SetService(Service("default", "web", "virtual", ("10.0.0.1",), ports))) == 36
 
 
@@ -330,7 +331,7 @@ def test_largest_state_within_the_limits_fits_a_restore():
         return len(msgspec.msgpack.encode(row))
 
     big, label = 2**63, "x" * limits.LABEL_CHARS_MAX
-    registration, settings = register("0"), Service("default", "web")
+    registration, settings = padded("0"), Service("default", "web")
     instance = msgspec.structs.replace(
         registration.instance, weight=big, priority=big, dns_ttl=big, status="maintenance"
     )
@@ -367,7 +368,7 @@ def test_token_cannot_displace_the_retained_drains_of_others(monkeypatch, operat
     leases = {}
 
     def resume(id):
-        result = machine.apply(msgspec.structs.replace(register(id, ttl_ms=5_000), holder=leases.get(id, 0)), "a")
+        result = machine.apply(msgspec.structs.replace(padded(id, ttl_ms=5_000), holder=leases.get(id, 0)), "a")
         leases[id] = result.lease.id
         return result
 

@@ -4,25 +4,25 @@ from __future__ import annotations
 
 import msgspec
 
-from discovery.command import Failure, Meta, Register, encode
+from discovery.command import Failure, Meta, encode
 from discovery.core import feature_levels
 from discovery.model import Check, Checks, Instance, Mirror, MirroredCheck, Port
 from discovery.store import Store
 from discovery.store.tables.interning import LoadInterner
+from harness.commands import registration
 
 SPEC = Instance("default", "web", "a", ("10.0.0.1",), (Port("http", 80),), tags=("blue",), meta=(("zone", "a"),))
 
 
-def register(store, **changes):
-    spec = msgspec.structs.replace(SPEC, **changes)
-    command = Register(spec, status_given=False, ttl_ms=None, ttl_given=True, join=0, holder=0, new_lease=0)
+def apply_registration(store, **changes):
+    command = registration(SPEC, status_given=False, **changes)
     return store.apply(encode(command), Meta(store.revision + 1, 1, 0, feature_levels.LEVEL)).result
 
 
 def test_loaded_instances_and_changes_share_equal_values():
     store = Store()
     for changes in ({"id": "a"}, {"id": "b"}, {"id": "b", "weight": 2}):
-        register(store, **changes)
+        apply_registration(store, **changes)
     loaded = Store.load(store.snapshot().chunks())
     first, replaced, current = (group.changes[0].record for group in loaded._tables.log.groups)
     assert first is loaded.instance("default", "web", "a")
@@ -44,7 +44,7 @@ def test_sharing_keeps_every_field_of_an_instance():
 def test_value_from_a_snapshot_is_still_validated_in_a_command():
     """Otherwise a node that loaded a snapshot could accept a command that the others reject."""
     store = Store()
-    register(store, addresses=("110.0.0.1",))
+    apply_registration(store, addresses=("110.0.0.1",))
     loaded = Store.load([b"".join(store.snapshot().chunks()).replace(b"110.0.0.1", b"224.0.0.1")])
     assert loaded.instance("default", "web", "a").spec.addresses == ("224.0.0.1",)
-    assert isinstance(register(loaded, id="b", addresses=("224.0.0.1",)), Failure)
+    assert isinstance(apply_registration(loaded, id="b", addresses=("224.0.0.1",)), Failure)

@@ -16,7 +16,7 @@ def set_status(log, status, id="web-0", holder=0):
     return log(SetStatus("default", "web", id, status, holder)).instance.spec.status
 
 
-def register(log, id="web-0", **fields):
+def registered_status(log, id="web-0", **fields):
     return log.register(id, **fields).instance.spec.status
 
 
@@ -36,8 +36,8 @@ def drained(log, id="web-0"):
 def test_drain_survives_repeated_lease_loss(log, fields):
     lease = drained(log)
     log(Revoke(lease))
-    assert register(log, holder=lease, **fields) == "maintenance"
-    assert register(log, holder=expire(log), **fields) == "maintenance"
+    assert registered_status(log, holder=lease, **fields) == "maintenance"
+    assert registered_status(log, holder=expire(log), **fields) == "maintenance"
     assert "operator" in list(log.store.events(since=0))[-1].detail
     assert set_status(log, "ready") == fields.get("status", "ready")
 
@@ -46,14 +46,14 @@ def test_drain_survives_repeated_lease_loss(log, fields):
 def test_new_process_does_not_inherit_a_retained_drain(log, fields):
     drained(log)
     expire(log)
-    assert register(log, **fields) == "ready"
-    assert register(log, holder=expire(log), **fields) == "ready"
+    assert registered_status(log, **fields) == "ready"
+    assert registered_status(log, holder=expire(log), **fields) == "ready"
 
 
 def test_drain_survives_a_retried_registration(log):
     lease = drained(log)
     expire(log)
-    assert [register(log, status="ready", holder=lease) for _ in range(2)] == ["maintenance"] * 2
+    assert [registered_status(log, status="ready", holder=lease) for _ in range(2)] == ["maintenance"] * 2
 
 
 def test_status_reported_by_the_holder_applies_when_the_drain_ends(log):
@@ -66,14 +66,14 @@ def test_status_reported_by_the_holder_applies_when_the_drain_ends(log):
 
 def test_drain_by_the_holder_ends_with_the_lease(log):
     set_status(log, "draining", holder=log.register().lease.id)
-    assert register(log, holder=expire(log)) == "ready"
+    assert registered_status(log, holder=expire(log)) == "ready"
 
 
 @pytest.mark.parametrize(
     "end",
     [
         lambda log: (set_status(log, "ready"), expire(log)),
-        lambda log: (register(log, status="ready"), expire(log)),
+        lambda log: (registered_status(log, status="ready"), expire(log)),
         lambda log: log.deregister(),
         lambda log: (expire(log), log.deregister()),
     ],
@@ -82,7 +82,7 @@ def test_drain_by_the_holder_ends_with_the_lease(log):
 def test_drain_can_be_ended(log, end):
     lease = drained(log)
     end(log)
-    assert register(log, holder=lease) == "ready"
+    assert registered_status(log, holder=lease) == "ready"
 
 
 def test_refused_registration_keeps_the_drain(log, refused):
@@ -97,10 +97,10 @@ def test_drains_of_absent_instances_are_bounded_in_number_and_time(log, monkeypa
         leases[id] = drained(log, id)
         expire(log, id)
         log.store = Store(load(log.store.snapshot().chunks()))
-    assert [register(log, id, holder=leases[id]) for id in "cb"] == ["ready", "maintenance"]
+    assert [registered_status(log, id, holder=leases[id]) for id in "cb"] == ["ready", "maintenance"]
     log.time_ms += limits.DRAIN_RETENTION_MS
     expire(log, "present")
-    assert [register(log, id, holder=leases[id]) for id in ("a", "present")] == ["ready", "maintenance"]
+    assert [registered_status(log, id, holder=leases[id]) for id in ("a", "present")] == ["ready", "maintenance"]
 
 
 def test_drains_are_in_backups_but_not_sent_to_edges(log, new_log):
@@ -111,7 +111,7 @@ def test_drains_are_in_backups_but_not_sent_to_edges(log, new_log):
     restored = new_log()
     restored(Stage(1, 0, b"".join(snapshot.content())))
     assert restored(Switch(id=1, parts=1, history="restored", revision=10, serial=10)).changed
-    assert register(restored, holder=expire(restored)) == "maintenance"
+    assert registered_status(restored, holder=expire(restored)) == "maintenance"
 
 
 def test_drain_is_not_retained_below_its_feature_level(log):

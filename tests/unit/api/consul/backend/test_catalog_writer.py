@@ -13,6 +13,7 @@ from discovery.command import Batch, PutToken, Revoke
 from discovery.core import feature_levels
 from discovery.security import tokens
 from discovery.store import Store
+from harness.api.server import serving
 
 pytestmark = pytest.mark.usefixtures("level")
 atomic_only = pytest.mark.parametrize("level", [feature_levels.ATOMIC], indirect=True)
@@ -25,10 +26,10 @@ EXTERNAL = {**HOST, "Service": {"Service": "ledger", "ID": "e1"}, "Check": {**PA
 
 
 @pytest.fixture
-async def client(registry, node):
+async def client(registry):
     """A client of a node that requires tokens. It sends the operator's by default."""
     secret, token = tokens.generate("operator@n1", ("operate",))
-    async with node(registry, "none", token) as client:
+    async with serving(registry, "none", token) as client:
         client.session.headers["Authorization"] = f"Bearer {secret}"
         yield client
 

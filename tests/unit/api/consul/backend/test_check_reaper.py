@@ -14,7 +14,7 @@ from discovery import errors
 from discovery.api.consul.backend import write_locks
 from discovery.api.consul.backend.check_reaper import BATCH_SIZE, CheckReaper
 from discovery.api.consul.protocol import names
-from discovery.command import Batch, Deregister, Evict, Register, SetStatus, Txn, encode
+from discovery.command import Batch, Deregister, Evict, Register, SetStatus, Txn
 from discovery.core import feature_levels
 
 pytestmark = pytest.mark.usefixtures("level")
@@ -34,9 +34,8 @@ def reaper(registry: Any, now: list[float]) -> CheckReaper:
     return CheckReaper(registry, lambda: now[0])
 
 
-async def register(client: Any, id: str = "web-1", check: str = "c", **options: Any) -> None:
-    body = {"Name": "web", "ID": id, "Address": "10.0.0.7", "Check": {"CheckID": check, "TTL": "10s", **options}}
-    assert (await client.request("PUT", "/v1/agent/service/register", body)).status == 200
+async def add_checked(client: Any, id: str = "web-1", check: str = "c", **options: Any) -> None:
+    await client.register_consul(ID=id, Address="10.0.0.7", Check={"CheckID": check, "TTL": "10s", **options})
 
 
 async def status(client: Any, id: str = "web-1") -> Any:
@@ -50,7 +49,7 @@ async def checks(client: Any) -> dict[str, str]:
 def expire(registry: Any) -> None:
     """Expire all leases."""
     leases = tuple((lease.id, lease.version, None) for lease in registry.store.leases())
-    registry._apply(encode(Evict(1, leases)))
+    registry.apply(Evict(1, leases))
 
 
 def interrupt(registry: Any, kind: type, action: Any) -> None:
@@ -69,7 +68,7 @@ def interrupt(registry: Any, kind: type, action: Any) -> None:
 
 
 async def test_expired_check_is_critical_until_next_pass(client: Any, registry: Any, reaper: CheckReaper) -> None:
-    await register(client)
+    await add_checked(client)
     await client.request("PUT", PASS)
     expire(registry)
     assert await reaper._process_due()
@@ -80,7 +79,7 @@ async def test_expired_check_is_critical_until_next_pass(client: Any, registry: 
 
 
 async def test_expiry_is_retried_after_failed_write(client: Any, registry: Any, reaper: CheckReaper) -> None:
-    await register(client)
+    await add_checked(client)
     await client.request("PUT", PASS)
     assert await reaper._process_due()
     expire(registry)
@@ -98,7 +97,7 @@ async def test_expiry_is_retried_after_failed_write(client: Any, registry: Any, 
 async def test_check_changed_during_processing_is_processed_again(
     client: Any, registry: Any, reaper: CheckReaper
 ) -> None:
-    await register(client)
+    await add_checked(client)
     await client.request("PUT", PASS)
     expire(registry)
 
@@ -115,7 +114,7 @@ async def test_check_changed_during_processing_is_processed_again(
 async def test_failed_deregistration_is_retried(
     client: Any, registry: Any, reaper: CheckReaper, now: list[float]
 ) -> None:
-    await register(client, DeregisterCriticalServiceAfter="5s")
+    await add_checked(client, DeregisterCriticalServiceAfter="5s")
     assert await reaper._process_due()
     now[0] += 4.9
     assert await reaper._process_due()
@@ -139,7 +138,7 @@ async def test_failed_deregistration_is_retried(
 async def test_acknowledged_pass_prevents_concurrent_deregistration(
     client: Any, registry: Any, reaper: CheckReaper, now: list[float], before: type, expected: int
 ) -> None:
-    await register(client, DeregisterCriticalServiceAfter="5s")
+    await add_checked(client, DeregisterCriticalServiceAfter="5s")
     assert await reaper._process_due()
     now[0] += 5
     statuses = []
@@ -159,14 +158,14 @@ DRAINED = {"status": "draining"}
 
 
 async def test_drain_survives_check_reports_and_reregistration(client: Any, registry: Any, reaper: CheckReaper) -> None:
-    await register(client)
+    await add_checked(client)
     await client.request("PUT", PASS)
     assert (await client.request("PUT", f"{NATIVE}/web-1/status", DRAINED)).status == 200
     for path in (PASS, "/v1/agent/check/warn/c", "/v1/agent/check/fail/c", PASS):
         await client.request("PUT", path)
         assert await reaper._process_due()
         assert await status(client) == "draining"
-    await register(client)
+    await add_checked(client)
     await reaper._start_term(2)
     assert await reaper._process_due()
     assert await status(client) == "draining"
@@ -177,7 +176,7 @@ async def test_drain_survives_check_reports_and_reregistration(client: Any, regi
 async def test_status_follows_checks_after_drain_ends(
     client: Any, registry: Any, reaper: CheckReaper, last: str, after: str
 ) -> None:
-    await register(client)
+    await add_checked(client)
     await client.request("PUT", f"{NATIVE}/web-1/status", DRAINED)
     await client.request("PUT", f"/v1/agent/check/{last}/c")
     await client.request("PUT", f"{NATIVE}/web-1/status", {"status": "ready"})
@@ -219,7 +218,7 @@ async def test_interrupted_node_check_change_is_reconciled(
 
 
 async def test_warning_check_selects_warning_weight(client: Any, registry: Any) -> None:
-    await register(client, Status="passing")
+    await add_checked(client, Status="passing")
     body = {"Name": "web", "ID": "web-1", "Address": "10.0.0.7", "Weights": {"Passing": 10, "Warning": 2}}
     check = {"CheckID": "c", "TTL": "10s", "Status": "passing"}
     await client.request("PUT", "/v1/agent/service/register", {**body, "Check": check})
@@ -229,7 +228,7 @@ async def test_warning_check_selects_warning_weight(client: Any, registry: Any) 
 
 
 async def test_registration_does_not_undo_concurrent_pass(client: Any, registry: Any) -> None:
-    await register(client)
+    await add_checked(client)
 
     async def report_pass() -> None:
         await client.request("PUT", PASS)
@@ -241,19 +240,19 @@ async def test_registration_does_not_undo_concurrent_pass(client: Any, registry:
 
 
 async def test_registration_does_not_undo_concurrent_failure(client: Any, registry: Any) -> None:
-    await register(client, Status="passing")
+    await add_checked(client, Status="passing")
 
     async def report_failure() -> None:
         await client.request("PUT", "/v1/agent/check/fail/c")
 
     interrupt(registry, Txn, report_failure)
-    await register(client, Notes="other")
+    await add_checked(client, Notes="other")
     assert (await checks(client), await status(client)) == ({"c": "critical"}, "not_ready")
 
 
 @pytest.mark.parametrize("level", [feature_levels.EXACT], indirect=True)
 async def test_late_status_write_respects_newer_report(client: Any, registry: Any) -> None:
-    await register(client)
+    await add_checked(client)
     await client.request("PUT", PASS)
 
     async def report_pass() -> None:
@@ -265,15 +264,15 @@ async def test_late_status_write_respects_newer_report(client: Any, registry: An
 
 
 async def test_check_id_moves_to_newly_registered_service(client: Any, registry: Any) -> None:
-    await register(client)
-    await register(client, "web-2", "c")
+    await add_checked(client)
+    await add_checked(client, "web-2", "c")
     assert await checks(client) == {"c": "critical"}
     assert (await status(client), await status(client, "web-2")) == ("ready", "not_ready")
 
 
 async def test_reaper_yields_to_event_loop_between_batches(client: Any, registry: Any, reaper: CheckReaper) -> None:
     for number in range(4 * BATCH_SIZE):
-        await register(client, f"web-{number}", f"c{number}", Status="passing")
+        await add_checked(client, f"web-{number}", f"c{number}", Status="passing")
     turns = []
 
     async def count() -> None:
@@ -324,7 +323,7 @@ async def test_invalid_record_under_any_key_is_ignored(
 ) -> None:
     """A value that is not UTF-8 or is nested deeply must not crash the reaper, which would stop every new leader."""
     for value in INVALID_VALUES:
-        await register(client)
+        await add_checked(client)
         await client.request("PUT", PASS)
         assert (await client.request("PUT", f"/api/v1/kv/consul/{quote(key)}", value)).status == 200
         await reaper._start_term(1)
@@ -343,5 +342,5 @@ async def test_invalid_record_under_any_key_is_ignored(
 
 @pytest.mark.parametrize("level", [feature_levels.LEVEL], indirect=True)
 async def test_atomic_registration_is_not_reconciled_again(client: Any, reaper: CheckReaper) -> None:
-    await register(client, Status="passing")
+    await add_checked(client, Status="passing")
     assert reaper._due == {names.key(names.CHECKS, "web", "web-1", "c"): False}

@@ -14,6 +14,8 @@ import pytest
 from discovery import errors
 from discovery.core.agents import NEW_CLUSTER, ClusterSettings
 from discovery.store import Store
+from harness.api.registry import MemoryRegistry
+from harness.api.server import serving
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
 
@@ -73,7 +75,7 @@ async def test_writers_of_one_cluster_wide_id_do_not_conflict(client, registry):
     assert len(commands) == 32
 
 
-async def test_writers_on_the_leader_do_not_starve_another_node(client, registry, node):
+async def test_writers_on_the_leader_do_not_starve_another_node(client, registry):
 
     registry.enable_agents(ClusterSettings("cluster"))
     follower, ports = copy.copy(registry), itertools.count(1)
@@ -94,7 +96,7 @@ async def test_writers_on_the_leader_do_not_starve_another_node(client, registry
             await register(client)
 
     done = asyncio.Event()
-    async with node(follower) as other, asyncio.TaskGroup() as writers:
+    async with serving(follower) as other, asyncio.TaskGroup() as writers:
         for _ in range(8):
             writers.create_task(keep_registering())
         try:
@@ -137,7 +139,7 @@ def lag(registry, stale):
 
         return call
 
-    registry.barrier, registry.write = catching_up(type(registry).barrier), catching_up(type(registry).write)
+    registry.barrier, registry.write = catching_up(MemoryRegistry.barrier), catching_up(MemoryRegistry.write)
 
 
 async def test_lagging_node_does_not_overlook_a_service_that_inherits_the_address(client, registry):
@@ -155,11 +157,11 @@ def contents(store):
 
 
 @pytest.mark.parametrize("seed", range(2))
-async def test_lagging_node_has_the_same_effects_as_a_current_one(client, registry, node, seed):
-    rng, reference, snapshots = random.Random(seed), type(registry)(), []
+async def test_lagging_node_has_the_same_effects_as_a_current_one(client, registry, seed):
+    rng, reference, snapshots = random.Random(seed), MemoryRegistry(), []
     reference.enable_agents()
     reference.has_leader = lambda: False  # forces a barrier before every write
-    async with node(reference) as expected:
+    async with serving(reference) as expected:
         for step in range(150):
             path, body = random_request(rng)
             snapshots.append(list(registry.store.snapshot().chunks()))

@@ -7,14 +7,14 @@ import pytest
 
 from discovery.api.consul.backend.check_reaper import CheckReaper
 from discovery.api.consul.protocol import names
-from discovery.command import Evict, encode
+from discovery.command import Evict
 
 SESSIONS = 100
 
 
 def expire(registry, ttl_ms):
     leases = tuple((lease.id, lease.version, None) for lease in registry.store.leases() if lease.ttl_ms == ttl_ms)
-    registry._apply(encode(Evict(1, leases)))
+    registry.apply(Evict(1, leases))
 
 
 @pytest.fixture

@@ -25,6 +25,7 @@ from discovery.api.consul.protocol.records import encode as encode_record
 from discovery.command import Batch, Delete, Evict, Failure, Grant, Meta, Put, Txn, TxnDone, encode
 from discovery.core import feature_levels
 from discovery.store import Store
+from harness.api.server import serving
 
 
 @pytest.fixture
@@ -48,7 +49,7 @@ async def sessions(client: Any) -> list[str]:
 def expire(registry: Any, ttl_ms: int) -> None:
     """Expire the leases with this TTL."""
     expired = tuple((lease.id, lease.version, None) for lease in registry.store.leases() if lease.ttl_ms == ttl_ms)
-    registry._apply(encode(Evict(1, expired)))
+    registry.apply(Evict(1, expired))
 
 
 async def test_locks_of_expired_session_are_free_after_delay(client: Any, registry: Any, reaper: CheckReaper) -> None:
@@ -161,10 +162,10 @@ def interrupt(registry: Any, action: Any) -> None:
     registry.write = interrupted
 
 
-async def test_lock_delay_that_starts_during_acquire_applies(client: Any, registry: Any, node: Any) -> None:
+async def test_lock_delay_that_starts_during_acquire_applies(client: Any, registry: Any) -> None:
     """The key is absent before and after, so its revision alone cannot detect the conflict."""
     first, second = await create(client), await create(client, Behavior="delete")
-    async with node(registry) as other_client:
+    async with serving(registry) as other_client:
 
         async def lock_and_destroy() -> None:
             await put(other_client, "a", f"acquire={second}")

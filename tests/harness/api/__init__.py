@@ -1,0 +1,1 @@
+"""The real HTTP API over the real store, in the process of the test and without Raft."""

@@ -1,0 +1,197 @@
+"""A registry that applies commands directly to a store in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+
+from discovery import errors, limits
+from discovery.command import Command, Failure, Idempotency, Meta, Put, StartHistory, TxnDone, Written, encode
+from discovery.core import feature_levels
+from discovery.core.agents import NEW_CLUSTER, SETTINGS_KEY, ClusterSettings
+from discovery.core.failure_text import to_exception
+from discovery.feed.frames import Sample
+from discovery.lease.heartbeats import Beat, Records
+from discovery.model import Instance, Lease
+from discovery.raft.protocol.types import CertificateStatus, DiskStatus
+from discovery.registry.waiters import ChangeNotifier
+from discovery.store import Store
+from harness.commands import registration
+
+START_MS = 1_700_000_000_000
+
+
+class HeartbeatResult(msgspec.Struct):
+    """The outcome of a batch of heartbeats."""
+
+    renewed: int
+    missing: list[tuple[str, str, str]]
+    conflict: list[tuple[str, str, str]]
+    ttls: list[int | None]
+
+
+class Member(msgspec.Struct):
+    """A member of the cluster."""
+
+    id: str
+    raft: str
+    http: str
+    role: str
+    alive: bool
+    last_contact_ms: int | None
+    applied: int | None
+    problem: str = ""
+    level: int | None = feature_levels.LEVEL
+    version: str = "0.1"
+    raft_mismatch: str = ""
+
+
+class Status(msgspec.Struct):
+    """The Raft state of the node."""
+
+    leader: str | None
+    term: int
+    commit: int
+    applied: int
+    members: list[Member]
+    disk: DiskStatus = DiskStatus()
+    certificate: CertificateStatus | None = None
+    level: int = feature_levels.LEVEL
+    node: str = "n1"
+
+
+class ReadinessProblem(msgspec.Struct):
+    """A reason why the node is not ready."""
+
+    name: str
+    detail: str
+    areas: tuple[str, ...]
+
+
+class MemoryRegistry:
+    """A single-node registry that is always the leader. Tests set its attributes to simulate failures."""
+
+    def __init__(self) -> None:
+        self.store = Store()
+        self.waiting = ChangeNotifier(lambda: self.store)
+        self.node_id = "n1"
+        self.samples: list[Any] = []
+        self.evictions = SimpleNamespace(evicted=0)
+        self.lead = SimpleNamespace(stalls=0)
+        samples = {0: (Sample("dns_queries_total", (), 5),)}
+        self.hub = SimpleNamespace(
+            killed=0,
+            children=[("node", 1, 0.0)],
+            stats=lambda: samples,
+            workers=lambda: [(0, 0, True), (1, None, False)],
+        )
+        self.index = 0
+        self.level = feature_levels.LEVEL
+        self.now_ms = START_MS
+        self.failure: errors.RegistryError | None = None
+        self.visibility = (True, list[str]())
+        self.unready: list[ReadinessProblem] = []
+        self.stale_ms = 0
+        self.remaining_known = True
+        self.barriers = 0
+        self.clusters: list[bool] = []
+        self.actors: list[str] = []
+        self.apply(StartHistory("h1"))
+
+    def apply(self, command: Command) -> Any:
+        """Apply a command at once, and return its result or its failure."""
+        return self._apply(encode(command))
+
+    def register(self, instance: Instance | str = "web-0", **fields: Any) -> Written:
+        """Store an instance. The arguments are those of :func:`harness.commands.registration`."""
+        result = self.apply(registration(instance, **fields))
+        assert isinstance(result, Written), result
+        return result
+
+    def _apply(self, data: bytes) -> Any:
+        self.index += 1
+        outcome = self.store.apply(data, Meta(self.index, 1, self.now_ms, self.level))
+        if outcome.group is not None:
+            self.waiting.applied(outcome.group)
+        return outcome.result
+
+    async def write(
+        self,
+        command: Command,
+        *,
+        idempotency: Idempotency | None = None,
+        actor: str = "",
+        timeout_s: float = limits.WRITE_TIMEOUT_S,
+    ) -> Written | TxnDone:
+        if self.failure is not None:
+            raise self.failure
+        self.actors.append(actor)
+        data = encode(command, idempotency, actor)
+        if len(data) > limits.COMMAND_BYTES_MAX:
+            raise errors.TooLarge("the command is too large")
+        result = self._apply(data)
+        if isinstance(result, Failure):
+            raise to_exception(result)
+        return result
+
+    async def visible(self, result: Written | TxnDone, *, cluster: bool = False) -> tuple[bool, list[str]]:
+        self.clusters.append(cluster)
+        return self.visibility
+
+    async def heartbeat(self, items: Sequence[Beat], records: Records | None = None) -> HeartbeatResult:
+        if self.failure is not None:
+            raise self.failure
+        beats = HeartbeatResult(0, [], [], [])
+        for namespace, service, id, holder in items:
+            record = self.store.instance(namespace, service, id)
+            if record is None:
+                beats.missing.append((namespace, service, id))
+            elif holder and holder != record.lease:
+                beats.conflict.append((namespace, service, id))
+            else:
+                beats.renewed += 1
+            lease = self.store.lease(record.lease) if record is not None and record.lease else None
+            beats.ttls.append(None if lease is None else lease.ttl_ms)
+        return beats
+
+    async def renew_lease(self, id: int) -> Lease:
+        lease = self.store.lease(id)
+        if lease is None:
+            raise errors.NotFound("no such lease")
+        return lease
+
+    async def remaining(self, lease_ids: Sequence[int]) -> dict[int, int | None]:
+        leases = {id: self.store.lease(id) for id in lease_ids}
+        return {id: lease.ttl_ms - 20 if lease and self.remaining_known else None for id, lease in leases.items()}
+
+    async def barrier(self) -> None:
+        if self.failure is not None:
+            raise self.failure
+        self.barriers += 1
+
+    async def tokens(self) -> None:
+        await self.barrier()
+
+    def staleness_ms(self) -> int:
+        return self.stale_ms
+
+    def has_leader(self) -> bool:
+        return self.status().leader is not None
+
+    def is_member(self, node: str) -> bool:
+        return any(member.id == node for member in self.status().members)
+
+    def status(self) -> Status:
+        members = [Member("n1", "127.0.0.1:8300", "http://127.0.0.1:8500", "leader", True, 0, 7)]
+        return Status("n1", 1, 7, 7, members, level=self.level)
+
+    def enable_agents(self, settings: ClusterSettings = NEW_CLUSTER) -> None:
+        """Store the cluster settings at the current feature level. By default, Consul IDs are then scoped to agents."""
+        self.level = feature_levels.LEVEL
+        assert isinstance(self.apply(Put(SETTINGS_KEY, msgspec.json.encode(settings))), Written)
+
+    def readiness(self) -> list[ReadinessProblem]:
+        return self.unready
