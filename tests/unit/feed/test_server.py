@@ -68,6 +68,7 @@ async def test_changes_of_one_iteration_are_sent_in_one_write(feed, worker, monk
     first = await worker(feed.path)
     await until(counted(feed, first))
     [connection] = feed.hub._connections
+    await until(lambda: not connection._unsent)
     written, write = [], connection._transport.writelines
 
     def writelines(batch):
@@ -348,7 +349,7 @@ async def test_slow_worker_that_makes_progress_is_not_killed(feed, worker, monke
 
 async def test_repeated_acknowledgment_extends_the_deadline(feed, worker):
     first = await worker(feed.path)
-    await until(lambda: first.has_view() and not feed.hub.lagging_workers())
+    await until(counted(feed, first))
     [connection], now = feed.hub._connections, time.monotonic()
     first.silent, feed.hub._clock = True, lambda: now
     feed.write(leased("a"))

@@ -210,9 +210,9 @@ class Clock:
         return self.now
 
 
-async def replay(registry, raft, register, first, last):
+async def replay(registry, raft, first, last):
     for index in range(first, last + 1):
-        command = StartHistory("h1") if index == 1 else register(f"i{index}")
+        command = StartHistory("h1") if index == 1 else leased(f"i{index}")
         raft.applied = index
         registry.apply(encode(command), Meta(index, 1, 1_000 + index))
         await asyncio.sleep(0)
@@ -223,11 +223,11 @@ async def test_workers_do_not_see_old_states_during_log_replay(restarted, worker
     registry, path, raft, _ = restarted
     dns_worker = await worker(path)
     raft.leader = "n2"
-    await replay(registry, raft, leased, 1, 3)
+    await replay(registry, raft, 1, 3)
     registry.role("follower", 1, "n2", False)
     await asyncio.sleep(0.02)
     assert dns_worker.kinds() == [], "the log is not fully applied yet"
-    await replay(registry, raft, leased, 4, 5)
+    await replay(registry, raft, 4, 5)
     await until(dns_worker.has_view)
     assert dns_worker.ids == {"i2", "i3", "i4", "i5"}
     assert [frame.revision for frame in dns_worker.frames if isinstance(frame, frames.Begin)] == [4]
@@ -237,7 +237,7 @@ async def test_state_is_not_current_until_caught_up_with_leader(restarted):
     registry, _, raft, _ = restarted
     raft.leader, raft.caught_up = "n2", False
     raft.commit = 1
-    await replay(registry, raft, leased, 1, 1)
+    await replay(registry, raft, 1, 1)
     assert not registry.current.is_set()
     raft.caught_up = True  # by a no-op, which is not applied to the registry
     await until(registry.current.is_set)
@@ -246,7 +246,7 @@ async def test_state_is_not_current_until_caught_up_with_leader(restarted):
 async def test_local_state_is_served_after_timeout_without_leader(restarted, worker):
     registry, path, raft, clock = restarted
     dns_worker = await worker(path)
-    await replay(registry, raft, leased, 1, 5)
+    await replay(registry, raft, 1, 5)
     clock.now += limits.STALE_AFTER_S  # a large data directory was read
     await registry.start()
     await asyncio.sleep(0.02)
@@ -262,9 +262,9 @@ async def test_nothing_is_visible_before_feed_starts(restarted, worker):
     registry.hub.set_workers([(0, 4711)])
     dns_worker = await worker(path, 4711)
     raft.leader = "n2"
-    await replay(registry, raft, leased, 1, 3)
+    await replay(registry, raft, 1, 3)
     assert not await registry.hub.visible(1, timeout_s=0.02)
     waiting = asyncio.ensure_future(registry.hub.visible(4))
-    await replay(registry, raft, leased, 4, 5)
+    await replay(registry, raft, 4, 5)
     assert await waiting
     assert "i5" in dns_worker.ids
