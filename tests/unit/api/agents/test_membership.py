@@ -107,9 +107,9 @@ async def sessions(client: Any) -> dict[str, str]:
 
 
 async def test_repeated_registration_and_heartbeats_write_nothing(client: Any, registry: Any, leader: Leader) -> None:
-    first = await put_agent(client, meta={"rack": "r1"}, version="0.3.0", url="http://10.0.0.4:8500")
+    first = await put_agent(client, meta={"rack": "r1"}, version="0.7.0", url="http://10.0.0.4:8500")
     index = registry.index
-    again = await put_agent(client, meta={"rack": "r1"}, version="0.3.0", url="http://10.0.0.4:8500")
+    again = await put_agent(client, meta={"rack": "r1"}, version="0.7.0", url="http://10.0.0.4:8500")
     assert (again.json, await heartbeat(client, first, revision=7), registry.index) == (first.json, 204, index)
     assert registry.agents.renewed == [registry.store.key(liveness_key("h4")).lease]
     assert (await client.request("GET", "/api/v1/agents")).json["agents"] == [
@@ -120,7 +120,7 @@ async def test_repeated_registration_and_heartbeats_write_nothing(client: Any, r
             "address": "10.0.0.4",
             "locality": "",
             "meta": {"rack": "r1"},
-            "version": "0.3.0",
+            "version": "0.7.0",
             "url": "http://10.0.0.4:8500",
             "status": "alive",
             "lag_revisions": 7,
@@ -161,7 +161,7 @@ async def test_refused_registration_changes_nothing(
 
 
 async def test_registration_needs_feature_level(client: Any, registry: Any) -> None:
-    registry.level = 7
+    registry.level = 6
     response = await put_agent(client)
     assert (response.status, "feature level 8" in response.json["detail"]) == (409, True)
 

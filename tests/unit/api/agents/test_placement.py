@@ -56,7 +56,7 @@ async def hosts(registry, monkeypatch):
     registry.enable_agents()
     async with serving(registry, agent=OWN) as client:
         cluster = Cluster(registry, client)
-        cluster.set_level(feature_levels.POLICIES)
+        cluster.set_level(feature_levels.LEVEL)
         await agent_membership.register(registry, OWN, "n1")
         await cluster.start_edge("h2", "eu/b")
         await cluster.start_edge("h3", "")
@@ -131,14 +131,6 @@ async def test_instance_without_lease_moves_only_after_its_agent_fails(hosts):
     await hosts.registry.write(Revoke(hosts.registry.store.key(liveness_key("h2")).lease))
     assert position(await hosts.put(hosts.n1, ttl=None)) == ("n1", "eu/a")
     assert position(await hosts.put(hosts.h3, ttl=None, address="10.9.0.2")) == ("h3", None)
-
-
-@pytest.mark.parametrize("body", [{}, {"host": ""}, {"host": "h3", "locality": "us/c"}])
-async def test_response_of_older_edge_is_sent_back_without_loss(hosts, body):
-    view = await hosts.put(hosts.h2, ttl=None, **body)
-    shown = {name: value for name, value in view.items() if name not in ("host", "locality")}
-    response = await hosts.h3.request("PUT", f"{WEB}/a", shown, {"X-Registry-Level": "9"})
-    assert response.json == view
 
 
 @pytest.mark.parametrize(("body", "expected"), [({}, "h2"), ({"host": ""}, ""), ({"host": "h3"}, "h3")])
@@ -233,7 +225,7 @@ async def test_upgrade_attributes_only_certain_instances(hosts):
     await hosts.consul(hosts.h2, "agent/service/register", Name="web", ID="consul")
     await hosts.relocator.step()
     assert {locality for _, locality in hosts.positions().values()} == {""}
-    hosts.set_level(feature_levels.POLICIES)
+    hosts.set_level(feature_levels.LEVEL)
     await hosts.relocator.step()
     placed = {id: where for id, where in hosts.positions().items() if any(where)}
     assert placed == {"one": ("h2", "eu/b"), "consul": ("h2", "eu/b")}

@@ -86,7 +86,7 @@ async def random_write(rng: random.Random, client: Any, agents: list[Any], regis
 
 @pytest.mark.parametrize(
     ("seed", "level", "log_changes"),
-    [(1, feature_levels.AGENTS, 10_000), (2, feature_levels.AGENTS, 30), (3, feature_levels.ATOMIC - 1, 10_000)],
+    [(1, feature_levels.LEVEL, 10_000), (2, feature_levels.LEVEL, 30), (3, feature_levels.ATOMIC - 1, 10_000)],
 )
 async def test_lists_and_indexes_follow_random_writes(
     client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch, seed: int, level: int, log_changes: int
@@ -95,7 +95,7 @@ async def test_lists_and_indexes_follow_random_writes(
     monkeypatch.setattr(catalog_lists, "_RESCANNED_INSTANCES_MAX", 1)
     registry.level = level
     rng, agents, last = random.Random(seed), [client], dict[str, tuple[int, bytes]]()
-    if level == feature_levels.AGENTS:
+    if level == feature_levels.LEVEL:
         registry.enable_agents()
         agents = [await client.add_edge("e1", "192.0.2.9")]
     await client.request("PUT", "/v1/kv/first", b"")  # revisions 0 and 1 both have index 1

@@ -14,7 +14,7 @@ from harness.api.server import serving
 
 pytestmark = [
     pytest.mark.usefixtures("level"),
-    pytest.mark.parametrize("level", [feature_levels.QUOTAS], indirect=True),
+    pytest.mark.parametrize("level", [feature_levels.LEVEL], indirect=True),
 ]
 
 REGISTER = "agent/service/register"

@@ -366,7 +366,7 @@ async def test_cluster_scope_uses_the_advertised_address(hosts: Any, registry: A
 
 async def test_external_service_of_an_earlier_level_reads_as_before(hosts: Any, registry: Any) -> None:
     node = {"Node": "ext", "Address": "10.0.1.1"}
-    registry.level = feature_levels.AGENTS - 1
+    registry.level = feature_levels.EXACT
     await put(hosts.n1, "catalog/register", {**node, "Service": {"Service": "db"}})
     before = await get(hosts.n1, "health/service/db")
     registry.enable_agents()
@@ -376,7 +376,7 @@ async def test_external_service_of_an_earlier_level_reads_as_before(hosts: Any, 
     assert [record.spec.node for record in registry.store.instances("default", "db").values()] == ["ext"]
 
 
-@pytest.mark.parametrize("level", [feature_levels.AGENTS - 1, feature_levels.AGENTS])
+@pytest.mark.parametrize("level", [feature_levels.EXACT, feature_levels.LEVEL])
 @pytest.mark.parametrize("id", ["web", "unique"])
 async def test_switch_to_agent_scope_gives_the_entry_to_its_host(
     hosts: Any, registry: Any, level: int, id: str

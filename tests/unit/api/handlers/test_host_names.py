@@ -66,11 +66,11 @@ async def test_prometheus_gets_the_host_name_and_envoy_omits_it(client, registry
     assert (group["priority"], len(group["lb_endpoints"]), b"db.example" in response.body) == (0, 1, False)
 
 
-@pytest.mark.parametrize("headers", [{}, {edge_frames.LEVEL_HEADER: "7"}, {edge_frames.LEVEL_HEADER: "8"}])
+@pytest.mark.parametrize("headers", [{}, {edge_frames.LEVEL_HEADER: "11"}])
 async def test_feed_is_downgraded_for_an_older_edge(client, registry, headers):
     registry.register(NAMED)
     registry.register(CHECKED)
-    for other in ({}, {edge_frames.LEVEL_HEADER: "8"}):  # edges of both kinds must not share a file
+    for other in ({}, {edge_frames.LEVEL_HEADER: "11"}):  # edges of both kinds must not share a file
         await client.request("GET", "/api/v1/feed", headers=other)
     state = edge_frames.unpack([(await client.request("GET", "/api/v1/feed", headers=headers)).body])
     rows, splitter = [], Splitter()
@@ -81,14 +81,14 @@ async def test_feed_is_downgraded_for_an_older_edge(client, registry, headers):
     named, checked = specs = [row[8].spec for row in rows]
     assert specs == [record.spec for record in state.all_instances()]
     assert specs == [group.changes[0].record.spec for group in state.changes_since(0)]
-    if "8" in headers.values():
+    if "11" in headers.values():
         assert specs == [NAMED, CHECKED]
     else:
         assert (named.status, named.ports, bool(named.hostname)) == ("draining", (), True)
         assert (checked.status, checked.checks.items) == ("ready", (TCP,))
 
 
-@pytest.mark.parametrize(("headers", "is_sent"), [({}, False), ({edge_frames.LEVEL_HEADER: "8"}, True)])
+@pytest.mark.parametrize(("headers", "is_sent"), [({}, False), ({edge_frames.LEVEL_HEADER: "11"}, True)])
 async def test_feed_has_check_secrets_only_for_an_edge_that_hides_them(client, registry, headers, is_sent):
     await registry.write(Put("consul/check/web/a/http", b'{"definition":{"header":{"X-Key":["secret"]}}}'))
     state = edge_frames.unpack([(await client.request("GET", "/api/v1/feed", headers=headers)).body])

@@ -58,7 +58,7 @@ async def test_other_spellings_are_accepted(client: Any, body: dict[str, Any], f
 
 
 async def test_null_and_defaults_store_no_policy(client: Any, registry: Any) -> None:
-    registry.level = feature_levels.NAMES
+    registry.level = feature_levels.EXACT
     defaults = (await client.request("PUT", WEB, dict.fromkeys(ROUTING))).json
     assert (await client.request("PUT", WEB, defaults)).status == 200
     assert registry.store.service("default", "web").spec == Service("default", "web")
@@ -229,17 +229,6 @@ async def test_conflict_hides_a_service_that_the_client_may_not_read(team: Team,
     await set_aliases(registry, "secret", "a.team.corp.internal")
     response = await team.put("a.team.corp.internal")
     assert (response.status, b"secret" in response.body) == (409, False)
-
-
-async def test_write_through_an_older_edge_keeps_what_that_edge_does_not_show(client: Any) -> None:
-    await client.request("PUT", WEB, ROUTING)
-    edge = client.remote("192.0.2.7")
-    response = await edge.request("PUT", WEB, {"dns_ttl": 1})
-    assert (response.json["dns_ttl"], routing(response)) == (1, ROUTING)
-    assert routing(await edge.request("PUT", WEB, {"aliases": []})) == ROUTING | {"aliases": []}
-    assert (await edge.request("PUT", f"{WEB}?if_revision=1", {})).status == 412
-    current = await edge.request("PUT", WEB, {}, {"X-Registry-Level": str(feature_levels.POLICIES)})
-    assert (current.json["split"], current.json["prefer"]) == ({}, [])
 
 
 async def test_conditional_deletion_keeps_a_policy_written_since(client: Any) -> None:

@@ -16,7 +16,7 @@ from discovery.store import Store
 from harness.api.server import serving
 
 pytestmark = pytest.mark.usefixtures("level")
-atomic_only = pytest.mark.parametrize("level", [feature_levels.ATOMIC], indirect=True)
+atomic_only = pytest.mark.parametrize("level", [feature_levels.LEVEL], indirect=True)
 
 REGISTER = "agent/service/register"
 PASSING = {"CheckID": "c", "TTL": "30s", "Status": "passing"}

@@ -132,7 +132,7 @@ async def test_failed_deregistration_is_retried(
 
 @pytest.mark.parametrize(
     ("level", "before", "expected"),
-    [(feature_levels.EXACT, Txn, 200), (feature_levels.EXACT, Deregister, 404), (feature_levels.ATOMIC, Batch, 200)],
+    [(feature_levels.EXACT, Txn, 200), (feature_levels.EXACT, Deregister, 404), (feature_levels.LEVEL, Batch, 200)],
     indirect=["level"],
 )
 async def test_acknowledged_pass_prevents_concurrent_deregistration(

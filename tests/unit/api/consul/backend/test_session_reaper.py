@@ -214,7 +214,8 @@ class World:
         self.delay_ms = self.random.choice([500, 501, DELAY_MS])
         self.free_at: dict[str, int] = {}
         self.executor = TxnExecutor(lambda: self.store, self.write_for_client, self.pause, self.remaining)
-        self.invalidator = SessionInvalidator(lambda: self.store, self.write, lambda: feature_levels.ATOMIC - seed % 2)
+        level = feature_levels.EXACT if seed % 2 else feature_levels.LEVEL
+        self.invalidator = SessionInvalidator(lambda: self.store, self.write, lambda: level)
 
     async def remaining(self, ids: Any) -> dict[int, int | None]:
         await self.pause()
