@@ -365,7 +365,7 @@ def test_server_without_a_leader_is_stale_and_not_empty(node: Node, tmp_path: Pa
             wait(lambda: pair.mirrored("wiki"), "the instance")
             consul.kill()
             consul.wipe()
-            consul.config = {"bootstrap": False, "bootstrap_expect": 3, "performance": {"rpc_hold_timeout": "100ms"}}
+            consul.servers, consul.config = 3, {"performance": {"rpc_hold_timeout": "100ms"}}
             consul.start()
             wait(lambda: pair.is_stale() and "No cluster leader" in pair.log.read_text(), "the missing leader")
             assert pair.mirrored("wiki")

@@ -110,7 +110,7 @@ class Host:
         check = {"tcp": f"{self.address}:{self.port}", "interval": "2s"}
         (folder / "consul.d/web.json").write_text(json.dumps({"service": {"name": "web", "port": 80, "check": check}}))
         options = ["-config-dir", str(folder / "consul.d")]
-        self.consul = Consul(name, folder, host=self.address, join=server, options=options)
+        self.consul = Consul(name, folder, host=self.address, servers=0, join=[server], options=options)
         self.edge = EdgeUnit("edge", folder, self.consul.http_port, self.consul.dns_port, host=self.address)
         ports = {"8500": self.consul.http_port, "8510": free_port(), "8610": free_port()}
         self.terminal = Terminal(folder, {

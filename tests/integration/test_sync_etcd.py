@@ -20,9 +20,9 @@ from harness.cluster.link import Link
 from harness.cluster.mirrors import instances
 from harness.cluster.nodes import HOST, Node, free_port, request
 from harness.cluster.requirements import require_client
-from harness.kubernetes.etcd import Etcd
 from harness.kubernetes.pki import ClusterCa
 from harness.kubernetes.sync import wait_for_dns
+from harness.sources.etcd import Etcd
 from harness.sources.following import following, run_sync, running_sync, take_over_and_hand_back, wait_for_stale
 from harness.waiting import eventually
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import http.client
 import json
-import os
-import subprocess
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -14,8 +12,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from harness.bench.http_clusters import PER_SERVICE, Request
-from harness.cluster.nodes import HOST, free_port
+from harness.cluster.nodes import HOST
 from harness.cluster.requirements import CLIENTS
+from harness.consul.server import Consul
 from harness.waiting import eventually
 
 CONSUL: Final = CLIENTS / "bin/consul"
@@ -115,39 +114,13 @@ class ConsulServers:
     name = "Consul"
 
     def __init__(self, folder: Path, on_exit: Callable[..., object]) -> None:
-        self.ports = [free_port() for _ in range(3)]
-        self._raft_ports = [free_port() for _ in self.ports]
-        self._serf_ports = [free_port() for _ in self.ports]
-        self._processes = []
-        environment = {key: value for key, value in os.environ.items() if not key.startswith("CONSUL_")}
-        for member in range(3):
-            file = folder / f"n{member}.json"
-            file.write_text(json.dumps(self._configuration(folder, member)))
-            command = [str(CONSUL), "agent", f"-config-file={file}"]
-            with file.with_suffix(".log").open("wb") as log:
-                process = subprocess.Popen(command, stdout=log, stderr=log, env=environment)  # noqa: S603
-            on_exit(process.wait)
-            on_exit(process.kill)
-            self._processes.append(process)
+        config = {"log_level": "warn", "autopilot": {"server_stabilization_time": "1s"}}
+        self._servers = [Consul(f"n{member}", folder, servers=3, config=config) for member in range(3)]
+        self.ports = [server.http_port for server in self._servers]
+        for server in self._servers:
+            server.join = [other for other in self._servers if other is not server]
+            on_exit(server.start().close)
         eventually(self._all_vote, 90, "three Consul voters")
-
-    def _configuration(self, folder: Path, member: int) -> dict[str, object]:
-        ports = {"http": self.ports[member], "server": self._raft_ports[member], "serf_lan": self._serf_ports[member]}
-        return {
-            "server": True,
-            "bootstrap_expect": 3,
-            "node_name": f"n{member}",
-            "data_dir": str(folder / f"n{member}"),
-            "bind_addr": HOST,
-            "client_addr": HOST,
-            "ports": {**ports, "dns": free_port(), "serf_wan": -1, "grpc": -1},
-            "retry_join": [f"{HOST}:{port}" for port in self._serf_ports if port != ports["serf_lan"]],
-            "retry_interval": "1s",
-            "disable_update_check": True,
-            "log_level": "warn",
-            "performance": {"raft_multiplier": 1},
-            "autopilot": {"server_stabilization_time": "1s"},
-        }
 
     def _all_vote(self) -> bool:
         if not all(get_json(port, "/v1/status/leader") for port in self.ports):
@@ -158,11 +131,11 @@ class ConsulServers:
     def leader(self) -> int:
         """Return the HTTP port of the current leader."""
         raft = eventually(lambda: get_json(self.ports[0], "/v1/status/leader"), 30, "Consul's leader")
-        return self.ports[self._raft_ports.index(int(raft.rpartition(":")[2]))]
+        return next(server.http_port for server in self._servers if server.raft == raft)
 
     def pids(self) -> Sequence[int]:
         """Return the process IDs of the servers."""
-        return [process.pid for process in self._processes]
+        return [server.supervisor for server in self._servers]
 
 
 @contextmanager

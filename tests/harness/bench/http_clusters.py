@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import subprocess
 import sys
 import tempfile
 from base64 import b64encode
@@ -18,7 +17,8 @@ from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
 from harness.bench.cpu import node_pss_mib, pss_mib
-from harness.cluster.nodes import HOST, Cluster, Node, free_port, request, running_cluster
+from harness.cluster.nodes import HOST, Cluster, Node, request, running_cluster
+from harness.sources.etcd import Etcd
 from harness.waiting import eventually
 
 PER_SERVICE: Final = 5
@@ -192,36 +192,20 @@ class EtcdCluster:
     name = "etcd"
 
     def __init__(self, folder: Path) -> None:
-        self.ports = [free_port() for _ in range(3)]
-        peers = {port: f"http://{HOST}:{free_port()}" for port in self.ports}
-        self._commands = {
-            port: [
-                "etcd",
-                f"--name=m{port}",
-                f"--data-dir={folder / str(port)}",
-                f"--listen-client-urls=http://{HOST}:{port}",
-                f"--advertise-client-urls=http://{HOST}:{port}",
-                f"--listen-peer-urls={peers[port]}",
-                f"--initial-advertise-peer-urls={peers[port]}",
-                "--initial-cluster=" + ",".join(f"m{other}={url}" for other, url in peers.items()),
-                "--logger=zap",
-                "--log-level=fatal",
-            ]
-            for port in self.ports
-        }
-        self._processes: dict[int, subprocess.Popen[bytes]] = {}
+        self._members = {member.port: member for member in Etcd.cluster(folder, 3)}
+        self.ports = list(self._members)
         self.restart()
 
     def restart(self) -> None:
         """Start the members that are not running and wait until all know a leader."""
-        for port in self.ports:
-            if port not in self._processes:
-                self._processes[port] = subprocess.Popen(self._commands[port], stderr=subprocess.DEVNULL)  # noqa: S603
+        for member in self._members.values():
+            if member.process is None:
+                member.launch("--logger=zap", "--log-level=fatal")
         eventually(lambda: all(self._status(port)["leader"] != "0" for port in self.ports), 60, "etcd's leader")
 
     def close(self) -> None:
         """Kill all members."""
-        for port in list(self._processes):
+        for port in self.ports:
             self.kill(port)
 
     def _status(self, port: int) -> dict[str, str]:
@@ -231,7 +215,7 @@ class EtcdCluster:
     def leader(self) -> int:
 
         def leader_port() -> int:
-            for port in self._processes:
+            for port in (port for port, member in self._members.items() if member.process):
                 status = self._status(port)
                 if status["leader"] == status["id"]:
                     return port
@@ -240,15 +224,13 @@ class EtcdCluster:
         return eventually(leader_port, 30, "etcd's leader")
 
     def pids(self) -> Sequence[int]:
-        return [process.pid for process in self._processes.values()]
+        return [member.process.pid for member in self._members.values() if member.process]
 
     def memory_mib(self) -> float:
         return max(map(pss_mib, self.pids()))
 
     def kill(self, port: int) -> None:
-        process = self._processes.pop(port)
-        process.kill()
-        process.wait()
+        self._members[port].stop()
 
     def _key(self, number: int) -> str:
         return _base64("/".join(instance_key(number)))

@@ -9,15 +9,15 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from harness.cluster.edges import Edge
 from harness.cluster.hosts import DNS_PORT, HTTP_PORT, RAFT_PORT, Hosts, cluster_on, hosts
 from harness.cluster.nodes import HOST, Node
-from harness.cluster.requirements import require_client, require_root, require_tool
+from harness.cluster.requirements import require_root, require_tool
 from harness.consul.host import Host, named_prefix
+from harness.consul.server import Consul
 from harness.waiting import eventually
 
 NAMES: Final = ("n1", "n2", "n3", "n4", "n5")
@@ -26,30 +26,26 @@ SYSTEM: Final = os.environ.get("CONSUL_PROGRAMS_SYSTEM", "discovery")
 """The system that the tests run against. Set the variable to ``consul`` to check the tests themselves."""
 
 
-@dataclass
-class ConsulAgent(Node):
-    """A real Consul agent. Of the methods of :class:`Node`, those that do not use the native API apply."""
+class _HostedConsul(Consul):
+    """A Consul agent on a host, which this process can reach only from inside the network."""
 
-    def command(self) -> list[str]:
-        """Return the ``consul agent`` command line."""
-        argv = [*self.prefix, require_client("consul"), "agent", "-data-dir", str(self.data), "-bind", self.host]
-        return [*argv, "-client", f"{HOST} {self.host}", "-hcl", "disable_update_check=true", *self.options]
-
-    def wait_ready(self, timeout_s: float = 60.0) -> Node:
-        """Wait until the agent serves HTTP."""
+    def wait_ready(self, timeout_s: float = 60.0) -> Consul:
+        """Wait until the agent reports that it serves HTTP."""
         eventually(lambda: "Consul agent running!" in self.output(), timeout_s, f"{self.id} to start")
         return self
 
 
 def _consul_agents(network: Hosts, folder: Path) -> list[Node]:
-    join = [word for number in range(SERVERS) for word in ("-retry-join", network.address(number))]
-    join += ["-retry-interval", "1s"]
-    server = [*join, "-server", "-bootstrap-expect", str(SERVERS)]
-    return [
-        ConsulAgent(name, folder, HTTP_PORT, DNS_PORT, RAFT_PORT, options=options, host=network.address(number))
+    """Return agents with Consul's default ports and timing."""
+    ports = HTTP_PORT, DNS_PORT, RAFT_PORT
+    agents = [
+        _HostedConsul(name, folder, *ports, host=network.address(number), serf_port=8301)
         for number, name in enumerate(NAMES)
-        for options in [server if number < SERVERS else join]
     ]
+    for number, agent in enumerate(agents):
+        agent.servers, agent.join = SERVERS if number < SERVERS else 0, agents[:SERVERS]
+        agent.config = {"client_addr": f"{HOST} {agent.host}", "ports": {"serf_wan": 8302}, "performance": {}}
+    return [*agents]
 
 
 def _discovery_agents(network: Hosts, folder: Path) -> list[Node]:

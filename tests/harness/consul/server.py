@@ -1,11 +1,11 @@
-"""A real Consul agent on a loopback address. It needs no root."""
+"""A real Consul agent, by default on a loopback address, where it needs no root."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -19,15 +19,18 @@ MANAGEMENT_TOKEN: Final = "6f1c2a34-0000-4000-8000-00000000c0de"  # noqa: S105
 
 @dataclass
 class Consul(Node):
-    """The only server of a cluster, or a client agent that joins the server ``join``.
+    """A Consul agent, by default the only server of its cluster.
 
     Args:
+        servers: the number of servers that bootstrap the cluster, or 0 for a client agent.
+        join: the agents that it joins.
         acl: deny by default. :meth:`call` sends :data:`MANAGEMENT_TOKEN`.
         config: further settings, as in Consul's JSON files.
     """
 
     serf_port: int = field(default_factory=free_port)
-    join: Consul | None = None
+    servers: int = 1
+    join: Sequence[Consul] = field(default=(), repr=False)
     acl: bool = False
     config: Mapping[str, Any] = field(default_factory=dict)
 
@@ -38,10 +41,9 @@ class Consul(Node):
             "node_name": self.id, "data_dir": str(self.data), "bind_addr": self.host, "client_addr": self.host,
             "disable_update_check": True, "disable_host_node_id": True, "performance": {"raft_multiplier": 1},
         }  # fmt: skip
-        if self.join:
-            config |= {"retry_join": [f"{self.join.host}:{self.join.serf_port}"], "retry_interval": "1s"}
-        else:
-            config |= {"server": True, "bootstrap": True}
+        config |= {"retry_join": [f"{other.host}:{other.serf_port}" for other in self.join], "retry_interval": "1s"}
+        if self.servers:
+            config |= {"server": True, "bootstrap_expect": self.servers}
         if self.acl:
             tokens = {"master": MANAGEMENT_TOKEN, "agent": MANAGEMENT_TOKEN}
             config["acl"] = {"enabled": True, "default_policy": "deny", "tokens": tokens}

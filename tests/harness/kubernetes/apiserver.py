@@ -20,8 +20,8 @@ from typing import Any, Final
 
 from harness.cluster.nodes import HOST, HttpResponse, free_port
 from harness.cluster.requirements import require_client
-from harness.kubernetes.etcd import Etcd
 from harness.kubernetes.pki import ClusterCa, write_key
+from harness.sources.etcd import Etcd
 from harness.waiting import eventually
 
 Json = dict[str, Any]

@@ -1,4 +1,4 @@
-"""A single etcd member on loopback, with backup and restore."""
+"""Real etcd members on loopback, with backup and restore."""
 
 from __future__ import annotations
 
@@ -22,34 +22,48 @@ def _as_bytes(value: object) -> bytes:
 
 
 class Etcd:
-    """An etcd process that keeps its data and its log in ``folder``."""
+    """An etcd process that keeps its data and its log in ``folder``. By default it is the only member."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, name: str = "etcd") -> None:
         self._etcd = require_tool("etcd", "etcd-server")
-        self._etcdctl = require_tool("etcdctl", "etcd-client")
-        self._folder = folder
-        self._data = folder / "etcd"
-        self.url = f"http://{HOST}:{free_port()}"
+        self._name, self._data, self._log = name, folder / name, folder / f"{name}.log"
+        self.port = free_port()
+        self.url = f"http://{HOST}:{self.port}"
         self._peer = f"http://{HOST}:{free_port()}"
-        self._member = [f"--data-dir={self._data}", "--name=default", f"--initial-cluster=default={self._peer}"]
-        self._member += [f"--initial-advertise-peer-urls={self._peer}"]
-        self._process: subprocess.Popen[bytes] | None = None
+        self._members = [self]
+        self.process: subprocess.Popen[bytes] | None = None
+
+    @classmethod
+    def cluster(cls, folder: Path, size: int) -> list[Etcd]:
+        """Return the unstarted members of one cluster."""
+        members = [cls(folder, f"m{number}") for number in range(size)]
+        for member in members:
+            member._members = members
+        return members
+
+    def _identity(self) -> list[str]:
+        peers = ",".join(f"{member._name}={member._peer}" for member in self._members)
+        options = [f"--data-dir={self._data}", f"--name={self._name}", f"--initial-cluster={peers}"]
+        return [*options, f"--initial-advertise-peer-urls={self._peer}"]
+
+    def launch(self, *options: str) -> None:
+        """Start etcd with its default timing, without waiting. ``options`` override the usual ones."""
+        command = [self._etcd, *self._identity(), f"--listen-peer-urls={self._peer}"]
+        command += [f"--listen-client-urls={self.url}", f"--advertise-client-urls={self.url}", *options]
+        with self._log.open("ab") as log:
+            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env={})  # noqa: S603
 
     def start(self, *options: str) -> None:
-        """Start etcd and wait until it is healthy. ``options`` override the usual ones."""
-        command = [self._etcd, *self._member, f"--listen-peer-urls={self._peer}"]
-        command += [f"--listen-client-urls={self.url}", f"--advertise-client-urls={self.url}", *options]
-        command += ["--heartbeat-interval=20", "--election-timeout=200"]  # a single member elects itself sooner
-        with (self._folder / "etcd.log").open("ab") as log:
-            self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env={})  # noqa: S603
+        """Start a single member and wait until it is healthy."""
+        self.launch(*options, "--heartbeat-interval=20", "--election-timeout=200")  # it elects itself sooner
         eventually(lambda: request(self.url, "GET", "/health").status == 200, 60, "etcd")
 
     def stop(self) -> None:
         """Kill etcd if it is running."""
-        if self._process is not None:
-            self._process.kill()
-            self._process.wait()
-            self._process = None
+        if self.process is not None:
+            self.process.kill()
+            self.process.wait()
+            self.process = None
 
     def call(self, path: str, **fields: object) -> Any:
         """Send a request to the JSON gateway, and return the response. Bytes are encoded as it expects."""
@@ -77,10 +91,10 @@ class Etcd:
         """Replace all data with a snapshot and restart. The revision returns to that of the snapshot."""
         self.stop()
         shutil.rmtree(self._data)
-        self._control("snapshot", "restore", str(snapshot), *self._member)
+        self._control("snapshot", "restore", str(snapshot), *self._identity())
         self.start()
 
     def _control(self, *arguments: str) -> None:
-        command = [self._etcdctl, "--dial-timeout=30s", *arguments]
+        command = [require_tool("etcdctl", "etcd-client"), "--dial-timeout=30s", *arguments]
         result = subprocess.run(command, capture_output=True, text=True, timeout=60, env={}, check=False)  # noqa: S603
         assert result.returncode == 0, result.stderr
