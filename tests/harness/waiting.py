@@ -10,11 +10,16 @@ from typing import Final, TypeVar
 
 POLL_S: Final = 0.02
 POLL_S_MAX: Final = 0.3
+HOLD_POLL_S: Final = 0.1
 _T = TypeVar("_T")
 
 
-def eventually(attempt: Callable[[], _T], timeout_s: float = 30.0, what: str = "the condition") -> _T:
+def eventually(
+    attempt: Callable[[], _T], timeout_s: float = 30.0, what: str = "the condition", *, poll_s: float = POLL_S
+) -> _T:
     """Call ``attempt`` until it returns a true value, and return that value.
+
+    A test that measures how long the wait takes passes a shorter ``poll_s``.
 
     Raises:
         TimeoutError: it returned false values or raised OSError for ``timeout_s`` seconds.
@@ -29,7 +34,7 @@ def eventually(attempt: Callable[[], _T], timeout_s: float = 30.0, what: str = "
         except (OSError, http.client.HTTPException) as error:
             last = error
         # An attempt that starts a process is expensive. Pause as long as it took, so that polling leaves CPU time.
-        time.sleep(min(max(POLL_S, time.monotonic() - started), POLL_S_MAX))
+        time.sleep(min(max(poll_s, time.monotonic() - started), POLL_S_MAX))
     raise TimeoutError(f"timed out after {timeout_s:.1f} s waiting for {what}; last result: {last!r}")
 
 
@@ -48,3 +53,14 @@ async def until(condition: Callable[[], _T], timeout_s: float = 60.0, what: str 
             raise TimeoutError(f"timed out after {timeout_s:.1f} s waiting for {what}; last result: {value!r}")
         await asyncio.sleep(0 if waited_s < POLL_S else min(waited_s / 20, POLL_S))
     return value
+
+
+def throughout(condition: Callable[[], object], duration_s: float, what: str = "the condition") -> None:
+    """Assert that ``condition`` returns a true value at every check for ``duration_s`` seconds, and once after."""
+    started = time.monotonic()
+    while True:
+        waited_s = time.monotonic() - started
+        assert condition(), f"{what} ended after {waited_s:.1f} s"
+        if waited_s >= duration_s:
+            return
+        time.sleep(HOLD_POLL_S)
