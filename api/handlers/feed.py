@@ -16,7 +16,7 @@ from discovery.api.request.router import Endpoint, Route
 from discovery.api.schema import codec
 from discovery.api.watch.encoding import Format
 from discovery.errors import Unavailable
-from discovery.feed import edge_compat, edge_frames
+from discovery.feed import edge_frames
 from discovery.registry import topics
 
 QUERY: Final = frozenset({"since", "history"})
@@ -31,21 +31,22 @@ async def get(call: Call) -> web.StreamResponse:
     if since is None:
         return await _send_state(call)
     call.app.watches.feed_encoder.check_resumable(call.store, since)
-    format = Format(sse=False, chunked=call.request.version >= HttpVersion11, feed=True, edge_level=_form(call))
+    chunked = call.request.version >= HttpVersion11
+    format = Format(sse=False, chunked=chunked, feed=True, downgraded=_is_old_edge(call))
     return await watch.stream_changes(
         call, topics.ANYTHING, format, since, {hdrs.CONTENT_TYPE: edge_frames.CONTENT_TYPE}
     )
 
 
-def _form(call: Call) -> int:
-    """Return the feature level whose form of the records the edge gets. Below level 8, an edge announces none."""
+def _is_old_edge(call: Call) -> bool:
+    """Return whether the edge needs downgraded records. One of release 0.1.0 announces no feature level."""
     level = call.request.headers.get(edge_frames.LEVEL_HEADER, "0")
-    return edge_compat.form_for(codec.decimal(edge_frames.LEVEL_HEADER, level))
+    return codec.decimal(edge_frames.LEVEL_HEADER, level) < edge_frames.RECORDS_LEVEL
 
 
 async def _send_state(call: Call) -> web.StreamResponse:
     files = call.app.watches.files
-    file = files.open(call.store, _form(call))
+    file = files.open(call.store, _is_old_edge(call))
     try:
         headers = {**call.read_headers(file.revision), REVISION: str(file.revision), ZONE: call.app.zone}
         response = call.app.stream(edge_frames.STATE_TYPE, headers)

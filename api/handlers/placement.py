@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
 from discovery.api.request.context import Call
 from discovery.api.schema.requests import Registration
 from discovery.core import feature_levels, placement
@@ -25,8 +23,6 @@ def place(call: Call, spec: Instance, registration: Registration, *, is_resubmis
     record = call.store.instance(spec.namespace, spec.service, spec.id)
     if record is not None and is_resubmission:
         stored = record.spec
-        if not registration.host_given and (level := call.edge_level) is not None and level < feature_levels.POLICIES:
-            spec = replace(spec, host=stored.host, locality=spec.locality or stored.locality)  # it shows neither
         if completed := placement.resubmit(spec, stored, agents):
             return completed
         spec = placement.without_inherited(spec, stored)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from aiohttp import web
-from msgspec.structs import replace
 
 from discovery import limits
 from discovery.api.handlers import aliases, topics
@@ -14,9 +13,8 @@ from discovery.api.request.pagination import filter_names, in_slices, names_afte
 from discovery.api.schema import codec, requests, views
 from discovery.api.schema.responses import Namespaces, ServiceCount
 from discovery.command import DeleteService, SetService
-from discovery.core import feature_levels
 from discovery.errors import Conflict, NotFound
-from discovery.model import Policy, Service
+from discovery.model import Service
 from discovery.registry.topics import index_of
 from discovery.store import Store
 
@@ -76,8 +74,6 @@ async def put(call: Call) -> web.StreamResponse:
     namespace, name = _names(call)
     spec = requests.service(namespace, name, call.body)
     if_revision = call.number("if_revision")
-    if (level := call.edge_level) is not None and level < feature_levels.SITES:
-        spec, if_revision = await _keep_routing(call, spec, if_revision, level)
     if _target(call.store, spec, spec.external_name, call.app.zone) is not None:
         await call.registry.barrier()
     _check_loop(call.store, spec, call.app.zone)
@@ -92,29 +88,6 @@ async def put(call: Call) -> web.StreamResponse:
     if spec.dns_ttl is not None and (notes := views.ttl_notes(spec.dns_ttl, call.app.resolver.ttl_max)):
         view["notes"] = notes
     return await call.write_response(result, 201 if result.created else 200, view)
-
-
-async def _keep_routing(
-    call: Call, spec: Service, if_revision: int | None, edge_level: int
-) -> tuple[Service, int | None]:
-    """Add the stored policy and aliases to settings that do not mention them, and return the revision to replace.
-
-    An older edge does not show them, so a client that reads and writes the settings there would remove them unawares.
-    An edge at feature level 10 shows all but ``failover``.
-    """
-    await call.registry.barrier()
-    record = call.store.service(spec.namespace, spec.name)
-    shows_routing = edge_level >= feature_levels.POLICIES
-    if record is None or not (record.spec.failover if shows_routing else record.spec.has_routing):
-        return spec, if_revision
-    fields = requests.SERVICE.read(call.body)
-    if not shows_routing and "aliases" not in fields:
-        spec = replace(spec, aliases=record.spec.aliases)
-    if not shows_routing and fields.keys().isdisjoint(Policy.__struct_fields__):
-        spec = replace(spec, policy=record.spec.policy)
-    if record.spec.failover and "failover" not in fields and spec.type != "external":
-        spec = replace(spec, policy=replace(spec.policy or Policy(), failover=record.spec.failover))
-    return spec, record.mod_revision if if_revision is None else if_revision
 
 
 async def delete(call: Call) -> web.StreamResponse:

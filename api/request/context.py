@@ -65,7 +65,7 @@ SITE_STALE: Final = istr("X-Registry-Site-Stale")
 CLIENT: Final = istr("X-Registry-Client")
 """``ADDRESS LOCALITY`` of the edge's client. Every forwarded request has it."""
 LEVEL: Final = istr("X-Registry-Level")
-"""The highest feature level that the client's edge supports. Edges below level 10 do not send it."""
+"""The highest feature level of the client's edge. Without it, a node of release 0.7.0 keeps omitted policies."""
 IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 _KEY_HEADER: Final = istr(IDEMPOTENCY_KEY)
 
@@ -286,12 +286,6 @@ class Call:
         Raises NotApplied if that edge is not registered.
         """
         return self.app.caller(self)
-
-    @property
-    def edge_level(self) -> int | None:
-        """The feature level of the edge that forwarded the request (0 if it sends none), or ``None`` without one."""
-        headers = self.request.headers
-        return codec.decimal(str(LEVEL), headers.get(LEVEL, "0")) if CLIENT in headers else None
 
     @property
     def agent_scoped(self) -> bool:

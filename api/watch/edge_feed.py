@@ -15,7 +15,6 @@ from discovery import limits
 from discovery.api.watch import encoding
 from discovery.api.watch.encoding import Chunk, Format
 from discovery.checks.redaction import public_value
-from discovery.core import feature_levels
 from discovery.errors import Compacted, Overloaded
 from discovery.feed import edge_compat, edge_frames, frames
 from discovery.model import Group, Token
@@ -26,11 +25,8 @@ from discovery.store.snapshot.writer import Converter
 STEP: Final = 100  # changes encoded before yielding to the event loop: about a millisecond
 REUSE_S: Final = 5.0  # how long a state file is reused for other edges
 _OVERSIZED: Final = "revision {} is too large to be sent as changes; read the state again"
-_CONVERTERS: Final[Mapping[int, Converter]] = {
-    # An edge below feature level 8 runs no checks, and would show their secrets to its readers.
-    feature_levels.BASE: Converter(edge_compat.downgrade, public_value),
-    feature_levels.AGENTS: Converter(edge_compat.hide_remote),
-}
+# An edge of release 0.1.0 runs no checks, and would show their secrets to its readers.
+_DOWNGRADE: Final = Converter(edge_compat.downgrade, public_value)
 
 
 class ClusterView(Protocol):
@@ -63,7 +59,7 @@ class GroupEncoder:
     def _encode_part(self, store: Store, part: list[Group], format: Format) -> Iterator[Chunk]:
         revision = part[-1].revision
         try:
-            frame = edge_frames.groups_frame(store, part, _CONVERTERS.get(format.edge_level))
+            frame = edge_frames.groups_frame(store, part, _DOWNGRADE if format.downgraded else None)
         except frames.FeedError:
             if len(part) > 1:
                 for group in part:
@@ -101,18 +97,18 @@ class StateFile:
 
     Attributes:
         history, revision: the ID of the sequence of revisions and the position in it, which identify the state.
-        edge_level: the form of its records, one of :data:`discovery.feed.edge_compat.FORMS`.
+        downgraded: its records are converted by :mod:`discovery.feed.edge_compat`.
         created_at: monotonic seconds.
         readers: the number of current readers.
     """
 
-    def __init__(self, store: Store, now: float, edge_level: int = feature_levels.SITES) -> None:
-        self.edge_level: Final = edge_level
+    def __init__(self, store: Store, now: float, downgraded: bool) -> None:
+        self.downgraded: Final = downgraded
         self.history: Final = store.history
         self.revision: Final = store.revision
         self.created_at: Final = now
         self.readers = 0
-        self._source: Iterator[bytes] | None = edge_frames.pack(store.snapshot(), _CONVERTERS.get(edge_level))
+        self._source: Iterator[bytes] | None = edge_frames.pack(store.snapshot(), _DOWNGRADE if downgraded else None)
         self._chunks: Final[list[bytes]] = []
         self._lock: Final = asyncio.Lock()
 
@@ -142,15 +138,15 @@ class StateFiles:
         self._now: Final = now
         self._files: list[StateFile] = []
 
-    def open(self, store: Store, edge_level: int = feature_levels.SITES) -> StateFile:
+    def open(self, store: Store, downgraded: bool) -> StateFile:
         """Return a recent file. The caller must :meth:`close` it. Raises Overloaded."""
         self._prune()
-        newest = next((file for file in reversed(self._files) if file.edge_level == edge_level), None)
+        newest = next((file for file in reversed(self._files) if file.downgraded == downgraded), None)
         resumable = newest is not None and newest.history == store.history and newest.revision >= store.floor
         if newest is None or not resumable or not self._is_recent(newest):
             if len(self._files) >= limits.FEED_STATES_MAX:
                 raise Overloaded(f"at least {len(self._files)} edges are already downloading the state; retry later")
-            newest = StateFile(store, self._now(), edge_level)
+            newest = StateFile(store, self._now(), downgraded)
             self._files.append(newest)
         newest.readers += 1
         return newest

@@ -47,14 +47,14 @@ class Format(msgspec.Struct, frozen=True):
         sse: Server-Sent Events (WHATWG HTML section 9.2) instead of NDJSON.
         chunked: chunked transfer coding (RFC 9112 section 7.1), which HTTP/1.0 lacks.
         feed: the binary frames for read-only replicas (:mod:`.edge_feed`) instead of lines.
-        edge_level: the feature level whose form of the records the replica gets.
+        downgraded: the replica gets its records as :mod:`discovery.feed.edge_compat` converts them.
         consul: instances have the field ``consul``.
     """
 
     sse: bool
     chunked: bool
     feed: bool = False
-    edge_level: int = 0
+    downgraded: bool = False
     consul: bool = False
 
 

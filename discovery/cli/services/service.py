@@ -223,7 +223,7 @@ def _update(
             output.fail(f"{response.server} does not support the setting {unknown[0]}", hint="upgrade that server")
         kept = {} if "all" in removed else current
         if kept and "failover" not in kept:
-            _require_all_settings(client, response.server, kept)
+            _reject_old_edge(client, response.server)
         body = {key: value for key, value in kept.items() if key not in (*_READ_ONLY, *removed)} | dict(changes)
         query = {
             "if_revision": current.get("revision", 0) if if_revision is None else if_revision,
@@ -235,15 +235,12 @@ def _update(
     return current, output.require_success(response).json()
 
 
-def _require_all_settings(client: http.Client, server: str, view: View) -> None:
-    """Exit with 1 if the cluster has settings that an older edge omits, because writing its view would delete them."""
-    level, lost = feature_levels.SITES, "failover list"
-    if "split" not in view:
-        level, lost = feature_levels.POLICIES, "policy and aliases"
+def _reject_old_edge(client: http.Client, server: str) -> None:
+    """Exit with 1 if the cluster has policies. An edge of release 0.1.0 omits them, so its view would delete them."""
     cluster = output.require_success(options.send(client, "GET", http.path("cluster"))).json()
-    if cluster.get("level", 0) >= level:
+    if cluster.get("level", 0) >= feature_levels.POLICIES:
         output.fail(
-            f"{server} is older than the cluster, so this change would delete the service's {lost}",
+            f"{server} is older than the cluster, so this change would delete the service's policy and aliases",
             hint="upgrade that edge, or pass a node with --server",
         )
 
@@ -310,7 +307,7 @@ def _print(view: Mapping[str, Any], as_json: bool) -> None:
     if as_json:
         output.print_json(view)
         return
-    # A server of an earlier release lacks some settings.
+    # A server of release 0.1.0 lacks some settings.
     settings = {name: _format_setting(name, view[name]) for name in SETTINGS if name in view}
     held = f", {view['braked']} held back" if view.get("braked") else ""
     pairs = [

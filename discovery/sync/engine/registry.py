@@ -156,7 +156,7 @@ class Registry:
                 f"this sync needs feature level {feature_levels.SITES}, but the cluster has {level}; upgrade its nodes"
             )
         if "datacenter" not in view:
-            raise PermanentError("the server is an edge of an earlier release; upgrade it, or use a node as --server")
+            raise PermanentError("the server is an edge of release 0.1.0; upgrade it, or use a node as --server")
 
     def services(self, wanted: Callable[[str], bool]) -> Iterator[Key]:
         """Yield the services of those namespaces that the owner can write and that are ``wanted``."""
@@ -211,7 +211,7 @@ class Registry:
         """Register instances with few requests, and return the result of each. Raises TemporaryError.
 
         Args:
-            before_request: called before each request, of which an older node needs one per instance.
+            before_request: called before each request, of which a node of release 0.1.0 needs one per instance.
         """
         items = [_item(put) for put in puts]
 
@@ -258,18 +258,12 @@ class Registry:
             name: value for name, value in stored.others.items() if name not in dropped
         }
         view = self.request("PUT", f"{_service_path(key)}?if_revision={stored.revision}", body).json()
-        if not body and not _operator_settings(view):  # an older edge omits some of them from `stored`
-            self._delete_settings(key, view["revision"], level)
+        if not body:
+            # 409: the service has instances. 412: the settings have changed. Release 0.1.0 rejects the condition.
+            condition = f"?if_revision={view['revision']}" if level >= feature_levels.POLICIES else ""
+            self.request("DELETE", _service_path(key) + condition, allow=(409, 412))
         elif settings != Settings() and not self.read_claims(key, [self.owner.name]):
             self.set_claim(key, settings, 0)  # another replica withdrew the claim while this one was paused
-
-    def _delete_settings(self, key: Key, revision: int, level: int) -> None:
-        """Delete settings, unless the service has instances (409) or they have changed (412)."""
-        if level >= feature_levels.POLICIES:
-            response = self.request("DELETE", f"{_service_path(key)}?if_revision={revision}", allow=(400, 409, 412))
-            if response.status != 400:  # an older edge rejects the condition
-                return
-        self.request("DELETE", _service_path(key), allow=(409,))
 
 
 def _send(client: Sender, method: str, target: str, body: bytes | None) -> Response:
