@@ -156,7 +156,7 @@ class Forwarder:
     def _check_old_nodes(self, call: Call, endpoint: Endpoint) -> None:
         """Keep the edge's certificate from widening a token's scope. Raises Unauthorized, Forbidden.
 
-        Nodes of release 0.2 that rely on certificates alone check no scope, and only a handler knows the resources.
+        Nodes of release 0.1.0 that rely on certificates alone check no scope, and only a handler knows the resources.
         """
         registry = self._registry
         if not (self._link.has_certificate and self._identity.has_policy and endpoint.scope == "each"):

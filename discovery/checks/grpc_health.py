@@ -3,9 +3,9 @@
 The h2 library implements HTTP/2. This module adds the gRPC framing and the two small messages; grpcio would add 10 MB
 and its own threads.
 
-Upgrade constraint: a running node of release 0.2 imports this module on its first gRPC check, which can be
+Upgrade constraint: a running node of release 0.1.0 imports this module on its first gRPC check, which can be
 after the new files are installed. Its other ``discovery`` modules are then still the old ones. Keep the path of this
-module and the signature of :func:`ask`, and use only ``discovery`` names that release 0.2 also has.
+module and the signature of :func:`ask`, and use only ``discovery`` names that release 0.1.0 also has.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class _Response(msgspec.Struct):
 async def ask(address: str, port: int, service: str) -> str:
     """Connect without TLS and call :func:`check`.
 
-    Nodes of release 0.2 call this function, so its name and signature must not change (see above).
+    Nodes of release 0.1.0 call this function, so its name and signature must not change (see above).
     """
     reader, writer = await asyncio.open_connection(address, port)
     try:

@@ -289,7 +289,7 @@ class RegistrationState:
         """
         cause = with_query("", {"reason": reason or None, "detail": detail or None})
         status = yield from self._send_best_effort("DELETE", cause)
-        if cause and status in (400, 409):  # older clusters reject these parameters
+        if cause and status == 400:  # an invalid reason or detail must not keep the instance registered
             status = yield from self._send_best_effort("DELETE", "")
         gone = status in GONE_STATUSES
         if gone:

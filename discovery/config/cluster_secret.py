@@ -11,7 +11,7 @@ from discovery.system import user_files
 BYTES_MIN: Final = 16  # a shorter secret could be brute-forced from one recorded handshake
 _TEXT_BYTES: Final = bytes(range(0x20, 0x7F)) + b"\t\r\n"
 CHANGED_WARNING: Final = (
-    "has a byte order mark or CRLF between its lines, which versions before 0.4.0 take as part of the secret; "
+    "has a byte order mark or CRLF between its lines, which version 0.1.0 takes as part of the secret; "
     "to stay connected to peers that do, insert an empty line (LF) at the start of the file on every node"
 )
 
@@ -28,7 +28,7 @@ def read(path: str) -> bytes:
 
 
 def differs_in_older_versions(path: str) -> bool:
-    """Return whether versions before 0.4.0 read another secret from this file. Raises InvalidFile."""
+    """Return whether release 0.1.0 reads another secret from this file. Raises InvalidFile."""
     return read(path) != user_files.read_bytes(path).strip()
 
 

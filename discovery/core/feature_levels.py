@@ -4,6 +4,8 @@ Each node announces the highest level that it supports. The level *in force* is 
 (:mod:`discovery.raft.protocol.configuration`). It starts at :data:`BASE`, the leader raises it once every member has
 announced a higher one, and it never decreases. Every new or changed command, log entry, peer message or snapshot
 section gets a level and is used only when that level is in force (docs/decisions/011-feature-levels.md).
+
+Release 0.1.0 supports level 6 and release 0.7.0 level 11. The levels between the releases occur only in stored data.
 """
 
 from __future__ import annotations

@@ -109,7 +109,7 @@ class ClusterClient:
         """Register the agent and return its registration. Raises RegistryError."""
         fields = msgspec.structs.asdict(agent)
         if not agent.record:
-            del fields["record"], fields["boot"]  # nodes of release 0.7 reject the fields
+            del fields["record"], fields["boot"]  # nodes of release 0.7.0 reject the fields
         body = await self._send("PUT", f"/api/v1/agents/{agent.name}", msgspec.json.encode(fields))
         try:
             return msgspec.json.decode(body, type=Registration).registration

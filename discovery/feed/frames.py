@@ -56,14 +56,9 @@ from discovery.model import Change, Group, Instance, InstanceRecord, KeyRecord, 
 
 PROTOCOL: Final = 1
 FORMAT: Final = 3
-"""Format 1 adds host names as addresses, node metadata, more query criteria and the cluster settings.
-
-Format 2 has the same frames, and promises that the records have the fields of feature level 10.
-
-Format 3 adds mirror namespaces, stale sites and the failover options of prepared queries.
-"""
+"""Release 0.1.0 has format 0. Format 3 adds host names, policies, mirrors, more query criteria and the settings."""
 INCOMPLETE_FORMAT: Final = 1
-"""The format of a view from the state that an older edge saved, which may lack those fields."""
+"""The format of a view from the state that an edge of release 0.1.0 saved. It has no mirrors and may lack policies."""
 ITEMS_PER_FRAME: Final = 256
 _FORMAT_0_CRITERIA: Final = frozenset({"service", "tag", "meta"})
 _LENGTH: Final = struct.Struct("!I")

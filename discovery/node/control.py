@@ -33,14 +33,13 @@ class SupervisorMessage(msgspec.Struct, frozen=True):
 
     Args:
         workers: the index and pid of every running DNS worker.
-        reload: reload the certificates, and apply these DNS and log settings if there are any. Older supervisors send a
-            bool.
+        reload: reload the certificates, and apply these DNS and log settings if there are any.
         children: the name, start count and restart delay in seconds of each child process.
-        reload_error: why the configuration could not be reloaded. Older supervisors only log it.
+        reload_error: why the configuration could not be reloaded. A supervisor of release 0.1.0 only logs it.
     """
 
     workers: WorkerList
-    reload: dict[str, Any] | bool = False
+    reload: dict[str, Any] | None = None
     children: ChildList = []
     reload_error: str = ""
 
@@ -130,7 +129,7 @@ class Control:
             message = msgspec.json.decode(line, type=SupervisorMessage)
             self.children = message.children
             self._on_workers(message.workers)
-            if message.reload is not False:
-                self._on_reload(message.reload if isinstance(message.reload, dict) else {})
+            if message.reload is not None:
+                self._on_reload(message.reload)
                 self._reload_error = message.reload_error
                 self._reloaded.set()

@@ -87,6 +87,6 @@ class DiskHealth:
 
 
 def _retrieve_exception(done: asyncio.Future[bytes]) -> None:
-    """Ignore a failed report. It is repeated a second later, and older versions do not support it."""
+    """Ignore a failed report. It is repeated a second later."""
     if not done.cancelled():
         done.exception()

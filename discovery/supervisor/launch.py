@@ -42,7 +42,7 @@ _OPTIONAL_KEYS: Final = (
     "datacenter", "agent", "http.hosts", "dns.consul_zone", "services_dir", "checks.scripts", "dns.extra_zones",
     "dns.hosts_files", "dns.zone_files",
 )  # fmt: skip
-"""Keys that are left out while they have their default, because children of older releases reject or misread them."""
+"""Keys that are left out while they have their default, because children of release 0.1.0 reject or misread them."""
 
 
 class NodeSettings(msgspec.Struct, frozen=True):

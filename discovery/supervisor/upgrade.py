@@ -117,7 +117,7 @@ def spawn_preflight(addresses: Mapping[str, Sequence[str]]) -> subprocess.Popen[
 
 
 def inherited_addresses(env: Mapping[str, str] = os.environ) -> dict[str, list[str]]:
-    """Return the inherited addresses by group, during a preflight check. Older supervisors pass none."""
+    """Return the inherited addresses by group, during a preflight check."""
     return msgspec.json.decode(env.get(ADDRESSES_VARIABLE, "{}"), type=dict[str, list[str]])
 
 

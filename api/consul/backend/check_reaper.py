@@ -36,7 +36,6 @@ RETRY_S: Final = 0.2
 PAGE_SIZE: Final = 5_000  # keys listed per event loop iteration, about 5 ms
 BATCH_SIZE: Final = 32  # keys processed concurrently, about 2 ms per event loop iteration
 ACTOR: Final = "consul"
-_INSTANCE_LEVELS: Final = (feature_levels.AGENTS, feature_levels.POLICIES)
 
 
 class Registry(catalog_writer.Registry, Protocol):
@@ -140,8 +139,8 @@ class CheckReaper:
             lead = self._registry.lead
             if lead.ready and lead.term != self._term:
                 await self._start_term(lead.term)
-            elif lead.ready and any(self._level < level <= self._registry.level for level in _INSTANCE_LEVELS):
-                await self._scan()  # instances gain the fields of that level
+            elif lead.ready and self._level < feature_levels.POLICIES <= self._registry.level:
+                await self._scan()  # instances from release 0.1.0 gain their node, host and locality
             if not lead.ready:
                 self._reset()
             elif not await self._process_due():

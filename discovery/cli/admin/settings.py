@@ -11,7 +11,7 @@ from discovery.cli.common.command import Command
 from discovery.client.http import API
 
 EPILOG: Final = """\b
-A cluster created by a release before 0.3.0 has cluster-wide Consul IDs. To scope them to agents:
+A cluster created by release 0.1.0 has cluster-wide Consul IDs. To scope them to agents:
   discovery settings --consul-ids agent"""
 
 

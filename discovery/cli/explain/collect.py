@@ -113,7 +113,7 @@ class Collector:
         return next((zone for zone in zones if not self._is_extra_zone(zone)), consul_names.ZONE)
 
     def _is_extra_zone(self, zone: str) -> bool:
-        """Return whether a zone lacks the Consul servers' name. Servers before version 0.6 report no ``zone``."""
+        """Return whether a zone lacks the Consul servers' name. Release 0.1.0 reports no ``zone``."""
         response = self._get(http.path("resolve"), name=f"{consul_names.SERVER_SERVICE}.service.{zone}") or {}
         return "zone" in response and ("source" in response or response["rcode"] != "NOERROR")
 
@@ -219,7 +219,7 @@ class Collector:
             if facts.service is not None:
                 found = name
                 break
-        # An older server rejects a name with an underscore, which means that it has no such service.
+        # Release 0.1.0 rejects a name with an underscore, which means that it has no such service.
         failures = [gap for gap in facts.gaps[gaps:] if gap.status != HTTPStatus.BAD_REQUEST]
         facts.gaps[gaps:] = failures[:1] if facts.service is None else []
         facts.service_missing = facts.service is None and not failures
@@ -300,7 +300,7 @@ class Collector:
             self._consul_results()
 
     def _consul_results(self) -> None:
-        """Read Consul checks from a server before version 0.4. Its list has no pages, so skip a huge service."""
+        """Read Consul checks from a server of release 0.1.0. Its list has no pages, so skip a huge service."""
         facts = self._facts
         entries = self._get(f"/v1/health/service/{facts.target.service}") if facts.instances_complete else None
         by_id = {instance["id"]: instance for instance in facts.instances}

@@ -357,13 +357,13 @@ def _no_record(facts: Facts) -> Finding:
     elif target.kind == "other" and "_tag" in target.name.split("."):
         remedy = f"Tag names are [_PORT._PROTOCOL.]TAG._tag.SERVICE.NAMESPACE.svc.{facts.zone}"
     elif facts.service is not None and target.tags and not target.consul_zone and "split" not in facts.service:
-        remedy = "Upgrade the server. Tag names need version 0.6."
+        remedy = "Upgrade the server. Tag names need version 0.7.0."
     elif (
         facts.service is not None
         and not (target.consul_zone or facts.source)
         and not target.name.endswith(facts.service["dns"][0])
     ):
-        remedy = f"Use {facts.service['dns'][0]}. Servers before version 0.4 know the service only by that name."
+        remedy = f"Use {facts.service['dns'][0]}. Servers of version 0.1.0 know the service only by that name."
     elif facts.service is not None:
         remedy = f"Compare the name with: discovery instances {target.service} -n {target.namespace}"
     elif target.consul_zone:

@@ -115,7 +115,7 @@ class Facts:
     @property
     def other_site(self) -> str:
         """The site that the name of a service or instance selects, unless it is the server's own."""
-        own = (self.cluster or {}).get("datacenter")  # a server before version 0.7 knows no other sites
+        own = (self.cluster or {}).get("datacenter")  # a server of release 0.1.0 knows no other sites
         site = self.target.site or self.target.datacenter
         return site if own and self.target.kind == "service" and site != own.lower() else ""
 
@@ -136,7 +136,7 @@ class Facts:
 
     @property
     def policy(self) -> Json:
-        """The policy settings of the service. They are empty if it has no rule, as on a server before version 0.6."""
+        """The policy settings of the service. They are empty if it has no rule, as on a server of release 0.1.0."""
         service = self.service or {}
         keys = (*_RULES, "prefer_min") if any(map(service.get, _RULES)) else ()
         return {key: service[key] for key in keys if key in service}

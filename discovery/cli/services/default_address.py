@@ -1,7 +1,7 @@
 """The address of an instance that is registered without ``--address``.
 
 The server chooses it: the address that its agent advertises for a client on the same host, and otherwise the address
-that the request came from. Servers before 0.3.0 require an address, so the client works out the equivalent.
+that the request came from. Release 0.1.0 requires an address, so the client works out the equivalent.
 """
 
 from __future__ import annotations

@@ -104,7 +104,7 @@ def delete(key: str, prefix: bool, if_revision: int | None, as_json: bool, **con
 
 
 def _delete_in_batches(prefix: str, connection: dict[str, Any]) -> dict[str, Any]:
-    """Delete a prefix in batches. Use this only after a 413, because older servers do not support ``limit``."""
+    """Delete a prefix in batches. Use this only after a 413, because feature level 1 rejects ``limit``."""
     path = http.with_query(key_path(prefix), {"prefix": "true", "limit": limits.DELETIONS_PER_COMMAND_MAX})
     deleted, more, body = 0, True, {}
     while more:

@@ -220,7 +220,7 @@ class Reconciler:
     async def _remove(self, key: Key, action: Remove) -> float:
         """Deregister the instance. Unlike an expiry, this is never delayed by the eviction brake (``min_healthy``).
 
-        If an older server rejects the ``reason`` parameter, retry without it.
+        If the server rejects the cause, whose detail can quote a label, retry without it.
         """
         current, cause = action.current, action.cause
         detail = cause.detail[: limits.EVENT_DETAIL_CHARS_MAX]
