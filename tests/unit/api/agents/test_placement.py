@@ -213,19 +213,19 @@ async def test_outdated_registration_is_corrected_without_a_scan(hosts):
 
 
 async def test_upgrade_attributes_only_certain_instances(hosts):
-    hosts.set_level(feature_levels.POLICIES - 1)
-    for name, address in (("h4", "10.0.0.4"), ("h5", "10.0.0.4"), ("h6", "127.0.0.1"), ("h7", "10.0.0.7")):
-        await hosts.start_edge(name, "eu/d", address)
-    await hosts.registry.write(Revoke(hosts.registry.store.key(liveness_key("h7")).lease))
+    hosts.set_level(feature_levels.EXACT)
     addresses = {"one": "10.0.0.2", "two": "10.0.0.4", "loopback": "127.0.0.1", "dead": "10.0.0.7", "no": "10.9.0.1"}
     for id, address in addresses.items():
-        assert position(await hosts.put(hosts.h2, id, address=address)) == (None, None)
+        assert position(await hosts.put(hosts.n1, id, address=address)) == (None, None)
     blue = {"addresses": [{"address": "10.0.0.2", "network": "blue"}]}
     assert (await hosts.n1.request("PUT", f"{WEB}/network", blue)).status == 201
-    await hosts.consul(hosts.h2, "agent/service/register", Name="web", ID="consul")
+    await hosts.consul(hosts.n1, "agent/service/register", Name="web", ID="consul", Address="10.0.0.2")
     await hosts.relocator.step()
     assert {locality for _, locality in hosts.positions().values()} == {""}
     hosts.set_level(feature_levels.LEVEL)
+    for name, address in (("h4", "10.0.0.4"), ("h5", "10.0.0.4"), ("h6", "127.0.0.1"), ("h7", "10.0.0.7")):
+        await hosts.start_edge(name, "eu/d", address)
+    await hosts.registry.write(Revoke(hosts.registry.store.key(liveness_key("h7")).lease))
     await hosts.relocator.step()
     placed = {id: where for id, where in hosts.positions().items() if any(where)}
     assert placed == {"one": ("h2", "eu/b"), "consul": ("h2", "eu/b")}
