@@ -68,11 +68,15 @@ def test_missing_program_is_reported() -> None:
     assert runner.running() == []
 
 
+def undo_nohup() -> None:
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)
+
+
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 def test_termination_signals_stop_all_processes(tmp_path: Path, number: signal.Signals) -> None:
     (tmp_path / "Procfile").write_text("a: sh -c 'echo up; exec sleep 60'\nb: sleep 60\n")
     argv = [sys.executable, "-m", "discovery", "dev", "--procfile", "Procfile"]
-    process = subprocess.Popen(argv, cwd=tmp_path, stdout=subprocess.PIPE)
+    process = subprocess.Popen(argv, cwd=tmp_path, stdout=subprocess.PIPE, preexec_fn=undo_nohup)
     assert process.stdout is not None
     with process.stdout:
         assert process.stdout.readline() == b"a | up\n"

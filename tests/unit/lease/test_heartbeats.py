@@ -148,13 +148,14 @@ async def test_follower_flushes_batch_before_responding_to_round(start_members, 
     leader_node, (first, second) = leader(nodes), followers(nodes)
     for follower in (first, second):
         await follower.registry.heartbeat([beat("x"), beat("y")])  # makes the next batch wait for the interval
-    leader_node.clock.ahead_s += 0.19
-    leader_node.registry.lead.now()
+    lead = leader_node.registry.lead
+    while lead.lessor.remaining_ms(7, lead.now()) > 8_000:
+        leader_node.clock.ahead_s += 0.05  # a large step would count as a stall
     waiting = [asyncio.ensure_future(follower.registry.heartbeat([beat("a")])) for follower in (first, second)]
     await asyncio.sleep(0)
-    assert leader_node.registry.lead.lessor.remaining_ms(7, leader_node.registry.lead.now()) < 9_900
+    assert lead.lessor.remaining_ms(7, lead.now()) <= 8_000
     await leader_node.raft.confirm()
-    assert leader_node.registry.lead.lessor.remaining_ms(7, leader_node.registry.lead.now()) > 9_900
+    assert lead.lessor.remaining_ms(7, lead.now()) > 9_000
     await asyncio.gather(*waiting)
 
 

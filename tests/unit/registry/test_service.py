@@ -135,7 +135,7 @@ async def test_key_write_does_not_wait_for_workers(member, worker):
         assert await member.registry.visible(result) == (True, [])
 
 
-async def test_cluster_visibility_names_lagging_nodes(start_members, worker):
+async def test_cluster_visibility_names_lagging_nodes(start_members, worker, monkeypatch):
     nodes = await start_members(3)
     workers = [await worker(node) for node in nodes]
     await until(
@@ -145,8 +145,11 @@ async def test_cluster_visibility_names_lagging_nodes(start_members, worker):
     assert await nodes[0].registry.visible(result, cluster=True) == (True, [])
     assert all("a" in dns_worker.ids for dns_worker in workers)
     workers[2].silent = True
-    result = await nodes[0].registry.write(leased("b"))
-    assert await nodes[0].registry.visible(result, cluster=True) == (True, ["n3"])
+    frozen = nodes[2].clock()
+    with monkeypatch.context() as patch:  # once the node has killed its worker, it no longer lags
+        patch.setattr(nodes[2].hub, "_clock", lambda: frozen)
+        result = await nodes[0].registry.write(leased("b"))
+        assert await nodes[0].registry.visible(result, cluster=True) == (True, ["n3"])
     await until(lambda: nodes[2].killed == [workers[2].pid])
 
 
