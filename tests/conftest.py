@@ -47,9 +47,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Keep the garbage collector from scanning thousands of collected tests again and again."""
+    """Keep the garbage collector from scanning thousands of collected tests, and run it as rarely as the daemon."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(50_000, 50, 100)
 
 
 @pytest.fixture(name="require_root")

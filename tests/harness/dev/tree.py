@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -41,10 +42,17 @@ def text_of(path: Path) -> str:
     return path.read_text(encoding="utf-8")
 
 
-@cache
 def syntax_of(path: Path) -> ast.Module:
-    """Return the syntax tree of a module."""
+    """Return the syntax tree of a module. It is not cached: millions of nodes would slow every garbage collection."""
     return ast.parse(text_of(path), str(path))
+
+
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield the statements inside ``node`` at any depth. This is far quicker than ``ast.walk``."""
+    for field in ("body", "orelse", "handlers", "finalbody", "cases"):
+        for child in getattr(node, field, ()):
+            yield child
+            yield from statements(child)
 
 
 def relative(path: Path) -> str:

@@ -28,10 +28,19 @@ def test_each_command_is_listed_under_its_own_name():
     assert [command.name for command in root.group.commands.values()] == list(LOCATIONS)
 
 
-@pytest.mark.parametrize("module", sorted({module_of(name) for name in LOCATIONS}))
-def test_command_module_can_be_imported_first(module):
+IMPORT_EACH_FIRST = """
+import importlib, sys
+for module in sys.argv[1:]:
+    importlib.import_module(module)
+    for name in [name for name in sys.modules if name.partition(".")[0] == "discovery"]:
+        del sys.modules[name]
+"""
+
+
+def test_every_command_module_can_be_imported_first():
     """An import cycle can stay hidden as long as another command is imported before."""
-    result = subprocess.run([sys.executable, "-P", "-c", f"import {module}"], capture_output=True, check=False)
+    modules = sorted(set(map(module_of, LOCATIONS)))
+    result = subprocess.run([sys.executable, "-P", "-c", IMPORT_EACH_FIRST, *modules], capture_output=True, check=False)
     assert (result.returncode, result.stderr) == (0, b"")
 
 

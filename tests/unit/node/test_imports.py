@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from harness.dev.tree import statements, syntax_of
+
 PACKAGE = Path(__file__).parents[3] / "discovery"
 AT_START_UP = {"discovery.api.xds.server", "discovery.edge.xds"}  # imported by the constructors
 
@@ -20,9 +22,9 @@ def test_no_function_imports_a_discovery_module(name: str) -> None:
     late_imports = {
         f"{node.module}.{alias.name}" if isinstance(node, ast.ImportFrom) else alias.name
         for path in (PACKAGE / name).glob("*.py")
-        for function in ast.walk(ast.parse(path.read_text()))
+        for function in statements(syntax_of(path))
         if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef)
-        for node in ast.walk(function)
+        for node in statements(function)
         if isinstance(node, ast.Import | ast.ImportFrom)
         for alias in node.names
     }

@@ -16,6 +16,7 @@ from harness.dev.tree import (
     pages,
     product_files,
     relative,
+    statements,
     suite_files,
     syntax_of,
     text_of,
@@ -60,10 +61,13 @@ def other_tests():
 @pytest.mark.parametrize(("pattern", "where", "instead"), BANS, ids=[ban[0][:40] for ban in BANS])
 def test_banned_pattern_is_absent(pattern, where, instead):
     places = {"code": code_files, "daemon": daemon_files, "tests": other_tests, "docs": pages}
+    # A pattern that starts with a literal is many times faster, so this one selects the files first.
+    unanchored = re.compile(pattern.replace(r"\b", "").replace(r"^\s*", ""), re.M)
     matches = [
         f"{relative(path)}: {match[0].strip()}"
         for place in where.split()
         for path in places[place]()
+        if unanchored.search(text_of(path))
         for match in re.finditer(pattern, text_of(path), re.M)
     ]
     assert not matches, f"write {instead} instead:\n" + "\n".join(matches)
@@ -80,7 +84,7 @@ def test_functions_are_short():
     functions = [
         (f"{relative(path)}: {node.name}", node.end_lineno - node.lineno + 1)
         for path in code_files()
-        for node in ast.walk(syntax_of(path))
+        for node in statements(syntax_of(path))
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
     ]
     assert [(name, lines) for name, lines in functions if lines > FUNCTION_LINES_MAX] == []

@@ -42,18 +42,18 @@ def test_limits_page_lists_every_limit_with_its_value():
     assert rows == {name: format_limit(name, value) for name, value in vars(limits).items() if name.isupper()}
 
 
-@cache
-def product_nodes():
-    """Return every call and function definition of the product, with its file."""
-    nodes = ((path, node) for path in product_files() for node in ast.walk(syntax_of(path)))
-    return [(path, node) for path, node in nodes if isinstance(node, ast.Call | ast.FunctionDef)]
+def product_nodes(pattern):
+    """Yield every syntax node, with its file, of the product's modules in which ``pattern`` occurs."""
+    for path in product_files():
+        if re.search(pattern, text_of(path)):
+            yield from ((path, node) for node in ast.walk(syntax_of(path)))
 
 
 def metric_names():
     """Return the metrics of the node, of DNS workers (functions named ``samples``) and of the container agent."""
     names = set(re.findall(r"^# TYPE (\w+) ", Telemetry().exposition().decode(), re.M))
     names = {name for name in names if not name.endswith("_created")}
-    for _, node in product_nodes():
+    for _, node in product_nodes(r"discovery_|def _*samples"):
         if isinstance(node, ast.Call) and node.args and (name := string_value(node.args[0])).startswith("discovery_"):
             counter = "counter" in ast.unparse(node.func).lower() and not name.endswith("_total")
             names.add(f"{name}_total" if counter else name)
@@ -68,10 +68,11 @@ def test_metrics_page_lists_every_metric():
     assert first_cells(DOCS / "reference/metrics.md") == metric_names()
 
 
+@cache
 def warning_messages():
     """Return the location of each log message at WARNING or above. In the message, … replaces each argument."""
     messages = {}
-    for path, node in product_nodes():
+    for path, node in product_nodes(r"\.(?:warning|error|exception|critical|log)\("):
         if not isinstance(node, ast.Call) or not isinstance(node.func, ast.Attribute):
             continue
         method = node.func.attr

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+import re
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -12,7 +13,8 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-ROOT = Path(__file__).parents[4]
+from harness.dev.tree import product_files, relative, syntax_of, text_of
+
 PUBLIC_MODULES = {"aiohttp", "aiohttp.abc", "aiohttp.hdrs", "aiohttp.http_exceptions", "aiohttp.web"}
 
 
@@ -22,10 +24,7 @@ def is_private(name: str) -> bool:
 
 def private_names(source: str) -> set[str]:
     """Return the private attributes and methods that occur in ``source``."""
-    nodes = list(ast.walk(ast.parse(source)))
-    names = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
-    names |= {node.name for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)}
-    return set(filter(is_private, names))
+    return set(filter(is_private, re.findall(r"(?:(?<=[\w)\]])\.|\bdef )(_\w*)", source)))
 
 
 @cache
@@ -47,9 +46,9 @@ def inherited_private_names(class_: ast.ClassDef) -> set[str]:
     return names
 
 
-def violations(source: str) -> Iterator[str]:
+def violations(tree: ast.Module) -> Iterator[str]:
     """Yield private imports from aiohttp, and its private names used on other objects or in subclasses."""
-    for node in ast.walk(ast.parse(source)):
+    for node in ast.walk(tree):
         match node:
             case ast.Import():
                 modules = [alias.name for alias in node.names if alias.name.startswith("aiohttp")]
@@ -60,15 +59,16 @@ def violations(source: str) -> Iterator[str]:
             case ast.Attribute() if is_private(node.attr) and ast.unparse(node.value) not in ("self", "cls"):
                 if node.attr in aiohttp_private_names() or ast.unparse(node).startswith(("aiohttp.", "web.")):
                     yield node.attr
-            case ast.ClassDef():
-                yield from private_names(ast.unparse(node)) & inherited_private_names(node)
+            case ast.ClassDef() if inherited := inherited_private_names(node):
+                yield from private_names(ast.unparse(node)) & inherited
 
 
 def test_product_uses_no_private_name_of_aiohttp() -> None:
     """Checks all of ``api/``, where aiohttp's objects are passed around, and every other module that imports it."""
-    paths = {path.resolve() for folder in ("api", "dns", "discovery") for path in (ROOT / folder).rglob("*.py")}
-    sources = {str(path.relative_to(ROOT)): path.read_text() for path in paths}
-    checked = {name: source for name, source in sources.items() if name.startswith("api/") or "aiohttp" in source}
+    paths = {relative(path): path for path in product_files()}
+    checked = {
+        name: syntax_of(path) for name, path in paths.items() if name.startswith("api/") or "aiohttp" in text_of(path)
+    }
     assert "api/http/server.py" in checked
     assert [f"{name}: {violation}" for name in sorted(checked) for violation in violations(checked[name])] == []
 
@@ -86,4 +86,4 @@ def test_product_uses_no_private_name_of_aiohttp() -> None:
     ],
 )
 def test_private_use_is_detected(source: str) -> None:
-    assert list(violations(source))
+    assert list(violations(ast.parse(source)))

@@ -54,7 +54,7 @@ def run_pytest(folder, source, markers, ci="0"):
     (folder / "pytest.ini").write_text("[pytest]\nmarkers = system\n")
     (folder / "test_it.py").write_text(source)
     command = [sys.executable, "-P", "-m", "pytest", "-rs", "-p", "no:cacheprovider", "-m", markers]
-    environment = {**os.environ, "TESTS_FORBID_SKIPS": ci, "PYTEST_ADDOPTS": ""}
+    environment = {**os.environ, "TESTS_FORBID_SKIPS": ci, "PYTEST_ADDOPTS": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False).stdout
 
 

@@ -13,19 +13,17 @@ import pytest
 
 from discovery.errors import ConfigError
 from discovery.raft.core import syncobj_patch
+from harness.dev.tree import product_files, relative, syntax_of, text_of
 
-ROOT = Path(__file__).parents[4]
 ADAPTER = "discovery/raft/core/syncobj.py"
 
 
 def product_modules() -> dict[str, ast.Module]:
     """Return the syntax trees of the modules that can reach a PySyncObj object, and of any that mentions one."""
-    paths = [path for package in ("discovery", "api", "dns") for path in (ROOT / package).rglob("*.py")]
-    sources = {str(path.resolve().relative_to(ROOT.resolve())): path.read_text() for path in paths}
     return {
-        name: ast.parse(source)
-        for name, source in sources.items()
-        if name.startswith("discovery/raft/") or "syncobj" in source.lower()
+        relative(path): syntax_of(path)
+        for path in product_files()
+        if relative(path).startswith("discovery/raft/") or "syncobj" in text_of(path).lower()
     }
 
 
@@ -41,7 +39,7 @@ def private_uses(tree: ast.Module, private: set[str]) -> set[str]:
     imported = {alias.name for node in imports if (node.module or "").startswith("pysyncobj") for alias in node.names}
     names = set(imported)
     for node in ast.walk(tree):
-        if isinstance(node, ast.Attribute) and ast.unparse(node.value) != "self":
+        if isinstance(node, ast.Attribute) and getattr(node.value, "id", "") != "self":
             names.add(node.attr)
         elif isinstance(node, ast.Constant) and isinstance(node.value, str):  # for getattr
             names.add(node.value)
