@@ -15,6 +15,7 @@ from discovery import limits
 from discovery.api.schema import requests
 from discovery.core import feature_levels
 from harness.api.server import serving
+from harness.scale import scaled
 
 WEB = "/api/v1/namespaces/default/services/web"
 FIRST = f"{WEB}/instances/web-0"
@@ -412,7 +413,7 @@ def send(registry: Any) -> Iterator[Send]:
         runner.run(context.__aexit__(None, None, None))
 
 
-SLOW_PROPERTY = settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+SLOW_PROPERTY = settings(max_examples=scaled(60, 150), suppress_health_check=[HealthCheck.function_scoped_fixture])
 
 
 @SLOW_PROPERTY

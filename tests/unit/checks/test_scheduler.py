@@ -14,6 +14,7 @@ from discovery.checks.results import ConsulCheck, Outcome
 from discovery.checks.scheduler import Scheduler
 from discovery.checks.subjects import OUTPUT_INTERVAL_S, Health
 from discovery.model import Check, Checks, Instance, InstanceRecord
+from harness.scale import scaled
 
 CHECK = Check("tcp", 80, interval_ms=10_000, failures=3, successes=2)
 STEP_S = 0.25
@@ -365,7 +366,7 @@ class ConsulWorld:
         return self.stored.status
 
 
-@settings(max_examples=200, derandomize=True)
+@settings(max_examples=scaled(80, 200), derandomize=True)
 @given(st.integers(1, 4), st.integers(1, 4), st.integers(0, 4), st.lists(st.sampled_from([PASS, FAIL, WARN])))
 def test_consul_status_follows_consul_thresholds(successes, failures, before_warning, outcomes):
     """The model is Consul's StatusHandler, except that a failure never improves a critical check to a warning."""

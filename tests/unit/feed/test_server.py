@@ -120,7 +120,8 @@ async def test_reconnecting_worker_resumes(feed, worker):
     assert first.ids == {"a", "b"}
 
 
-async def test_worker_with_compacted_revision_gets_full_view(feed, worker):
+async def test_worker_with_compacted_revision_gets_full_view(feed, worker, monkeypatch):
+    monkeypatch.setattr(limits, "CHANGE_LOG_CHANGES_MAX", 2_000)
     feed.write(leased("a"))
     first = await worker(feed.path)
     await until(lambda: first.revision == 1)

@@ -12,6 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from discovery import limits
 from discovery.lease.lessor import CHECKPOINT_STEP_S, SLOT_LEASES, SLOT_S, ExpiredLease, LeaseClock, Lessor
 from discovery.model import Lease
+from harness.scale import scaled
 
 EPSILON_S = 1e-6
 
@@ -124,7 +125,7 @@ class LessorAgainstNaiveModel(RuleBasedStateMachine):
                 assert left is None
 
 
-LessorAgainstNaiveModel.TestCase.settings = settings(max_examples=100, stateful_step_count=40, deadline=None)
+LessorAgainstNaiveModel.TestCase.settings = settings(max_examples=scaled(30, 100), stateful_step_count=40)
 TestLessorAgainstNaiveModel = LessorAgainstNaiveModel.TestCase
 
 

@@ -27,6 +27,7 @@ from discovery.dns.zone.settings import Settings as DnsSettings
 from discovery.feed import frames
 from discovery.node.dns_updates import UpdateHandler
 from discovery.security import tokens
+from harness.scale import scaled
 from harness.waiting import until
 
 SERVICE = "/api/v1/namespaces/default/services/web"
@@ -190,7 +191,7 @@ def test_every_write_route_has_a_request():
     assert [pattern for pattern in patterns if not any(re.fullmatch(pattern, sample) for sample in samples)] == []
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 8))])
+@pytest.mark.parametrize("seed", range(scaled(1, 8)))
 async def test_http_4xx_has_no_effect(client, seed):
     rng = random.Random(seed)
     limited = [tokens.generate(f"limited-{number}", rules) for number, rules in enumerate(RULES)]
@@ -201,7 +202,7 @@ async def test_http_4xx_has_no_effect(client, seed):
             await client.send(*setup)
         for secret, _ in limited:
             await client.send(method, path, body, secret)
-        for _ in range(8 if body is None else 40):
+        for _ in range(scaled(3, 8) if body is None else scaled(10, 40)):
             secret = rng.choice(limited)[0] if rng.random() < 0.3 else None
             if body is None or rng.random() < 0.2:
                 await client.send(method, mutate_path(rng, path), body, secret)

@@ -81,7 +81,7 @@ def test_instance_takes_at_most_620_bytes(commands):
     assert (total - bare) <= 8 * 1024 * 1024
 
 
-def test_registering_copying_and_loading_are_linear(commands):
+def test_registering_copying_loading_and_evicting_are_linear(commands):
     with Timed(f"apply of {INSTANCES} registrations", 5.0):
         store = apply_all(commands)
     with Timed("copy", 0.5):
@@ -90,10 +90,6 @@ def test_registering_copying_and_loading_are_linear(commands):
         chunks = list(snapshot.chunks())
     with Timed("load", 5.0):
         Store.load(chunks)
-
-
-def test_twenty_thousand_leases_expire_at_once(commands):
-    store = apply_all(commands)
     command = encode(Evict(1, tuple((lease.id, lease.version, None) for lease in store.leases())))
     with Timed(f"eviction of {INSTANCES}", 1.0):
         outcome = store.apply(command, Meta(1, 1, 0))
@@ -101,13 +97,14 @@ def test_twenty_thousand_leases_expire_at_once(commands):
 
 
 def test_key_page_cost_is_independent_of_key_count():
-    store = apply_all(encode(Put(f"k/{number * 7919 % 100_000:05}", b"")) for number in range(100_000))
+    puts = tuple(Put(f"k/{number * 7919 % 100_000:05}", b"") for number in range(100_000))
+    store = apply_all(encode(Txn((), puts[start : start + 100], ())) for start in range(0, len(puts), 100))
     for label, state in (("is live", store), ("was loaded", Store.load(store.snapshot().chunks()))):
         with Timed(f"page of a state that {label}", 0.02):
             page = state.keys("k/", "k/50000", 1000)
         assert [page[0][0], page[-1][0]] == ["k/50001", "k/51000"]
         with Timed(f"index of a prefix of a state that {label}", 0.02):
-            assert state.index_of_prefix("k/") == 100_000
+            assert state.index_of_prefix("k/") == 1000
 
 
 def test_oversized_transaction_read_is_rejected_quickly():

@@ -9,6 +9,7 @@ from discovery import command, limits
 from discovery.core import feature_levels
 from discovery.store import Store
 from harness.checkers import level_log
+from harness.scale import scaled
 
 pytestmark = pytest.mark.parametrize("level", range(feature_levels.BASE, feature_levels.LEVEL + 1))
 
@@ -24,12 +25,13 @@ def test_frozen_log_replays_to_the_stored_digest(level, number, restarts, monkey
     for name, value in log.limits.items():
         monkeypatch.setattr(limits, name, value)
     store = Store()
+    restart_interval = 50 if level >= feature_levels.LEVEL - 1 else scaled(400, 50)
     for entry in log.entries:
         outcome = store.apply(entry.command, entry.meta)
         assert level_log.fingerprint(outcome) == entry.outcome, (
             f"apply changed at {entry.meta}; gate the change on a new level: {command.decode(entry.command)}"
         )
-        if restarts and entry.meta.index % 50 == 0:
+        if restarts and entry.meta.index % restart_interval == 0:
             store = Store.load(store.snapshot().chunks())
     assert store.digest() == log.digest
 

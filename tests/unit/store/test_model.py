@@ -14,6 +14,7 @@ from discovery import command as c
 from discovery import limits
 from discovery.model import Instance, Policy, Port, Service
 from discovery.store import Store
+from harness.scale import scaled
 
 
 def mostly(common, rare):
@@ -122,10 +123,10 @@ COMMANDS = st.one_of(
     st.builds(c.Txn, COMPARES, OPS, OPS),
 )
 LOGS = st.lists(COMMANDS, min_size=8, max_size=60)
-MANY = settings(max_examples=150, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
+MANY = settings(max_examples=scaled(25, 150), suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
 
 
-@MANY
+@settings(MANY, max_examples=scaled(60, 150))
 @given(LOGS)
 def test_store_matches_naive_model(new_log, naive, commands):
     log, model = new_log(), naive.Naive()

@@ -18,6 +18,7 @@ from discovery.feed import edge_frames
 from discovery.model import Check, Checks, Instance, Policy, Port, Service, Verdict
 from discovery.store import Store, replica
 from discovery.store.tables.agent_records import keys_of
+from harness.scale import scaled
 
 NAMES = [
     (namespace, service, name) for namespace in ("default", "prod") for service in ("web", "db") for name in "abcd"
@@ -201,7 +202,7 @@ def alias_index(store):
     return index
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(scaled(4, 10)))
 def test_reloaded_node_with_agents_matches_replayed_one(new_log, seed):
     walker, original, reloaded = AgentWalker(seed), new_log(), new_log()
     for _ in range(300):
@@ -225,7 +226,7 @@ def apply_changes(state, outcome):
             state[topic] = change.record
 
 
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", range(scaled(6, 25)))
 def test_replayed_and_reloaded_nodes_match_model(new_log, naive, seed):
     """One node replays the whole log, and the other is occasionally reloaded from a snapshot."""
     walker, original, reloaded, model, watcher = Walker(seed), new_log(), new_log(), naive.Naive(), {}
@@ -242,7 +243,7 @@ def test_replayed_and_reloaded_nodes_match_model(new_log, naive, seed):
     assert watcher == naive.contents(original.store)
 
 
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", range(scaled(6, 25)))
 def test_indexes_never_decrease_under_constant_compaction(new_log, naive, seed):
     """The change log and the events overflow constantly. A reloaded node must have the same indexes."""
     walker, original, reloaded = Walker(seed), new_log(), new_log()
@@ -282,7 +283,7 @@ def readable_state(store):
     }
 
 
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", range(scaled(6, 25)))
 def test_edge_replica_matches_node(new_log, naive, seed):
     """An edge that applies only changes has the same data and indexes, also after falling behind."""
     walker, node, edge = Walker(seed), new_log(), Store()

@@ -14,6 +14,7 @@ from discovery.api.schema import codec
 from discovery.client import profile
 from discovery.config import cluster_secret, loader, upstreams
 from discovery.containers.hooks.cni_protocol import decode_config
+from discovery.definitions import hcl
 from discovery.definitions import loader as definitions
 from discovery.drill import plan
 from discovery.security import ca, client_tls, server_tls, tsig_keyfile
@@ -74,7 +75,9 @@ FILES: dict[str, tuple[str, Callable[[Path], Any]]] = {
 
 @pytest.mark.parametrize("variant", SAVED)
 @pytest.mark.parametrize("name", FILES)
-def test_file_gives_the_same_result_however_it_was_saved(name: str, variant: str, tmp_path: Path) -> None:
+def test_file_gives_the_same_result_however_it_was_saved(name, variant, tmp_path, monkeypatch) -> None:
+    if variant != "all":  # one variant is enough to start the HCL parser's own process
+        monkeypatch.setattr(definitions, "_convert_hcl", lambda texts: list(map(hcl.convert, texts)))
     (text, read), path = FILES[name], tmp_path / name
     path.write_bytes(text.encode())
     expected = read(path)

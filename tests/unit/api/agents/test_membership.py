@@ -18,6 +18,7 @@ from discovery.api.consul.protocol.records import NodeRecord
 from discovery.command import Evict
 from discovery.core.agents import AgentInfo, liveness_key
 from discovery.registry.agent_contacts import Lag
+from harness.scale import scaled
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
 
@@ -207,7 +208,7 @@ async def test_local_services_return_only_with_their_host(
     assert services(registry) == dict.fromkeys(["far", "local"][:left], "ready")
 
 
-@settings(derandomize=True, max_examples=300)
+@settings(derandomize=True, max_examples=scaled(100, 300))
 @given(
     st.sampled_from(["", FIRST, SECOND]),
     st.sampled_from(["", "node", "edge"]),

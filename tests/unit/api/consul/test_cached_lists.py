@@ -24,6 +24,7 @@ from discovery.security import tokens
 from discovery.store import Store
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
+from harness.scale import scaled
 
 SERVICES = ["web", "my_db"]
 NODES = ["h1", "h1.example", "h 2"]
@@ -99,7 +100,7 @@ async def test_lists_and_indexes_follow_random_writes(
         registry.enable_agents()
         agents = [await client.add_edge("e1", "192.0.2.9")]
     await client.request("PUT", "/v1/kv/first", b"")  # revisions 0 and 1 both have index 1
-    for _ in range(100):
+    for _ in range(scaled(40, 100)):
         await random_write(rng, client, agents, registry)
         expected = uncached(registry)
         for path in PATHS:

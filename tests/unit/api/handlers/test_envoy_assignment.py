@@ -24,6 +24,7 @@ from discovery.model import STATUSES, Instance, Policy, Port, Service
 from discovery.security import tokens
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
+from harness.scale import scaled
 
 HOSTS = [*(f"10.0.0.{number}" for number in range(1, 9)), *(f"fd00::{number}" for number in range(1, 5))]
 POLICIES = [
@@ -91,7 +92,7 @@ def encoded_endpoints(monkeypatch: pytest.MonkeyPatch) -> Mock:
     return counter
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", scaled([0, 3], range(6)))
 async def test_cached_assignment_equals_a_fresh_one(registry: Any, small: None, seed: int) -> None:
     keys = [("web.default", envoy.ENCODING), ("_instances._ipv6.web.default", messages.ENCODING)]
     policies = POLICIES if seed >= 3 else []

@@ -13,6 +13,7 @@ from discovery.api.handlers import instances
 from discovery.api.request import pagination
 from discovery.command import Deregister
 from discovery.errors import NotApplied, OutcomeUnknown
+from harness.scale import scaled
 
 WEB = "/api/v1/namespaces/default/services/web"
 FIRST = f"{WEB}/instances/web-0"
@@ -486,7 +487,7 @@ async def _step(client: Any, rng: random.Random, leases: list[str]) -> None:
         leases.append(response.json["lease"]["id"])
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(scaled(3, 12)))
 async def test_cached_list_equals_a_freshly_built_one(client: Any, seed: int) -> None:
     """``?limit=`` bypasses the cache."""
     rng = random.Random(seed)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
+from functools import cache
 from typing import Any
 
 import pytest
@@ -41,6 +42,7 @@ def groups(draw: st.DrawFn, max_groups: int = 6) -> list[Group]:
     return log
 
 
+@cache  # building a strategy costs more than drawing from it
 def one_change(revision: int) -> st.SearchStrategy[Change]:
     return st.one_of(
         st.builds(lambda *n: Change("put", "instance", *n, instance(*n, revision)), NAMES, NAMES, NAMES),

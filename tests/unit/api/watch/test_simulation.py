@@ -9,6 +9,7 @@ import asyncio
 import itertools
 import json
 import random
+from collections import Counter
 from typing import Any
 
 import pytest
@@ -25,6 +26,7 @@ from discovery.registry.topics import Topic
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Store
 from harness.checkers.watches import ResourceId, WatchChecker, resource_id
+from harness.scale import scaled
 
 FULL = 500
 KEYS = ["a", "a/1", "a/2", "b", "b/1"]
@@ -237,30 +239,23 @@ async def settle(clients: list[Client], nodes: list[Node], log: list[bytes]) -> 
             await asyncio.sleep(0)
 
 
-@pytest.mark.parametrize("seed", range(12))
-async def test_every_client_converges_to_the_final_state(seed: int) -> None:
-    clients, nodes = await simulate(seed)
-    for client in clients:
-        client.checker.assert_matches(present(nodes[0].store, client.topic))
-        await client.leave()
-    for node in nodes:
-        assert not node.watches._groups
-        assert not node.watches.blocked
-        assert node.watches._backlog_bytes == 0
-
-
-async def test_simulation_covers_resumption_restart_and_termination() -> None:
-    """A simulation in which these never happen would prove little."""
-    ends: dict[str, int] = {}
-    resumed = restarted = 0
-    for seed in range(12):
+async def test_every_client_converges_despite_resumptions_restarts_and_terminations() -> None:
+    ends: Counter[str] = Counter()
+    seeds, resumed, restarted = range(scaled(6, 12)), 0, 0
+    for seed in seeds:
+        print(f"seed {seed}")
         clients, nodes = await simulate(seed)
         resumed += sum(client.checker.connections for client in clients)
         restarted += sum(client.checker.restarts for client in clients)
         for client in clients:
+            client.checker.assert_matches(present(nodes[0].store, client.topic))
             await client.leave()
-        for reason, count in (pair for node in nodes for pair in node.watches.ended.items()):
-            ends[reason] = ends.get(reason, 0) + count
-    assert resumed > 200
-    assert restarted > 10
+        for node in nodes:
+            assert not node.watches._groups
+            assert not node.watches.blocked
+            assert node.watches._backlog_bytes == 0
+            ends.update(node.watches.ended)
+    # A simulation in which these never happen would prove little.
+    assert resumed > 17 * len(seeds)
+    assert restarted >= len(seeds)
     assert {"slow_reader", "compacted", "interrupted", "gone"} <= set(ends), ends

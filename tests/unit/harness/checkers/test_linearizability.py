@@ -31,6 +31,7 @@ from harness.checkers.models import (
     TxnResult,
 )
 from harness.checkers.unknown_outcomes import resolve_unknown
+from harness.scale import scaled
 
 ABSENT = GetResult(None)
 
@@ -407,7 +408,7 @@ def test_histories_of_an_atomic_store_are_accepted(script: list[tuple[int, int]]
 
 
 @given(scripts(21), st.integers(0, 50), st.integers(0, 200))
-@settings(max_examples=400)
+@settings(max_examples=scaled(80, 400))
 def test_checker_agrees_with_brute_force_after_one_response_is_changed(
     script: list[tuple[int, int]], which: int, choice: int
 ) -> None:

@@ -11,6 +11,7 @@ from discovery.raft.protocol.bootstrap import Announcement, bootstrap_cluster, c
 from discovery.raft.protocol.configuration import Member
 from discovery.raft.protocol.identity import Identity
 from discovery.raft.storage.data_dir import FORMAT
+from harness.scale import scaled
 
 IDS = ("n1", "n2", "n3")
 CONFIGURED = {node: f"10.0.0.{node[1]}:8300" for node in IDS}
@@ -180,7 +181,7 @@ steps = st.lists(
 )
 
 
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=scaled(150, 500), deadline=None)
 @given(steps)
 def test_at_most_one_cluster_has_a_quorum_under_any_bootstrap_schedule(steps):
     world = World()

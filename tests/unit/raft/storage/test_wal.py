@@ -13,6 +13,7 @@ from discovery.errors import CorruptData
 from discovery.raft.storage import wal_format
 from discovery.raft.storage.disk import RealDisk
 from discovery.raft.storage.wal import Wal
+from harness.scale import scaled
 
 BLOCK = 512
 SALT = b"incarnation"
@@ -335,7 +336,7 @@ def run(wal: Wal, step: tuple[str, int | str | None]) -> None:
         wal.compact(last - value)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=scaled(80, 300), deadline=None)
 @given(operations, st.integers(0, 2**32), st.integers(200, 3000))
 def test_crash_recovers_the_last_write_or_the_entire_interrupted_one(steps, seed, segment):
     options = {"segment_bytes": segment, "retained_bytes": segment}
@@ -379,7 +380,7 @@ def has_state(wal: Wal, state: tuple) -> bool:
     return (wal.term, wal.voted_for, tail) == (term, vote, entries)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=scaled(80, 300), deadline=None)
 @given(operations, st.data())
 def test_flipped_bit_is_never_read_as_other_data(steps, data):
     disk = TornDisk()

@@ -40,6 +40,7 @@ from discovery.store.apply import batch, kv, restore
 from discovery.store.snapshot.writer import CONTENT, NODE_ONLY
 from discovery.store.tables.drains import Drain
 from harness.commands import registration
+from harness.scale import scaled
 
 LEASE_IDS = count(1)
 LEGACY = feature_levels.QUOTAS - 1
@@ -292,7 +293,7 @@ def random_command(rng, store):
     ))  # fmt: skip
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(scaled(3, 10)))
 def test_accounting_is_the_same_across_restarts_and_the_rise_to_level_7(monkeypatch, seed):
     for limit in {"IDEMPOTENCY_KEYS_MAX", *(row[0] for row in RESOURCES)}:
         monkeypatch.setattr(limits, limit, 600 if "BYTES" in limit else 8)

@@ -6,7 +6,7 @@ import contextlib
 
 import msgspec
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from discovery import limits
@@ -32,6 +32,7 @@ from discovery.store import Store
 from discovery.store.apply.restore import STEP
 from discovery.store.snapshot import backup
 from discovery.store.snapshot.writer import LENGTH
+from harness.scale import scaled
 
 ID = 5
 
@@ -340,6 +341,7 @@ def test_switch_is_idempotent_with_key(saved, empty):
     assert empty(Switch(1, 0, "h4", 0, 0), "other").code == "conflict"
 
 
+@settings(max_examples=scaled(10, 100))
 @given(st.integers(1, 100_000))
 def test_backup_reader_accepts_any_chunk_size(saved, size):
     data, reader = file_of(saved), backup.Reader()

@@ -16,6 +16,8 @@ from discovery.api.consul.backend.check_reaper import BATCH_SIZE, CheckReaper
 from discovery.api.consul.protocol import names
 from discovery.command import Batch, Deregister, Evict, Register, SetStatus, Txn
 from discovery.core import feature_levels
+from discovery.core.feature_levels import ATOMIC, LEVEL
+from harness.scale import scaled
 
 pytestmark = pytest.mark.usefixtures("level")
 
@@ -317,6 +319,7 @@ READS = [
 WRITES = ["check/pass/c", "check/deregister/c", "service/maintenance/web-1?enable=true", "service/deregister/web-1"]
 
 
+@pytest.mark.parametrize("level", scaled([LEVEL], [ATOMIC - 1, LEVEL]), indirect=True)
 @pytest.mark.parametrize("key", KEYS)
 async def test_invalid_record_under_any_key_is_ignored(
     client: Any, registry: Any, reaper: CheckReaper, key: str, caplog: Any

@@ -16,6 +16,7 @@ from discovery.core.agents import NEW_CLUSTER, ClusterSettings
 from discovery.store import Store
 from harness.api.registry import MemoryRegistry
 from harness.api.server import serving
+from harness.scale import scaled
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
 
@@ -156,7 +157,7 @@ def contents(store):
     return instances, {key: re.sub(rb'"lease":[0-9]+', b"lease", record.value) for key, record in store.keys("")}
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", range(scaled(1, 2)))
 async def test_lagging_node_has_the_same_effects_as_a_current_one(client, registry, seed):
     rng, reference, snapshots = random.Random(seed), MemoryRegistry(), []
     reference.enable_agents()

@@ -26,6 +26,7 @@ from discovery.command import Batch, Delete, Evict, Failure, Grant, Meta, Put, T
 from discovery.core import feature_levels
 from discovery.store import Store
 from harness.api.server import serving
+from harness.scale import scaled
 
 
 @pytest.fixture
@@ -319,7 +320,7 @@ async def step(world: World, action: tuple[str, int, int]) -> None:
 ACTIONS = ("open", "lock", "lock", "lock", "unlock", "set", "delete", "wait", "clean", "destroy")
 
 
-@settings(max_examples=120, deadline=None)
+@settings(max_examples=scaled(50, 120), deadline=None)
 @given(
     st.integers(0, 2**32),
     st.lists(

@@ -13,6 +13,7 @@ from discovery.api.consul.protocol import check_definition
 from discovery.api.consul.protocol.records import CheckRecord
 from discovery.api.consul.protocol.request import ConsulError, fold_keys
 from discovery.checks.http_probe import encode_request
+from harness.scale import scaled
 
 EVERY = {"Interval": "5s"}
 HTTP = {"HTTP": "http://10.0.0.7/", **EVERY}
@@ -155,7 +156,7 @@ JSON = st.recursive(
 )
 
 
-@settings(max_examples=300, derandomize=True, deadline=None)
+@settings(max_examples=scaled(100, 300), derandomize=True, deadline=None)
 @given(st.dictionaries(st.sampled_from(FIELDS), JSON, max_size=3), st.booleans())
 def test_any_body_is_parsed_or_refused(fields, catalog):
     for body in (fields, fold_keys(HTTP) | fields, {"definition": fields}):
@@ -167,7 +168,7 @@ def test_any_body_is_parsed_or_refused(fields, catalog):
             assert catalog or record.kind in ("ttl", "script") or check_definition.runnable(record)
 
 
-@settings(max_examples=300, derandomize=True, deadline=None)
+@settings(max_examples=scaled(100, 300), derandomize=True, deadline=None)
 @given(TEXT, TEXT, TEXT)
 def test_accepted_check_cannot_inject_a_line(host, path, value):
     for body in ({"HTTP": f"http://{host}/"}, {"HTTP": f"http://db/{path}"}, {"Header": {"A": [value]}}):
