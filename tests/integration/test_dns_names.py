@@ -6,22 +6,23 @@ import os
 import random
 import signal
 from collections.abc import Callable
-from contextlib import closing
 from itertools import product
 from pathlib import Path
 from typing import Any
 
 import dnslib
 
+from discovery.dns.server.network_responder import make_responder
+from discovery.dns.zone.settings import Settings
+from discovery.model import Service
 from harness.bench import dns_peers
 from harness.cluster.dns_query import query_dns
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import Node
-from harness.fakes.dns_case import instance, lines
+from harness.cluster.nodes import Node, running_node
+from harness.fakes.dns_case import Registry, instance, lines, query_packet
 from harness.fakes.dns_upstream import Upstream, reply_to, upstream
 from harness.fakes.static_names import load_static
 from harness.waiting import eventually
-from tests.unit.dns.lookup.test_free_names import Server, aliased
 
 TIMEOUT_S = 60.0
 SOA = "@ 5 SOA ns.example. admin.example. 1 7200 1800 86400 1\n@ 5 NS ns.example.\n"
@@ -44,8 +45,7 @@ def test_aliases_and_static_records_across_reloads_and_restarts(tmp_path: Path) 
     hosts.write_text("10.0.0.5 nas\n")
     zone.write_text(f"{SOA}printer A 10.0.0.6\n")
     options = ["--dns-extra-zone=corp.internal", f"--dns-hosts-file={hosts}", f"--dns-zone-file=lab.example={zone}"]
-    with closing(Node("n1", tmp_path, options=options)) as node:
-        node.start().wait_ready()
+    with running_node(tmp_path, options=options) as node:
         node.register("web", "web-0", "10.0.0.1", ttl=None)
         node.register("db", "db-0", "10.0.0.2", ttl=None)
         assert addresses(node, "db.shop.cluster.local") == []
@@ -87,8 +87,8 @@ def test_edge_serves_its_own_zones_and_forwards_the_rest(tmp_path: Path) -> None
     zone.write_text(f"{SOA}docs CNAME docs.example.org.\nwiki CNAME www.corp.internal.\n")
     config.write_text('[dns]\nextra_zones = ["corp.internal"]\n')
     zones = ["--dns-extra-zone=corp.internal", "--dns-extra-zone=shop.example"]
-    with upstream(answer) as server, closing(Node("n1", tmp_path, options=zones)) as node:
-        node.start().wait_ready().register("web", "web-0", "10.0.0.1", ttl=None)
+    with upstream(answer) as server, running_node(tmp_path, options=zones) as node:
+        node.register("web", "web-0", "10.0.0.1", ttl=None)
         options = [f"--config={config}", f"--dns-hosts-file={hosts}", f"--dns-zone-file=lab.example={zone}"]
         options += [f"--dns-forward={server.address}", f"--dns-forward=ad.corp.internal={server.address}"]
         with running_edge(tmp_path, [node.url], options=options) as edge:
@@ -127,13 +127,18 @@ def test_random_trees_of_aliases_and_static_records_answer_like_nsd(
             owner, address, kind = f"{label}.{tree}", f"10.0.0.{len(specs)}", rng.randrange(5)
             if kind < 2 and "*" not in owner[1:]:
                 service = f"s{len(specs)}"
-                specs += [aliased(service, owner), instance(service, "i", address, status=("ready", "draining")[kind])]
+                specs += [
+                    Service("default", service, aliases=(owner,)),
+                    instance(service, "i", address, status=("ready", "draining")[kind]),
+                ]
                 equivalent += f"{owner}. 5 {f'A {address}' if kind == 0 else 'HINFO no instance'}\n"
             else:
                 target = f"{rng.choice(['a.b', 'c', 'b.c'])}.{rng.choice(trees[trees.index(tree) + 1 :] or ['end'])}"
                 target = target if target.endswith("internal") else f"{target}.corp.internal"
                 static += f"{owner}. 5 {rng.choice([f'A {address}', 'TXT text', f'CNAME {target}.'])}\n"
-    server = Server(*specs, static=load_static(static))
+    settings = Settings(extra_zones=("corp.internal",), ns_addresses=("10.0.0.53",))
+    responder = make_responder(settings, "")
+    responder.install(Registry().put(*specs).zone(settings, static=load_static(static)))
     nsd = dns_peers.REFERENCE_SERVERS[0]
     nsd = nsd._replace(conf=nsd.conf.replace("cluster.local", "corp.internal"))
 
@@ -146,6 +151,7 @@ def test_random_trees_of_aliases_and_static_records_answer_like_nsd(
         for tree, label in product(trees, [*below, "c", "c.a", "a.c", "c.*", "c.c.b", "c.a.b.a"]):
             question = (f"{label}.{tree}", rng.choice(["A", "A", "TXT"]))
             expected = summary(query_dns(("127.0.0.1", peer.port), *question).message)
-            assert summary(server.message(*question)) == expected, question
+            [(reply, _)] = responder.serve([(query_packet(*question, edns=1232), ("127.0.0.1", 53))])
+            assert summary(dnslib.DNSRecord.parse(reply)) == expected, question
             rcodes.add((expected[0], bool(expected[1])))
     assert rcodes >= {(0, True), (0, False), (3, False)}

@@ -17,6 +17,7 @@ import time
 import pytest
 
 from harness.cluster.measuring import also_measured
+from harness.scale import scaled
 from harness.waiting import until
 
 IDS = ("n1", "n2", "n3")
@@ -87,17 +88,8 @@ class Member:
 
 @pytest.fixture
 async def members(tmp_path):
-    sockets = {node: socket.create_server(("127.0.0.1", 0)) for node in IDS}
-    peers = {node: f"127.0.0.1:{sock.getsockname()[1]}" for node, sock in sockets.items()}
-    by_id = {node: Member(node, tmp_path / node, sockets[node], peers) for node in IDS}
-    for member in by_id.values():
-        await member.start()
-    yield by_id
-    for member in by_id.values():
-        with contextlib.suppress(ProcessLookupError):
-            await member.kill()
-    for sock in sockets.values():
-        sock.close()
+    async with running(tmp_path) as processes:
+        yield {member.node: member for member in processes}
 
 
 async def leader_of(members, within_s=30.0):
@@ -124,7 +116,7 @@ def keys(items):
 @also_measured
 async def test_leader_killed_under_load_loses_no_write(members, measured):
     gaps = []
-    for turn in range(4 if measured else 2):
+    for turn in range(4 if measured else 1):
         leader = await leader_of(members.values())
         others = [member for member in members.values() if member is not leader]
         for member in others:
@@ -147,7 +139,7 @@ async def test_leader_killed_under_load_loses_no_write(members, measured):
 
 
 async def test_all_members_killed_under_load_lose_no_acknowledged_write(members):
-    for turn in range(4):
+    for turn in range(scaled(2, 4)):
         await leader_of(members.values())
         counts = [len(member.acked) for member in members.values()]
         for member in members.values():

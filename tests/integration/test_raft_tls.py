@@ -14,9 +14,8 @@ import pytest
 from discovery import limits
 from discovery.security.cert_reloader import CertReloader
 from harness.cluster.certificates import Authority
+from harness.fakes.raft_peer import IDS, Peer, frame
 from harness.waiting import until
-
-from .test_raft_transport import IDS, Node, frame
 
 SECRET = b"sixteen bytes or more"
 WITHIN_S = 30.0
@@ -36,7 +35,7 @@ def other_authority(tmp_path_factory):
 async def running(*credentials):
     """Run n1 and n2, each with a (certificate reloader, secret) pair."""
     sockets = {node: socket.create_server(("127.0.0.1", 0)) for node in IDS}
-    nodes = [Node(node, sockets, secret, reloader) for node, (reloader, secret) in zip(IDS, credentials, strict=True)]
+    nodes = [Peer(node, sockets, secret, reloader) for node, (reloader, secret) in zip(IDS, credentials, strict=True)]
     for node in nodes:
         await node.start()
     try:

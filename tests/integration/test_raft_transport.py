@@ -12,63 +12,13 @@ import pytest
 
 from discovery import limits
 from discovery.raft.protocol import messages
-from discovery.raft.protocol.bootstrap import Announcement
 from discovery.raft.protocol.messages import AppRequest
 from discovery.raft.transport.connection import _is_loopback
 from discovery.raft.transport.handshake import NONCE_BYTES, Dialer, Hello
-from discovery.raft.transport.pool import Transport
 from discovery.security.cert_reloader import CertReloader
 from harness.cluster.certificates import Authority
+from harness.fakes.raft_peer import IDS, Peer, announcement, frame
 from harness.waiting import until
-
-IDS = ("n1", "n2")
-
-
-class Recorder:
-    """A transport owner that records all events."""
-
-    def __init__(self):
-        self.events = []
-        self.refusal = ""
-
-    def duplicate_reason(self, peer_announcement):
-        return self.refusal
-
-    def rejected_by_peer(self, peer_announcement):
-        self.events.append(("rejected by", peer_announcement.node))
-
-    def peer_connected(self, peer, peer_announcement):
-        self.events.append(("connected", peer))
-
-    def peer_disconnected(self, peer, closed_by_peer):
-        self.events.append(("disconnected", peer, closed_by_peer))
-
-    def peer_message(self, peer, message):
-        self.events.append(("message", message.id))
-
-
-class Node:
-    """A transport with its recorded events and its listening socket."""
-
-    def __init__(self, node, sockets, secret, reloader=None):
-        self.node, self.sockets, self.recorder = node, sockets, Recorder()
-        self.addresses = {peer: [f"127.0.0.1:{sock.getsockname()[1]}"] for peer, sock in sockets.items()}
-        self.transport = Transport(node, self.recorder, lambda: announcement(node), self.addresses, secret, reloader)
-
-    @property
-    def events(self):
-        return self.recorder.events
-
-    async def start(self):
-        await self.transport.start([self.sockets[self.node].dup()])
-
-
-def announcement(node):
-    return Announcement(node, "i", "", "cluster.local", IDS, (), "127.0.0.1:1", "", "0")
-
-
-def frame(number, payload=b""):
-    return messages.frame(messages.encode(AppRequest(number, "k", payload)))
 
 
 @pytest.fixture(scope="module")
@@ -100,7 +50,7 @@ def reloader_of(protection, reloaders):
 @pytest.fixture
 async def pair(secret, reloader_of):
     sockets = {node: socket.create_server(("127.0.0.1", 0)) for node in IDS}
-    nodes = [Node(node, sockets, secret, reloader_of(node)) for node in IDS]
+    nodes = [Peer(node, sockets, secret, reloader_of(node)) for node in IDS]
     for node in nodes:
         await node.start()
     await until(lambda: all(("connected", other) in n.events for n, other in zip(nodes, IDS[::-1], strict=True)))
@@ -136,10 +86,9 @@ async def test_garbage_after_the_handshake_causes_a_reconnect(pair, garbage):
     await until(lambda: other.events == [("connected", "n1"), ("disconnected", "n1", True), ("connected", "n1")])
 
 
+@pytest.mark.parametrize("protection", ["secret", "TLS", "TLS and secret"])
 async def test_injected_message_closes_the_connection(pair, protection, caplog):
     """With TLS or a secret, an attacker on the path cannot inject messages."""
-    if protection == "no secret":
-        pytest.skip("on loopback, without a secret, nothing is checked")
     one, other = pair
     one.transport.send("n2", [frame(1)])
     await until(lambda: ("message", 1) in other.events)
@@ -164,7 +113,7 @@ async def test_lost_connection_is_reported_with_a_hint_and_redialed(pair):
 
 async def test_restarted_peer_replaces_its_old_connection(pair, secret, reloader_of):
     one, other = pair
-    restarted = Node(
+    restarted = Peer(
         "n1", {"n1": socket.create_server(("127.0.0.1", 0)), "n2": other.sockets["n2"]}, secret, reloader_of("n1")
     )
     for task in one.transport._dialers.values():
@@ -181,9 +130,9 @@ async def test_restarted_peer_replaces_its_old_connection(pair, secret, reloader
 
 async def test_duplicate_node_id_does_not_disconnect_the_connected_peer(pair, secret, reloader_of, caplog):
     one, other = pair
-    other.recorder.refusal = "is a second node"
+    other.refusal = "is a second node"
     sockets = {"n1": socket.create_server(("127.0.0.1", 0)), "n2": other.sockets["n2"]}
-    second = Node("n1", sockets, secret, reloader_of("n1"))
+    second = Peer("n1", sockets, secret, reloader_of("n1"))
     await second.start()
     await until(lambda: "is a second node" in caplog.text and "see its log for the reason" in caplog.text)
     assert (one.events, other.events) == ([("connected", "n2")], [("connected", "n1")])
@@ -214,6 +163,7 @@ async def test_stop_reports_disconnects_without_a_hint(pair):
     assert one.transport.send("n2", [frame(1)]) is False
 
 
+@pytest.mark.parametrize("protection", ["secret"])  # the strangers send nothing, so the protection plays no part
 async def test_idle_handshakes_are_limited_in_number_and_time(pair, monkeypatch):
     monkeypatch.setattr(limits, "PEER_HANDSHAKE_S_MAX", 5.0)
     _, other = pair
@@ -271,7 +221,7 @@ async def test_full_send_buffer_closes_the_connection(pair, monkeypatch):
 async def test_address_of_the_wrong_node_is_logged(pair, caplog, reloader_of):
     _, other = pair
     sockets = {"n1": socket.create_server(("127.0.0.1", 0)), "n3": other.sockets["n2"]}
-    misconfigured = Node("n1", sockets, other.transport._secret, reloader_of("n1"))
+    misconfigured = Peer("n1", sockets, other.transport._secret, reloader_of("n1"))
     await misconfigured.start()
     fragment = "either the address leads to another node" if reloader_of("n1") else "that address leads to this node"
     await until(lambda: fragment in caplog.text)
@@ -280,11 +230,10 @@ async def test_address_of_the_wrong_node_is_logged(pair, caplog, reloader_of):
     sockets["n1"].close()
 
 
-async def test_dialer_without_the_secret_is_refused(secret, protection):
-    if protection != "secret":
-        pytest.skip("applies only to a secret without TLS")
+@pytest.mark.parametrize("protection", ["secret"])
+async def test_dialer_without_the_secret_is_refused(secret):
     sock = socket.create_server(("127.0.0.1", 0))
-    node = Node("n2", {"n1": sock, "n2": sock}, secret)
+    node = Peer("n2", {"n1": sock, "n2": sock}, secret)
     await node.start()
     impostor = Dialer("n1", "n2", announcement("n1"), b"a guess of 16 bytes", os.urandom(NONCE_BYTES))
     reader, writer = await asyncio.open_connection("127.0.0.1", sock.getsockname()[1])
