@@ -165,7 +165,7 @@ def revision(node: Node) -> int:
 @also_measured
 def test_malformed_requests_are_rejected_and_change_nothing(node: Node, measured: bool) -> None:
     assert len(REQUESTS) >= 400
-    for n in range(2):  # the first round fills the long-lived caches
+    for n in range(2 if measured else 1):  # the first round fills the long-lived caches
         assert node.request("PUT", REGISTER, {"Name": "w", "Check": {"CheckID": "c", "TTL": "1h"}}).status == 200
         before, memory = revision(node), memory_kib(node)
         assert not_rejected(node, REQUESTS) == []

@@ -8,42 +8,38 @@ import socket
 import subprocess
 import sys
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from typing import Any
 
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import Result
 
 from discovery import limits
 from discovery.cli.common import options
-from discovery.cli.root import group
 from discovery.cli.services import kv_file
 from discovery.cli.services.instance_ids import default_id
 from discovery.cli.services.kv_file import Entry
 from discovery.client.http import API, Client
-from harness.cluster.nodes import Cluster
+from harness.cluster.cli import run_cli
+from harness.cluster.nodes import Node
 from harness.waiting import eventually
 
 AGENT_ADDRESS = "127.0.0.9"
 Cli = Callable[..., Result]
 
+pytestmark = pytest.mark.serve("--agent-address", AGENT_ADDRESS)
 
-@pytest.fixture(scope="module")
-def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    with closing(Cluster(tmp_path_factory.mktemp("node"), 1, options=["--agent-address", AGENT_ADDRESS])) as cluster:
-        cluster.nodes[0].start()
-        cluster.nodes[0].wait_ready()
-        yield cluster.urls[0]
+
+@pytest.fixture
+def url(node: Node) -> str:
+    return node.url
 
 
 @pytest.fixture
 def cli(url: str) -> Cli:
     def invoke(line: str, code: int = 0, input: str | bytes | None = None) -> Result:
-        result = CliRunner().invoke(group, ["--server", url, *line.split()], input=input, catch_exceptions=False)
-        assert result.exit_code == code, result.output
-        return result
+        return run_cli("--server", url, *line.split(), code=code, input=input)
 
     return invoke
 
@@ -246,6 +242,6 @@ def test_backup_goes_through_stdout_and_stdin(cli: Cli, tmp_path, monkeypatch: p
     assert list(tmp_path.iterdir()) == []
     cli("kv del saved")
     assert "stdin: " in cli("snapshot restore - --force", code=1, input=saved.stdout_bytes[:-1]).stderr
-    assert "checksum valid" in CliRunner().invoke(group, ["snapshot", "inspect", "-"], saved.stdout_bytes).stdout
+    assert "checksum valid" in run_cli("snapshot", "inspect", "-", input=saved.stdout_bytes).stdout
     cli("snapshot restore - --force", input=saved.stdout_bytes)
     assert cli("kv get saved").stdout_bytes == b"\xff\n"

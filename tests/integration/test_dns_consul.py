@@ -2,25 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import pytest
 
 from harness.cluster.nodes import Node
 from harness.waiting import eventually
 
+pytestmark = pytest.mark.serve("--datacenter", "eu", "--agent-meta", "rack=a")
 
-@pytest.fixture(name="node", scope="module")
-def _node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    options = ("--datacenter", "eu", "--agent-meta", "rack=a")
-    node = Node("n1", tmp_path_factory.mktemp("node"), options=options)
-    try:
-        node.start().wait_ready()
-        eventually(lambda: data(node, "n1.node", "TXT"), what="the agent's registration")
-        eventually(lambda: data(node, "consul.service"), what="the node's own instance")
-        yield node
-    finally:
-        node.close()
+
+@pytest.fixture(scope="module", autouse=True)
+def own_records(node: Node) -> None:
+    eventually(lambda: data(node, "n1.node", "TXT"), what="the agent's registration")
+    eventually(lambda: data(node, "consul.service"), what="the node's own instance")
 
 
 def data(node: Node, name: str, rtype: str = "A") -> list[str]:

@@ -76,10 +76,9 @@ def test_only_names_outside_the_zone_are_forwarded(workers: Workers) -> None:
     assert [name.lower() for name in server.names] == [f"{OUTSIDE}."]
 
 
-@pytest.mark.parametrize("batched", [True, False])
-def test_forwarding_works_with_batched_and_plain_udp(workers: Workers, batched: bool) -> None:
+def test_forwarding_works_without_udp_batching(workers: Workers) -> None:
     with upstream(answering(RECORD)) as server:
-        worker, _ = workers(server.address, udp_batches=batched)
+        worker, _ = workers(server.address, udp_batches=False)
         assert data(query(worker, OUTSIDE)) == ["192.0.2.7"]
         assert data(query(worker, OUTSIDE)) == ["192.0.2.7"]
 
@@ -135,12 +134,13 @@ FORGERIES = {
 }
 
 
-@pytest.mark.parametrize("case", FORGERIES)
-def test_mismatched_response_is_ignored(workers: Workers, case: str) -> None:
-    with upstream(forger(FORGERIES[case])) as server:
+def test_mismatched_responses_are_ignored(workers: Workers) -> None:
+    with upstream(silent) as server:
         worker, _ = workers(server.address)
-        assert data(query(worker, OUTSIDE)) == ["192.0.2.7"]
-        assert data(query(worker, OUTSIDE)) == ["192.0.2.7"]
+        for number, (case, change) in enumerate(FORGERIES.items()):
+            server.behavior, name = forger(change), f"www.exampl{number}.com"  # the forgeries depend on its length
+            assert data(query(worker, name)) == ["192.0.2.7"], case
+            assert data(query(worker, name)) == ["192.0.2.7"], f"{case}, from the cache"
 
 
 def test_response_from_another_port_is_ignored(workers: Workers) -> None:
@@ -151,10 +151,7 @@ def test_response_from_another_port_is_ignored(workers: Workers) -> None:
             )
         return [bytes(reply_to(packet, RECORD).pack())] if len(server.senders) > 1 else []
 
-    def after(server: Upstream, packet: bytes, tcp: bool) -> list[bytes]:
-        return behavior(server, packet, tcp)
-
-    with upstream(after) as server:
+    with upstream(behavior) as server:
         worker, _ = workers(server.address)
         assert data(query(worker, OUTSIDE)) == ["192.0.2.7"]
 

@@ -8,10 +8,9 @@ import random
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
 
 import pytest
 
@@ -26,13 +25,7 @@ PAUSE_S = 0.02  # far below the lag at which a worker is replaced
 DELETE_EVERY = 5  # every Nth version of an instance is a deletion
 
 
-@pytest.fixture(name="node")
-def _node(tmp_path: Path) -> Iterator[Node]:
-    node = Node("n1", tmp_path, workers=2)
-    try:
-        yield node.start().wait_ready()
-    finally:
-        node.close()
+pytestmark = pytest.mark.serve(workers=2)
 
 
 class History:

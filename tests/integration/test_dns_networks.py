@@ -3,35 +3,23 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterator
-from pathlib import Path
 
 import dnslib
 import pytest
 
 from harness.cluster.nodes import Node
-from harness.waiting import eventually
 
 BLUE, GREEN, ELSEWHERE = "127.1.0.1", "127.2.0.1", "127.3.0.1"
 WEB = "web.default.svc.cluster.local"
 ADDRESSES = [{"address": "10.1.0.7", "network": "blue"}, {"address": "10.2.0.7", "network": "green"}]
 
 
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    node = Node("n1", tmp_path_factory.mktemp("networks"))
-    node.options = ("--network", "blue=127.1.0.0/16", "--network", "green=127.2.0.0/16")
-    try:
-        node.start().wait_ready()
-        eventually(lambda: register(node, "web", "w1", ADDRESSES).status == 201, 30, "the level that networks need")
-        yield node
-    finally:
-        node.close()
+pytestmark = pytest.mark.serve("--network", "blue=127.1.0.0/16", "--network", "green=127.2.0.0/16")
 
 
-def register(node: Node, service: str, id: str, addresses: object):  # type: ignore[no-untyped-def]
-    path = f"namespaces/default/services/{service}/instances/{id}"
-    return node.request("PUT", path, {"addresses": addresses, "ports": {"http": 80}, "ttl": None})
+@pytest.fixture(scope="module", autouse=True)
+def web(node: Node) -> None:
+    assert node.register("web", "w1", ADDRESSES, ports={"http": 80}, ttl=None).status == 201
 
 
 def query(node: Node, client: str, name: str = WEB, rtype: str = "A", *, tcp: bool = False) -> dnslib.DNSRecord:
@@ -76,23 +64,13 @@ def test_resolve_api_honors_client_parameter(node: Node) -> None:
 def test_change_is_visible_at_once_on_every_network(node: Node) -> None:
     for number in range(20):
         endpoints = [ADDRESSES[0], {"address": f"10.2.1.{number}", "network": "green"}]
-        assert register(node, "moving", "m", endpoints).status in (200, 201)
+        assert node.register("moving", "m", endpoints, ttl=None).status in (200, 201)
         assert addresses(query(node, GREEN, "moving.default.svc.cluster.local")) == [f"10.2.1.{number}"]
         assert addresses(query(node, BLUE, "moving.default.svc.cluster.local")) == ["10.1.0.7"]
 
 
-def test_address_networks_survive_restart(tmp_path: Path) -> None:
-    node = Node("n1", tmp_path)
-    node.options = ("--network", "blue=127.1.0.0/16")
-    try:
-        node.start().wait_ready()
-        eventually(lambda: register(node, "web", "w1", ADDRESSES).status == 201, 30, "the level that networks need")
-        node.kill()
-        node.restart()
-        assert node.request("GET", "namespaces/default/services/web/instances/w1").json()["networks"] == [
-            "blue",
-            "green",
-        ]
-        assert addresses(query(node, BLUE)) == ["10.1.0.7"]
-    finally:
-        node.close()
+def test_address_networks_survive_restart(node: Node) -> None:
+    node.kill()
+    node.restart()
+    assert node.request("GET", "namespaces/default/services/web/instances/w1").json()["networks"] == ["blue", "green"]
+    assert addresses(query(node, BLUE)) == ["10.1.0.7"]

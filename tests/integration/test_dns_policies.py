@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import socket
 from collections import Counter
-from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import cycle, islice
-from pathlib import Path
 
 import pytest
 
@@ -19,13 +17,7 @@ WEB = "web.default.svc.cluster.local"
 SERVICE = "namespaces/default/services/web"
 
 
-@pytest.fixture(name="node")
-def _node(tmp_path: Path) -> Iterator[Node]:
-    node = Node("n1", tmp_path, workers=2, options=("--locality", "eu/a"))
-    try:
-        yield node.start().wait_ready()
-    finally:
-        node.close()
+pytestmark = pytest.mark.serve("--locality", "eu/a", workers=2)
 
 
 def first_addresses(node: Node, queries: int) -> dict[str, float]:

@@ -19,6 +19,7 @@ from discovery.dns.transport.loop import Loop
 from discovery.dns.transport.tcp import Connection, TcpServer
 from harness.fakes.dns_case import instance, instance_record, query_packet
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
+from harness.waiting import eventually
 
 WEB = "web.default.svc.cluster.local"
 
@@ -253,15 +254,11 @@ def test_reset_after_eof_closes_connection_with_deferred_response(rig: Rig, monk
     sock = rig.connect()
     sock.sendall(b"\0\1a")
     sock.shutdown(socket.SHUT_WR)
-    end = time.monotonic() + 30
-    while not (deferred and deferred[0]._eof) and time.monotonic() < end:
-        rig.poll(1)
+    eventually(lambda: rig.poll(1) or (deferred and deferred[0]._eof))
     assert len(rig.server) == 1, "a half-closed client may still read its response"
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     sock.close()
-    while len(rig.server) and time.monotonic() < end:
-        rig.poll(1)
-    assert len(rig.server) == 0
+    eventually(lambda: rig.poll(1) or len(rig.server) == 0)
     deferred[0].send_deferred(b"late")
 
 

@@ -46,20 +46,20 @@ def specs(count: int) -> list[Instance]:
     ]
 
 
-@pytest.fixture(name="node")
-def _node(tmp_path: Path) -> Iterator[FeedNode]:
+@pytest.fixture
+def feed(tmp_path: Path) -> Iterator[FeedNode]:
     node = FeedNode(tmp_path / "feed")
     yield node
     node.close()
 
 
 @pytest.fixture(name="worker")
-def _worker(node: FeedNode, tmp_path: Path) -> Iterator[DnsWorker]:
+def _worker(feed: FeedNode, tmp_path: Path) -> Iterator[DnsWorker]:
     key = tmp_path / "key"
     key.write_text(f'key "{KEY[0]}" {{ algorithm {KEY[1]}; secret "{SECRET}"; }};\n')
     settings = {"tsig_keys": {KEY[0]: str(key)}, "ns_addresses": ["127.0.0.1"]}
-    with DnsWorker(node.path, settings=settings) as worker:
-        node.accept()
+    with DnsWorker(feed.path, settings=settings) as worker:
+        feed.accept()
         yield worker
 
 
@@ -84,10 +84,10 @@ def fetch_zone(port: int, key: Path | None = None) -> list[str]:
 
 
 def test_axfr_passes_named_checkzone_and_ldns(
-    node: FeedNode, worker: DnsWorker, tmp_path: Path, require_tool: Callable[[str, str], str]
+    feed: FeedNode, worker: DnsWorker, tmp_path: Path, require_tool: Callable[[str, str], str]
 ) -> None:
     check, read = require_tool("named-checkzone", "bind9-utils"), require_tool("ldns-read-zone", "ldnsutils")
-    node.sync([instance_record(spec) for spec in specs(300)], serial=7)
+    feed.sync([instance_record(spec) for spec in specs(300)], serial=7)
     rows = fetch_zone(worker.port, tmp_path / "key")
     (tmp_path / "zone").write_text("\n".join(rows) + "\n")
     checked = subprocess.run([check, "-i", "local", ZONE, tmp_path / "zone"], capture_output=True, text=True)
@@ -99,26 +99,26 @@ def test_axfr_passes_named_checkzone_and_ldns(
 
 
 @pytest.mark.system
-def test_axfr_ignores_client_network(node: FeedNode, tmp_path: Path) -> None:
+def test_axfr_ignores_client_network(feed: FeedNode, tmp_path: Path) -> None:
     (tmp_path / "key").write_text(f'key "{KEY[0]}" {{ algorithm {KEY[1]}; secret "{SECRET}"; }};\n')
     settings: dict[str, object] = {
         "tsig_keys": {KEY[0]: str(tmp_path / "key")}, "networks": {"blue": ["127.0.0.0/8"], "green": ["10.0.0.0/8"]},
     }  # fmt: skip
-    with DnsWorker(node.path, settings=settings) as worker:
-        node.accept()
-        node.sync([instance_record(instance("web", "a", "10.0.0.1", "10.0.0.2", networks=("blue", "green")))])
+    with DnsWorker(feed.path, settings=settings) as worker:
+        feed.accept()
+        feed.sync([instance_record(instance("web", "a", "10.0.0.1", "10.0.0.2", networks=("blue", "green")))])
         rows = fetch_zone(worker.port, tmp_path / "key")
     assert sorted(row.split()[-1] for row in rows if row.startswith(f"{WEB}. 5 IN A ")) == ["10.0.0.1", "10.0.0.2"]
 
 
 @pytest.mark.parametrize("name", ["NSD", "Knot"])
 def test_secondary_transfers_zone_and_follows_notify(
-    name: str, node: FeedNode, worker: DnsWorker, tmp_path: Path, require_tool: Callable[[str, str], str]
+    name: str, feed: FeedNode, worker: DnsWorker, tmp_path: Path, require_tool: Callable[[str, str], str]
 ) -> None:
     require_tool(*{"NSD": ("nsd", "nsd"), "Knot": ("knotd", "knot")}[name])
     key = tmp_path / "key"
     initial = [*specs(500), named("a", "a.example"), named("b", "b.example"), named("c", "b.example")]
-    node.sync([instance_record(spec) for spec in initial], serial=7)
+    feed.sync([instance_record(spec) for spec in initial], serial=7)
     peer = dns_peers.secondary(name, worker.port, KEY)
     with dns_peers.running(peer, tmp_path / name, "", require_zone) as server:
         assert server is not None
@@ -128,14 +128,14 @@ def test_secondary_transfers_zone_and_follows_notify(
             "ns_addresses": ["127.0.0.1"],
             "notify": [f"127.0.0.1:{server.port}"],
         }
-        with DnsWorker(node.path, settings=settings, listener=worker.listener.dup()) as notifying:
+        with DnsWorker(feed.path, settings=settings, listener=worker.listener.dup()) as notifying:
             worker.stop()
-            node.accept()
-            node.sync([instance_record(spec) for spec in initial], serial=7)
+            feed.accept()
+            feed.sync([instance_record(spec) for spec in initial], serial=7)
             for number in range(2, 6):
                 alternating = named("a", "a.example" if number % 2 else "10.9.2.1")  # CNAME and A replace each other
                 moved = instance("web", "web-7", f"10.9.0.{number}", ports={"http": 80})
-                node.change(
+                feed.change(
                     number, PutInstance(instance_record(moved)), DropInstance("default", "web", f"web-{number}"),
                     PutInstance(instance_record(alternating)),
                     PutInstance(instance_record(instance(f"api-{number}", "a", "10.9.1.1"))), serial=number + 6,
@@ -173,9 +173,9 @@ def wait_until_served(port: int, address: str) -> float:
 
 @pytest.mark.system
 @also_measured
-def test_queries_are_served_during_axfr(node: FeedNode, worker: DnsWorker, tmp_path: Path, measured: bool) -> None:
+def test_queries_are_served_during_axfr(feed: FeedNode, worker: DnsWorker, tmp_path: Path, measured: bool) -> None:
     """A transfer of about 39,000 records delays a query by one time slice, not until the transfer ends."""
-    node.sync([instance_record(spec) for spec in specs(3000)])
+    feed.sync([instance_record(spec) for spec in specs(3000)])
     rows: list[str] = []
     transfer = threading.Thread(target=lambda: rows.extend(fetch_zone(worker.port, tmp_path / "key")))
     waits = []
@@ -194,8 +194,8 @@ def test_queries_are_served_during_axfr(node: FeedNode, worker: DnsWorker, tmp_p
 
 
 @pytest.mark.parametrize("tcp", [False, True], ids=["udp", "tcp"])
-def test_transfer_without_valid_key_is_rejected(tcp: bool, node: FeedNode, worker: DnsWorker) -> None:
-    node.sync([instance_record(spec) for spec in specs(3)])
+def test_transfer_without_valid_key_is_rejected(tcp: bool, feed: FeedNode, worker: DnsWorker) -> None:
+    feed.sync([instance_record(spec) for spec in specs(3)])
     send = dns.query.tcp if tcp else dns.query.udp
 
     def exchange(query: dns.message.Message) -> dns.message.Message:
@@ -215,8 +215,8 @@ def test_transfer_without_valid_key_is_rejected(tcp: bool, node: FeedNode, worke
 
 
 @pytest.mark.parametrize("tcp", [False, True], ids=["udp", "tcp"])
-def test_expired_signature_gets_badtime_with_server_time(tcp: bool, node: FeedNode, worker: DnsWorker) -> None:
-    node.sync()
+def test_expired_signature_gets_badtime_with_server_time(tcp: bool, feed: FeedNode, worker: DnsWorker) -> None:
+    feed.sync()
     key = Key(KEY[0], KEY[1], bytes(range(32)))
     packet = tsig.sign_request(query_packet(ZONE, "AXFR" if tcp else "SOA"), key, int(time.time()) - 400)
     if tcp:
@@ -231,8 +231,8 @@ def test_expired_signature_gets_badtime_with_server_time(tcp: bool, node: FeedNo
     assert abs(int.from_bytes(record.other, "big") - time.time()) < 30
 
 
-def test_signed_query_gets_signed_response_in_any_case(node: FeedNode, worker: DnsWorker) -> None:
-    node.sync([instance_record(spec) for spec in specs(90)])
+def test_signed_query_gets_signed_response_in_any_case(feed: FeedNode, worker: DnsWorker) -> None:
+    feed.sync([instance_record(spec) for spec in specs(90)])
     for name in (WEB, WEB.title()):
         query = dns.message.make_query(name, "A", use_edns=True, payload=1232)
         query.use_tsig(RING, algorithm=KEY[1])
@@ -244,8 +244,8 @@ def test_signed_query_gets_signed_response_in_any_case(node: FeedNode, worker: D
         assert (complete.had_tsig, len(complete.answer[0])) == (True, 90)
 
 
-def test_axfr_of_other_zone_gets_notauth(node: FeedNode, worker: DnsWorker) -> None:
-    node.sync()
+def test_axfr_of_other_zone_gets_notauth(feed: FeedNode, worker: DnsWorker) -> None:
+    feed.sync()
     query = dns.message.make_query("svc.cluster.local", "AXFR")
     query.use_tsig(RING, algorithm=KEY[1])
     assert dns.query.tcp(query, "127.0.0.1", 5, worker.port).rcode() == dns.rcode.NOTAUTH

@@ -19,26 +19,23 @@ import pytest
 from discovery.dns.protocol import codes, tsig
 from discovery.feed import frames
 from discovery.security.tsig_keyfile import Key
-from harness.cluster.nodes import Node
+from harness.cluster.nodes import Node, running_node
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
 
 SECRETS = {"writer": bytes(range(32)), "reader": bytes(range(1, 33))}
 HOST = "web-0.web.default.svc.cluster.local"
 
 
-@pytest.fixture(name="node", scope="module")
-def _node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    folder = tmp_path_factory.mktemp("updates")
-    node = Node("n1", folder)
+@pytest.fixture(scope="module")
+def primary(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    """Run a node that knows both keys, and accepts updates with one."""
+    folder, options = tmp_path_factory.mktemp("updates"), ["--dns-update-key", "writer"]
     for name, secret in SECRETS.items():
         text = base64.b64encode(secret).decode()
         (folder / name).write_text(f'key "{name}" {{ algorithm hmac-sha256; secret "{text}"; }};\n')
-        node.options = (*node.options, "--dns-tsig-key", f"{name}={folder / name}")
-    node.options = (*node.options, "--dns-update-key", "writer")
-    try:
-        yield node.start().wait_ready()
-    finally:
-        node.close()
+        options += ["--dns-tsig-key", f"{name}={folder / name}"]
+    with running_node(folder, options=options) as node:
+        yield node
 
 
 def addresses(node: Node, name: str = HOST) -> list[str]:
@@ -48,28 +45,28 @@ def addresses(node: Node, name: str = HOST) -> list[str]:
 
 @pytest.mark.parametrize("tcp", [False, True], ids=["udp", "tcp"])
 def test_nsupdate_registers_and_removes_an_instance(
-    node: Node, tcp: bool, require_tool: Callable[[str, str], str]
+    primary: Node, tcp: bool, require_tool: Callable[[str, str], str]
 ) -> None:
     nsupdate = require_tool("nsupdate", "bind9-dnsutils")
 
     def run(*lines: str) -> str:
-        text = "\n".join([f"server {node.dns[0]} {node.dns[1]}", "zone cluster.local", *lines, "send", ""])
-        command = [nsupdate, *(["-v"] if tcp else []), "-k", str(node.folder / "writer")]
+        text = "\n".join([f"server {primary.dns[0]} {primary.dns[1]}", "zone cluster.local", *lines, "send", ""])
+        command = [nsupdate, *(["-v"] if tcp else []), "-k", str(primary.folder / "writer")]
         process = subprocess.run(command, input=text, capture_output=True, text=True)
         return process.stdout + process.stderr
 
     port = f"update add _http._tcp.web.default.svc.cluster.local 60 SRV 0 3 8080 {HOST}"
     assert run(f"prereq nxdomain {HOST}", f"update add {HOST} 60 A 10.0.0.7", port) == ""
-    assert addresses(node) == ["10.0.0.7"], "an acknowledged update must be resolvable"
-    record = node.request("GET", "namespaces/default/services/web/instances/web-0").json()
+    assert addresses(primary) == ["10.0.0.7"], "an acknowledged update must be resolvable"
+    record = primary.request("GET", "namespaces/default/services/web/instances/web-0").json()
     assert (record["ports"], record["weight"], record["dns_ttl"], record["lease"]) == (
         [{"name": "http", "port": 8080, "protocol": "tcp"}], 3, 60, None,
     )  # fmt: skip
     assert "YXDOMAIN" in run(f"prereq nxdomain {HOST}", f"update add {HOST} 60 A 10.0.0.8")
-    assert addresses(node) == ["10.0.0.7"]
+    assert addresses(primary) == ["10.0.0.7"]
     assert run(f"update delete {HOST}") == ""
-    assert addresses(node) == []
-    assert node.request("GET", "namespaces/default/services/web/instances/web-0").status == 404
+    assert addresses(primary) == []
+    assert primary.request("GET", "namespaces/default/services/web/instances/web-0").status == 404
 
 
 def packet(secret: str, *, name: str = "", late_s: int = 0, address: str = "10.0.0.7", delete: bool = False) -> bytes:
@@ -95,8 +92,8 @@ def exchange(node: Node, message: bytes, tcp: bool) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize("tcp", [False, True], ids=["udp", "tcp"])
-def test_unauthorized_update_changes_nothing(node: Node, tcp: bool) -> None:
-    before = node.request("GET", "cluster").json()["revision"]
+def test_unauthorized_update_changes_nothing(primary: Node, tcp: bool) -> None:
+    before = primary.request("GET", "cluster").json()["revision"]
     plain = dns.update.UpdateMessage("cluster.local")
     plain.add(f"{HOST}.", 5, "A", "10.0.0.7")
     cases = [
@@ -107,29 +104,29 @@ def test_unauthorized_update_changes_nothing(node: Node, tcp: bool) -> None:
         (packet("writer", late_s=400), (codes.NOTAUTH, tsig.BADTIME)),
     ]
     for message, expected in cases:
-        assert exchange(node, message, tcp) == expected
-    assert addresses(node) == []
-    assert node.request("GET", "cluster").json()["revision"] == before
+        assert exchange(primary, message, tcp) == expected
+    assert addresses(primary) == []
+    assert primary.request("GET", "cluster").json()["revision"] == before
 
 
-def test_replayed_update_changes_nothing(node: Node) -> None:
+def test_replayed_update_changes_nothing(primary: Node) -> None:
     """Replaying a captured message does not restore a deleted instance, although its signature is still valid."""
     add, delete = packet("writer"), packet("writer", delete=True)
     for message, expected in ((add, ["10.0.0.7"]), (add, ["10.0.0.7"]), (delete, []), (add, []), (delete, [])):
-        assert exchange(node, message, tcp=False) == (codes.NOERROR, 0)
-        assert addresses(node) == expected
+        assert exchange(primary, message, tcp=False) == (codes.NOERROR, 0)
+        assert addresses(primary) == expected
 
 
-def test_replayed_rejected_update_stays_rejected(node: Node) -> None:
+def test_replayed_rejected_update_stays_rejected(primary: Node) -> None:
     request = dns.update.UpdateMessage("cluster.local")
     request.present(f"{HOST}.")
     request.add(f"{HOST}.", 5, "A", "10.0.0.66")
     message = tsig.sign_request(request.to_wire(), Key("writer", "hmac-sha256", SECRETS["writer"]), int(time.time()))
-    assert exchange(node, message, tcp=False)[0] == codes.NXDOMAIN
-    assert exchange(node, packet("writer", address="10.0.0.9"), tcp=False)[0] == codes.NOERROR
-    assert exchange(node, message, tcp=False)[0] == codes.NXDOMAIN, "expected the stored result"
-    assert addresses(node) == ["10.0.0.9"]
-    assert exchange(node, packet("writer", delete=True), tcp=False)[0] == codes.NOERROR
+    assert exchange(primary, message, tcp=False)[0] == codes.NXDOMAIN
+    assert exchange(primary, packet("writer", address="10.0.0.9"), tcp=False)[0] == codes.NOERROR
+    assert exchange(primary, message, tcp=False)[0] == codes.NXDOMAIN, "expected the stored result"
+    assert addresses(primary) == ["10.0.0.9"]
+    assert exchange(primary, packet("writer", delete=True), tcp=False)[0] == codes.NOERROR
 
 
 @pytest.mark.parametrize("tcp", [False, True], ids=["udp", "tcp"])

@@ -21,25 +21,28 @@ from discovery.feed import frames
 from discovery.model import InstanceRecord
 from harness.bench.dns_load import Probe, on_cpu_s
 from harness.cluster.measuring import also_measured
+from harness.cluster.processes import alive
 from harness.fakes.dns_case import instance, instance_record, query_packet
 from harness.fakes.dns_worker import DnsWorker, FeedNode, framed, read_framed
+from harness.scale import scaled
+from harness.waiting import eventually
 
 WEB = "web.default.svc.cluster.local"
 SRV = f"_http._tcp.{WEB}"
 
 
-@pytest.fixture(name="node")
-def _node(tmp_path: Path) -> Iterator[FeedNode]:
+@pytest.fixture
+def feed(tmp_path: Path) -> Iterator[FeedNode]:
     node = FeedNode(tmp_path / "feed")
     yield node
     node.close()
 
 
 @pytest.fixture(name="worker")
-def _worker(node: FeedNode) -> Iterator[DnsWorker]:
-    with DnsWorker(node.path, settings={"log_level": "warning"}) as worker:
-        node.accept()
-        node.sync(records(3))
+def _worker(feed: FeedNode) -> Iterator[DnsWorker]:
+    with DnsWorker(feed.path, settings={"log_level": "warning"}) as worker:
+        feed.accept()
+        feed.sync(records(3))
         yield worker
 
 
@@ -84,67 +87,67 @@ def test_dig_resolves_registered_instances(worker: DnsWorker, require_tool: Call
     assert not [line for line in dig(worker, WEB) if "malformed" in line.lower() or "extra" in line.lower()]
 
 
-def test_change_is_served_once_acknowledged(node: FeedNode, worker: DnsWorker) -> None:
-    for revision in range(2, 502, 2):
+def test_change_is_served_once_acknowledged(feed: FeedNode, worker: DnsWorker) -> None:
+    for revision in range(2, scaled(102, 502), 2):
         number = revision + 1000
-        node.change(revision, frames.PutInstance(record(number)))
+        feed.change(revision, frames.PutInstance(record(number)))
         assert parsed(worker.query(query_packet(f"web-{number}.{WEB}"))).header.rcode == codes.NOERROR
-        node.change(revision + 1, frames.DropInstance("default", "web", f"web-{number}"))
+        feed.change(revision + 1, frames.DropInstance("default", "web", f"web-{number}"))
         assert parsed(worker.query(query_packet(f"web-{number}.{WEB}"))).header.rcode == codes.NXDOMAIN
         assert addresses(worker) == {"10.0.0.0", "10.0.0.1", "10.0.0.2"}
 
 
-def test_changes_are_served_without_udp_batching(node: FeedNode) -> None:
-    with DnsWorker(node.path, settings={"log_level": "warning", "udp_batches": False}) as worker:
-        node.accept()
-        node.sync(records(3))
+def test_changes_are_served_without_udp_batching(feed: FeedNode) -> None:
+    with DnsWorker(feed.path, settings={"log_level": "warning", "udp_batches": False}) as worker:
+        feed.accept()
+        feed.sync(records(3))
         for revision in range(2, 20):
-            node.change(revision, frames.PutInstance(record(revision + 1000)))
+            feed.change(revision, frames.PutInstance(record(revision + 1000)))
             assert parsed(worker.query(query_packet(f"web-{revision + 1000}.{WEB}"))).header.rcode == codes.NOERROR
             assert len(addresses(worker)) == revision + 2
 
 
-def test_port_is_closed_until_first_sync(node: FeedNode) -> None:
+def test_port_is_closed_until_first_sync(feed: FeedNode) -> None:
     """Some clients give up after SERVFAIL, but they retry or fail over if the port is closed."""
-    with DnsWorker(node.path) as worker:
-        assert node.accept().bound, "writes must wait for this worker"
+    with DnsWorker(feed.path) as worker:
+        assert feed.accept().bound, "writes must wait for this worker"
         with pytest.raises(ConnectionRefusedError):
             worker.query(query_packet(WEB))
-        node.sync(records(1))
+        feed.sync(records(1))
         assert addresses(worker) == {"10.0.0.0"}
 
 
-def test_slow_first_sync_gives_servfail_not_nxdomain(node: FeedNode) -> None:
-    with DnsWorker(node.path) as worker:
-        node.accept()
+def test_slow_first_sync_gives_servfail_not_nxdomain(feed: FeedNode) -> None:
+    with DnsWorker(feed.path) as worker:
+        feed.accept()
         reply = parsed(worker.query_until(query_packet(WEB, edns=1232), bool))
         assert reply.header.rcode == codes.SERVFAIL
         assert reply.ar[0].rdata[0].data == codes.EDE_NOT_READY.to_bytes(2, "big")
-        node.sync(records(1))
+        feed.sync(records(1))
         assert addresses(worker) == {"10.0.0.0"}
 
 
-def test_replacement_listens_only_once_node_awaits_it(node: FeedNode) -> None:
-    with DnsWorker(node.path, join="synced") as worker:
-        assert not node.accept().bound
+def test_replacement_listens_only_once_node_awaits_it(feed: FeedNode) -> None:
+    with DnsWorker(feed.path, join="synced") as worker:
+        assert not feed.accept().bound
         with pytest.raises(ConnectionRefusedError):
             worker.query(query_packet(WEB))
-        node.sync(records(1))
+        feed.sync(records(1))
         # Until the node has read that acknowledgment, it may acknowledge a write without waiting for this worker.
-        node.send(frames.State(leader=True, stale_ms=0, revision=1))
-        node.change(2, frames.PutInstance(record(1)))
+        feed.send(frames.State(leader=True, stale_ms=0, revision=1))
+        feed.change(2, frames.PutInstance(record(1)))
         with pytest.raises(ConnectionRefusedError):
             worker.query(query_packet(WEB))
-        node.send(frames.State(leader=True, stale_ms=0, revision=2, counted=True))
-        node.receive(frames.Bound)
+        feed.send(frames.State(leader=True, stale_ms=0, revision=2, counted=True))
+        feed.receive(frames.Bound)
         assert addresses(worker) == {"10.0.0.0", "10.0.0.1"}
         with worker.tcp() as sock:
             sock.sendall(framed(query_packet(WEB)))
             assert len(parsed(read_framed(sock)).rr) == 2
 
 
-def test_worker_keeps_serving_and_reports_stale_when_node_dies(node: FeedNode, worker: DnsWorker) -> None:
-    node.close()
+def test_worker_keeps_serving_and_reports_stale_when_node_dies(feed: FeedNode, worker: DnsWorker) -> None:
+    feed.close()
     packet = query_packet(WEB, edns=1232)
     started = time.monotonic()
     assert parsed(worker.query(packet)).ar[0].rdata == []
@@ -152,7 +155,7 @@ def test_worker_keeps_serving_and_reports_stale_when_node_dies(node: FeedNode, w
     assert 1.0 < time.monotonic() - started < 20.0
     assert reply.ar[0].rdata[0].data == codes.EDE_STALE.to_bytes(2, "big")
     assert len(reply.rr) == 3
-    restarted = FeedNode(node.path)
+    restarted = FeedNode(feed.path)
     hello = restarted.accept()
     assert (hello.history, hello.revision, hello.bound) == ("h1", 1, True)
     restarted.send(frames.State(leader=True, stale_ms=0), frames.Resume("h1", 1))
@@ -164,8 +167,8 @@ def test_worker_keeps_serving_and_reports_stale_when_node_dies(node: FeedNode, w
 
 
 @also_measured
-def test_large_full_sync_does_not_block_queries(node: FeedNode, worker: DnsWorker, measured: bool) -> None:
-    """While 30,000 instances are applied, the slowest response takes only a fraction of that time."""
+def test_large_full_sync_does_not_block_queries(feed: FeedNode, worker: DnsWorker, measured: bool) -> None:
+    """While thousands of instances are applied, the slowest response takes only a fraction of that time."""
     waits = []
 
     def measure() -> None:
@@ -179,36 +182,36 @@ def test_large_full_sync_does_not_block_queries(node: FeedNode, worker: DnsWorke
                 probe.receive()
             waits.append(min(probe.times[0], on_cpu_s([worker.process.pid]) - used))
 
-    for frame in frames.full_view(frames.Begin("h1", 50, 50), records(30_000), ()):
-        node.send_bytes(frame)
+    for frame in frames.full_view(frames.Begin("h1", 50, 50), records(30_000 if measured else 5_000), ()):
+        feed.send_bytes(frame)
         measure()
-    while not node.has_acknowledged(50):
+    while not feed.has_acknowledged(50):
         measure()
     if measured:
         assert max(waits) < 0.2
     assert len(addresses(worker)) == 73
 
 
-def test_stale_gauge_is_reported_as_soon_as_it_changes(node: FeedNode, worker: DnsWorker) -> None:
+def test_stale_gauge_is_reported_as_soon_as_it_changes(feed: FeedNode, worker: DnsWorker) -> None:
     """`discovery status` reads this gauge, and would fail on a ready cluster if it lagged."""
-    node.send(frames.State(leader=False, stale_ms=60_000))
-    while frames.Sample("dns_stale", (), 1) not in node.receive(frames.Stats).samples:
+    feed.send(frames.State(leader=False, stale_ms=60_000))
+    while frames.Sample("dns_stale", (), 1) not in feed.receive(frames.Stats).samples:
         pass
-    node.send(frames.State(leader=True, stale_ms=0))
+    feed.send(frames.State(leader=True, stale_ms=0))
     worker.query_until(query_packet(WEB, edns=1232), lambda data: not parsed(data).ar[0].rdata)
     worker.query(query_packet(WEB))  # the loop iteration that cleared the flag has now ended
     worker.process.kill()
-    while frames.Sample("dns_stale", (), 0) not in node.receive(frames.Stats).samples:
+    while frames.Sample("dns_stale", (), 0) not in feed.receive(frames.Stats).samples:
         pass
 
 
-def test_metrics_are_reported_periodically(node: FeedNode, worker: DnsWorker) -> None:
+def test_metrics_are_reported_periodically(feed: FeedNode, worker: DnsWorker) -> None:
     for _ in range(10):
         worker.query(query_packet(WEB))
     worker.query(query_packet("example.com"))
 
     def samples() -> dict[tuple[str, ...], float]:
-        stats = node.receive(frames.Stats).samples
+        stats = feed.receive(frames.Stats).samples
         return {(sample.name, *(text for pair in sample.labels for text in pair)): sample.value for sample in stats}
 
     metrics = samples()
@@ -248,36 +251,26 @@ signal.pause()
 """
 
 
-def test_worker_exits_when_parent_is_killed(node: FeedNode) -> None:
+def test_worker_exits_when_parent_is_killed(feed: FeedNode) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
-    arguments = ["--index", "0", "--feed", str(node.path), "--listen", f"127.0.0.1:{port}", "--zone", "cluster.local"]
+    arguments = ["--index", "0", "--feed", str(feed.path), "--listen", f"127.0.0.1:{port}", "--zone", "cluster.local"]
     command = [sys.executable, "-c", PARENT, *arguments]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as parent:
         assert parent.stdout is not None
         pid = int(parent.stdout.readline())
-        assert node.accept().pid == pid
+        assert feed.accept().pid == pid
         parent.kill()
-    end = time.monotonic() + 30
-    while _is_alive(pid):
-        assert time.monotonic() < end, "the worker outlived its parent"
-        time.sleep(0.01)
+    eventually(lambda: not alive(pid), what="the worker to exit")
 
 
-def _is_alive(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
-        return False
-
-
-def test_workers_share_a_port(node: FeedNode, tmp_path: Path) -> None:
+def test_workers_share_a_port(feed: FeedNode, tmp_path: Path) -> None:
     other = FeedNode(tmp_path / "other")
-    with DnsWorker(node.path) as first, DnsWorker(other.path, index=1, listener=first.listener.dup()) as second:
-        for each in (node, other):
+    with DnsWorker(feed.path) as first, DnsWorker(other.path, index=1, listener=first.listener.dup()) as second:
+        for each in (feed, other):
             each.accept()
-        node.sync([record(1)])
+        feed.sync([record(1)])
         other.sync([record(2)])
         assert first.port == second.port
         seen = set()
@@ -293,13 +286,13 @@ def test_workers_share_a_port(node: FeedNode, tmp_path: Path) -> None:
     other.close()
 
 
-def test_loopback_is_rate_limited_unless_exempt(node: FeedNode) -> None:
+def test_loopback_is_rate_limited_unless_exempt(feed: FeedNode) -> None:
     """The same client is unlimited if ``rate_exempt`` includes loopback, and limited if it does not."""
     settings: dict[str, object] = {"log_level": "warning", "rate_limit": 20, "rate_slip": 0}
     for exempt, fewest, most in ((["127.0.0.0/8"], 200, 200), (["10.0.0.0/8"], 20, 150)):
-        with DnsWorker(node.path, settings={**settings, "rate_exempt": exempt}) as worker:
-            node.accept()
-            node.sync(records(3))
+        with DnsWorker(feed.path, settings={**settings, "rate_exempt": exempt}) as worker:
+            feed.accept()
+            feed.sync(records(3))
             with worker.udp() as sock:
                 for number in range(200):
                     sock.send(query_packet(WEB, ident=number))
@@ -312,19 +305,19 @@ def test_loopback_is_rate_limited_unless_exempt(node: FeedNode) -> None:
             assert fewest <= replies <= most
 
 
-def test_ipv6(node: FeedNode) -> None:
-    with DnsWorker(node.path, host="::1") as worker:
-        node.accept()
-        node.sync(records(2))
+def test_ipv6(feed: FeedNode) -> None:
+    with DnsWorker(feed.path, host="::1") as worker:
+        feed.accept()
+        feed.sync(records(2))
         assert addresses(worker) == {"10.0.0.0", "10.0.0.1"}
 
 
 @pytest.mark.parametrize(("wildcard", "address"), [("0.0.0.0", "127.0.0.5"), ("0.0.0.0", "127.0.0.1"), ("::", "::1")])
-def test_wildcard_response_comes_from_queried_address(node: FeedNode, wildcard: str, address: str) -> None:
+def test_wildcard_response_comes_from_queried_address(feed: FeedNode, wildcard: str, address: str) -> None:
     """A connected socket accepts responses only from the address that it sent to."""
-    with DnsWorker(node.path, host=wildcard) as worker:
-        node.accept()
-        node.sync(records(2))
+    with DnsWorker(feed.path, host=wildcard) as worker:
+        feed.accept()
+        feed.sync(records(2))
         worker.host = address
         assert addresses(worker) == {"10.0.0.0", "10.0.0.1"}
         with worker.tcp() as sock:
@@ -332,11 +325,11 @@ def test_wildcard_response_comes_from_queried_address(node: FeedNode, wildcard: 
             assert len(parsed(read_framed(sock)).rr) == 2
 
 
-def test_random_packets_do_not_crash_worker(node: FeedNode, worker: DnsWorker) -> None:
+def test_random_packets_do_not_crash_worker(feed: FeedNode, worker: DnsWorker) -> None:
     rng = random.Random(3)
     with worker.udp() as sock:
         sock.setblocking(False)
-        for number in range(20_000):
+        for number in range(scaled(4_000, 20_000)):
             seed = query_packet(WEB if number % 2 else SRV, rng.choice(["A", "SRV", "ANY"]), edns=1232)
             data = rng.randbytes(rng.randrange(60)) if number % 3 else seed[: rng.randrange(len(seed))]
             try:
@@ -388,18 +381,18 @@ def test_receive_buffer_holds_thousands_of_queries(worker: DnsWorker) -> None:
 
 
 @pytest.mark.parametrize("options", [{}, {"udp_batches": False}, {"forward": ["other.test=127.0.0.1:9"]}])
-def test_queries_that_wait_for_an_index_are_answered_after_later_ones(node: FeedNode, options: dict) -> None:
-    with DnsWorker(node.path, settings={"consul_zone": "consul", **options}) as worker:
-        node.accept()
-        node.sync([record(number, tags=(f"t{number}",)) for number in range(2000)])
+def test_queries_that_wait_for_an_index_are_answered_after_later_ones(feed: FeedNode, options: dict) -> None:
+    with DnsWorker(feed.path, settings={"consul_zone": "consul", **options}) as worker:
+        feed.accept()
+        feed.sync([record(number, tags=(f"t{number}",)) for number in range(2000)])
         tagged, plain = query_packet(f"t7._tag.{WEB}", ident=1), query_packet(f"web-8.{WEB}", ident=2)
         with worker.tcp() as sock:
             sock.sendall(framed(tagged) + framed(plain))
             replies = [parsed(read_framed(sock)) for _ in range(2)]
         assert [(reply.header.id, str(reply.a.rdata)) for reply in replies] == [(2, "10.0.0.8"), (1, "10.0.0.7")]
         assert addresses(worker, "t9.web.service.consul") == {"10.0.0.9"}
-        node.discard_frames()
-        while (counts := {each.name: each.value for each in node.receive(frames.Stats).samples})[
+        feed.discard_frames()
+        while (counts := {each.name: each.value for each in feed.receive(frames.Stats).samples})[
             "dns_queries_total"
         ] < 3:
             pass

@@ -16,11 +16,11 @@ from discovery.config.loader import load
 from discovery.definitions import toml_format
 from discovery.drill import plan
 from harness.cluster.certificates import Authority
-from harness.cluster.nodes import Cluster, free_port, running_cluster
+from harness.cluster.nodes import Cluster, free_port
 from harness.waiting import eventually
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = [page for page in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))) if "```toml" in page.read_text()]
 END = "end of command output"
 
 
@@ -68,16 +68,10 @@ class Shell:
         self.process.wait(20)
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        yield cluster
-
-
 @pytest.fixture
-def shell(cluster: Cluster) -> Iterator[Shell]:
+def shell(nodes: Cluster) -> Iterator[Shell]:
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    shell = Shell({**os.environ, "PATH": path, "DISCOVERY_SERVER": ",".join(cluster.urls)})
+    shell = Shell({**os.environ, "PATH": path, "DISCOVERY_SERVER": ",".join(nodes.urls)})
     yield shell
     shell.close()
 
@@ -95,13 +89,13 @@ def matches(expected: list[str], output: list[str]) -> bool:
     return len(patterns) == len(output) and all(map(re.fullmatch, patterns, output))
 
 
-def test_readme_commands_print_what_it_shows(cluster: Cluster, shell: Shell, require_tool) -> None:
+def test_readme_commands_print_what_it_shows(nodes: Cluster, shell: Shell, require_tool) -> None:
     require_tool("dig", "bind9-dnsutils")
     require_tool("curl", "curl")
     port = free_port()
     text = "".join(blocks(ROOT / "README.md", "console"))
     done = 0
-    for command, expected in steps(with_ports(text, cluster, port)):
+    for command, expected in steps(with_ports(text, nodes, port)):
         if "dig" in command or expected:
             eventually(lambda c=command, e=expected: matches(e, shell.run(c)), what=f"{expected} from {command}")  # type: ignore[misc]
         else:

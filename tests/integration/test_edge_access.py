@@ -3,34 +3,26 @@
 from __future__ import annotations
 
 import signal
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from discovery.security import ca
 from harness.cluster.certificates import Authority
 from harness.cluster.edges import Edge, running_edge
-from harness.cluster.nodes import HttpResponse, Node, running_cluster
+from harness.cluster.nodes import HttpResponse, Node, bearer, running_node
 from harness.waiting import eventually
 
 SECRET = "kv/secrets/db"
 
 
-def bearer(token: str) -> dict[str, str]:
-    return {"Authorization": f"Bearer {token.strip()}"}
-
-
 def test_edge_of_a_closed_cluster_requires_a_token_until_the_cluster_opens(tmp_path: Path) -> None:
-    with running_cluster(tmp_path / "nodes", 1, options=["--http-anonymous", "none"]) as cluster:
-        [node] = cluster
-        operator = bearer((node.data / "operator-token").read_text())
-        assert node.request("PUT", SECRET, b"password", headers=operator).status == 200
-        token = node.request("POST", "tokens", {"name": "edges", "allow": ["read"]}, headers=operator).json()["token"]
+    with running_node(tmp_path / "nodes", options=["--http-anonymous", "none"]) as node:
+        assert node.request("PUT", SECRET, b"password", headers=node.operator).status == 200
+        token = node.create_token("edges", "read")
         file = tmp_path / "edge.token"
         file.write_text(token)
-        with running_edge(tmp_path / "edges", cluster.urls, options=["--token-file", str(file)]) as edge:
+        with running_edge(tmp_path / "edges", [node.url], options=["--token-file", str(file)]) as edge:
 
             def assert_closed() -> None:
                 assert edge.request("GET", SECRET).status == 401
@@ -50,40 +42,47 @@ def test_edge_of_a_closed_cluster_requires_a_token_until_the_cluster_opens(tmp_p
 
 
 def test_edge_is_an_agent_only_with_the_permission_and_never_lends_it(tmp_path: Path) -> None:
-    with running_cluster(tmp_path / "nodes", 1, options=["--http-anonymous", "read"]) as cluster:
-        [node] = cluster
-        operator = bearer((node.data / "operator-token").read_text())
+    with running_node(tmp_path / "nodes", options=["--http-anonymous", "read"]) as node:
+        file, app = tmp_path / "edge.token", bearer(node.create_token("app", "register:default", "register:key:app/*"))
+        file.write_text(node.create_token("reader", "read"))
+        with running_edge(tmp_path / "edges", [node.url], options=["--token-file", str(file)]) as edge:
 
-        def create(name: str, *rules: str) -> str:
-            return node.request("POST", "tokens", {"name": name, "allow": rules}, headers=operator).json()["token"]
-
-        file, app = tmp_path / "edge.token", bearer(create("app", "register:default", "register:key:app/*"))
-        file.write_text(create("reader", "read"))
-        with running_edge(tmp_path / "edges", cluster.urls, options=["--token-file", str(file)]) as edge:
-
-            def register(headers: dict[str, str]) -> HttpResponse:
+            def put_service(headers: dict[str, str]) -> HttpResponse:
                 return edge.request("PUT", "/v1/agent/service/register", {"Name": "web"}, headers=headers)
 
             assert edge.request("PUT", "kv/app/a", b"1", headers=app).status == 200
-            refusal = register(app)
+            refusal = put_service(app)
             assert (refusal.status, b"system/agents" in refusal.body) == (403, True)
 
-            file.write_text(create("agent", "read", "register"))
-            eventually(lambda: register(app).status == 200, 60, "the edge to become an agent")
+            file.write_text(node.create_token("agent", "read", "register"))
+            eventually(lambda: put_service(app).status == 200, 60, "the edge to become an agent")
             assert [entry["Node"] for entry in edge.request("GET", "/v1/catalog/service/web").json()] == [edge.id]
-            assert register({}).status == 403
+            assert put_service({}).status == 403
             assert edge.request("PUT", "kv/other", b"1", headers=app).status == 403
-            local = bearer((edge.data / "operator-token").read_text())
+            local = edge.operator
             assert edge.request("PUT", "kv/other", b"1", headers=local).status == 200, "as the container agent does"
             assert edge.request("GET", "tokens", headers=local).status == 403
+
+
+def test_edge_follows_over_https_with_a_token(tmp_path: Path) -> None:
+    """The edge sends its token, trusts the CA, and requires a token from its own clients."""
+    files = Authority(tmp_path / "certificates").files("n1", "127.0.0.1")
+    closed = ["--http-anonymous", "none"]
+    with running_node(tmp_path, options=["--http-cert", files.cert, "--http-key", files.key, *closed]) as node:
+        options = ["--ca-file", files.ca, "--token-file", str(node.data / "operator-token"), *closed]
+        with running_edge(tmp_path, [f"https://127.0.0.1:{node.http_port}"], options=options) as edge:
+            eventually(lambda: edge.query("discovery.system").answers == ("127.0.0.1",), what="the node's instance")
+            assert edge.request("GET", "instances").status == 401
+            assert edge.request("GET", "instances", headers=edge.operator).status == 200
+            assert edge.request("PUT", "kv/a", b"1").status == 401
+            token = (edge.data / "operator-token").read_text().strip()
+            assert edge.request("PUT", f"/v1/kv/a?token={token}", b"1").json() is True
 
 
 @pytest.fixture
 def certified(tmp_path: Path) -> Iterator[tuple[Node, Edge]]:
     """A node that trusts every client with a certificate, and an edge that has one."""
-    authority = Authority(tmp_path / "certificates")
-    files = authority.files("n1")
-    authority.install(files, ca.issue(authority.pair, ca.Subject("n1", addresses=("127.0.0.1",)), 30, time.time()))
+    files = Authority(tmp_path / "certificates").files("n1", "127.0.0.1")
     options = ["--http-cert", files.cert, "--http-key", files.key, "--http-client-ca", files.ca]
     node = Node("n1", tmp_path / "nodes", options=options)
     prefix = ("env", f"DISCOVERY_CERT_FILE={files.cert}", f"DISCOVERY_KEY_FILE={files.key}")
@@ -98,7 +97,7 @@ def certified(tmp_path: Path) -> Iterator[tuple[Node, Edge]]:
 
 def test_certificate_of_an_edge_does_not_widen_a_token(certified: tuple[Node, Edge]) -> None:
     _, edge = certified
-    local = bearer((edge.data / "operator-token").read_text())
+    local = edge.operator
     created = edge.request("POST", "tokens", {"name": "app", "allow": ["register:default/web"]}, headers=local)
     app = bearer(created.json()["token"])
     assert edge.request("PUT", "kv/a", b"1").status == 401
@@ -112,7 +111,7 @@ def test_certificate_of_an_edge_does_not_widen_a_token(certified: tuple[Node, Ed
 @pytest.mark.long
 def test_paused_node_drops_an_abandoned_request_over_tls(certified: tuple[Node, Edge]) -> None:
     node, edge = certified
-    local = bearer((edge.data / "operator-token").read_text())
+    local = edge.operator
     service = {"Name": "web", "Check": {"TTL": "9m"}}
     assert edge.request("PUT", "/v1/agent/service/register", service, headers=local).status == 200
     node.signal_processes(signal.SIGSTOP)

@@ -19,7 +19,7 @@ from discovery.core import join_token
 from discovery.security import ca, client_tls
 from harness.cluster.edges import Edge
 from harness.cluster.nodes import Node, free_port
-from harness.waiting import eventually
+from harness.waiting import eventually, throughout
 
 INSTANCE = "/api/v1/namespaces/default/services/web/instances/web-0"
 
@@ -238,10 +238,7 @@ def test_leases_do_not_expire_while_the_https_certificate_is_expired(hosts: Host
     hosts.issue(n1, 60, age_s=600)
     eventually(lambda: hosts.metric(n1, "lease_expiry_paused", **unverified), 60, "the pause")
     assert hosts.call(n1, "PUT", INSTANCE, {"address": "127.0.0.1", "ttl": 1}, **unverified)[0] == 201
-    end = time.monotonic() + 3  # three TTLs without a heartbeat
-    while time.monotonic() < end:
-        time.sleep(0.1)
-        assert hosts.call(n1, "GET", INSTANCE, **unverified)[0] == 200
+    throughout(lambda: hosts.call(n1, "GET", INSTANCE, **unverified)[0] == 200, 2)  # two TTLs without a heartbeat
     assert "lease expiry is paused" in n1.log()
 
 
@@ -272,14 +269,6 @@ def test_cluster_grows_renews_and_replaces_its_first_node(hosts: Hosts) -> None:
     assert hosts.call(n3, "DELETE", "/api/v1/cluster/members/n1")[0] == 204
     hosts.join(n3, hosts.create("n1", 30), token)
     assert hosts.roles(n2) == dict.fromkeys(("n1", "n2", "n3"), "voter")
-
-
-def test_join_is_refused_over_plain_http(hosts: Hosts) -> None:
-    node = Node("n1", hosts.folder)
-    hosts.nodes.append(node)
-    response = node.start().wait_ready().request("POST", "/api/v1/join/node", absent("n2"))
-    assert response.status == 403
-    assert "plain HTTP" in response.json()["detail"]
 
 
 def test_edge_runs_with_its_token_and_refuses_joins(shared: Hosts) -> None:

@@ -17,7 +17,7 @@ from discovery.cli.explain import collect, host
 from discovery.cli.explain.command import explain as command
 from discovery.cli.services import catalog
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import Node, free_port, running_cluster
+from harness.cluster.nodes import Node, free_port, running_node
 from harness.containers.netns import SEARCH, container
 from harness.waiting import eventually
 
@@ -25,22 +25,19 @@ ZONE = "svc.cluster.local"
 
 
 @pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    hosts = tmp_path_factory.mktemp("static") / "hosts"
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    """Run a node with static records, and with services in the states that the command explains."""
+    folder = tmp_path_factory.mktemp("explain")
+    hosts, zone = folder / "hosts", folder / "zone"
     hosts.write_text("10.9.0.1 printer.corp.internal\n10.9.0.2 nas.example web\n")
-    zone = hosts.with_name("zone")
     zone.write_text('$ORIGIN corp.internal.\nnote 60 TXT "hello"\n')
-    options: tuple[str, ...] = (
-        "--locality",
-        "eu/a",
-        "--dns-extra-zone",
-        "corp.internal",
-        "--dns-hosts-file",
-        str(hosts),
-    )
-    options += ("--dns-zone-file", str(zone))
-    with running_cluster(tmp_path_factory.mktemp("cluster"), 1, options=options) as cluster:
-        node = cluster.nodes[0]
+    options = [
+        "--locality=eu/a",
+        "--dns-extra-zone=corp.internal",
+        f"--dns-hosts-file={hosts}",
+        f"--dns-zone-file={zone}",
+    ]
+    with running_node(folder, options=options) as node:
         eventually(lambda: node.request("GET", "agents").json()["agents"], what="the node's agent")
         node.register("web", "web-0", "10.0.0.7", ports={"http": 80}, tags=["v1"], ttl=600)
         node.register("web", "Web:1", "10.0.0.8", status="draining", ttl=None)
@@ -114,8 +111,8 @@ def errors(document: Any) -> list[str]:
         f"_http._tcp.v1._tag.web.default.{ZONE}",
     ],
 )
-def test_name_resolves(node: Node, name: str) -> None:
-    document = explain(node, name)
+def test_name_resolves(server: Node, name: str) -> None:
+    document = explain(server, name)
     assert (document["resolves"], errors(document)) == (True, [])
 
 
@@ -151,16 +148,16 @@ def test_name_resolves(node: Node, name: str) -> None:
         ("x" * 70, "invalid_name", "63"),
     ],
 )
-def test_name_does_not_resolve(node: Node, name: str, code: str, phrase: str) -> None:
-    document = explain(node, name)
+def test_name_does_not_resolve(server: Node, name: str, code: str, phrase: str) -> None:
+    document = explain(server, name)
     first = document["findings"][0]
     assert (document["resolves"], first["code"]) == (False, code)
     assert phrase in first["message"] + first["remedy"]
 
 
 @pytest.mark.parametrize("name", ["", "a..b", "default/", "a\x1bb"])
-def test_text_that_is_no_name_is_a_usage_error(node: Node, name: str) -> None:
-    result = CliRunner().invoke(command, [name, "--server", node.url])
+def test_text_that_is_no_name_is_a_usage_error(server: Node, name: str) -> None:
+    result = CliRunner().invoke(command, [name, "--server", server.url])
     assert (result.exit_code, "is not a name" in result.stderr) == (2, True)
 
 
@@ -168,8 +165,8 @@ def selected(document: Any) -> dict[str, float]:
     return {each["id"]: each["percent"] for each in document["selection"]["instances"] if each["selected"]}
 
 
-def test_policy_names_the_rule_for_each_instance(node: Node) -> None:
-    document = explain(node, "store", "--skip-resolver")
+def test_policy_names_the_rule_for_each_instance(server: Node) -> None:
+    document = explain(server, "store", "--skip-resolver")
     assert (document["resolves"], document["findings"]) == (True, [])
     assert document["selection"]["position"] == {"host": "n1", "locality": "eu/a"}
     assert {each["id"]: (each["in_dns"], each["cause"]) for each in document["instances"]} == {
@@ -179,7 +176,7 @@ def test_policy_names_the_rule_for_each_instance(node: Node) -> None:
         "spare": (False, "standby"),
         "old": (False, "no_share"),
     }
-    text = CliRunner().invoke(command, ["store", "--server", node.url]).stdout
+    text = CliRunner().invoke(command, ["store", "--server", server.url]).stdout
     assert "Selection for a client on n1 in eu/a:\n  priority: " in text
     assert re.search(r"near .* h1 +eu/a +yes, 90% as v1 ", text)
     assert re.search(r"far .* h2 +eu/b +no, farther tier .*\n +is outside the client's zone eu/a", text)
@@ -200,8 +197,8 @@ def test_policy_names_the_rule_for_each_instance(node: Node) -> None:
         ("_http._tcp.store.corp.internal", {"near": 90, "canary": 10}, ["alias"]),
     ],
 )
-def test_selection_contains_the_dns_answer(node: Node, name: str, expected: dict[str, int], notes: list[str]) -> None:
-    document = explain(node, name, "--skip-resolver")
+def test_selection_contains_the_dns_answer(server: Node, name: str, expected: dict[str, int], notes: list[str]) -> None:
+    document = explain(server, name, "--skip-resolver")
     assert (selected(document), [finding["code"] for finding in document["findings"]]) == (expected, notes)
     chosen = [each for each in document["instances"] if each["id"] in expected]
     data = {text for each in chosen for text in (each["addresses"][0], f"{each['name']}.")}
@@ -210,102 +207,98 @@ def test_selection_contains_the_dns_answer(node: Node, name: str, expected: dict
 
 
 @pytest.mark.parametrize("name", ["spare.store.default", "stock.query.consul"])
-def test_policy_does_not_apply_to_an_instance_or_a_prepared_query(node: Node, name: str) -> None:
-    document = explain(node, name, "--skip-resolver")
+def test_policy_does_not_apply_to_an_instance_or_a_prepared_query(server: Node, name: str) -> None:
+    document = explain(server, name, "--skip-resolver")
     assert (document["selection"], document["findings"][0]["code"]) == (None, "policy")
     assert sum(each["in_dns"] for each in document["instances"]) == len(document["answers"]) > 0
 
 
-def test_policy_is_explained_for_another_position(node: Node) -> None:
-    document = explain(node, "store", "--from-locality", "EU/b")
+def test_policy_is_explained_for_another_position(server: Node) -> None:
+    document = explain(server, "store", "--from-locality", "EU/b")
     assert (selected(document), document["resolver"]) == ({"far": 90, "canary": 10}, None)
     assert "selects far, canary for a client in eu/b" in document["verdict"]
-    assert explain(node, "store", "--from-host", "n1")["selection"]["position"] == {"host": "n1", "locality": "eu/a"}
-    codes = [finding["code"] for finding in explain(node, "store", "--from-host", "n9")["findings"]]
+    assert explain(server, "store", "--from-host", "n1")["selection"]["position"] == {"host": "n1", "locality": "eu/a"}
+    codes = [finding["code"] for finding in explain(server, "store", "--from-host", "n9")["findings"]]
     assert (codes[0], "agent_locality" in codes) == ("no_agent", False)
-    result = CliRunner().invoke(command, ["store", "--from-locality", "eu/a/1", "--server", node.url])
+    result = CliRunner().invoke(command, ["store", "--from-locality", "eu/a/1", "--server", server.url])
     assert (result.exit_code, "REGION" in result.stderr) == (2, True)
 
 
 @pytest.mark.parametrize("name", ["printer.corp.internal", "note.corp.internal", "nas.example", "10.9.0.1"])
-def test_static_record_is_explained(node: Node, name: str) -> None:
-    document = explain(node, name, "--skip-resolver")
+def test_static_record_is_explained(server: Node, name: str) -> None:
+    document = explain(server, name, "--skip-resolver")
     assert (document["resolves"], document["kind"], document["findings"][0]["code"]) == (True, "static", "static")
 
 
-def test_service_takes_precedence_over_a_static_record_of_its_short_name(node: Node) -> None:
-    document = explain(node, "web")
+def test_service_takes_precedence_over_a_static_record_of_its_short_name(server: Node) -> None:
+    document = explain(server, "web")
     assert (document["name"], document["source"], document["selection"]) == (f"web.default.{ZONE}", None, None)
 
 
 @pytest.mark.parametrize(
     "name", ["v2._tag.store", "v2._tag.store.default", "store.corp.internal", "a.store.cluster.local"]
 )
-def test_resolve_accepts_tag_names_and_aliases(node: Node, name: str) -> None:
-    result = CliRunner().invoke(catalog.resolve, [name, "--server", node.url])
+def test_resolve_accepts_tag_names_and_aliases(server: Node, name: str) -> None:
+    result = CliRunner().invoke(catalog.resolve, [name, "--server", server.url])
     assert (result.exit_code, result.stdout.split()[-1] in ("10.0.5.1", "10.0.5.3")) == (0, True)
 
 
-def test_instance_list_has_hosts_and_localities(node: Node) -> None:
-    lines = CliRunner().invoke(catalog.instances, ["store", "--server", node.url]).stdout.splitlines()
+def test_instance_list_has_hosts_and_localities(server: Node) -> None:
+    lines = CliRunner().invoke(catalog.instances, ["store", "--server", server.url]).stdout.splitlines()
     assert [line.split()[-2:] for line in lines[:2]] == [["HOST", "LOCALITY"], ["h3", "us/a"]]
 
 
-def test_selected_instance_beyond_the_first_page_is_listed(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_selected_instance_beyond_the_first_page_is_listed(server: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(collect, "INSTANCES_MAX", 5)
     for number in range(30):
-        node.register("wide", f"i{number:02}", f"10.0.6.{number + 1}", ttl=None, priority=int(number < 29))
-    node.request("PUT", "namespaces/default/services/wide", {"use_priority": True})
-    document = explain(node, "wide")
+        server.register("wide", f"i{number:02}", f"10.0.6.{number + 1}", ttl=None, priority=int(number < 29))
+    server.request("PUT", "namespaces/default/services/wide", {"use_priority": True})
+    document = explain(server, "wide")
     assert (selected(document), len(document["instances"])) == ({"i29": 100}, 20)
 
 
-def test_eviction_is_explained(node: Node) -> None:
-    node.register("brief", "b", "10.0.2.7", ttl=2)
-    eventually(lambda: errors(explain(node, "brief")) == ["all_removed"], what="the eviction")
-    assert [(event["id"], event["kind"]) for event in explain(node, "brief")["removals"]] == [("b", "expired")]
+def test_eviction_is_explained(server: Node) -> None:
+    server.register("brief", "b", "10.0.2.7", ttl=1)
+    eventually(lambda: errors(explain(server, "brief")) == ["all_removed"], what="the eviction")
+    assert [(event["id"], event["kind"]) for event in explain(server, "brief")["removals"]] == [("b", "expired")]
 
 
-def test_braked_instance_is_explained(node: Node) -> None:
-    node.request("PUT", "namespaces/default/services/kept", {"min_healthy": 1})
-    node.register("kept", "k", "10.0.2.8", ttl=2)
-    eventually(lambda: explain(node, "kept")["instances"][0]["cause"] == "braked", what="the brake")
-    assert explain(node, "kept")["resolves"] is True
+def test_braked_instance_is_explained(server: Node) -> None:
+    server.request("PUT", "namespaces/default/services/kept", {"min_healthy": 1})
+    server.register("kept", "k", "10.0.2.8", ttl=1)
+    eventually(lambda: explain(server, "kept")["instances"][0]["cause"] == "braked", what="the brake")
+    assert explain(server, "kept")["resolves"] is True
 
 
-def test_check_that_never_passed_has_an_output(node: Node) -> None:
+def test_check_that_never_passed_has_an_output(server: Node) -> None:
     port = free_port()
-    node.register("closed", "c", "127.0.0.1", status="not_ready", checks=[{"type": "tcp", "port": port, "interval": 1}])
-    eventually(lambda: errors(explain(node, "closed")) == ["check_failing"], what="the first probe")
-    assert f"tcp 127.0.0.1:{port}: " in explain(node, "closed")["verdict"]
+    server.register(
+        "closed", "c", "127.0.0.1", status="not_ready", checks=[{"type": "tcp", "port": port, "interval": 1}]
+    )
+    eventually(lambda: errors(explain(server, "closed")) == ["check_failing"], what="the first probe")
+    assert f"tcp 127.0.0.1:{port}: " in explain(server, "closed")["verdict"]
 
 
-def test_problems_beyond_the_first_page_are_listed(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_problems_beyond_the_first_page_are_listed(server: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(collect, "INSTANCES_MAX", 5)
     for number in range(30):
-        node.register("big", f"i{number:02}", f"10.0.3.{number + 1}", ttl=None)
-    node.register("big", "last", "10.0.3.99", status="maintenance", ttl=None)
-    listed = explain(node, "big")["instances"]
+        server.register("big", f"i{number:02}", f"10.0.3.{number + 1}", ttl=None)
+    server.register("big", "last", "10.0.3.99", status="maintenance", ttl=None)
+    listed = explain(server, "big")["instances"]
     assert (len(listed), listed[0]["id"], listed[0]["cause"]) == (20, "last", "maintenance")
 
 
-def test_server_without_the_checks_route_gives_consul_outputs(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_without_the_checks_route_gives_consul_outputs(server: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     path = collect._service_path
     monkeypatch.setattr(collect, "_service_path", lambda *parts: path(*parts).replace("/checks", "/absent"))
-    assert "disk\x1b[0m full" in explain(node, "my_shop.service.consul")["verdict"]
+    assert "disk\x1b[0m full" in explain(server, "my_shop.service.consul")["verdict"]
 
 
 def test_limited_token_gets_the_instances_and_the_missing_rule(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, 1, options=("--http-anonymous", "none")) as cluster:
-        closed = cluster.nodes[0]
-        operator = {"Authorization": f"Bearer {(closed.data / 'operator-token').read_text().strip()}"}
+    with running_node(tmp_path, options=("--http-anonymous", "none")) as closed:
+        operator = closed.operator
         closed.request("PUT", "namespaces/default/services/web/instances/a", {"address": "10.0.0.7"}, headers=operator)
-
-        def create() -> str:
-            body = {"name": "web", "allow": ["read:default/web"]}
-            return closed.request("POST", "tokens", body, headers=operator).json().get("token")
-
-        (tmp_path / "token").write_text(eventually(create, what="a token"))
+        (tmp_path / "token").write_text(closed.create_token("web", "read:default/web"))
         flag = f"--token-file={tmp_path / 'token'}"
         assert explain(closed, "web")["resolves"] is None
         assert "permission" in [finding["code"] for finding in explain(closed, "db.prod")["findings"]]
@@ -324,10 +317,10 @@ def test_limited_token_gets_the_instances_and_the_missing_rule(tmp_path: Path) -
         ] * 2
 
 
-def test_edge_gives_the_same_explanation(node: Node, tmp_path: Path) -> None:
-    with running_edge(tmp_path, [node.url]) as edge:
+def test_edge_gives_the_same_explanation(server: Node, tmp_path: Path) -> None:
+    with running_edge(tmp_path, [server.url]) as edge:
         eventually(lambda: explain(edge, "web")["resolves"], what="the edge's copy")
-        assert explain(edge, "My_Shop")["instances"] == explain(node, "My_Shop")["instances"] != []
+        assert explain(edge, "My_Shop")["instances"] == explain(server, "My_Shop")["instances"] != []
 
 
 @pytest.mark.system

@@ -7,16 +7,15 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import Result
 
-from discovery.cli.root import group
 from discovery.client import AsyncClient, Client, Mirror, NoInstances
-from harness.cluster.nodes import Node, running_cluster
+from harness.cluster.cli import run_cli
+from harness.cluster.nodes import Node, running_node
 from harness.waiting import eventually
 
 WAIT_S = 20.0
@@ -32,27 +31,24 @@ def mark_stale(node: Node, sync: str) -> None:
     assert node.request("PUT", f"kv/sync/{sync}/stale", {"since": 1, "reason": REASON}).status < 300
 
 
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    """A node on which ``web`` has failed over, ``db`` has not opted in, and ``old`` comes from Consul."""
-    with running_cluster(tmp_path_factory.mktemp("cluster"), 1) as cluster:
-        node = cluster.nodes[0]
-        for service in ("web", "db"):
-            node.register(service, "a", "10.0.0.1", status="draining", ttl=None)
-            mirror(node, service, "east", "10.1.0.1", tags=["v1"])
-            mirror(node, service, "west", "10.2.0.1", tags=["v2"])
-        mirror(node, "remote", "east", "10.1.0.2")
-        assert run(node, "service set web --failover west --failover east --failover wset").exit_code == 0
-        checks = [{"id": "disk", "status": "critical"}]
-        origin = {"sync": "consul/dc0", "node": "vm7", "checks": checks}
-        assert node.register("old", "a", "10.3.0.1", mirror=origin, status="not_ready", ttl=None).status == 201
-        mark_stale(node, "cluster/west")
-        mark_stale(node, "consul/dc0")
-        yield node
+@pytest.fixture(scope="module", autouse=True)
+def services(node: Node) -> None:
+    """Register ``web``, which has failed over, ``db``, which has not opted in, and ``old`` from Consul."""
+    for service in ("web", "db"):
+        node.register(service, "a", "10.0.0.1", status="draining", ttl=None)
+        mirror(node, service, "east", "10.1.0.1", tags=["v1"])
+        mirror(node, service, "west", "10.2.0.1", tags=["v2"])
+    mirror(node, "remote", "east", "10.1.0.2")
+    assert run(node, "service set web --failover west --failover east --failover wset").exit_code == 0
+    checks = [{"id": "disk", "status": "critical"}]
+    origin = {"sync": "consul/dc0", "node": "vm7", "checks": checks}
+    assert node.register("old", "a", "10.3.0.1", mirror=origin, status="not_ready", ttl=None).status == 201
+    mark_stale(node, "cluster/west")
+    mark_stale(node, "consul/dc0")
 
 
 def run(node: Node, arguments: str) -> Result:
-    result = CliRunner().invoke(group, [*arguments.split(), "--server", node.url], catch_exceptions=False)
+    result = run_cli(*arguments.split(), "--server", node.url, code=None)
     assert all(line.isprintable() for line in result.output.split("\n"))
     return result
 
@@ -83,7 +79,7 @@ def test_async_client_fails_over(node: Node) -> None:
 
 
 def test_cache_follows_the_failover_list_and_fails_over_without_a_server(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, 1) as cluster, Client((node := cluster.nodes[0]).url) as client:
+    with running_node(tmp_path) as node, Client(node.url) as client:
         mirror(node, "web", "east", "10.1.0.1", tags=["v1"])
         cache = client.watch("web")
         for failover, site in (("--failover east", "east"), ("--unset failover", ""), ("--failover *", "east")):

@@ -1,17 +1,14 @@
 """Maintenance, deregistration and the brake of an edge's services, in DNS and both APIs of real processes."""
 
-import subprocess
-import sys
-
 import pytest
 
+from harness.cluster.cli import run_cli
 from harness.cluster.edges import running_edge
 from harness.waiting import eventually
 
 
 def cli(agent, *arguments):
-    command = [sys.executable, "-m", "discovery.cli", *arguments, "--server", agent.url]
-    return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout
+    return run_cli(*arguments, "--server", agent.url).stdout
 
 
 def put(agent, path, body=None):

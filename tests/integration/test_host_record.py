@@ -12,14 +12,10 @@ import pytest
 
 from harness.cluster.edges import Edge, running_edge
 from harness.cluster.link import Link
-from harness.cluster.nodes import HOST, Node, free_port, running_cluster
+from harness.cluster.nodes import HOST, Node, bearer, free_port, running_node
 from harness.waiting import eventually
 
 REGISTER = "/v1/agent/service/register"
-
-
-def bearer(token: str) -> dict[str, str]:
-    return {"Authorization": f"Bearer {token.strip()}"}
 
 
 def resolves(agent: Node, service: str) -> bool:
@@ -47,14 +43,10 @@ def port() -> Iterator[socket.socket]:
 
 def test_cut_edge_of_a_closed_cluster_speaks_only_for_its_clients(tmp_path: Path, port: socket.socket) -> None:
     with contextlib.ExitStack() as stack:
-        [node] = stack.enter_context(running_cluster(tmp_path / "nodes", 1, options=["--http-anonymous", "read"]))
-        operator = bearer((node.data / "operator-token").read_text())
-
-        def create(name: str, *rules: str) -> str:
-            return node.request("POST", "tokens", {"name": name, "allow": rules}, headers=operator).json()["token"]
-
-        (tmp_path / "token").write_text(create("edge", "read", "register:system/agents"))
-        admin, app = create("admin", "operate"), bearer(create("app", "register:default"))
+        node = stack.enter_context(running_node(tmp_path / "nodes", options=["--http-anonymous", "read"]))
+        operator = node.operator
+        (tmp_path / "token").write_text(node.create_token("edge", "read", "register:system/agents"))
+        admin, app = node.create_token("admin", "operate"), bearer(node.create_token("app", "register:default"))
         link = stack.enter_context(contextlib.closing(Link(node.http_port)))
         options = ["--token-file", str(tmp_path / "token"), "--agent-address", "10.0.0.4"]
         edge = stack.enter_context(running_edge(tmp_path / "edges", [link.url], options=options))
@@ -118,7 +110,7 @@ def test_only_live_services_return_with_a_failed_agent(
     tmp_path: Path, port: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with contextlib.ExitStack() as stack:
-        [node] = stack.enter_context(running_cluster(tmp_path / "nodes", 1))
+        node = stack.enter_context(running_node(tmp_path / "nodes"))
 
         def start(number: int) -> Edge:
             options = ["--agent-address", f"10.0.0.{number}"]
@@ -164,7 +156,7 @@ def test_only_live_services_return_with_a_failed_agent(
 @pytest.mark.parametrize("role", ["node", "edge"])
 def test_restore_keeps_what_the_host_did_since_the_backup(tmp_path: Path, role: str) -> None:
     with contextlib.ExitStack() as stack:
-        [node] = stack.enter_context(running_cluster(tmp_path / "nodes", 1))
+        node = stack.enter_context(running_node(tmp_path / "nodes"))
         agent = node if role == "node" else stack.enter_context(running_edge(tmp_path / "edges", [node.url]))
 
         def put(path: str, body: object = None) -> None:
@@ -205,7 +197,7 @@ def test_restore_keeps_what_the_host_did_since_the_backup(tmp_path: Path, role: 
 
 
 def test_checks_decide_at_the_end_of_maintenance(tmp_path: Path, port: socket.socket) -> None:
-    with running_cluster(tmp_path, 1) as (node,):
+    with running_node(tmp_path) as node:
         for name, number in (("dead", free_port()), ("live", port.getsockname()[1])):
             checks = [{"type": "tcp", "interval": "1h"}]
             assert node.register(name, name, HOST, port=number, status="not_ready", checks=checks).status == 201

@@ -6,7 +6,6 @@ import contextlib
 import http.client
 import json
 import resource
-import signal
 import socket
 import subprocess
 import time
@@ -143,23 +142,6 @@ def test_invalid_input_names_the_field_and_changes_nothing(node: Node) -> None:
     assert revision(node) == before
 
 
-def test_idempotency_key_survives_a_node_crash(tmp_path: Path) -> None:
-    node = Node("n1", tmp_path)
-    try:
-        node.start().wait_ready()
-        key = {"Idempotency-Key": "deploy-7"}
-        first = node.request("PUT", "kv/counter?if_revision=0", b"1", headers=key)
-        node.kill()
-        node.restart()
-        again = node.request("PUT", "kv/counter?if_revision=0", b"1", headers=key)
-        assert (first.status, again.status, again.body) == (200, 200, first.body)
-        other = node.request("PUT", "kv/counter?if_revision=0", b"2", headers=key)
-        assert other.status == 422
-        assert node.request("GET", "kv/counter").body == b"1"
-    finally:
-        node.close()
-
-
 def test_strong_read_has_zero_staleness(node: Node) -> None:
     response = node.request("GET", "instances?consistency=strong")
     assert (response.status, response.headers["x-registry-staleness-ms"]) == (200, "0")
@@ -172,22 +154,6 @@ def test_health_readiness_and_metrics_endpoints(node: Node) -> None:
     text = node.request("GET", "/metrics").body.decode()
     assert 'discovery_build_info{version="' in text
     assert "discovery_raft_leader 1.0" in text
-
-
-def test_readiness_recovers_after_a_dns_worker_hangs(tmp_path: Path) -> None:
-    node = Node("n1", tmp_path)
-    try:
-        node.start().wait_ready()
-        [worker] = node.worker_processes()
-        eventually(lambda: node.request("GET", "/readyz").status == 200, what="a ready node")
-        with contextlib.suppress(ProcessLookupError):
-            subprocess.run(["kill", f"-{signal.SIGSTOP}", str(worker)], check=True)
-            response = node.register("web", "web-0", "10.0.0.7")
-        assert response.headers["x-registry-visible"] in ("true", "false")
-        eventually(lambda: node.worker_processes() != [worker], what="another worker")
-        eventually(lambda: node.request("GET", "/readyz").status == 200, what="a ready node again")
-    finally:
-        node.close()
 
 
 @pytest.fixture

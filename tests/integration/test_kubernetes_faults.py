@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,7 +15,7 @@ from harness.cluster.nodes import Node
 from harness.fakes.kubernetes import ApiServer, Fault, RequestKind, bookmark, error, event, pod, status
 from harness.fakes.kubernetes_mirror import WAIT_S, Mirror, running_mirror
 from harness.kubernetes.sync import SyncProcess, wait_for_dns
-from harness.waiting import eventually
+from harness.waiting import eventually, throughout
 
 TOKEN = "s3cr3t"
 NAMES = ("a", "b", "c")  # more than a page
@@ -161,24 +160,19 @@ def test_read_service_raises_one_kind_of_error(api: ApiServer) -> None:
     assert api.requests == ["list"]
 
 
-def test_error_responses_remove_nothing_from_dns(api: ApiServer, tmp_path: Path) -> None:
-    ttl_s = 5
+def test_error_responses_remove_nothing_from_dns(api: ApiServer, node: Node, tmp_path: Path) -> None:
+    ttl_s = 3
     api.service("stay", clusterIP="None")
     api.slice("stay", pod("stay-0", "10.1.3.7"))
-    node = Node("n1", tmp_path)
     sync = SyncProcess(tmp_path / "sync.log", "--api", api.url, "--server", node.url, "--ttl", str(ttl_s))
     try:
-        node.start().wait_ready()
         wait_for_dns(node, "stay.default", "10.1.3.7")
         api.faults["list"] = error(503, "unavailable")
         api.end_watches()
         sync.wait_for_log("the API server returned 503: unavailable; keeping the last known state")
-        deadline = time.monotonic() + ttl_s + 2
-        eventually(lambda: time.monotonic() > deadline)  # a lease that was not renewed would have expired by now
-        wait_for_dns(node, "stay.default", "10.1.3.7")
+        throughout(lambda: node.query("stay.default").addresses == ["10.1.3.7"], ttl_s + 1)  # the lease is renewed
         api.slice("stay", pod("stay-1", "10.1.3.8"))
         api.faults.clear()
         wait_for_dns(node, "stay.default", "10.1.3.8")
     finally:
         sync.kill()
-        node.close()

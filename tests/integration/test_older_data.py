@@ -24,7 +24,7 @@ TXN = (
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[Node]:
+def older(tmp_path: Path) -> Iterator[Node]:
     """Yield a stopped node with a copy of the older version's data directory."""
     shutil.copytree(FROZEN / "node", tmp_path / "n1")
     node = Node("n1", tmp_path)
@@ -78,47 +78,47 @@ def get(node: Node, path: str) -> Any:
     return response.json()
 
 
-def test_older_data_directory_loads_completely(node: Node) -> None:
-    before = identity(node)
-    node.start().wait_ready()
+def test_older_data_directory_loads_completely(older: Node) -> None:
+    before = identity(older)
+    older.start().wait_ready()
     expected = {name: value for name, value in EXPECTED.items() if name != "revision"}
-    assert old_fields(api_state(node), expected) == expected
-    assert get(node, "cluster")["revision"] >= EXPECTED["revision"]
-    assert sorted(node.query("web.default").addresses) == [f"10.0.0.{number}" for number in range(1, 7)]
-    assert node.query("slow.default", "AAAA").addresses == ["fd00::1"]
-    retry = node.request("POST", "txn", TXN, headers={"Idempotency-Key": "once"})
+    assert old_fields(api_state(older), expected) == expected
+    assert get(older, "cluster")["revision"] >= EXPECTED["revision"]
+    assert sorted(older.query("web.default").addresses) == [f"10.0.0.{number}" for number in range(1, 7)]
+    assert older.query("slow.default", "AAAA").addresses == ["fd00::1"]
+    retry = older.request("POST", "txn", TXN, headers={"Idempotency-Key": "once"})
     written = next(item["revision"] for item in EXPECTED["keys"] if item["key"] == "txn")
     assert (retry.status, retry.json()["revision"]) == (200, written), (
         "the result stored by the older version must be returned"
     )
-    assert node.register("web", "web-9", "10.0.0.9", ttl=None).status == 201
-    eventually(lambda: level(node) == LEVEL, 30, "the feature level to rise")
-    eventually(lambda: identity(node).get("level") == LEVEL, 30, "the level in the identity")
-    after = identity(node)
+    assert older.register("web", "web-9", "10.0.0.9", ttl=None).status == 201
+    eventually(lambda: level(older) == LEVEL, 30, "the feature level to rise")
+    eventually(lambda: identity(older).get("level") == LEVEL, 30, "the level in the identity")
+    after = identity(older)
     assert {name: after[name] for name in ("node", "zone", "incarnation", "cluster")} == {
         name: before[name] for name in ("node", "zone", "incarnation", "cluster")
     }
 
 
-def test_downgrade_works_only_until_feature_level_rises(node: Node) -> None:
-    before = (node.data / "identity.json").read_bytes()
-    node.prefix = OLDER
-    node.start().wait_ready()
-    assert level(node) == BASE
-    refused = node.request("POST", "cluster/members", {"id": "n2", "raft": "127.0.0.1:1"})
+def test_downgrade_works_only_until_feature_level_rises(older: Node) -> None:
+    before = (older.data / "identity.json").read_bytes()
+    older.prefix = OLDER
+    older.start().wait_ready()
+    assert level(older) == BASE
+    refused = older.request("POST", "cluster/members", {"id": "n2", "raft": "127.0.0.1:1"})
     assert (refused.status, "held back by n1" in refused.json()["detail"]) == (409, True)
-    assert node.register("web", "web-9", "10.0.0.9", ttl=None).status == 201
-    node.kill()
-    assert json.loads(before) == identity(node), "an older version can read it"
+    assert older.register("web", "web-9", "10.0.0.9", ttl=None).status == 201
+    older.kill()
+    assert json.loads(before) == identity(older), "an older version can read it"
 
-    node.prefix = ()
-    node.restart()
-    eventually(lambda: identity(node).get("level") == LEVEL, 30, "the level in the identity")
-    assert "10.0.0.9" in node.query("web.default").addresses
-    node.kill()
-    assert identity(node)["format"] == 2, "a version without feature levels must reject this format"
+    older.prefix = ()
+    older.restart()
+    eventually(lambda: identity(older).get("level") == LEVEL, 30, "the level in the identity")
+    assert "10.0.0.9" in older.query("web.default").addresses
+    older.kill()
+    assert identity(older)["format"] == 2, "a version without feature levels must reject this format"
 
-    node.prefix = OLDER
-    assert node.start().wait_exit(60) == 2
-    assert f"at feature level {LEVEL}, but this version supports only up to 1" in node.log()
-    assert "Install the version that the other members run" in node.log()
+    older.prefix = OLDER
+    assert older.start().wait_exit(60) == 2
+    assert f"at feature level {LEVEL}, but this version supports only up to 1" in older.log()
+    assert "Install the version that the other members run" in older.log()

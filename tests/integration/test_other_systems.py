@@ -7,8 +7,6 @@ import sys
 
 import pytest
 
-from harness.cluster.nodes import Node
-
 MACOS = """
 import asyncio, ctypes, os, select, socket, subprocess, sys, urllib.request, uuid
 for module, names in {
@@ -45,12 +43,7 @@ def test_command_on_windows_exits_with_one_sentence(tmp_path):
     assert result.returncode == 2
 
 
-def test_client_commands_work_on_macos(tmp_path):
-    node = Node("n1", tmp_path)
-    try:
-        node.start().wait_ready()
-        server = ["--server", f"127.0.0.1:{node.http_port}"]
-        assert run(MACOS, tmp_path, "register", "web", "--id", "web-0", "--ttl", "600", *server).returncode == 0
-        assert "web-0" in run(MACOS, tmp_path, "instances", "web", *server).stdout
-    finally:
-        node.close()
+def test_client_commands_work_on_macos(node, tmp_path):
+    server = ["--server", f"127.0.0.1:{node.http_port}"]
+    assert run(MACOS, tmp_path, "register", "web", "--id", "web-0", "--ttl", "600", *server).returncode == 0
+    assert "web-0" in run(MACOS, tmp_path, "instances", "web", *server).stdout

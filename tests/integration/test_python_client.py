@@ -24,30 +24,21 @@ from discovery.client import (
     RevisionMismatch,
     cache_state,
 )
-from harness.cluster.nodes import Cluster, running_cluster
+from harness.cluster.nodes import Cluster
 from harness.waiting import eventually, until
 
 
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        yield cluster
-
-
-@pytest.fixture
-def cluster(nodes: Cluster) -> Iterator[Cluster]:
-    """Provide a complete cluster, and check that the test leaves no thread behind."""
-    for node in [node.start() for node in nodes if node.process is None]:
-        node.wait_ready()
-    nodes.leader()
+@pytest.fixture(autouse=True)
+def restart_stopped_nodes_and_check_threads(nodes: Cluster) -> Iterator[None]:
+    nodes.start().leader()
     threads = set(threading.enumerate())
-    yield nodes
-    assert set(threading.enumerate()) <= threads
+    yield
+    assert set(threading.enumerate()) <= threads, "the test left a thread behind"
 
 
 @pytest.fixture
-def client(cluster: Cluster) -> Iterator[Client]:
-    with Client(leader_first(cluster), timeout=60) as client:
+def client(nodes: Cluster) -> Iterator[Client]:
+    with Client(leader_first(nodes), timeout=60) as client:
         yield client
 
 
@@ -70,8 +61,8 @@ def revoke(cluster: Cluster, lease: str) -> None:
     assert cluster.leader().request("DELETE", f"leases/{lease}").status == 204
 
 
-def test_quick_start_registers_lists_and_deregisters(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
-    node = cluster.leader()
+def test_quick_start_registers_lists_and_deregisters(nodes: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
+    node = nodes.leader()
     node.register("db", "a", "10.0.0.7", ports=[{"name": "sql", "port": 5432}], ttl=None)
     node.register("db", "b", "10.0.0.8", status="not_ready", ttl=None)
     with Client(node.url) as client, client.register("web", port=8080, ttl=10):
@@ -94,24 +85,24 @@ def test_registration_fields_can_be_read_back_and_filtered(client: Client) -> No
         client.register("fields", weight=-1)
 
 
-def test_own_drain_can_be_undone_but_an_operators_drain_cannot(cluster: Cluster, client: Client) -> None:
+def test_own_drain_can_be_undone_but_an_operators_drain_cannot(nodes: Cluster, client: Client) -> None:
     registration = client.register("drained", id="a", ttl=2)
     for status in ("draining", "ready"):
         registration.set_status(status)
-        eventually(lambda status=status: stored(cluster, "drained")["status"] == status)
-    assert cluster.leader().request("PUT", path("drained") + "/status", {"status": "maintenance"}).status == 200
-    lease = stored(cluster, "drained")["lease"]["id"]
-    revoke(cluster, lease)
-    again = eventually(lambda: stored(cluster, "drained"))
+        eventually(lambda status=status: stored(nodes, "drained")["status"] == status)
+    assert nodes.leader().request("PUT", path("drained") + "/status", {"status": "maintenance"}).status == 200
+    lease = stored(nodes, "drained")["lease"]["id"]
+    revoke(nodes, lease)
+    again = eventually(lambda: stored(nodes, "drained"))
     assert (again["status"], again["lease"]["id"] != lease) == ("maintenance", True)
 
 
-def test_registration_yields_to_a_successor(cluster: Cluster, client: Client) -> None:
+def test_registration_yields_to_a_successor(nodes: Cluster, client: Client) -> None:
     first = client.register("successor", id="a", port=1, ttl=2)
     client.register("successor", id="a", port=2, ttl=60)
     eventually(lambda: first.state == "superseded")
     first.close()
-    assert (first.state, stored(cluster, "successor")["ports"][0]["port"]) == ("closed", 2)
+    assert (first.state, stored(nodes, "successor")["ports"][0]["port"]) == ("closed", 2)
 
 
 def test_compare_and_swap_loses_no_update_between_threads(client: Client) -> None:
@@ -151,13 +142,13 @@ def test_lock_is_granted_in_the_order_of_arrival(client: Client) -> None:
     assert (order, client.kv.items("locks/fair/")) == ([0, 1, 2, 3], [])
 
 
-def test_revoked_lock_is_reported_and_its_writes_are_fenced(cluster: Cluster, client: Client) -> None:
+def test_revoked_lock_is_reported_and_its_writes_are_fenced(nodes: Cluster, client: Client) -> None:
     called = threading.Event()
     lock = client.lock("revoked", ttl=3, on_lost=called.set).acquire()
     revision = client.kv.put("fenced", "1", lock=lock)
     with pytest.raises(RevisionMismatch):
         client.kv.put("fenced", "2", if_revision=revision - 1, lock=lock)
-    revoke(cluster, lock.key.rpartition("/")[2])
+    revoke(nodes, lock.key.rpartition("/")[2])
     with pytest.raises(LockLost):
         client.kv.put("fenced", "3", lock=lock)
     assert called.wait(60)
@@ -166,8 +157,8 @@ def test_revoked_lock_is_reported_and_its_writes_are_fenced(cluster: Cluster, cl
         lock.__exit__(None, None, None)
 
 
-def test_close_interrupts_a_waiter_and_removes_everything(cluster: Cluster, client: Client) -> None:
-    other = Client(cluster.urls)
+def test_close_interrupts_a_waiter_and_removes_everything(nodes: Cluster, client: Client) -> None:
+    other = Client(nodes.urls)
     other.register("closing", id="a", ttl=600)
     other.watch("closing")
     with client.lock("closing"), ThreadPoolExecutor(1) as pool:
@@ -176,14 +167,14 @@ def test_close_interrupts_a_waiter_and_removes_everything(cluster: Cluster, clie
         other.close()
         assert isinstance(waiter.exception(60), ClientClosed)
         assert len(client.kv.items("locks/closing/")) == 1
-    assert stored(cluster, "closing") is None
+    assert stored(nodes, "closing") is None
     with pytest.raises(ClientClosed):
         other.instances("closing")
 
 
-async def test_async_client_offers_the_same_and_leaves_no_task(cluster: Cluster) -> None:
+async def test_async_client_offers_the_same_and_leaves_no_task(nodes: Cluster) -> None:
     tasks = asyncio.all_tasks()
-    async with AsyncClient(leader_first(cluster), timeout=60) as client:
+    async with AsyncClient(leader_first(nodes), timeout=60) as client:
         cache = await client.watch("async")
         async with client.register("async", id="a", port=80, ttl=2) as registration:
             await until(cache.instances)
@@ -208,11 +199,11 @@ async def test_async_client_offers_the_same_and_leaves_no_task(cluster: Cluster)
         await asyncio.sleep(0)
     with pytest.raises(ClientClosed):
         await interrupted
-    assert (asyncio.all_tasks(), stored(cluster, "async")) == (tasks, None)
-    assert cluster.leader().request("GET", "kv/locks/async/?prefix=true").json()["items"] == []
+    assert (asyncio.all_tasks(), stored(nodes, "async")) == (tasks, None)
+    assert nodes.leader().request("GET", "kv/locks/async/?prefix=true").json()["items"] == []
 
 
-def test_locks_exclude_each_other_across_a_leader_kill(cluster: Cluster, client: Client) -> None:
+def test_locks_exclude_each_other_across_a_leader_kill(nodes: Cluster, client: Client) -> None:
     turns: list[tuple[float, float, int]] = []
     done = threading.Event()
 
@@ -235,7 +226,7 @@ def test_locks_exclude_each_other_across_a_leader_kill(cluster: Cluster, client:
         contenders = [pool.submit(contend), pool.submit(contend), pool.submit(lambda: asyncio.run(contend_async()))]
         try:
             eventually(lambda: len(turns) >= 10, 60)
-            cluster.leader().kill()
+            nodes.leader().kill()
             before = len(turns)
             eventually(lambda: len(turns) >= before + 15, 90)
         finally:
@@ -246,8 +237,8 @@ def test_locks_exclude_each_other_across_a_leader_kill(cluster: Cluster, client:
         assert token < next_token
 
 
-def test_holder_with_a_hung_server_is_told_before_the_next_holder_starts(cluster: Cluster, client: Client) -> None:
-    node = cluster.followers()[0]
+def test_holder_with_a_hung_server_is_told_before_the_next_holder_starts(nodes: Cluster, client: Client) -> None:
+    node = nodes.followers()[0]
     with Client(node.url, timeout=2) as isolated:
         lock = isolated.lock("hung", ttl=3).acquire()
         node.signal_processes(signal.SIGSTOP)
@@ -261,13 +252,13 @@ def test_holder_with_a_hung_server_is_told_before_the_next_holder_starts(cluster
 
 
 @pytest.mark.long
-async def test_heartbeats_and_locks_outlast_a_hung_leader(cluster: Cluster, client: Client) -> None:
-    leader = cluster.leader()
+async def test_heartbeats_and_locks_outlast_a_hung_leader(nodes: Cluster, client: Client) -> None:
+    leader = nodes.leader()
     async with AsyncClient(client.servers) as other:
         client.register("hang", id="a", ttl=6)
         await other.register("hang", id="b", ttl=6)
         locks = [client.lock("hang-a", ttl=9).acquire(), await other.lock("hang-b", ttl=9).acquire()]
-        leases = [stored(cluster, "hang", id)["lease"]["id"] for id in "ab"]
+        leases = [stored(nodes, "hang", id)["lease"]["id"] for id in "ab"]
         leader.signal_processes(signal.SIGSTOP)
         try:
             await asyncio.sleep(15)
@@ -276,27 +267,27 @@ async def test_heartbeats_and_locks_outlast_a_hung_leader(cluster: Cluster, clie
         assert [lock.held for lock in locks] == [True, True]
         assert [item.id for item in client.instances("hang", strong=True)] == ["a", "b"]
         await asyncio.sleep(1)
-        assert [stored(cluster, "hang", id)["lease"]["id"] for id in "ab"] == leases
+        assert [stored(nodes, "hang", id)["lease"]["id"] for id in "ab"] == leases
 
 
 def test_cache_serves_through_an_outage_and_reports_it(
-    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
+    nodes: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cache_state, "QUIET_S", 0.5)
     client.register("outage", id="a", port=80, ttl=30)
     cache = client.watch("outage")
     eventually(lambda: cache.connected and cache.instances())
-    for node in cluster.followers():
+    for node in nodes.followers():
         node.kill()
     eventually(lambda: not cache.connected and cache.staleness > 2)  # the remaining node still accepts watches
     assert (cache.pick().port, cache.error is not None) == (80, True)
-    next(node for node in cluster if node.process is None).restart()
+    next(node for node in nodes if node.process is None).restart()
     client.register("outage", id="b", port=81)
     eventually(lambda: cache.connected and len(cache.instances()) == 2)
 
 
-def test_registration_and_cache_recover_from_a_restore(cluster: Cluster, client: Client) -> None:
-    leader = cluster.leader()
+def test_registration_and_cache_recover_from_a_restore(nodes: Cluster, client: Client) -> None:
+    leader = nodes.leader()
     leader.register("restored", "old", "10.0.0.1", ttl=None)
     backup = leader.request("GET", "snapshot?consistency=strong").body
     leader.request("DELETE", path("restored", "old"))

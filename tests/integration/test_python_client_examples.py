@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from discovery.client import Client
-from harness.cluster.nodes import Node, free_port, request, running_cluster
+from harness.cluster.nodes import Node, free_port, request
 from harness.cluster.requirements import require_client
 from harness.waiting import eventually
 
@@ -20,11 +20,9 @@ ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "docs/examples/python"
 
 
-@pytest.fixture
-def node(tmp_path: Path) -> Iterator[Node]:
-    with running_cluster(tmp_path, 1) as cluster:
-        cluster.leader().register("db", "a", "10.0.0.7", ports=[{"port": 5432}], ttl=None)
-        yield cluster.leader()
+@pytest.fixture(autouse=True)
+def db(node: Node) -> None:
+    node.register("db", "a", "10.0.0.7", ports=[{"port": 5432}], ttl=None)
 
 
 @contextlib.contextmanager

@@ -39,7 +39,7 @@ def test_checked_instance_without_ttl_returns_after_an_outage(node: Node) -> Non
     body = {"address": "127.0.0.1", "checks": [{"type": "tcp", "port": port, "interval": 1, "failure_threshold": 1}]}
     assert node.request("PUT", path("db"), body).status == 201
     eventually(lambda: status(node, "db") == "not_ready" and not in_dns(node, "db"), what="the failure of the check")
-    assert node.request("PUT", path("with-ttl"), {**body, "ttl": 3}).status == 201
+    assert node.request("PUT", path("with-ttl"), {**body, "ttl": 2}).status == 201
     eventually(lambda: status(node, "with-ttl") is None, what="the expiry of an explicit TTL")
     assert status(node, "db") == "not_ready"
     assert node.request("GET", path("db")).json()["lease"] is None
@@ -52,7 +52,7 @@ def test_checked_instance_without_ttl_returns_after_an_outage(node: Node) -> Non
 def test_drain_set_while_run_is_paused_survives_the_lost_lease(node: Node, drain: str, checked: bool) -> None:
     service = f"web-{drain}"
     line = [sys.executable, "-P", "-m", "discovery", "run", service, "--id", "a", "--address", "127.0.0.1"]
-    line += ["--ttl", "6", "--server", node.url, *(["--check-http", f"{node.url}/healthz"] if checked else [])]
+    line += ["--ttl", "3", "--server", node.url, *(["--check-http", f"{node.url}/healthz"] if checked else [])]
     with subprocess.Popen([*line, "--", "sleep", "600"], stdin=subprocess.DEVNULL) as run:
         try:
             eventually(lambda: in_dns(node, service))
@@ -69,7 +69,7 @@ def test_drain_set_while_run_is_paused_survives_the_lost_lease(node: Node, drain
 
 
 async def test_container_agent_keeps_a_drain_across_a_lost_lease(node: Node) -> None:
-    claim = Claim(("default", "container", "a"), "c1", "c1", "1", {"address": "127.0.0.1", "ttl": 6}, "ready")
+    claim = Claim(("default", "container", "a"), "c1", "c1", "1", {"address": "127.0.0.1", "ttl": 3}, "ready")
     async with AsyncClient([node.url]) as registrar:
         with contextlib.closing(BackgroundTasks()) as tasks:
             desk = Reconciler(registrar, "host", Telemetry(), tasks)

@@ -2,73 +2,58 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
-import pytest
+from click.testing import Result
 
-from harness.cluster.nodes import Cluster, Node, running_cluster
+from harness.cluster.cli import run_cli
+from harness.cluster.nodes import Cluster, Node, free_port
 from harness.waiting import eventually
 
-PROGRAM = str(Path(sys.executable).with_name("discovery"))
 
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running_cluster(tmp_path_factory.mktemp("closed"), options=["--http-anonymous", "none"]) as cluster:
-        yield cluster
-
-
-def discovery(node: Node, *arguments: str, token: str = "") -> subprocess.CompletedProcess[str]:
+def discovery(node: Node, *arguments: str, token: str, code: int | None = 0) -> Result:
     """Run a client command, passing the token in a file."""
-    file = node.folder / "token"
-    file.write_text(token)
-    token_options = ["--token-file", str(file)] if token else []
-    return subprocess.run(
-        [PROGRAM, *arguments, "--server", node.url, *token_options], capture_output=True, text=True, check=False
-    )
+    (file := node.folder / "token").write_text(token)
+    return run_cli(*arguments, "--server", node.url, "--token-file", str(file), code=code)
 
 
-def bootstrap(node: Node, name: str) -> str:
-    def create() -> subprocess.CompletedProcess[str] | None:
-        result = discovery(node, "tokens", "bootstrap", "--data-dir", str(node.data), "--name", name)
-        return None if result.returncode else result
-
-    return eventually(create, what="a token").stdout.strip()
+def bootstrap(node: Node, *arguments: str, code: int = 0) -> Result:
+    """Run ``tokens bootstrap``, which must use the node of the data directory and no other server."""
+    env = {"DISCOVERY_SERVER": f"http://127.0.0.1:{free_port()}"}
+    return run_cli("tokens", "bootstrap", "--data-dir", str(node.data), *arguments, code=code, env=env)
 
 
-def test_bootstrap_token_works_and_permissions_apply_on_every_node(cluster: Cluster) -> None:
-    n1, n2, n3 = cluster.nodes
-    result = discovery(n1, "members")
-    assert (result.returncode, "a token with permission to read" in result.stderr) == (1, True)
-    operator = bootstrap(n1, "operator")
-    for node in cluster.nodes:
-        assert discovery(node, "members", token=operator).returncode == 0
-    web_token = discovery(
-        n1, "tokens", "create", "web", "--allow", "register:default/web", token=operator
-    ).stdout.strip()
+def check_permissions(cluster: Cluster, operator: str) -> None:
+    n1, n2, n3 = cluster
+    assert "a token with permission to read" in run_cli("members", "--server", n1.url, code=1).stderr
+    for node in cluster:
+        discovery(node, "members", token=operator)
+    web = discovery(n1, "tokens", "create", "web", "--allow", "register:default/web", token=operator).stdout
     register = ["register", "web", "--id", "a", "--address", "10.0.0.1"]
-    assert discovery(n3, *register, token=web_token).returncode == 0, "a token just created on another node must work"
+    discovery(n3, *register, token=web)  # a token that another node has just created works
     eventually(lambda: n2.query("web.default").addresses == ["10.0.0.1"], what="the name")
-    result = discovery(n2, "register", "db", "--id", "a", "--address", "10.0.0.1", token=web_token)
+    result = discovery(n2, "register", "db", "--id", "a", "--address", "10.0.0.1", token=web, code=1)
     assert "does not have permission to register service default/db" in result.stderr
     assert "web" in discovery(n2, "tokens", "list", token=operator).stdout
-    assert discovery(n2, "tokens", "revoke", "web", token=operator).returncode == 0
-    eventually(lambda: discovery(n3, *register, token=web_token).returncode == 1, what="the revocation")
+    discovery(n2, "tokens", "revoke", "web", token=operator)
+    eventually(lambda: discovery(n3, *register, token=web, code=None).exit_code == 1, what="the revocation")
 
 
-def test_tokens_survive_a_restart_and_a_lost_one_can_be_replaced(cluster: Cluster) -> None:
-    bootstrap(cluster.nodes[1], "lost")
-    node_token = (cluster.nodes[1].data / "operator-token").read_text().strip()
-    for node in cluster.nodes:
+def test_first_token_works_on_every_node_and_can_be_replaced_after_a_restart(tmp_path: Path) -> None:
+    with closing(Cluster(tmp_path, options=["--http-anonymous", "none"])) as cluster:
+        node = cluster["n2"].start()
+        eventually((node.data / "operator-token").exists, 60, "the local token")
+        assert "the cluster has not formed yet; n2 cannot reach n1, n3" in bootstrap(node, code=1).stderr
+        cluster.start()
+        operator = bootstrap(node).stdout
+        assert operator.startswith("operator.")
+        check_permissions(cluster, operator)
+
+        local = (node.data / "operator-token").read_text()
         node.kill()
-    cluster.start()
-    replacement = bootstrap(cluster.nodes[0], "replacement")
-    names = discovery(cluster.nodes[2], "tokens", "list", token=replacement).stdout
-    assert "lost" in names
-    for node in cluster.nodes:
-        assert discovery(node, "members", token=node_token).returncode == 1, (
-            "a node's operator token must change at each start"
-        )
+        replacement = bootstrap(node.restart(), "--name", "replacement").stdout
+        assert "operator" in discovery(node, "tokens", "list", token=replacement).stdout
+        discovery(node, "members", token=operator)
+        for each in cluster:
+            discovery(each, "members", token=local, code=1)  # a node's local token changes at each start

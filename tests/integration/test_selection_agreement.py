@@ -28,7 +28,7 @@ from discovery.core.selection import TIERS, Position
 from discovery.model import Instance, Policy, Port
 from harness.checkers import assignments
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import HOST, Node, free_port, running_cluster
+from harness.cluster.nodes import HOST, Node, free_port, running_node
 from harness.cluster.xds_client import EndpointStream
 from harness.waiting import eventually
 
@@ -266,11 +266,11 @@ def running_agents(folder: Path, edge_locality: str) -> Iterator[list[Agent]]:
     ports = free_port(), free_port()
     with contextlib.ExitStack() as stack:
         options = ["--locality", "eu/a", "--xds", f"{HOST}:{ports[0]}"]
-        cluster = stack.enter_context(running_cluster(folder / "nodes", 1, options=options))
+        node = stack.enter_context(running_node(folder / "nodes", options=options))
         options = ["--xds", f"{HOST}:{ports[1]}", *(["--locality", edge_locality] if edge_locality else [])]
-        edge = stack.enter_context(running_edge(folder / "edges", cluster.urls, options=options))
+        edge = stack.enter_context(running_edge(folder / "edges", [node.url], options=options))
         yield [
-            Agent(cluster.nodes[0], ports[0], Position("n1", "eu/a"), stack),
+            Agent(node, ports[0], Position("n1", "eu/a"), stack),
             Agent(edge, ports[1], Position("e1", edge_locality), stack),
         ]
 

@@ -4,33 +4,27 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import Result
 
-from discovery.cli.root import group
 from discovery.client import Client, Selection
+from harness.cluster.cli import run_cli
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import Node, running_cluster
+from harness.cluster.nodes import Node
 from harness.waiting import eventually
 
-SAMPLES = 5_000
-TOLERANCE = 0.03  # seven standard deviations
+PICKS, QUERIES = 5_000, 500  # the client picks at random, and DNS follows a schedule
+TOLERANCE = 0.03  # seven standard deviations of the picks
 VERSIONS = {"10.0.1.1": "v1", "10.0.1.2": "v1", "10.0.2.1": "v2", "10.0.2.2": "v2", "10.0.2.3": "v2"}
 
 
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    with running_cluster(tmp_path_factory.mktemp("node"), 1, options=["--locality", "eu/a"]) as cluster:
-        yield cluster.leader()
+pytestmark = pytest.mark.serve("--locality", "eu/a")
 
 
 def cli(node: Node, line: str, code: int = 0) -> Result:
-    result = CliRunner().invoke(group, ["--server", node.url, "service", *line.split()], catch_exceptions=False)
-    assert result.exit_code == code, result.output
-    return result
+    return run_cli("--server", node.url, "service", *line.split(), code=code)
 
 
 def ids(selection: Selection) -> list[str]:
@@ -46,9 +40,10 @@ def test_first_record_and_pick_follow_the_split(node: Node) -> None:
         assert not result.stderr
         eventually(lambda: len(cache.select().groups) == 2)
         assert client.select("web") == cache.select()
-        for sample in (lambda: node.query("web.default").answers[0], lambda: cache.pick().address):
-            versions = Counter(VERSIONS[sample()] for _ in range(SAMPLES))
-            assert versions["v2"] / SAMPLES == pytest.approx(0.1, abs=TOLERANCE)
+        samplers = {QUERIES: lambda: node.query("web.default").answers[0], PICKS: lambda: cache.pick().address}
+        for count, sample in samplers.items():
+            versions = Counter(VERSIONS[sample()] for _ in range(count))
+            assert versions["v2"] / count == pytest.approx(0.1, abs=TOLERANCE)
 
         cli(node, "split web v1=100 v2=0")
         assert {VERSIONS[client.pick("web").address] for _ in range(50)} == {"v1"}

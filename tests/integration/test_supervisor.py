@@ -135,47 +135,36 @@ def test_backoff_is_capped_and_resets_after_stable_uptime() -> None:
     assert backoff.delay_s(0.0) > 0.0
 
 
-def test_children_die_when_the_supervisor_is_killed(start: Start) -> None:
-    supervised = start()
-    supervised.until_ready()
-    child_pids = children(supervised.process.pid)
-    assert len(child_pids) == 3
-    supervised.process.kill()
-    supervised.until(lambda: not any(map(alive, child_pids)))
-
-
-def test_next_start_removes_the_directory_of_a_killed_supervisor(start: Start, tmp_path: Path) -> None:
+def test_children_die_with_a_killed_supervisor_and_the_next_removes_its_directory(start: Start, tmp_path: Path) -> None:
     killed = start()
     killed.until_ready()
     (leftover,) = tmp_path.glob("discovery-feed-*")
+    child_pids = children(killed.process.pid)
+    assert len(child_pids) == 3
     killed.process.kill()
     killed.process.wait()
+    killed.until(lambda: not any(map(alive, child_pids)))
     os.utime(leftover, (0, 0))
     start().until(lambda: not leftover.exists())
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_workers_keep_running_until_the_node_has_drained(start: Start, number: signal.Signals, tmp_path: Path) -> None:
+def test_draining_node_refuses_new_connections_and_keeps_its_workers(
+    start: Start, number: signal.Signals, tmp_path: Path
+) -> None:
     supervised = start("slow drain")
     supervised.until_ready()
     supervised.process.send_signal(number)
     supervised.until_noted("node drains")
     assert all(map(alive, supervised.pids("worker")))
+    address = supervised.text("out").split("http=http://")[1].split()[0].split(":")
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection((address[0], int(address[1])), timeout=5)
     (tmp_path / "go").touch()
     assert supervised.exit_code() == 0
     assert supervised.notes("node drained")
     assert not any(map(alive, supervised.pids("worker")))
     assert list(tmp_path.glob("discovery-feed-*")) == []
-
-
-def test_new_connections_are_refused_while_draining(start: Start) -> None:
-    supervised = start("slow drain")
-    supervised.until_ready()
-    address = supervised.text("out").split("http=http://")[1].split()[0].split(":")
-    supervised.process.terminate()
-    supervised.until_noted("node drains")
-    with pytest.raises(ConnectionRefusedError):
-        socket.create_connection((address[0], int(address[1])), timeout=5)
 
 
 def test_second_signal_forces_the_stop(start: Start) -> None:
@@ -225,19 +214,14 @@ def test_orphans_are_reaped(start: Start) -> None:
     supervised.until(lambda: not Path(f"/proc/{orphan}").exists())
 
 
-def test_invalid_control_messages_are_ignored(start: Start) -> None:
+def test_invalid_control_messages_and_sighup_do_not_stop_the_supervisor(start: Start) -> None:
     supervised = start("garbage")
-    supervised.until_ready()
-    supervised.process.terminate()
-    assert supervised.exit_code() == 0
-
-
-def test_sighup_does_not_stop_the_supervisor(start: Start) -> None:
-    supervised = start()
     supervised.until_ready()
     supervised.process.send_signal(signal.SIGHUP)
     supervised.until(lambda: "SIGHUP" in supervised.text("err"))
     assert supervised.process.poll() is None
+    supervised.process.terminate()
+    assert supervised.exit_code() == 0
 
 
 @pytest.mark.parametrize("closed", ["<&- >&- 2>&-", ">&-", "2>&-"])

@@ -23,7 +23,7 @@ from discovery.sync.engine.records import AdapterSource
 from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.work_queue import WorkQueue
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import Node, running_cluster
+from harness.cluster.nodes import Node
 from harness.waiting import eventually
 
 WAIT_S = 60.0
@@ -75,18 +75,7 @@ def running_sync(
             thread.join()
 
 
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    with running_cluster(tmp_path_factory.mktemp("sync"), 1, options=["--http-anonymous", "none"]) as (node,):
-        yield node
-
-
-def operator(node: Node) -> dict[str, str]:
-    return {"Authorization": f"Bearer {(node.data / 'operator-token').read_text().strip()}"}
-
-
-def token(node: Node, name: str, *rules: str) -> str:
-    return node.request("POST", "tokens", {"name": name, "allow": rules}, headers=operator(node)).json()["token"]
+pytestmark = pytest.mark.serve("--http-anonymous", "none")
 
 
 def wait_for_addresses(node: Node, *addresses: str) -> None:
@@ -98,27 +87,27 @@ def wait_for_addresses(node: Node, *addresses: str) -> None:
 
 @pytest.mark.parametrize("server", ["node", "edge"])
 def test_narrow_token_syncs_and_repairs_and_everything_expires(node: Node, tmp_path: Path, server: str) -> None:
-    secret = token(node, f"sync-{server}", "operate:shop", "register:key:sync/kubernetes/blue/*")
+    secret = node.create_token(f"sync-{server}", "operate:shop", "register:key:sync/kubernetes/blue/*")
     with contextlib.ExitStack() as stack:
         url = node.url
         if server == "edge":
-            (tmp_path / "token").write_text(token(node, "edge", "read", "register:system/agents"))
+            (tmp_path / "token").write_text(node.create_token("edge", "read", "register:system/agents"))
             options = ["--token-file", str(tmp_path / "token")]
             url = stack.enter_context(running_edge(tmp_path, [node.url], options=options)).url
         reconciler = stack.enter_context(running_sync(url, secret))
         wait_for_addresses(node, "10.1.0.1", "10.96.0.1")
         path = "namespaces/shop/services/web/instances/blue:web-0"
-        assert node.request("DELETE", path, headers=operator(node)).status == 204
+        assert node.request("DELETE", path, headers=node.operator).status == 204
         wait_for_addresses(node, "10.1.0.1", "10.96.0.1")
         eventually(lambda: not reconciler.problems(), WAIT_S, "readiness")
     wait_for_addresses(node)
     keys = "kv/sync/?prefix=true"
-    eventually(lambda: not node.request("GET", keys, headers=operator(node)).json()["items"], WAIT_S, "no keys")
+    eventually(lambda: not node.request("GET", keys, headers=node.operator).json()["items"], WAIT_S, "no keys")
 
 
 def test_claim_needs_permission_to_operate_the_service(node: Node) -> None:
     """Otherwise a client that may only write keys could make the leader or a sync change any settings."""
-    headers = {"Authorization": f"Bearer {token(node, 'keys', 'register', 'operate:other')}"}
+    headers = {"Authorization": f"Bearer {node.create_token('keys', 'register', 'operate:other')}"}
     key = "sync/kubernetes/x/service/shop/theirs"
     transaction = {"else": [{"put": {"key": key, "value_base64": base64.b64encode(b"{}").decode()}}]}
     assert node.request("PUT", f"kv/{key}", b"{}", headers=headers).status == 403
@@ -169,8 +158,8 @@ def test_dry_run_once_and_remove_with_narrow_tokens(node: Node, monkeypatch: pyt
     monkeypatch.setattr(manage, "REAPPEAR_S", 0.1)
     adapter = FixedAdapter("old")
     command = click.command("x")(common.sync_options()(lambda **values: common.run("etcd", "x", adapter, **values)))
-    reader = token(node, "preview", "read:old", "read:key:sync/etcd/x/*")
-    writer = token(node, "once", "register:old", "register:key:sync/etcd/x/*")
+    reader = node.create_token("preview", "read:old", "read:key:sync/etcd/x/*")
+    writer = node.create_token("once", "register:old", "register:key:sync/etcd/x/*")
     result = sync_command(node, reader, "--dry-run", command=command)
     lines = [f"register old/web/i{n} 10.2.0.{n} 80 ready" for n in (1, 2, 3)]
     assert (result.exit_code, result.stdout.splitlines(), syncs(node, reader)) == (0, lines, []), result.output
@@ -192,7 +181,7 @@ def test_dry_run_once_and_remove_with_narrow_tokens(node: Node, monkeypatch: pyt
 
 def test_stale_site_is_listed_and_a_running_sync_is_not_removed(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(manage, "REAPPEAR_S", WAIT_S)
-    secret = token(node, "site", "register:*@east", "register:key:sync/cluster/east/*")
+    secret = node.create_token("site", "register:*@east", "register:key:sync/cluster/east/*")
     adapter, owner, queue = FixedAdapter("shop@east"), Owner("east", kind="cluster"), WorkQueue()
     source = AdapterSource(adapter, owner, queue)
     source.start()
@@ -204,6 +193,6 @@ def test_stale_site_is_listed_and_a_running_sync_is_not_removed(node: Node, monk
         eventually(lambda: syncs(node, secret) == stale, WAIT_S, "the stale mark")
         row = sync_command(node, secret, "status").stdout.splitlines()[1]
         assert row.split()[:5] == ["cluster/east", "stale", "1", "0", "3"]
-        assert syncs(node, token(node, "shop-reader", "read:shop")) == [("cluster/east", 0, 3, True, "")]
-        assert syncs(node, token(node, "other-reader", "read:other")) == []
+        assert syncs(node, node.create_token("shop-reader", "read:shop")) == [("cluster/east", 0, 3, True, "")]
+        assert syncs(node, node.create_token("other-reader", "read:other")) == []
     source.stop()

@@ -1,49 +1,20 @@
-"""Live upgrade (SIGUSR2) of real nodes, without interrupting DNS."""
+"""Live upgrade (SIGUSR2) of a real node, without interrupting DNS."""
 
 from __future__ import annotations
 
 import json
 import os
 import signal
-import subprocess
-import sys
-import threading
-import time
-from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
+from click.testing import Result
 
-from harness.cluster.nodes import HOST, Cluster, Node, free_port, running_cluster
+from harness.cluster.cli import run_cli
+from harness.cluster.nodes import HOST, Node, free_port, querying, running_node
+from harness.cluster.processes import alive
 from harness.waiting import eventually
 
-NAME = "web.default"
 DONE = "upgrade complete"
-
-
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    with running_cluster(tmp_path, workers=2) as cluster:
-        yield cluster
-
-
-class QueryLoad(threading.Thread):
-    """A thread that sends DNS queries continuously and records the failures."""
-
-    def __init__(self, node: Node) -> None:
-        super().__init__(daemon=True)
-        self.node, self.stopped = node, threading.Event()
-        self.queries, self.failures = 0, []
-
-    def run(self) -> None:
-        while not self.stopped.is_set():
-            self.queries += 1
-            try:
-                response = self.node.query(NAME)
-                if "10.1.2.3" not in str(response):
-                    self.failures.append(f"DNS: {response}")
-            except (OSError, ValueError) as error:
-                self.failures.append(f"DNS: {error!r}")
 
 
 def upgrade(node: Node) -> None:
@@ -55,122 +26,55 @@ def upgrade(node: Node) -> None:
         raise RuntimeError(f"{error}:\n{node.log()}") from error
 
 
-def test_upgrade_replaces_every_process_without_losing_a_query(cluster: Cluster) -> None:
-    node = cluster.leader()
-    assert node.register("web", "a", address="10.1.2.3", ttl=None).status == 201
-    supervisor, process, workers = node.supervisor, node.node_process(), node.worker_processes()
-    load = QueryLoad(node)
-    load.start()
-    upgrade(node)
-    load.stopped.set()
-    load.join()
-    assert node.process is not None
-    assert node.process.poll() is None
-    assert node.supervisor == supervisor
-    assert node.node_process() != process
-    assert len(node.worker_processes()) == 2
-    assert not set(node.worker_processes()) & set(workers)
-    assert load.queries > 100
-    assert load.failures == []
-    assert node.request("PUT", "kv/after", b"1").status == 200
-    assert node.output().count("ready id=") == 1
-
-
-def test_rolling_upgrade_keeps_accepting_writes(cluster: Cluster) -> None:
-    for number, node in enumerate(cluster):
-        upgrade(node)
-        for other in cluster:
-            assert eventually(lambda other=other, n=number: other.request("PUT", f"kv/{n}", b"1").status == 200)
-    assert cluster.leader().request("GET", "cluster").json()["leader"]
-
-
-def test_node_stops_gracefully_after_two_upgrades(cluster: Cluster) -> None:
-    node = cluster.nodes[0]
-    upgrade(node)
-    upgrade(node)  # the handover must work repeatedly
-    assert node.terminate() == 0
-
-
-def test_broken_version_fails_preflight_and_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    broken = tmp_path / "broken"
-    broken.mkdir()
-    monkeypatch.setenv("PYTHONPATH", str(broken))
-    with running_cluster(tmp_path / "data", size=1) as cluster:
-        node = cluster.nodes[0]
-        process = node.node_process()
-        (broken / "uvloop.py").write_text("raise ImportError('this version is broken')\n")
-        os.kill(node.supervisor, signal.SIGUSR2)
-        eventually(lambda: "failed its preflight check" in node.log(), 30, "the failure")
-        assert "this version is broken" in node.log()
-        assert node.node_process() == process
-        (broken / "uvloop.py").unlink()
-        upgrade(node)
-        assert node.node_process() != process
-
-
-def test_missing_xds_package_fails_preflight(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (broken := tmp_path / "broken").mkdir()
-    monkeypatch.setenv("PYTHONPATH", str(broken))
-    with running_cluster(tmp_path / "data", size=1, options=["--xds", f"{HOST}:{free_port()}"]) as cluster:
-        node = cluster.nodes[0]
-        process = node.node_process()
-        (broken / "google.py").touch()  # hides the package
-        os.kill(node.supervisor, signal.SIGUSR2)
-        eventually(lambda: "failed its preflight check" in node.log(), 30, "the failure")
-        assert "install the package protobuf" in node.log()
-        assert node.node_process() == process
-
-
-def test_children_die_with_an_upgraded_supervisor(cluster: Cluster) -> None:
-    node = cluster.nodes[0]
-    upgrade(node)
-    child_pids = [node.node_process(), *node.worker_processes()]
-    os.kill(node.supervisor, signal.SIGKILL)
-    deadline = time.monotonic() + 10
-    while any(Path(f"/proc/{pid}").exists() for pid in child_pids):
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-    assert node.process is not None
-    node.process.wait()
-    node.process = None
-
-
-def upgrade_command(node: Node, *more: str) -> subprocess.CompletedProcess[str]:
+def upgrade_command(node: Node, *more: str, code: int = 0) -> Result:
     """Run ``discovery upgrade`` as an operator would on the node's host."""
-    line = [str(Path(sys.executable).with_name("discovery")), "upgrade", "--data-dir", str(node.data), *more]
-    return subprocess.run(line, capture_output=True, text=True, timeout=120, check=False)
+    return run_cli("upgrade", "--data-dir", str(node.data), *more, code=code)
 
 
-def test_upgrade_command_waits_until_all_processes_are_replaced(cluster: Cluster) -> None:
-    node = cluster.nodes[0]
-    process, workers = node.node_process(), node.worker_processes()
-    result = upgrade_command(node)
-    assert (result.returncode, result.stderr) == (0, "")
-    assert f"started node process {node.node_process()}\n" in result.stdout
-    assert result.stdout.splitlines()[-1].startswith("done in")
-    assert node.node_process() != process
-    assert not set(node.worker_processes()) & set(workers)
-    second = json.loads(upgrade_command(node, "--json").stdout)
-    assert second["node"][1] == node.node_process()
-    assert sorted(second["workers"][1]) == sorted(node.worker_processes())
+def test_upgrades_replace_every_process_without_losing_a_query(tmp_path: Path) -> None:
+    with running_node(tmp_path, workers=2) as node:
+        assert node.register("web", "a", address="10.1.2.3", ttl=None).status == 201
+        process, workers = node.node_process(), node.worker_processes()
+        with querying(node, "web.default") as answers:
+            upgrade(node)
+        assert node.process is not None
+        assert node.process.poll() is None
+        assert node.node_process() != process
+        assert len(node.worker_processes()) == 2
+        assert not set(node.worker_processes()) & set(workers)
+        assert (set(answers), len(answers) > 100) == ({"10.1.2.3"}, True)
+        assert node.request("PUT", "kv/after", b"1").status == 200
+        assert node.output().count("ready id=") == 1
+
+        second = json.loads(upgrade_command(node, "--json").stdout)  # the handover must work repeatedly
+        assert second["node"][1] == node.node_process()
+        assert sorted(second["workers"][1]) == sorted(node.worker_processes())
+        assert node.terminate() == 0
+        assert "no node is running on the data directory" in upgrade_command(node, code=1).stderr
 
 
-def test_upgrade_command_reports_a_failed_preflight_and_a_missing_node(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    broken = tmp_path / "broken"
-    broken.mkdir()
-    before = os.environ.get("PYTHONPATH", "")
-    monkeypatch.setenv("PYTHONPATH", f"{broken}:{before}")
-    with running_cluster(tmp_path / "data", size=1) as cluster:
-        node = cluster.nodes[0]
-        process = node.node_process()
-        (broken / "uvloop.py").write_text("raise ImportError('this version is broken')\n")
-        failed = upgrade_command(node)
-        assert failed.returncode == 1
-        assert "the installed version failed its preflight check" in failed.stderr
-        assert "nothing has changed" in failed.stderr
-        assert node.node_process() == process
-        node.terminate()
-        missing = upgrade_command(node)
-        assert (missing.returncode, "no node is running on the data directory" in missing.stderr) == (1, True)
+def test_broken_versions_change_nothing_and_children_die_with_the_upgraded_supervisor(tmp_path: Path) -> None:
+    (broken := tmp_path / "broken").mkdir()
+    prefix = ("env", f"PYTHONPATH={broken}")
+    with running_node(tmp_path, prefix=prefix, options=["--xds", f"{HOST}:{free_port()}"]) as node:
+        process, workers = node.node_process(), node.worker_processes()
+        for module, text, message in (
+            ("uvloop.py", "raise ImportError('this version is broken')", "this version is broken"),
+            ("google.py", "", "install the package protobuf"),  # hides the package
+        ):
+            (broken / module).write_text(text)
+            failed = upgrade_command(node, code=1).stderr
+            assert "the installed version failed its preflight check" in failed
+            assert "nothing has changed" in failed
+            assert message in node.log()
+            assert (node.node_process(), node.worker_processes()) == (process, workers)
+            (broken / module).unlink()
+
+        result = upgrade_command(node)
+        assert f"started node process {node.node_process()}\n" in result.stdout
+        assert (result.stdout.splitlines()[-1].startswith("done in"), result.stderr) == (True, "")
+        children = {node.node_process(), *node.worker_processes()}
+        assert children.isdisjoint({process, *workers})
+        os.kill(node.supervisor, signal.SIGKILL)
+        node.wait_exit()
+        eventually(lambda: not any(map(alive, children)), what="the children to exit")

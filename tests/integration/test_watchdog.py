@@ -61,42 +61,42 @@ def manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Service
 
 
 @pytest.fixture
-def node(tmp_path: Path, manager: ServiceManager) -> Iterator[Node]:
+def managed(tmp_path: Path, manager: ServiceManager) -> Iterator[Node]:
     server = Node("n1", tmp_path, workers=2, prefix=(sys.executable, "-P", str(SHORT_DEADLINE)))
     yield server.start()
     server.close()
 
 
-def test_manager_is_notified_of_start_watchdog_upgrade_and_stop(node: Node, manager: ServiceManager) -> None:
-    node.wait_ready(TIMEOUT_S)
+def test_manager_is_notified_of_start_watchdog_upgrade_and_stop(managed: Node, manager: ServiceManager) -> None:
+    managed.wait_ready(TIMEOUT_S)
     manager.until("READY=1")
     assert manager.lines[:2] == ["STATUS=waiting for the node process to start", "EXTEND_TIMEOUT_USEC=60000000"]
-    assert f"MAINPID={node.supervisor}" in manager.lines
-    assert f"STATUS={node.output().strip()}" in manager.lines
+    assert f"MAINPID={managed.supervisor}" in manager.lines
+    assert f"STATUS={managed.output().strip()}" in manager.lines
     manager.until_pinged_again()
-    os.kill(node.supervisor, signal.SIGUSR2)
+    os.kill(managed.supervisor, signal.SIGUSR2)
     manager.until("READY=1", 2)
     reloading, again = manager.lines.index("RELOADING=1"), len(manager.lines) - 1 - manager.lines[::-1].index("READY=1")
     assert reloading < again
-    assert manager.lines[again + 1] == f"MAINPID={node.supervisor}"
+    assert manager.lines[again + 1] == f"MAINPID={managed.supervisor}"
     manager.until_pinged_again()
-    assert node.terminate(TIMEOUT_S) == 0
+    assert managed.terminate(TIMEOUT_S) == 0
     manager.until("STOPPING=1")
 
 
-def test_hung_processes_are_replaced_while_dns_keeps_serving(node: Node, manager: ServiceManager) -> None:
+def test_hung_processes_are_replaced_while_dns_keeps_serving(managed: Node, manager: ServiceManager) -> None:
     """Without liveness checks, a hung worker would keep its share of the queries while the registry is idle."""
-    node.wait_ready(TIMEOUT_S)
-    assert node.register("web", "a", address="10.1.2.3", ttl=None).status == 201
-    process, workers = node.node_process(), node.worker_processes()
+    managed.wait_ready(TIMEOUT_S)
+    assert managed.register("web", "a", address="10.1.2.3", ttl=None).status == 201
+    process, workers = managed.node_process(), managed.worker_processes()
     for pid in (process, workers[0]):
         os.kill(pid, signal.SIGSTOP)
-    eventually(lambda: node.query("web.default").addresses == ["10.1.2.3"], TIMEOUT_S, "the other worker's response")
+    eventually(lambda: managed.query("web.default").addresses == ["10.1.2.3"], TIMEOUT_S, "the other worker's response")
     eventually(lambda: not alive(process), TIMEOUT_S, "the exit of the hung node process")
-    eventually(lambda: len(new_workers(node, workers)) == 1, TIMEOUT_S, "a replacement for the hung worker")
-    eventually(lambda: node.request("GET", "/readyz").status == 200, TIMEOUT_S, "readiness")
-    assert "node has been unresponsive for" in node.log()
-    assert re.search(r"dns-[01] has been unresponsive for", node.log())
+    eventually(lambda: len(new_workers(managed, workers)) == 1, TIMEOUT_S, "a replacement for the hung worker")
+    eventually(lambda: managed.request("GET", "/readyz").status == 200, TIMEOUT_S, "readiness")
+    assert "node has been unresponsive for" in managed.log()
+    assert re.search(r"dns-[01] has been unresponsive for", managed.log())
     manager.until_pinged_again()
 
 

@@ -20,7 +20,9 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -207,10 +209,12 @@ class Node:
         """Return the serial number in the zone's SOA record."""
         return int(self.query("cluster.local.", "SOA").answers[0].split()[2])
 
-    def register(self, service: str, id: str, address: str, namespace: str = "default", **fields: Any) -> HttpResponse:
-        """Register an instance. ``fields`` are added to the request body."""
+    def register(
+        self, service: str, id: str, address: str | Sequence[object], namespace: str = "default", **fields: Any
+    ) -> HttpResponse:
+        """Register an instance with one address or a list. ``fields`` are added to the request body."""
         path = f"namespaces/{namespace}/services/{service}/instances/{id}"
-        return self.request("PUT", path, {"address": address, **fields})
+        return self.request("PUT", path, {"address" if isinstance(address, str) else "addresses": address, **fields})
 
     def create_token(self, name: str, *rules: str) -> str:
         """Create an API token as the operator and return its secret."""
@@ -382,3 +386,25 @@ def running_cluster(folder: Path, size: int = 3, **settings: Any) -> Iterator[Cl
         yield cluster.start()
     finally:
         cluster.close()
+
+
+@contextlib.contextmanager
+def querying(node: Node, name: str) -> Iterator[list[str]]:
+    """Query a name continuously during the block. Yield a list that receives the addresses or the error of each."""
+    results: list[str] = []
+    stopped = threading.Event()
+
+    def query() -> None:
+        while not stopped.wait(0.001):
+            try:
+                results.append(",".join(node.query(name).addresses))
+            except OSError as error:
+                results.append(repr(error))
+
+    with ThreadPoolExecutor(1) as pool:
+        future = pool.submit(query)
+        try:
+            yield results
+        finally:
+            stopped.set()
+    future.result()
