@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from discovery.command import Evict, Txn, encode
+from discovery.api.consul.backend import write_locks
+from discovery.command import Batch, Evict, Txn, encode
 from harness.waiting import until
 
 pytestmark = pytest.mark.usefixtures("level")
@@ -397,14 +398,16 @@ async def test_pass_after_lease_expiry_grants_new_lease(client: Any, registry: A
 
 async def test_concurrent_reports_of_one_check_both_succeed(client: Any, registry: Any) -> None:
     await register(client, Check={"TTL": "10s"})
-    write, others = registry.write, []
+    write, others, outputs = registry.write, [], []
 
     async def interrupted(command: Any, **options: Any) -> Any:
-        if isinstance(command, Txn) and command.compare and not others:
-            others.append(1)
-            await client.request("PUT", "/v1/agent/check/warn/service:web-1?note=other")
+        if not others and (isinstance(command, Batch) or (isinstance(command, Txn) and command.compare)):
+            others.append(asyncio.create_task(client.request("PUT", "/v1/agent/check/warn/service:web-1?note=other")))
+            await until(lambda: others[0].done() or any(write_locks._WAITERS.values()))
+            outputs.append("one" if others[0].done() else "other")  # it may have to wait for its turn
         return await write(command, **options)
 
     registry.write = interrupted
     assert (await client.request("PUT", "/v1/agent/check/pass/service:web-1?note=one")).status == 200
-    assert (await client.request("GET", "/v1/agent/checks")).json["service:web-1"]["Output"] == "one"
+    assert (await others[0]).status == 200
+    assert [(await client.request("GET", "/v1/agent/checks")).json["service:web-1"]["Output"]] == outputs
