@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import dnslib
@@ -145,6 +146,7 @@ def service_record(spec: Service) -> ServiceRecord:
     return ServiceRecord(spec, 1, 1, 1)
 
 
+@lru_cache(4096)
 def query_packet(name: str, rtype: str = "A", *, edns: int | None = None, rd: bool = False, ident: int = 4711) -> bytes:
     """Return an encoded query. If ``edns`` is set, it has an OPT record with that UDP size."""
     packet = dnslib.DNSRecord.question(name, rtype)
@@ -189,8 +191,12 @@ def check(responder: Responder, case: Case) -> None:
     assert actual == expected, f"{case.question}\n  actual   {actual}\n  expected {expected}"
 
 
+@lru_cache(4096)  # parsing takes far longer than answering
 def content(reply: bytes | None) -> tuple[int, list[str], list[str], list[str]]:
-    """Return the RCODE and the sorted records of each section, to compare responses regardless of rotation."""
+    """Return the RCODE and the sorted records of each section, to compare responses regardless of rotation.
+
+    Equal replies share one result, so do not modify it.
+    """
     assert reply is not None
     message = dnslib.DNSRecord.parse(reply)
     return (

@@ -19,6 +19,7 @@ from discovery.dns.zone.tag_index import Criteria
 from discovery.feed.consul_keys import dns_instance
 from discovery.model import Instance, Port, Service
 from harness.fakes.dns_case import Case, Registry, check, content, instance, query_packet, responder
+from harness.scale import scaled
 
 SETTINGS = Settings(consul_zone="consul", ns_addresses=("192.0.2.53",), udp_max=4096)
 SOA = "consul. 1 IN SOA ns.consul. hostmaster.consul. 7 7200 1800 86400 1"
@@ -407,7 +408,7 @@ QUESTIONS = [
 ]
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=scaled(30, 60), deadline=None)
 @given(st.lists(st.one_of(tagged, node_racks, st.integers(0, 12), st.sampled_from(QUESTIONS)), min_size=6, max_size=30))
 def test_cached_responses_follow_changes(steps: list[object]) -> None:
     """Interleave changes and queries, and compare each response with one from a new responder."""
@@ -462,7 +463,7 @@ LABELS = st.one_of(
 )
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=scaled(100, 300), deadline=None)
 @given(st.lists(LABELS, max_size=7), st.sampled_from(["A", "AAAA", "SRV", "ANY", "TXT"]))
 def test_any_name_gets_response_and_nxdomain_is_not_cached(below: list[bytes], rtype: str) -> None:
     server = responder(sample_registry(), SETTINGS)

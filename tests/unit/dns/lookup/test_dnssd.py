@@ -13,6 +13,7 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import Settings
 from discovery.model import Port, Service
 from harness.fakes.dns_case import Case, Registry, check, instance, query_packet, responder
+from harness.scale import scaled
 
 NS = "default.svc.cluster.local."
 SOA = "cluster.local. 1 IN SOA ns.dns.cluster.local. hostmaster.cluster.local. 1 7200 1800 86400 1"
@@ -139,7 +140,7 @@ def test_large_listing_is_limited_and_rotates() -> None:
     assert len(seen) == 120
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=scaled(60, 200), deadline=None)
 @given(st.lists(st.tuples(st.text(max_size=40), st.text(max_size=300)), max_size=64))
 def test_txt_holds_only_complete_meta_pairs(pairs: list[tuple[str, str]]) -> None:
     data = txt_rdata(pairs)

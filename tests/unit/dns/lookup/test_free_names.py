@@ -59,8 +59,9 @@ class Server:
         result = self.resolver.query(text, rtype, client)
         uncached = dnslib.DNSRecord.parse(self.responder.handle_message(query_packet(text, rtype), client))
         assert (dnslib.RCODE[uncached.header.rcode], len(uncached.rr)) == (result["rcode"], len(result["answers"]))
-        for _ in range(3):
-            message = self.message(text, rtype, client)
+        served = self.responder.serve([(query_packet(text, rtype, edns=1232), (client, 53))] * 3)
+        assert len(served) == 3
+        for message in map(dnslib.DNSRecord.parse, {reply for reply, _ in served}):
             assert message.header.rcode == uncached.header.rcode, text
             assert (lines(message.rr), lines(message.auth)) == (lines(uncached.rr), lines(uncached.auth)), text
         if rtype == "A":

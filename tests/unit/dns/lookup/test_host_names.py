@@ -17,6 +17,7 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance, Service
 from harness.fakes.dns_case import Case, Registry, check, content, instance, query_packet, responder
+from harness.scale import scaled
 from tests.unit.dns.primary.test_transfer import TRANSFER_ORIGIN, change, make_zone, resolved_rows, rows, soa_row
 from tests.unit.dns.zone.test_catalog import apply
 
@@ -134,7 +135,7 @@ OWNERS = [*(f"{label}db.{SVC}" for label in ("", "a.", "shared.", "_https._tcp."
 PACKETS = [query_packet(owner, rtype, edns=4096) for owner in OWNERS for rtype in ("A", "AAAA", "SRV")]
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=scaled(20, 40), deadline=None)
 @given(changes("db.example"))
 def test_cached_responses_follow_changes(steps: list[Instance | tuple[str, str, str]]) -> None:
     registry, server = Registry(), Responder(SETTINGS)
@@ -161,7 +162,7 @@ def test_cached_nodata_becomes_cname_when_last_ip_instance_leaves() -> None:
     assert "CNAME" in content(server.handle_datagram(packet))[1][0]
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=scaled(20, 40), deadline=None)
 @given(changes("a.example", "b.example"), changes("a.example", "b.example"))
 def test_transfers_have_lone_cnames_and_ixfr_matches_axfr(before: list[Instance], after: list[Instance]) -> None:
     zone = make_zone(before)

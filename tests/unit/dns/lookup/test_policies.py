@@ -8,6 +8,7 @@ import struct
 import tracemalloc
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from typing import Any
 
 import dnslib
@@ -25,6 +26,7 @@ from discovery.dns.zone.settings import Settings
 from discovery.model import Instance, Policy, Service, host_name
 from harness.fakes.dns_case import ZONE, Registry, instance, query_packet, responder
 from harness.fakes.dns_selection import answer_shares, selected_groups
+from harness.scale import scaled
 
 WEB = f"web.default.svc.{ZONE}"
 HERE = Settings(node="n1", locality="eu/a", consul_zone="consul")
@@ -42,6 +44,9 @@ def versions(first: int, second: int, **fields: Any) -> list[Instance]:
         for v, size in ((1, first), (2, second))
         for n in range(size)
     ]
+
+
+parse = lru_cache(1024)(dnslib.DNSRecord.parse)
 
 
 def zone_of(server: Responder) -> Zone:
@@ -246,7 +251,7 @@ QUESTIONS = [
 ]
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", scaled([0, 3, 5, 6], range(8)))  # each pair of the limits below in all four states
 def test_worker_answers_match_select_under_changes(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)
     monkeypatch.setattr(build, "INSTANCES_PER_STEP", 2)
@@ -281,7 +286,7 @@ def test_worker_answers_match_select_under_changes(seed: int, monkeypatch: pytes
             packet = query_packet(owner, rtype, edns=4096)
             replies = [server.handle_datagram(packet) for _ in range(12)] + [server.handle_message(packet)]
             distinct = {bytes(sorted(reply or b"")): reply for reply in replies}  # parse one rotation of each
-            messages = [dnslib.DNSRecord.parse(reply) for reply in distinct.values()]
+            messages = [parse(reply) for reply in distinct.values()]
             assert {dnslib.RCODE[message.header.rcode] for message in messages} == {rcode}, (owner, rtype)
             served = {frozenset(str(record.rdata).split()[-1] for record in message.rr) for message in messages}
             expected = {frozenset(data for _, data in group) for group in possible}
@@ -343,7 +348,7 @@ def test_split_is_accurate_in_every_short_run(kind: str, sizes: tuple[int, int])
 
 
 @pytest.mark.parametrize("kind", CLIENTS)
-@pytest.mark.parametrize("copies", [1, 3, 20])
+@pytest.mark.parametrize("copies", scaled([1, 20], [1, 3, 20]))
 def test_first_record_follows_the_weights_of_instances(kind: str, copies: int) -> None:
     specs = [
         instance("web", f"w{weight}-{n}", *[f"10.{weight}.{n}.{a}" for a in range(addresses)], weight=weight)

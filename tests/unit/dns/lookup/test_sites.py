@@ -23,6 +23,7 @@ from discovery.errors import InvalidInput
 from discovery.feed import consul_keys
 from discovery.model import Instance, Mirror, MirroredCheck, Policy, Service
 from harness.fakes.dns_case import ZONE, Case, Registry, check, instance, query_packet, responder
+from harness.scale import scaled
 
 WEB = f"web.default.svc.{ZONE}"
 SET = "web.default.svc.clusterset.local"
@@ -187,7 +188,7 @@ def change(rng: random.Random, registry: Registry, zone: Zone) -> None:
 
 
 @pytest.mark.parametrize("variant", ["packed", "resident", "networks"])
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
+@pytest.mark.parametrize("seed", range(scaled(1, 20)))
 def test_cached_answers_match_model_under_changes(seed: int, variant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if variant == "resident":
         monkeypatch.setattr(service, "PACKED_INSTANCES_MAX", 0)
@@ -200,7 +201,7 @@ def test_cached_answers_match_model_under_changes(seed: int, variant: str, monke
     packets = {case[:2]: query_packet(*case[:2], edns=4096) for case in Model(registry).cases()}
     outcomes: dict[bytes, Outcome] = {}
     served_by: Counter[str] = Counter()
-    for step in range(150):
+    for step in range(scaled(75, 150)):
         origin = zone.origin
         change(rng, registry, zone)
         if zone.origin is not origin:

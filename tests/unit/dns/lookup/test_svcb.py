@@ -14,6 +14,7 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import Settings
 from discovery.model import Port, Service
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
+from harness.scale import scaled
 
 WEB = "web.default.svc.cluster.local"
 BOTH = {"https": 8443, "http": 8080}
@@ -111,7 +112,7 @@ def test_change_invalidates_cached_response() -> None:
         assert any('port="1"' in rr.to_text() for rr in dns.message.from_wire(reply).answer[0])
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=scaled(60, 200), deadline=None)
 @given(st.text(max_size=60), st.integers(0, 65535), st.integers(1, 65535))
 def test_any_alpn_meta_gives_valid_record(alpn: str, priority: int, port: int) -> None:
     registry = Registry().put(

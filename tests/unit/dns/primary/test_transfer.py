@@ -20,6 +20,7 @@ from discovery.dns.zone.catalog import Origin
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance, Policy, Port, Service
 from harness.fakes.dns_case import Registry, instance, query_packet
+from harness.scale import scaled
 from tests.unit.dns.zone.test_catalog import QUESTIONS, STEPS, apply
 
 SETTINGS = Settings(ns_addresses=("10.0.0.1",))
@@ -105,7 +106,7 @@ def test_axfr_names_fit_255_octets_and_list_every_instance(zone_text: str) -> No
     assert len(virtual.answer) == (zone_text == "cluster.local")
 
 
-@settings(max_examples=25)
+@settings(max_examples=scaled(12, 25))
 @given(STEPS, STEPS, st.data())
 def test_ixfr_applied_to_old_zone_gives_new_zone(before: list[Step], after: list[Step], data: st.DataObject) -> None:
     assume(is_valid_history([*before, *after]))
@@ -141,7 +142,7 @@ def soa_row(serial: int) -> Row:
     return ORIGIN.wire, codes.SOA, 5, ORIGIN.soa(serial)
 
 
-@settings(max_examples=25)
+@settings(max_examples=scaled(12, 25))
 @given(STEPS, STEPS)
 def test_axfr_is_consistent_under_concurrent_changes(before: list[Step], concurrent: list[Step]) -> None:
     """Whatever changes between two steps, the transfer contains the zone at exactly one serial."""

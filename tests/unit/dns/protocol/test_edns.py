@@ -17,6 +17,7 @@ from discovery.dns.protocol.cookies import Cookies
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import Settings
 from harness.fakes.dns_case import Registry, instance
+from harness.scale import scaled
 
 WEB = "web.default.svc.cluster.local"
 QUESTION = b"\3web\7default\3svc\7cluster\5local\0\0\1\0\1"
@@ -151,7 +152,7 @@ options = st.lists(
 )
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=scaled(80, 300), deadline=None)
 @given(options, st.sampled_from([0, 0x8000, 1 << 16, 0x4000]), st.integers(0, 65535), st.booleans())
 def test_any_options_give_valid_response_within_size(
     given_options: list[tuple[int, bytes]], ttl: int, size: int, question: bool

@@ -19,6 +19,7 @@ from discovery.dns.protocol.sections import Response, RRSet
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import Settings
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
+from harness.scale import scaled
 
 WEB = b"\3web\7default\3svc\7cluster\5local\0"
 A_IN = b"\0\1\0\1"
@@ -93,7 +94,7 @@ def test_lower_casing_affects_only_the_name() -> None:
     assert query.question == WEB.upper() + b"\0\x41\0\1", "the original case must be preserved"
 
 
-@settings(max_examples=500)
+@settings(max_examples=scaled(150, 500))
 @given(st.binary(max_size=600))
 def test_any_bytes_are_parsed_rejected_or_dropped(data: bytes) -> None:
     with contextlib.suppress(message.QueryRejected):
@@ -106,8 +107,8 @@ def test_random_and_mutated_packets_never_raise() -> None:
     rng = random.Random(20_261_124)
     names = ["web.default.svc.cluster.local", "_http._tcp.web.default.svc.cluster.local", "1.0.0.10.in-addr.arpa", "x"]
     seeds = [query_packet(n, t, edns=e) for n in names for t in ("A", "SRV", "PTR", "ANY") for e in (None, 1232)]
-    answered = 0
-    for number in range(100_000):
+    answered, packets = 0, scaled(15_000, 100_000)
+    for number in range(packets):
         if number % 4 == 0:
             data = rng.randbytes(rng.randrange(80))
         else:
@@ -122,7 +123,7 @@ def test_random_and_mutated_packets_never_raise() -> None:
             assert reply[:2] == data[:2]
             assert reply[2] & 0x80
     assert server.errors == 0
-    assert answered > 50_000
+    assert answered > packets / 2
 
 
 # Encoding
@@ -152,7 +153,7 @@ def distinct(sets: list[RRSet]) -> list[RRSet]:
 SECTION = st.lists(SETS, max_size=4).map(distinct)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=scaled(40, 150), deadline=None)
 @given(SECTION, SECTION, SECTION, st.integers(512, 4096), st.booleans())
 def test_response_fits_and_parses_with_dnslib_and_dnspython(
     answer: list[RRSet], authority: list[RRSet], additional: list[RRSet], size: int, with_opt: bool
@@ -244,7 +245,7 @@ def server_of(count: int, settings: Settings | None = None) -> Server:
 )
 def test_udp_size_limit(instances: int, edns: int | None, records: int, tc: bool) -> None:
     server = server_of(instances)
-    for _ in range(2 * instances):  # covers every rotation, including cached ones
+    for _ in range(scaled(6, 2 * instances)):  # the full run covers every rotation, including cached ones
         count, truncated, _, size = server.query(edns=edns)
         assert (count, truncated) == (records, tc)
         assert size <= (1232 if edns and edns > 512 else 512)

@@ -12,6 +12,7 @@ from discovery.dns.protocol import codes, edns, padding
 from discovery.dns.protocol.message import TCP_BYTES_MAX, Query, encode_response, parse_query
 from discovery.dns.protocol.sections import Response, RRSet
 from harness.fakes.dns_case import query_packet
+from harness.scale import scaled
 
 QUESTION = query_packet("web.default.svc.cluster.local")
 
@@ -31,7 +32,7 @@ def reply(response: Response, *, with_opt: bool = True, options: bytes = b"") ->
     return encode_response(query, response, TCP_BYTES_MAX, opt)
 
 
-@given(st.integers(1, 250), st.binary(max_size=600))
+@given(st.integers(1, scaled(40, 250)), st.binary(max_size=600))
 def test_padding_preserves_content_and_fills_blocks(count: int, nsid: bytes) -> None:
     plain = reply(Response(answer=[address(5, count)]), options=edns.option(edns.NSID, nsid))
     padded = padding.pad(plain)

@@ -17,6 +17,7 @@ from discovery.dns.zone.service import ServiceView
 from discovery.dns.zone.settings import Settings
 from discovery.model import Service
 from harness.fakes.dns_case import Registry, content, instance, query_packet, responder
+from harness.scale import scaled
 
 WEB = "web.default.svc.cluster.local"
 CLIENT = ("127.0.0.1", 5353)
@@ -55,7 +56,7 @@ def external(name: str, target: str) -> Service:
     return Service("default", name, type="external", external_name=target)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=scaled(40, 60), deadline=None)
 @given(st.lists(STEP, max_size=15))
 def test_cached_response_equals_new_response(steps: list[tuple[object, ...]]) -> None:
     registry = Registry().put()
@@ -111,7 +112,7 @@ def test_repeated_query_hits_cache() -> None:
 def test_flood_of_unusual_queries_is_not_cached() -> None:
     registry = Registry().put(*(instance("web", f"w{n}", f"10.0.0.{n}") for n in range(3)))
     server = responder(registry)
-    for number in range(2000):
+    for number in range(scaled(300, 2000)):
         server.handle_datagram(query_packet(f"x{number}.default.svc.cluster.local"))
         server.handle_datagram(query_packet(f"x{number}.example.com"))
         server.handle_datagram(query_packet(f"x{number}"))

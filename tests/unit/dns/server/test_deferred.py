@@ -14,6 +14,7 @@ from discovery.dns.zone import build, plan, selector
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance, Policy, Port, Service
 from harness.fakes.dns_case import Registry, content, instance, query_packet, responder
+from harness.scale import scaled
 
 CLIENT = "10.9.9.9"
 SETTINGS = Settings(consul_zone="consul", max_answers=1000, networks={"a": ("10.9.0.0/16",), "b": ("10.8.0.0/16",)})
@@ -207,7 +208,7 @@ def test_tag_query_fills_few_cells_per_slice(rig, monkeypatch, field, policy):
 
 
 @pytest.mark.parametrize("policy", POLICIES)
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(scaled(1, 3)))
 def test_plan_has_only_the_best_of_many_priorities(monkeypatch, policy, seed):
     rng, settings, parts = random.Random(seed), Settings(max_answers=4), []
     specs = [

@@ -6,6 +6,7 @@ import mmap
 import random
 import struct
 from collections.abc import Sequence
+from functools import lru_cache
 from pathlib import Path
 
 import dns.message
@@ -23,6 +24,7 @@ from discovery.dns.zone.catalog import Zone
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance, Port, Service
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
+from harness.scale import scaled
 
 WEB = "web.default.svc.cluster.local"
 ZONE = b"\7cluster\5local\0"
@@ -151,7 +153,7 @@ def packets(draw: st.DrawFn) -> bytes:
     return packet
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=scaled(80, 200), deadline=None)
 @given(registries, st.lists(packets(), min_size=1, max_size=12), st.booleans())
 def test_fast_path_and_general_path_return_same_bytes(registry: Registry, queries: list[bytes], stale: bool) -> None:
     fast, slow = without_cache(responder(registry)), responder(registry)
@@ -173,6 +175,7 @@ USUAL = [
 usual = st.sampled_from(USUAL)
 
 
+@lru_cache(4096)
 def content(reply: bytes, *, additional: bool) -> object:
     """Return a response's content regardless of record order, optionally with its additional section."""
     parsed = dns.message.from_wire(reply, one_rr_per_rrset=True)
@@ -182,6 +185,7 @@ def content(reply: bytes, *, additional: bool) -> object:
     return (*head, compared, parsed.edns, parsed.ednsflags, parsed.payload, parsed.options)
 
 
+@lru_cache(4096)
 def additional_fits(packet: bytes, reply: bytes) -> bool:
     """Return whether the additional section is certainly complete. Near the limit it depends on the rotation."""
     try:
@@ -194,7 +198,7 @@ def additional_fits(packet: bytes, reply: bytes) -> bool:
 ADDITIONAL_SET_MAX = 160  # the size of one target's address records in these tests
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=scaled(25, 60), deadline=None)
 @given(
     registries,
     st.lists(st.one_of(usual, usual, packets(), instances, services), min_size=8, max_size=25),
@@ -247,6 +251,7 @@ def web_registry(count: int) -> Registry:
     return Registry().put(*(instance("web", f"w{n}", f"10.0.{n >> 8}.{n & 255}") for n in range(count)))
 
 
+@lru_cache(4096)
 def answers(reply: bytes | None) -> list[str]:
     assert reply is not None
     return [str(record.rdata) for record in dnslib.DNSRecord.parse(reply).rr]
@@ -400,7 +405,7 @@ def test_zone_suffix_matches_only_on_label_boundaries(name: bytes) -> None:
 def test_size_limit_holds_for_every_template_and_rotation(edns: int | None, size_max: int, records: int) -> None:
     packet = query_packet(WEB, edns=edns)
     for count in (records - 1, records, records + 1, 2 * records):
-        replies = serve_batch(responder(web_registry(count), Settings(max_answers=1000)), [packet] * 100)
+        replies = serve_batch(responder(web_registry(count), Settings(max_answers=1000)), [packet] * scaled(20, 100))
         for reply in replies:
             assert reply is not None
             assert len(reply) <= size_max

@@ -13,6 +13,7 @@ from discovery.dns.zone.settings import Settings
 from discovery.feed import consul_keys
 from discovery.model import Instance, Service
 from harness.fakes.dns_case import Registry, content, instance, query_packet, responder
+from harness.scale import scaled
 
 SVC = "default.svc.cluster.local"
 # One host name per service, because a name with several picks another for each query.
@@ -107,7 +108,7 @@ def apply_random_change(rng: random.Random, registry: Registry, zone: Zone) -> N
 
 
 @pytest.mark.parametrize("networks", [{}, {"blue": ["127.0.0.0/8"], "red": ["10.0.0.0/8"]}], ids=["plain", "networks"])
-@pytest.mark.parametrize("seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 20))])
+@pytest.mark.parametrize("seed", range(scaled(2, 20)))
 def test_updated_worker_answers_like_a_new_one(seed: int, networks: dict[str, list[str]]) -> None:
     rng, registry = random.Random(seed), Registry(consul_zone=True)
     settings = Settings(consul_auto=True, networks=networks, udp_max=4096)

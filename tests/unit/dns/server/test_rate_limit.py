@@ -6,6 +6,7 @@ import ipaddress
 import struct
 import sys
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any, cast
 
 import dns.flags
@@ -23,6 +24,7 @@ from discovery.dns.server.rate_limit import Action, RateLimitedServer, RateLimit
 from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import RATE_EXEMPT, Settings
 from harness.fakes.dns_case import Registry, instance, query_packet
+from harness.scale import scaled
 
 WEB = "web.default.svc.cluster.local"
 QUERY = query_packet(WEB, edns=1232, rd=True)
@@ -111,9 +113,12 @@ def _serve(request: pytest.FixtureRequest) -> Serve:
     return in_slots if request.param == "batched" else lambda server, batch: server.serve(list(batch))
 
 
+parse = lru_cache(256)(dns.message.from_wire)
+
+
 def kinds(replies: Batch) -> tuple[int, int, int]:
     """Count the complete, truncated and BADCOOKIE responses."""
-    parsed = [dns.message.from_wire(reply) for reply, _ in replies]
+    parsed = [parse(reply) for reply, _ in replies]
     truncated = sum(bool(message.flags & dns.flags.TC) for message in parsed)
     bad = sum(message.rcode() == codes.BADCOOKIE for message in parsed)
     return len(parsed) - truncated - bad, truncated, bad
@@ -277,7 +282,7 @@ packets = st.one_of(
 hosts = st.sampled_from(["198.51.100.7", "198.51.100.9", "203.0.113.1", "10.0.0.1"])
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=scaled(40, 150), deadline=None)
 @given(st.lists(st.lists(st.tuples(packets, hosts), min_size=1, max_size=30), max_size=4), st.integers(0, 3))
 def test_batched_and_plain_udp_limit_alike(batches: list[list[tuple[bytes, str]]], slip: int) -> None:
     plain_server, batched_server = make_server(rate=5, slip=slip)[0], make_server(rate=5, slip=slip)[0]

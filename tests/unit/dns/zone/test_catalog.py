@@ -16,6 +16,7 @@ from discovery.dns.zone.catalog import Catalog, Origin, Zone
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance, Port, Service
 from harness.fakes.dns_case import Registry, instance
+from harness.scale import scaled
 
 NAMESPACES = st.sampled_from(["default", "prod"])
 NAMES = st.sampled_from(["web", "api", "db"])
@@ -45,7 +46,8 @@ SERVICES = st.one_of(
     st.builds(Service, NAMESPACES, NAMES, st.just("external"), external_name=st.sampled_from(TARGETS), dns_ttl=TTL),
 )
 DROP = st.tuples(NAMESPACES, NAMES, st.sampled_from(["a", "b", "c:1", "D", ""]))
-STEPS = st.lists(INSTANCES | INSTANCES | SERVICES | DROP, max_size=25)
+STEP = INSTANCES | INSTANCES | SERVICES | DROP
+STEPS = st.lists(STEP, max_size=25)
 
 SERVICE_NAMES = [f"{service}.{ns}.svc.cluster.local" for service in ("web", "api", "db") for ns in ("default", "prod")]
 PREFIXES = [
@@ -117,8 +119,8 @@ def _plain(rrset: RRSet) -> tuple[bytes, int, int, list[str]]:
     )
 
 
-@settings(max_examples=60, deadline=None)
-@given(STEPS)
+@settings(max_examples=scaled(12, 60), deadline=None)
+@given(st.lists(STEP, min_size=scaled(12, 0), max_size=25))  # the questions cost far more than the steps
 def test_incremental_zone_matches_rebuilt_zone_and_store(
     steps: list[Instance | Service | tuple[str, str, str]],
 ) -> None:
@@ -127,7 +129,7 @@ def test_incremental_zone_matches_rebuilt_zone_and_store(
         apply(zone, registry, step)
     rebuilt, store = registry.zone(), StoreCatalog(ORIGIN, registry)
     for question in QUESTIONS:
-        for rtype in TYPES:
+        for rtype in scaled([codes.PTR, codes.A], TYPES) if question in REVERSE_TREE else TYPES:
             incremental = summary(zone, question, rtype)
             assert incremental == summary(rebuilt, question, rtype), question
             assert incremental == summary(store, question, rtype), question

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import ipaddress
 import mmap
 import sys
@@ -27,6 +26,7 @@ from discovery.dns.zone.networks import Networks
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance, Port, Service
 from harness.fakes.dns_case import Registry, content, instance, query_packet
+from harness.scale import scaled
 
 NETWORKS = {"blue": ("10.1.0.0/16", "fd01::/64"), "green": ("10.2.0.0/16", "10.1.9.0/24")}
 SETTINGS = Settings(networks=NETWORKS, udp_max=4096)
@@ -381,10 +381,7 @@ def general(registry: Registry) -> Callable[[bytes], bytes | None]:
     return reference.handle_message
 
 
-read = functools.lru_cache(4096)(content)
-
-
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=scaled(10, 25), deadline=None)
 @given(st.lists(st.one_of(instances, instances, instances, services, drops), min_size=8, max_size=16))
 def test_all_paths_match_a_prefiltered_registry(
     steps: list[object],
@@ -401,11 +398,11 @@ def test_all_paths_match_a_prefiltered_registry(
                 slots = Slots([packet] * len(clients), clients)
                 assert server.serve_slots(slots, len(clients)) == 0  # type: ignore[arg-type]
                 for slot, client in enumerate(clients):
-                    assert read(slots.reply(slot)) == expected[CLIENTS[client]], client
+                    assert content(slots.reply(slot)) == expected[CLIENTS[client]], client
     assert server.errors == 0
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=scaled(15, 40), deadline=None)
 @given(st.lists(instances, max_size=8, unique_by=lambda spec: (spec.service, spec.id)), services)
 def test_resolver_matches_a_prefiltered_registry(specs: list[Instance], service: Service) -> None:
     registry = Registry().put(*specs, service)

@@ -10,6 +10,7 @@ from discovery.dns.primary import transfer
 from discovery.dns.zone import service
 from discovery.model import Service
 from harness.fakes.dns_case import Registry, instance
+from harness.scale import scaled
 from tests.unit.dns.primary.test_transfer import TRANSFER_ORIGIN, make_zone, rows
 from tests.unit.dns.zone.test_catalog import QUESTIONS, TYPES, apply, summary
 
@@ -31,7 +32,7 @@ STEPS = st.one_of(
 
 
 @pytest.mark.parametrize("packed_max", [0, service.PACKED_INSTANCES_MAX])
-@settings(max_examples=60)
+@settings(max_examples=scaled(20, 60))
 @given(st.lists(STEPS, min_size=6, max_size=20))
 def test_queries_follow_overrides_and_transfers_follow_the_store(packed_max, steps):
     with pytest.MonkeyPatch.context() as patch:

@@ -26,6 +26,7 @@ from discovery.dns.zone.settings import Settings
 from discovery.dns.zone.tag_index import Criteria
 from discovery.model import Check, Checks, Instance, Port, Service
 from harness.fakes.dns_case import ZONE, Registry, content, instance, query_packet
+from harness.scale import scaled
 
 SETTINGS = Settings(consul_zone="consul", networks={"blue": ("10.1.0.0/16",)})
 ORIGIN = Origin(ZONE, SETTINGS)
@@ -105,7 +106,7 @@ def transferred(zone: JournaledZone) -> list[object]:
     return [(rrset.owner, rrset.rtype, rrset.ttl, rrset.data) for rrset in sets]
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", scaled([0, 3], range(4)))
 def test_packed_zone_answers_like_resident_zone_and_store(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The packed zone has a warm response cache, and a budget that holds either a few indexes or all of them."""
     monkeypatch.setattr(service, "PACKED_INSTANCES_MAX", 20)

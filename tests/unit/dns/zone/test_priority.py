@@ -15,6 +15,7 @@ from discovery.dns.server.responder import Responder
 from discovery.dns.zone.settings import Settings
 from discovery.model import Instance
 from harness.fakes.dns_case import Registry, instance, query_packet, responder
+from harness.scale import scaled
 
 WEB = "web.default.svc.cluster.local"
 PORT = f"_https._tcp.{WEB}"
@@ -53,7 +54,7 @@ def records(server: Responder, name: str, rtype: str, transport: str = "tcp") ->
 @pytest.mark.parametrize(("transport", "max_answers"), [("tcp", 100), ("udp", 100), ("udp", 3), ("udp", 500)])
 def test_every_answer_has_the_primary(name: str, rtype: str, primary: str, transport: str, max_answers: int) -> None:
     server = serving(150, max_answers)
-    for _ in range(12):
+    for _ in range(scaled(4, 12)):
         assert any(primary in record for record in records(server, name, rtype, transport))
 
 
@@ -70,7 +71,7 @@ def test_complete_address_answers_rotate_regardless_of_priority(transport: str) 
     assert len({records(server, WEB, "A", transport)[0] for _ in range(3)}) == 3
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", scaled([0, 3], range(5)))
 def test_answers_follow_random_changes_of_priority_and_shared_addresses(seed: int) -> None:
     rng, settings = random.Random(seed), Settings(max_answers=4)
     zone, server = Registry().zone(settings), responder(Registry(), settings)
