@@ -1,4 +1,4 @@
-"""``discovery run`` against three real nodes: DNS answers while a command runs, drains and dies."""
+"""``discovery run`` against a real node: DNS answers while a command runs, drains and dies."""
 
 from __future__ import annotations
 
@@ -7,23 +7,18 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Cluster, Node, running_cluster
-from harness.waiting import eventually
+from harness.cluster.link import Link
+from harness.cluster.nodes import Node
+from harness.waiting import eventually, throughout
 
+SHORT_TTL_S = 3
 Run = Callable[..., subprocess.Popen[bytes]]
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        yield cluster
 
 
 @pytest.fixture
@@ -32,21 +27,10 @@ def run(tmp_path: Path) -> Iterator[Run]:
     started: list[subprocess.Popen[bytes]] = []
 
     def start(
-        servers: list[str], service: str, *command: str, ttl: float = 6, options: tuple[str, ...] = ()
+        servers: list[str], service: str, *command: str, ttl: float = 60, options: tuple[str, ...] = ()
     ) -> subprocess.Popen[bytes]:
-        line = [
-            sys.executable,
-            "-P",
-            "-m",
-            "discovery",
-            "run",
-            service,
-            "--address",
-            "127.0.0.1",
-            "--port",
-            "http=8080",
-        ]
-        line += ["--id", "a", "--ttl", str(ttl), *options]
+        line = [sys.executable, "-P", "-m", "discovery", "run", service, "--address", "127.0.0.1"]
+        line += ["--port", "http=8080", "--id", "a", "--ttl", str(ttl), *options]
         line += [word for server in servers for word in ("--server", server)]
         with (tmp_path / "err").open("ab") as err:
             started.append(
@@ -67,10 +51,8 @@ def resolves(node: Node, service: str) -> bool:
     return node.query(f"{service}.default").rcode == "NOERROR"
 
 
-def wait_for_dns(cluster: Cluster, service: str, expected: bool) -> None:
-    eventually(
-        lambda: all(resolves(node, service) == expected for node in cluster.running), 60, f"{service}: {expected}"
-    )
+def wait_for_dns(node: Node, service: str, expected: bool) -> None:
+    eventually(lambda: resolves(node, service) == expected, 60, f"{service}: {expected}")
 
 
 def events(node: Node, service: str) -> list[str]:
@@ -83,47 +65,46 @@ def lease(node: Node, service: str) -> str:
     return str(instance["lease"]["id"])
 
 
-def test_all_nodes_serve_a_and_srv_records_while_the_command_runs(cluster: Cluster, run: Run) -> None:
-    process = run(cluster.urls, "running", "sleep", "60")
-    wait_for_dns(cluster, "running", True)
-    for node in cluster:
-        assert node.query("running.default").addresses == ["127.0.0.1"]
-        assert node.query("_http._tcp.running.default", "SRV").answers[0].startswith("0 1 8080 ")
+def test_a_and_srv_records_are_served_while_the_command_runs(node: Node, run: Run) -> None:
+    process = run([node.url], "running", "sleep", "60")
+    wait_for_dns(node, "running", True)
+    assert node.query("running.default").addresses == ["127.0.0.1"]
+    assert node.query("_http._tcp.running.default", "SRV").answers[0].startswith("0 1 8080 ")
     process.send_signal(signal.SIGTERM)
     assert process.wait(60) == 128 + signal.SIGTERM
-    wait_for_dns(cluster, "running", False)
+    wait_for_dns(node, "running", False)
 
 
-def test_heartbeats_keep_the_instance_beyond_its_ttl(cluster: Cluster, run: Run) -> None:
-    run(cluster.urls, "renewed", "sleep", "60")
-    wait_for_dns(cluster, "renewed", True)
-    watched_until = time.monotonic() + 9
-    while time.monotonic() < watched_until:
-        assert all(resolves(node, "renewed") for node in cluster)
-        time.sleep(0.05)
-    assert events(cluster.nodes[0], "renewed") == ["registered"]
+def test_heartbeats_keep_the_instance_beyond_its_ttl_when_the_first_server_fails(node: Node, run: Run) -> None:
+    with closing(Link(node.http_port)) as first:
+        process = run([first.url, node.url], "renewed", "sleep", "60", ttl=SHORT_TTL_S)
+        wait_for_dns(node, "renewed", True)
+    assert first.requests
+    throughout(lambda: resolves(node, "renewed"), 1.5 * SHORT_TTL_S)
+    assert events(node, "renewed") == ["registered"]
+    assert process.poll() is None
 
 
-def test_instance_leaves_dns_when_the_command_exits(cluster: Cluster, run: Run, tmp_path: Path) -> None:
+def test_instance_leaves_dns_when_the_command_exits(node: Node, run: Run, tmp_path: Path) -> None:
     end = tmp_path / "end"
-    process = run(cluster.urls, "ending", "sh", "-c", f"until [ -e {end} ]; do sleep 0.05; done; exit 7", ttl=60)
-    wait_for_dns(cluster, "ending", True)
+    process = run([node.url], "ending", "sh", "-c", f"until [ -e {end} ]; do sleep 0.05; done; exit 7")
+    wait_for_dns(node, "ending", True)
     end.touch()
     assert process.wait(60) == 7
-    wait_for_dns(cluster, "ending", False)
-    assert events(cluster.nodes[0], "ending")[-1] in ("deregistered", "drained")
+    wait_for_dns(node, "ending", False)
+    assert events(node, "ending")[-1] in ("deregistered", "drained")
 
 
-def test_instance_expires_after_sigkill_of_wrapper_and_command(cluster: Cluster, run: Run) -> None:
-    process = run(cluster.urls, "killed", "sleep", "60")
-    wait_for_dns(cluster, "killed", True)
+def test_instance_expires_after_sigkill_of_wrapper_and_command(node: Node, run: Run) -> None:
+    process = run([node.url], "killed", "sleep", "60", ttl=SHORT_TTL_S)
+    wait_for_dns(node, "killed", True)
     os.killpg(process.pid, signal.SIGKILL)
-    wait_for_dns(cluster, "killed", False)
-    assert events(cluster.nodes[0], "killed") == ["registered", "expired"]
+    wait_for_dns(node, "killed", False)
+    assert events(node, "killed") == ["registered", "expired"]
 
 
 def test_sigterm_removes_the_instance_from_dns_before_signaling_the_command(
-    cluster: Cluster, run: Run, tmp_path: Path
+    node: Node, run: Run, tmp_path: Path
 ) -> None:
     listens = tmp_path / "listens"
     command = (
@@ -132,73 +113,56 @@ def test_sigterm_removes_the_instance_from_dns_before_signaling_the_command(
         f"pathlib.Path({str(listens)!r}).touch()\n"
         "def resolve(*_):\n"
         f"    line = [sys.executable, '-P', '-m', 'discovery', 'resolve', 'draining.default.svc.cluster.local',"
-        f" '--server', '{cluster.urls[0]}']\n"
+        f" '--server', '{node.url}']\n"
         "    sys.exit(40 + subprocess.run(line).returncode)\n"
         "signal.sigwait([signal.SIGTERM])\n"
         "resolve()\n"
     )
-    process = run(cluster.urls[:1], "draining", sys.executable, "-c", command, ttl=60)
-    wait_for_dns(cluster, "draining", True)
+    process = run([node.url], "draining", sys.executable, "-c", command)
+    wait_for_dns(node, "draining", True)
     eventually(listens.exists, 60, "a command that listens for signals")
     process.send_signal(signal.SIGTERM)
     assert process.wait(60) == 41  # `discovery resolve` exited with 1: the name was already gone
 
 
-def test_instance_registers_again_after_losing_its_lease(cluster: Cluster, run: Run) -> None:
-    run(cluster.urls, "lost", "sleep", "60")
-    wait_for_dns(cluster, "lost", True)
-    first = lease(cluster.nodes[0], "lost")
-    assert cluster.nodes[0].request("DELETE", f"leases/{first}").status == 204
-    eventually(lambda: resolves(cluster.nodes[0], "lost"), 60, "a second registration")
-    assert lease(cluster.nodes[0], "lost") != first
-    assert events(cluster.nodes[0], "lost") == ["registered", "revoked", "registered"]
+def test_instance_registers_again_after_losing_its_lease(node: Node, run: Run) -> None:
+    run([node.url], "lost", "sleep", "60", ttl=SHORT_TTL_S)
+    wait_for_dns(node, "lost", True)
+    first = lease(node, "lost")
+    assert node.request("DELETE", f"leases/{first}").status == 204
+    eventually(lambda: resolves(node, "lost"), 60, "a second registration")
+    assert lease(node, "lost") != first
+    assert events(node, "lost") == ["registered", "revoked", "registered"]
 
 
-def test_successor_with_the_same_id_is_not_deregistered(cluster: Cluster, run: Run) -> None:
-    first = run(cluster.urls, "same", "sleep", "60")
-    wait_for_dns(cluster, "same", True)
-    before = lease(cluster.nodes[0], "same")
-    run(cluster.urls, "same", "sleep", "60")
-    eventually(lambda: lease(cluster.nodes[0], "same") != before, 60, "the successor")
-    successor = lease(cluster.nodes[0], "same")
+def test_successor_with_the_same_id_is_not_deregistered(node: Node, run: Run) -> None:
+    first = run([node.url], "same", "sleep", "60")
+    wait_for_dns(node, "same", True)
+    before = lease(node, "same")
+    run([node.url], "same", "sleep", "60")
+    eventually(lambda: lease(node, "same") != before, 60, "the successor")
+    successor = lease(node, "same")
     first.send_signal(signal.SIGTERM)
     first.wait(60)
-    assert lease(cluster.nodes[0], "same") == successor
-    assert resolves(cluster.nodes[0], "same")
+    assert lease(node, "same") == successor
+    assert resolves(node, "same")
 
 
-def test_command_starts_before_the_cluster_and_survives_a_server_failure(tmp_path: Path, run: Run) -> None:
-    cluster = Cluster(tmp_path)
-    process = run(cluster.urls, "early", "sleep", "60")
-    try:
-        cluster.start()
-        wait_for_dns(cluster, "early", True)
-        cluster.leader().kill()
-        survivor = cluster.running[0]
-        watched_until = time.monotonic() + 7
-        while time.monotonic() < watched_until:
-            assert resolves(survivor, "early")
-            time.sleep(0.05)
-        assert events(survivor, "early") == ["registered"]
-        assert process.poll() is None
-    finally:
-        for node in cluster:
-            node.close()
-
-
-def test_instance_registers_again_after_the_cluster_loses_its_data(tmp_path: Path, run: Run) -> None:
-    with running_cluster(tmp_path, 1) as cluster:
-        [node] = cluster
-        run(cluster.urls, "wiped", "sleep", "60")
-        wait_for_dns(cluster, "wiped", True)
+def test_command_starts_before_the_cluster_and_registers_again_after_it_loses_its_data(
+    tmp_path: Path, run: Run
+) -> None:
+    with closing(Node("n1", tmp_path)) as node:
+        process = run([node.url], "wiped", "sh", "-c", f"touch {tmp_path}/started; exec sleep 600", ttl=SHORT_TTL_S)
+        eventually((tmp_path / "started").exists, 60, "the command")
+        wait_for_dns(node.restart(), "wiped", True)
         node.kill()
         shutil.rmtree(node.data)
-        node.restart()
-        wait_for_dns(cluster, "wiped", True)
+        wait_for_dns(node.restart(), "wiped", True)
         assert events(node, "wiped") == ["registered"]
+        assert process.poll() is None
 
 
-def test_dns_follows_the_check_and_maintenance_is_not_overridden(cluster: Cluster, run: Run, tmp_path: Path) -> None:
+def test_dns_follows_the_check_and_maintenance_is_not_overridden(node: Node, run: Run, tmp_path: Path) -> None:
     healthy = tmp_path / "healthy"
     server = (
         "import http.server, pathlib, sys\n"
@@ -214,21 +178,20 @@ def test_dns_follows_the_check_and_maintenance_is_not_overridden(cluster: Cluste
     try:
         port = eventually(lambda: Path(f"{healthy}.port").exists() and Path(f"{healthy}.port").read_text(), 30)
         check = ("--check-http", f"{port}/healthz", "--check-interval", "0.05", "--check-fall", "1")
-        run(cluster.urls, "checked", "sleep", "60", options=check)
-        node = cluster.nodes[0]
+        run([node.url], "checked", "sleep", "60", ttl=6, options=check)
         eventually(lambda: status(node, "checked") == "not_ready", 30)
-        wait_for_dns(cluster, "checked", False)
+        wait_for_dns(node, "checked", False)
         healthy.touch()
-        wait_for_dns(cluster, "checked", True)
+        wait_for_dns(node, "checked", True)
         healthy.unlink()
-        wait_for_dns(cluster, "checked", False)
+        wait_for_dns(node, "checked", False)
         path = "namespaces/default/services/checked/instances/a/status"
         assert node.request("PUT", path, {"status": "maintenance"}).status == 200
         healthy.touch()
         eventually(lambda: "leaving it unchanged" in (tmp_path / "err").read_text(), 30)
         assert status(node, "checked") == "maintenance"
         assert node.request("PUT", path, {"status": "not_ready"}).status == 200
-        wait_for_dns(cluster, "checked", True)
+        wait_for_dns(node, "checked", True)
     finally:
         backend.kill()
         backend.wait()

@@ -9,21 +9,17 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.edges import Edge, running_edge
-from harness.cluster.nodes import Node, running_cluster
+from harness.cluster.nodes import Node, running_node
 from harness.waiting import eventually
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[Node]:
-    with running_cluster(tmp_path / "nodes", 1) as cluster:
-        assert cluster.nodes[0].register("db", "0", "10.0.0.1", ttl=None).status == 201
-        yield cluster.nodes[0]
-
-
-@pytest.fixture
-def edge(node: Node, tmp_path: Path) -> Iterator[Edge]:
-    with running_edge(tmp_path / "edges", [node.url]) as edge:
-        yield edge
+def site(tmp_path: Path) -> Iterator[tuple[Node, Edge]]:
+    """Run a node with one instance, and its edge."""
+    with running_node(tmp_path) as node:
+        assert node.register("db", "0", "10.0.0.1", ttl=None).status == 201
+        with running_edge(tmp_path, [node.url]) as edge:
+            yield node, edge
 
 
 def history(server: Node) -> str:
@@ -44,22 +40,18 @@ def assert_refused(edge: Edge, new_history: str) -> None:
     assert edge.query("db.default").answers == ("10.0.0.1",)
 
 
-def test_edge_keeps_its_state_until_the_new_cluster_is_restored(node: Node, edge: Edge) -> None:
-    backup = node.request("GET", "snapshot").body
-    replace_cluster(node)
-    assert_refused(edge, history(node))
-    assert node.request("PUT", "snapshot", backup).status == 200
-    eventually(lambda: history(edge) == history(node), what="the restored history")
-    assert edge.query("db.default").answers == ("10.0.0.1",)
-
-
-def test_edge_does_not_return_to_a_replaced_cluster(node: Node, edge: Edge, tmp_path: Path) -> None:
+def test_edge_follows_a_new_cluster_once_it_is_restored_and_does_not_return(
+    site: tuple[Node, Edge], tmp_path: Path
+) -> None:
+    node, edge = site
     backup = node.request("GET", "snapshot").body
 
     def restore() -> None:
         replace_cluster(node)
+        assert_refused(edge, history(node))
         assert node.request("PUT", "snapshot", backup).status == 200
         eventually(lambda: history(edge) == history(node), what="the restored history")
+        assert edge.query("db.default").answers == ("10.0.0.1",)
         node.kill()
 
     restore()
@@ -72,7 +64,8 @@ def test_edge_does_not_return_to_a_replaced_cluster(node: Node, edge: Edge, tmp_
     assert_refused(edge.restart(), history(node))
 
 
-def test_edge_follows_an_unrelated_cluster_only_if_the_operator_names_it(node: Node, edge: Edge) -> None:
+def test_edge_follows_an_unrelated_cluster_only_if_the_operator_names_it(site: tuple[Node, Edge]) -> None:
+    node, edge = site
     assert edge.terminate() == 0
     replace_cluster(node)
     for number in range(5):  # live clients take the new cluster past the edge's revision

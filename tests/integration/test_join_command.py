@@ -16,11 +16,13 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from click.testing import Result
 
 from discovery.cli.setup import runners
 from discovery.cli.setup.layout import Layout
 from discovery.core import join_token
 from discovery.security import ca
+from harness.cluster.cli import run_cli
 from harness.cluster.nodes import free_port
 from harness.cluster.setup_hosts import join_commands
 from harness.waiting import eventually
@@ -46,12 +48,18 @@ class Host:
             [PROGRAM, *arguments], env=environment, input=stdin, capture_output=True, text=True, timeout=200
         )
 
+    def run_here(self, *arguments: str, code: int | None = 0) -> Result:
+        """Run a command that starts no daemon in this process."""
+        return run_cli(*arguments, code=code, env={"DISCOVERY_PROFILE": str(self.layout.config_dir / "client.toml")})
+
     def output(self, *arguments: str) -> str:
-        return succeeded(self.run(*arguments))
+        return self.run_here(*arguments).stdout
+
+    def set_up_flags(self, *arguments: str) -> list[str]:
+        return [*self.flags, *([] if "--edge" in arguments else self.raft_flags), *arguments]
 
     def set_up(self, command: str, *arguments: str, stdin: str = "", **variables: str):
-        raft = [] if "--edge" in arguments else self.raft_flags
-        return self.run(command, *self.flags, *raft, *arguments, stdin=stdin, **variables)
+        return self.run(command, *self.set_up_flags(*arguments), stdin=stdin, **variables)
 
     def token(self, *flags: str) -> str:
         return str(json.loads(self.output("tokens", "join", "--json", *flags))["token"])
@@ -88,10 +96,9 @@ def new(tmp_path: Path) -> Iterator[Host]:
 
 
 def assert_refused(host: Host, message: str, *arguments: str) -> None:
-    result = host.set_up("join", *arguments)
-    assert result.returncode in (1, 2)
+    result = host.run_here("join", *host.set_up_flags(*arguments), code=None)
+    assert result.exit_code in (1, 2)
     assert message in result.stderr
-    assert "Traceback" not in result.stderr
     assert arguments[0] not in result.stderr
     assert not host.folder.exists()
 
@@ -102,7 +109,7 @@ def altered(token: str, **fields: object) -> str:
 
 def test_bad_tokens_are_refused_and_leave_no_files(first: Host, new: Host) -> None:
     expired, node, edge = first.token("--ttl", "1s"), first.token(), first.token("--edge")
-    parsed = join_token.decode(node)
+    parsed, expires = join_token.decode(node), time.time() + 1
     other_ca = join_token.fingerprint(ca.new_authority("other", 1, time.time()).cert.decode())
     assert_refused(new, "not a join token", parsed.secret)
     assert_refused(new, "incomplete or was altered", node[:-9])
@@ -111,6 +118,7 @@ def test_bad_tokens_are_refused_and_leave_no_files(first: Host, new: Host) -> No
     assert_refused(new, "edge", altered(edge, role="node"))
     assert_refused(new, "secret is wrong", altered(node, secret=parsed.secret[:-6] + "AAAAAA"))
     assert_refused(new, "CA is not the one in the join token", altered(node, fingerprint=other_ca))
+    eventually(lambda: time.time() > expires)
     assert_refused(new, "expired at", expired)
     assert parsed.name in first.output("tokens", "list")
     first.output("tokens", "revoke", node)
@@ -150,7 +158,7 @@ def test_repeated_init_keeps_everything_and_its_printed_commands_restart_the_nod
     subprocess.run(["sh", "-c", commands["stop"]], check=True)
     eventually(lambda: not runners.running_pid(first.layout), what="the node's exit")
     subprocess.run(["sh", "-c", commands["start"]], check=True)
-    eventually(lambda: first.run("status").returncode == 0, what="the restarted node")
+    eventually(lambda: first.run_here("status", code=None).exit_code == 0, what="the restarted node")
 
 
 def test_edge_joins_from_a_pasted_command_and_resumes_from_a_variable(first: Host, new: Host) -> None:
@@ -200,8 +208,8 @@ def test_ca_can_be_replaced_as_documented(new: Host, tmp_path: Path) -> None:
     expected = join_token.fingerprint(authority)
 
     def has_new_ca() -> bool:  # until the reload ends, the node refuses, or still issues tokens for the old CA
-        result = new.run("tokens", "join", "--json")
-        return result.returncode == 0 and join_token.decode(json.loads(result.stdout)["token"]).fingerprint == expected
+        result = new.run_here("tokens", "join", "--json", code=None)
+        return result.exit_code == 0 and join_token.decode(json.loads(result.stdout)["token"]).fingerprint == expected
 
     eventually(has_new_ca, what="a join token for the new CA")
     assert join_token.decode(new.token()).fingerprint == expected

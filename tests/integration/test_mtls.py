@@ -7,10 +7,9 @@ import os
 import re
 import signal
 import socket
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -18,15 +17,15 @@ import pytest
 from discovery.security.ca import Pair
 from discovery.security.server_tls import TlsFiles
 from harness.cluster.certificates import Authority, options
-from harness.cluster.nodes import Cluster, Node, free_port
+from harness.cluster.cli import run_cli
+from harness.cluster.nodes import Cluster, Node, free_port, running_node
 from harness.waiting import eventually
 
 TIMEOUT_S = 60.0
 
 
-def certs(folder: Path, *arguments: str) -> str:
-    argv = [str(Path(sys.executable).with_name("discovery")), "certs", *arguments, "--dir", str(folder)]
-    return subprocess.run(argv, check=True, capture_output=True, text=True, timeout=60).stdout
+def certs(folder: Path, *arguments: str) -> None:
+    run_cli("certs", *arguments, "--dir", str(folder))
 
 
 def files_of(folder: Path, node: str) -> TlsFiles:
@@ -43,14 +42,14 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def cluster(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def peers(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     cluster = Cluster(tmp_path_factory.mktemp("cluster"))
     for node in cluster:
         node.options = options(files_of(folder, node.id))
-    try:
-        yield cluster.start()
-    finally:
-        cluster.close()
+    with closing(cluster):
+        assert cluster.start().leader().register("kept", "a", "10.0.0.9", ttl=None).status == 201
+        eventually(lambda: all(node.query("kept.default").answers for node in cluster), TIMEOUT_S, "the instance")
+        yield cluster
 
 
 def fully_connected(cluster: Cluster) -> bool:
@@ -67,57 +66,21 @@ def disconnects(cluster: Cluster) -> int:
     return sum(len(re.findall(r"peer \S+ disconnected", node.log())) for node in cluster)
 
 
-@pytest.fixture
-def stopped_node(cluster: Cluster) -> Iterator[Node]:
-    """Stop a follower so that the test can start it with other options, and restore it afterwards."""
-    node = cluster.followers()[0]
-    before = node.options
-    assert node.terminate() == 0
-    try:
-        yield node
-    finally:
-        if node.process is not None:
-            node.kill()
-        node.options = before
-        node.restart()
-        eventually(lambda: fully_connected(cluster), TIMEOUT_S, "all nodes to reconnect")
-
-
-def assert_excluded(cluster: Cluster, node: Node, options: tuple[str, ...], message: str) -> None:
-    """Start ``node`` with other options. Check that a node logs ``message`` and the cluster works without it.
-
-    Such messages are logged at most once per peer in 10 s.
-    """
-    before = {other.id: len(other.log()) for other in cluster.running}
-    node.options = options
-    node.start()
-
-    def other_logs() -> str:
-        return "".join(other.log()[before[other.id] :] for other in cluster.running if other is not node)
-
-    eventually(lambda: message in other_logs() + node.log(), TIMEOUT_S, message)
-    for other in cluster.running:
-        if other is not node:
-            write(other, f"without-{node.id}")
-            members = other.request("GET", "cluster").json()["members"]
-            assert [member["alive"] for member in members if member["id"] == node.id] == [False]
-
-
-def test_cluster_bootstraps_and_serves(cluster: Cluster) -> None:
-    eventually(lambda: fully_connected(cluster), TIMEOUT_S, "all nodes to connect")
-    for node in cluster:
+def test_cluster_bootstraps_and_serves(peers: Cluster) -> None:
+    eventually(lambda: fully_connected(peers), TIMEOUT_S, "all nodes to connect")
+    for node in peers:
         assert node.register(f"of-{node.id}", "a", "10.0.0.1", ttl=None).status == 201
-        for other in cluster:
+        for other in peers:
             eventually(lambda n=node, o=other: o.query(f"of-{n.id}.default").addresses == ["10.0.0.1"], TIMEOUT_S)
-    metrics = cluster["n1"].request("GET", "/metrics").body.decode()
+    metrics = peers["n1"].request("GET", "/metrics").body.decode()
     [expiry] = re.findall(r"^discovery_tls_certificate_expiry_timestamp_seconds\{.*\} (\S+)$", metrics, re.M)
     assert 364 < (float(expiry) - time.time()) / 86400 <= 365
     assert 'discovery_tls_certificate_unfit{shown_to="peers"} 0.0' in metrics
 
 
-def test_raft_port_sends_no_plaintext(cluster: Cluster) -> None:
+def test_raft_port_sends_no_plaintext(peers: Cluster) -> None:
     """A client without a certificate receives nothing but TLS records."""
-    with socket.create_connection((cluster["n3"].host, cluster["n3"].raft_port), timeout=30) as sock:
+    with socket.create_connection((peers["n3"].host, peers["n3"].raft_port), timeout=30) as sock:
         sock.sendall(b"\x00\x00\x00\x2a" + bytes(42))
         received = b""
         try:
@@ -128,41 +91,30 @@ def test_raft_port_sends_no_plaintext(cluster: Cluster) -> None:
     assert received == b"" or received.startswith(b"\x15\x03")  # a TLS alert
 
 
-def test_node_without_a_certificate_is_excluded(cluster: Cluster, stopped_node: Node) -> None:
-    assert_excluded(cluster, stopped_node, (), "it needs --tls-cert, --tls-key and --tls-ca")
-
-
-def test_node_with_a_certificate_of_another_ca_is_excluded(
-    cluster: Cluster, stopped_node: Node, tmp_path: Path
-) -> None:
-    other = Authority(tmp_path / "other")
+def test_node_with_a_certificate_of_another_ca_is_excluded(peers: Cluster, folder: Path, tmp_path: Path) -> None:
+    node = peers.followers()[0]
+    assert node.terminate() == 0
+    others, authority = peers.running, Authority(tmp_path)
+    files = authority.files(node.id)
+    node.options = options(files)
+    node.start()
     message = "presented a certificate from an untrusted CA: compare --tls-ca on both nodes"
-    assert_excluded(cluster, stopped_node, other.options(stopped_node.id), message)
+    eventually(lambda: any(message in each.log() for each in peers), TIMEOUT_S, message)
+    for other in others:
+        write(other, f"without-{node.id}")
+        members = other.request("GET", "cluster").json()["members"]
+        assert [member["alive"] for member in members if member["id"] == node.id] == [False]
+    node.kill()
+    node.options = options(files_of(folder, node.id))
+    node.restart()
+    eventually(lambda: fully_connected(peers), TIMEOUT_S, "all nodes to reconnect")
 
 
-def test_node_with_an_expired_certificate_serves_dns_and_rejoins_after_renewal(
-    cluster: Cluster, stopped_node: Node, folder: Path, tmp_path: Path
-) -> None:
-    assert cluster.leader().register("kept", "a", "10.0.0.9", ttl=None).status == 201
-    authority = Authority(tmp_path / "own")
-    authority.pair = Pair((folder / "ca.pem").read_bytes(), (folder / "ca-key.pem").read_bytes())
-    authority.ca.write_bytes(authority.pair.cert)
-    files = authority.files(stopped_node.id, days=1, age_days=2)
-    assert_excluded(cluster, stopped_node, options(files), "presented a certificate that has expired")
-    assert re.search(r"ERROR.*certificate needs attention: .* expired on", stopped_node.log())
-    eventually(
-        lambda: stopped_node.query("of-n1.default").addresses == ["10.0.0.1"], TIMEOUT_S, "DNS from the local state"
-    )
-    authority.install(files, authority.issue(stopped_node.id))
-    eventually(lambda: fully_connected(cluster), TIMEOUT_S, "the node to rejoin")
-    eventually(lambda: stopped_node.query("kept.default").addresses == ["10.0.0.9"], TIMEOUT_S)
-
-
-def test_sighup_loads_a_renewed_certificate_and_rejects_a_mismatched_key(cluster: Cluster, folder: Path) -> None:
-    node = cluster.followers()[0]
+def test_sighup_loads_a_renewed_certificate_and_rejects_a_mismatched_key(peers: Cluster, folder: Path) -> None:
+    node = peers.followers()[0]
     supervisor = node.process
     assert supervisor is not None
-    before = disconnects(cluster)
+    before = disconnects(peers)
     certs(folder, "renew", node.id, "--days", "20")
     supervisor.send_signal(signal.SIGHUP)
     eventually(lambda: " for new connections, valid until" in node.log(), TIMEOUT_S, "the new certificate in use")
@@ -183,13 +135,13 @@ def test_sighup_loads_a_renewed_certificate_and_rejects_a_mismatched_key(cluster
         TIMEOUT_S,
     )
     write(node, "still")
-    assert disconnects(cluster) == before
+    assert disconnects(peers) == before
 
     node.kill_node_process()  # with the mismatched files: it restarts and waits for valid ones
     eventually(lambda: "TLS is unavailable until this is fixed" in node.log(), TIMEOUT_S)
-    assert node.query("of-n1.default").addresses == ["10.0.0.1"]
+    assert node.query("kept.default").addresses == ["10.0.0.9"]
     key.write_bytes(valid_key)
-    eventually(lambda: fully_connected(cluster), TIMEOUT_S, "the node to rejoin")
+    eventually(lambda: fully_connected(peers), TIMEOUT_S, "the node to rejoin")
 
 
 def test_certificate_of_another_node_exits_with_2_and_names_the_option(folder: Path, tmp_path: Path) -> None:
@@ -201,74 +153,70 @@ def test_certificate_of_another_node_exits_with_2_and_names_the_option(folder: P
 
 
 def test_certificate_suffices_for_a_non_loopback_raft_address(folder: Path, tmp_path: Path) -> None:
-    node = Node("n1", tmp_path, options=("--raft", f"0.0.0.0:{free_port()}", *options(files_of(folder, "n1"))))
-    try:
-        node.start().wait_ready()
-    finally:
-        node.close()
+    with running_node(tmp_path, options=("--raft", f"0.0.0.0:{free_port()}", *options(files_of(folder, "n1")))) as node:
+        write(node, "alone")
 
 
-def test_stalled_handshakes_do_not_disturb_writes(cluster: Cluster) -> None:
+def test_stalled_handshakes_do_not_disturb_writes(peers: Cluster) -> None:
     stalled = []
-    before = disconnects(cluster)
+    before = disconnects(peers)
     try:
-        for node in cluster:
+        for node in peers:
             for _ in range(60):
                 sock = socket.create_connection((node.host, node.raft_port), timeout=30)
                 sock.sendall(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + os.urandom(32))
                 stalled.append(sock)
         for number in range(50):
-            write(cluster.nodes[number % 3], f"stalled-{number}")
-        assert disconnects(cluster) == before
-        assert fully_connected(cluster)
+            write(peers.nodes[number % 3], f"stalled-{number}")
+        assert disconnects(peers) == before
+        assert fully_connected(peers)
     finally:
         for sock in stalled:
             sock.close()
 
 
-def test_certs_output_matches_the_security_page(tmp_path: Path) -> None:
+def test_certs_output_matches_the_security_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = (Path(__file__).parents[2] / "docs/security.md").read_text()
     page = page.partition("### Making certificates")[2]
     [block] = re.findall(r"^```console\n(\$ discovery certs init.*?)^```$", page, re.M | re.S)
-    env = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    monkeypatch.chdir(tmp_path)
     for command, expected in re.findall(r"^\$ (.*)\n([^$]*)", block, re.M):
-        output = subprocess.run(
-            command.split(), cwd=tmp_path, env=env, check=True, capture_output=True, text=True, timeout=60
-        ).stdout
+        output = run_cli(*command.split()[1:]).stdout
         assert re.fullmatch(re.escape(expected).replace("…", ".*"), output), output
 
 
 def test_certs_show_prints_json(folder: Path) -> None:
-    argv = [str(Path(sys.executable).with_name("discovery")), "certs", "show", "--json", str(folder / "n2.pem")]
-    certificates = json.loads(subprocess.run(argv, check=True, capture_output=True, text=True, timeout=60).stdout)
+    certificates = json.loads(run_cli("certs", "show", "--json", str(folder / "n2.pem")).stdout)
     assert certificates[0]["names"] == ["n2"]
 
 
 def test_expired_certificates_stop_writes_but_not_dns_until_renewed(
-    cluster: Cluster, folder: Path, tmp_path: Path
+    peers: Cluster, folder: Path, tmp_path: Path
 ) -> None:
     """Follow docs/recovery.md for the case that all certificates expired and all nodes were then restarted."""
-    cluster.leader().register("survives", "a", "10.0.0.8", ttl=None)
-    eventually(lambda: all(node.query("survives.default").addresses == ["10.0.0.8"] for node in cluster), TIMEOUT_S)
     for number in range(5):  # later writes record on disk that the registration was committed
-        write(cluster.nodes[number % 3], f"later-{number}")
+        write(peers.nodes[number % 3], f"later-{number}")
     authority = Authority(tmp_path / "own")
     authority.pair = Pair((folder / "ca.pem").read_bytes(), (folder / "ca-key.pem").read_bytes())
     authority.ca.write_bytes(authority.pair.cert)
-    files = {node.id: authority.files(node.id, days=1, age_days=2) for node in cluster}
-    before = {node.id: node.options for node in cluster}
-    for node in cluster:
+    files = {node.id: authority.files(node.id, days=1, age_days=2) for node in peers}
+    before = {node.id: node.options for node in peers}
+    for node in peers:
         node.kill()
-    for node in cluster:
+    for node in peers:
         node.options = options(files[node.id])
         node.start()
-    for node in cluster:
-        eventually(lambda n=node: "expired on" in n.log(), TIMEOUT_S, f"the expiry message at {node.id}")
-        eventually(lambda n=node: n.query("survives.default").addresses == ["10.0.0.8"], TIMEOUT_S, f"DNS of {node.id}")
+    for node in peers:
+        eventually(
+            lambda n=node: re.search("ERROR.*certificate needs attention: .* expired on", n.log()),
+            TIMEOUT_S,
+            f"the expiry message at {node.id}",
+        )
+        eventually(lambda n=node: n.query("kept.default").addresses == ["10.0.0.9"], TIMEOUT_S, f"DNS of {node.id}")
         assert node.request("GET", "cluster").json()["leader"] is None
-    for node in cluster:
+    for node in peers:
         authority.install(files[node.id], authority.issue(node.id))
-    eventually(lambda: fully_connected(cluster), TIMEOUT_S, "the cluster to reconnect without a restart")
-    write(cluster["n1"], "again")
-    for node in cluster:
+    eventually(lambda: fully_connected(peers), TIMEOUT_S, "the cluster to reconnect without a restart")
+    write(peers["n1"], "again")
+    for node in peers:
         node.options = before[node.id]

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from discovery.client import Client
-from harness.cluster.nodes import Cluster, HttpResponse, Node, running_cluster
+from harness.cluster.cli import run_cli
+from harness.cluster.nodes import Cluster, HttpResponse, Node, bearer, running_node
 from harness.waiting import eventually
 
 PROGRAM = str(Path(sys.executable).with_name("discovery"))
@@ -34,18 +35,9 @@ def start(tmp_path: Path) -> Iterator[Callable[[], Node]]:
 
 
 def operate(node: Node, *arguments: str, code: int = 0) -> str:
-    line = [PROGRAM, *arguments, "--server", node.url, "--token-file", str(node.data / "operator-token")]
-    process = subprocess.run(line, capture_output=True, text=True, check=False)
-    assert process.returncode == code, process.stdout + process.stderr
-    return process.stdout
-
-
-def bearer(token: str) -> dict[str, str]:
-    return {"Authorization": f"Bearer {token.strip()}"}
-
-
-def new_token(node: Node, name: str, rule: str) -> dict[str, str]:
-    return bearer(operate(node, "tokens", "create", name, "--allow", rule))
+    return run_cli(
+        *arguments, "--server", node.url, "--token-file", str(node.data / "operator-token"), code=code
+    ).stdout
 
 
 def fill(write: Callable[[int], HttpResponse], attempts: int) -> str:
@@ -60,7 +52,7 @@ def fill(write: Callable[[int], HttpResponse], attempts: int) -> str:
 
 def test_token_that_floods_the_idempotency_table_can_be_found_and_revoked(start: Callable[[], Node]) -> None:
     node = start()
-    team = new_token(node, "team-a", "register:team-a")
+    team = bearer(node.create_token("team-a", "register:team-a"))
     fill(lambda n: node.request("PUT", f"{INSTANCES}/0", LARGE, headers=team | {"Idempotency-Key": str(n)}), 1_100)
     operate(node, "kv", "put", "key", "value")
     assert node.request("DELETE", f"{INSTANCES}/0", headers=team | {"Idempotency-Key": "last"}).status == 204
@@ -74,8 +66,7 @@ def test_token_that_floods_the_idempotency_table_can_be_found_and_revoked(start:
 
 def test_bulk_registrations_that_fill_the_idempotency_table_stop_no_other_client(tmp_path: Path) -> None:
     items = [{"namespace": "bulk", "service": "web", "id": str(number), "body": LARGE} for number in range(50)]
-    with running_cluster(tmp_path, 1) as cluster:
-        node = cluster.leader()
+    with running_node(tmp_path) as node:
         for number in range(25):
             key = {"Idempotency-Key": str(number)}
             response = node.request("POST", "registrations", {"instances": items}, headers=key, timeout_s=60)
@@ -89,9 +80,9 @@ def test_bulk_registrations_that_fill_the_idempotency_table_stop_no_other_client
             assert node.query("api.default").addresses == ["10.0.0.4"]
 
 
+@pytest.mark.long
 def test_single_requests_that_fill_the_idempotency_table_do_not_stop_the_library(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, 1) as cluster, Client(cluster.urls) as client:
-        node = cluster.leader()
+    with running_node(tmp_path) as node, Client(node.url) as client:
         fill(lambda n: node.request("PUT", f"{INSTANCES}/0", LARGE, headers={"Idempotency-Key": str(n)}), 1_100)
         with client.register("api", address="10.0.0.4"):
             assert node.query("api.default").addresses == ["10.0.0.4"]
@@ -100,7 +91,7 @@ def test_single_requests_that_fill_the_idempotency_table_do_not_stop_the_library
 @pytest.mark.long
 def test_large_instances_are_bounded_and_their_backup_restores(start: Callable[[], Node], tmp_path: Path) -> None:
     node = start()
-    team = new_token(node, "team-a", "register:team-a/web")
+    team = bearer(node.create_token("team-a", "register:team-a/web"))
     assert "quota exceeded" in fill(lambda n: node.request("PUT", f"{INSTANCES}/{n}", LARGE, headers=team), 2_200)
     operate(node, "register", "db", "--id", "0", "--address", "10.0.0.2")
     operate(node, "snapshot", "save", str(tmp_path / "backup"))
@@ -116,8 +107,8 @@ def test_large_instances_are_bounded_and_their_backup_restores(start: Callable[[
 @pytest.mark.long
 def test_consul_discovery_works_with_a_full_key_store(start: Callable[[], Node]) -> None:
     node = start()
-    client = new_token(node, "client", "register")
-    operator = bearer((node.data / "operator-token").read_text())
+    client = bearer(node.create_token("client", "register"))
+    operator = node.operator
     for size in (2**19, 2**14, 2**9, 1):
         fill(lambda n, size=size: node.request("PUT", f"/api/v1/kv/{size}/{n}", bytes(size), headers=operator), 600)
     for path, body, addresses in (

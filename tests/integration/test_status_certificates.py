@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import time
-from contextlib import closing
 from pathlib import Path
 
+from click.testing import Result
+
 from discovery.security import ca
-from harness.cluster.nodes import Cluster
+from harness.cluster.cli import run_cli
+from harness.cluster.nodes import running_node
 from harness.waiting import eventually
 
-PROGRAM = str(Path(sys.executable).with_name("discovery"))
 DAY_S = 86_400
 
 
@@ -27,10 +26,10 @@ def test_status_fails_before_and_after_a_certificate_expires(tmp_path: Path) -> 
         cert.write_bytes(pair.cert)
         key.write_bytes(pair.key)
 
-    def status(text: str) -> subprocess.CompletedProcess[str] | None:
-        line = [PROGRAM, "status", "--server", node.url.replace("http:", "https:"), "--ca-file", str(ca_file)]
-        result = subprocess.run(line, capture_output=True, text=True, check=False)
-        return result if text in result.stdout + result.stderr else None
+    def status(text: str) -> Result | None:
+        url = node.url.replace("http:", "https:")
+        result = run_cli("status", "--server", url, "--ca-file", str(ca_file), code=None)
+        return result if text in result.output else None
 
     install(7)
     options = [
@@ -40,14 +39,13 @@ def test_status_fails_before_and_after_a_certificate_expires(tmp_path: Path) -> 
         f"--http-cert={cert}",
         f"--http-key={key}",
     ]
-    with closing(Cluster(tmp_path, 1, options=options)) as cluster:
-        node = cluster["n1"].start()
+    with running_node(tmp_path, options=options) as node:
         result = eventually(lambda: status("a certificate"), 60, "a report of the certificate")
-        assert (result.returncode, result.stdout.count("a certificate")) == (1, 1), result.stdout
+        assert (result.exit_code, result.stdout.count("a certificate")) == (1, 1), result.stdout
         assert "n1 has a certificate that expires in 6 days (HTTPS and Raft)" in result.stdout
         install(-1)
         node.kill()
         node.start()
         result = eventually(lambda: status("certificate has expired"), 60, "a failed handshake")
-        assert result.returncode == 1
+        assert result.exit_code == 1
         assert "discovery certs renew" in result.stderr
