@@ -157,3 +157,10 @@ def test_token_file_is_reread_and_the_last_valid_token_is_kept(server, tmp_path:
 def test_token_is_sent_as_bearer(make_client, server) -> None:
     make_client(server.url, token="secret").get("/x")
     assert server.requests[0].headers["Authorization"] == "Bearer secret"
+
+
+def test_server_that_did_not_reset_the_connection_is_not_probed_for_https(make_client, monkeypatch) -> None:
+    """The probe would add a second connection timeout to every failover."""
+    monkeypatch.setattr("discovery.security.client_tls.speaks_tls", lambda *_: True)
+    with pytest.raises(Unreachable, match=r"Connection refused$"):
+        make_client(closed_port()).get("/x")

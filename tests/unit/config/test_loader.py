@@ -390,3 +390,8 @@ def test_split_address_and_join_address(text: str, parts: tuple[str, int] | None
     assert validation.split_address(text) == parts
     if parts:
         assert validation.join_address(*parts) == text
+
+
+@pytest.mark.parametrize("blank", ["", " ", "\n"])
+def test_blank_variable_counts_as_unset(tmp_path: Path, blank: str) -> None:
+    assert load(write_config(tmp_path, "[dns]\nttl = 2\n"), {"DISCOVERY_DNS_TTL": blank}).dns.ttl == 2

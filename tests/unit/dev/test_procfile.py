@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -142,3 +143,12 @@ def test_port_in_use_is_named_before_anything_starts() -> None:
         result = CliRunner().invoke(dev, ["--port-offset", str(port - cluster.DNS_PORT)])
     assert result.exit_code == 1
     assert re.search(rf"ports are in use: .*{port}.*--port-offset", result.stderr)
+
+
+def test_greeting_waits_until_every_node_resolves_the_sample(monkeypatch: pytest.MonkeyPatch) -> None:
+    commands = procfile.parse((ROOT / "Procfile").read_text())
+    for silent, is_greeted in (("127.0.0.1:8602", False), ("", True)):
+        monkeypatch.setattr(greeting, "resolves", lambda server, name, silent=silent: server != silent)
+        runner = Mock(running=lambda: False)
+        greeting.greet(runner, commands, "")
+        assert runner.print_line.called is is_greeted

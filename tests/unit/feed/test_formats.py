@@ -125,3 +125,10 @@ async def test_view_of_an_incomplete_state_is_replaced_at_the_same_revision(tmp_
     assert await received_policy() == Policy(use_weight=True)
     writer.close()
     await hub.stop()
+
+
+def test_full_view_is_split_into_frames_that_fit(monkeypatch: pytest.MonkeyPatch) -> None:
+    records = [instance_record(instance("web", f"i{number}", "10.0.0.1")) for number in range(11)]
+    monkeypatch.setattr("discovery.limits.FEED_FRAME_BYTES_MAX", len(frames.encode(frames.Items(tuple(records[:2])))))
+    _, *items, _ = frames.full_view(frames.Begin("h", 1, 1, frames.FORMAT), records, [])
+    assert [record for frame in items for record in frames.decode_from_node(frame[4:]).instances] == records

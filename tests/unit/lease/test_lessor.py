@@ -372,3 +372,11 @@ def test_lease_clock_never_decreases_or_runs_ahead(steps):
         now = clock.now(monotonic)
         assert -EPSILON_S <= now - last <= max(step, 0) + EPSILON_S
         last = now
+
+
+def test_removed_lease_is_no_longer_braked():
+    clocks = lessor(Lease(1, 1_000))
+    clocks.hold(ids(clocks.due(60.0)))
+    assert (clocks.park(1, 60.0), clocks.braked) == (True, {1})
+    clocks.forget(1)
+    assert not clocks.braked

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from discovery.errors import ConfigError
 from discovery.node.control import Control
 
 Pair = tuple[socket.socket, Control]
@@ -59,3 +60,14 @@ def test_fatal_can_be_sent_without_an_event_loop(pair: Pair) -> None:
     supervisor, control = pair
     control.fatal(2, "another node's directory")
     assert received(supervisor) == [{"fatal": {"exit": 2, "text": "another node's directory"}}]
+
+
+async def test_each_reload_waits_for_its_own_result(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    supervisor, control = pair
+    results = [b'{"workers": [], "reload": {}}\n', b'{"workers": [], "reload": {}, "reload_error": "bad TTL"}\n']
+    monkeypatch.setattr("os.kill", lambda pid, number: supervisor.sendall(results.pop(0)))
+    control.listen(lambda workers: None)
+    await control.request_reload()
+    with pytest.raises(ConfigError, match="bad TTL"):
+        await control.request_reload()
+    control.close()

@@ -121,7 +121,8 @@ def test_validity_period_is_checked_separately(authority: Authority) -> None:
     old = server_tls.load(authority.files("n1", days=1, age_days=3), "n1")
     assert "expired on" in old.validity_warning(now)
     early = server_tls.load(authority.files("n1", age_days=-2), "n1")
-    assert "is not valid before" in early.validity_warning(now)
+    assert "is not valid before" in early.validity_warning(early.not_before - 1)
+    assert "is not valid before" not in early.validity_warning(early.not_before)
     good = server_tls.load(authority.files("n1", days=90), "n1")
     assert good.validity_warning(now) == ""
     assert "in 29 days" in good.validity_warning(now + 60.5 * DAY_S)

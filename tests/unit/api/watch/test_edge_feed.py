@@ -326,3 +326,13 @@ async def test_edge_serves_reads_and_forwards_writes(registry, client) -> None:
             assert registry.store.key("b").value == b"3"
             async with following(own) as second:  # an edge of an edge
                 await until(lambda: second.knows("a"))
+
+
+@pytest.mark.parametrize(("anonymous", "is_required"), [("none", True), ("read", False)])
+async def test_edge_with_a_token_learns_whether_reads_need_one(registry, tmp_path, anonymous, is_required) -> None:
+    text, token = tokens.generate("edges", ("read",))
+    await registry.write(PutToken(token))
+    (file := tmp_path / "token").write_text(text)
+    async with serving(registry, anonymous) as client, following(client, token_file=str(file)) as edge:
+        await until(lambda: edge.follower.following)
+        assert edge.replica.token_required is is_required

@@ -39,8 +39,9 @@ def test_profile_token_is_not_sent_to_another_server(second_server, profile_file
     assert "is not in the profile" in result.stderr
 
 
-def test_invalid_token_variable_is_rejected_without_printing_it(server) -> None:
-    result = run("--server", server.url, DISCOVERY_TOKEN="secret\nline")
+@pytest.mark.parametrize("token", ["secret\nline", "Bearer secret", "secret\u201d"])
+def test_invalid_token_variable_is_rejected_without_printing_it(server, token) -> None:
+    result = run("--server", server.url, DISCOVERY_TOKEN=token)
     assert (result.exit_code, server.requests) == (2, [])
     assert "DISCOVERY_TOKEN" in result.stderr
     assert "secret" not in result.stderr

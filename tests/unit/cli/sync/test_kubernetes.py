@@ -90,3 +90,12 @@ def test_listener_serves_liveness_readiness_and_metrics(invoke: Invoke, monkeypa
             assert client.get("/healthz").status == 503
 
     assert invoke("--listen", address, "-n", "shop", run=probe).exit_code == 0
+
+
+def test_interrupted_single_run_does_not_report_success(invoke: Invoke, monkeypatch: pytest.MonkeyPatch) -> None:
+    handlers: list[Callable[[], None]] = []
+    monkeypatch.setattr(runner.signal, "signal", lambda number, handler: handlers.append(handler))
+    monkeypatch.setattr(Reconciler, "problems", lambda self: [])
+    monkeypatch.setattr(Reconciler, "leave", lambda self: 60.0)
+    result = invoke("--once", run=lambda reconciler: handlers[0]())
+    assert (result.exit_code, "interrupted by a signal" in result.stderr) == (1, True)

@@ -190,6 +190,10 @@ def test_static_addresses_override_an_alias_and_other_types_add_to_it() -> None:
     server.change(aliased("web", "corp.internal", "mail.corp.internal", "www.corp.internal"))
     assert server.ask("corp.internal") == server.ask("www.corp.internal") == ("NOERROR", ["10.0.0.1"])
     assert server.ask("corp.internal", "MX") == ("NOERROR", ["10 mail.corp.internal."])
+    assert [server.resolver.query("corp.internal", type)["source"]["kind"] for type in ("A", "MX")] == [
+        "alias",
+        "static",
+    ]
     assert server.ask("mail.corp.internal") == ("NOERROR", ["10.0.0.25"])
     assert server.ask("mail.corp.internal", "AAAA") == EMPTY
     assert server.resolver.query("mail.corp.internal", "A")["source"] == {

@@ -622,3 +622,22 @@ def test_sole_voter_stops_leading_when_it_is_fenced_off():
     net["a"].engine.removal_reported(2**63 - 1)
     net.run(3)
     assert net.leaders() == []
+
+
+def test_learner_is_promoted_after_a_slow_round_and_a_quick_one():
+    net = led_by_a()
+    net.isolate("d")
+    net.stopped.add("d")
+    net.change("a", D)
+    net.isolate("a", "b", "c")  # the entry that binds d commits only after d has stopped again
+    net.stopped.discard("d")
+    net.join("a", "d")
+    net.run(0.1)
+    net.stopped.add("d")
+    net.propose("a", b"missed")
+    net.join("a", "b", "c")
+    net.run(0.8)
+    assert voters(net, "a") == "abc"
+    net.stopped.discard("d")
+    net.run(0.5)
+    assert voters(net, "a") == "abcd"

@@ -114,3 +114,10 @@ def test_translation_never_allows_more_than_consul(resource: str, alphabet: str)
             assert level <= consul_level(grants, name), (grants, name)
             allowed += level
     assert allowed > 100
+
+
+def test_token_has_its_own_rules_and_those_of_its_roles() -> None:
+    token = {"SecretID": "s" * 36, "ServiceIdentities": [{"ServiceName": "web"}], "Roles": [{"ID": "r"}]}
+    bodies = {"/v1/acl/token/1": token, "/v1/acl/role/r": {"ServiceIdentities": [{"ServiceName": "api"}]}}
+    consul = Mock(get=lambda path: Response(200, json.dumps(bodies[path]).encode(), 1, False))
+    assert {"register:default/api", "register:default/web"} <= set(TokenReader(consul).read("1").translation.rules)
