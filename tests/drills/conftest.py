@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 
+from harness.cluster.hosts import Hosts, cluster_on, hosts
+from harness.cluster.nodes import Cluster, Node, running_node
 from harness.cluster.procfile_cluster import ProcfileCluster
+from harness.cluster.requirements import require_root, require_tool
+from harness.cluster.site import live_site
 from harness.containers.agents import ContainerEnv
-from harness.waiting import eventually
+from harness.waiting import POLL_S, eventually
 
 
 @pytest.fixture(scope="module")
@@ -17,6 +22,46 @@ def procfile_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Procf
     with contextlib.closing(ProcfileCluster(tmp_path_factory.mktemp("run"))) as procfile_cluster:
         eventually(procfile_cluster.healthy, 60, "a healthy cluster")
         yield procfile_cluster
+
+
+@pytest.fixture
+def reused_cluster(nodes: Cluster) -> Cluster:
+    """Return the module's cluster, for a test that kills nodes but keeps their data and membership.
+
+    Nodes that an earlier test left down are started again.
+    """
+    return nodes.start()
+
+
+@pytest.fixture
+def live_cluster(cluster: Cluster, tmp_path: Path) -> Iterator[Cluster]:
+    """Run three nodes with an edge and a client, which must keep working throughout the test."""
+    with live_site(tmp_path, cluster.nodes):
+        yield cluster
+
+
+@pytest.fixture
+def live_node(tmp_path: Path) -> Iterator[Node]:
+    """Run a single node with an edge and a client, which must keep working throughout the test."""
+    with running_node(tmp_path / "single") as node, live_site(tmp_path, [node]):
+        yield node
+
+
+@pytest.fixture(scope="module")
+def network() -> Iterator[Hosts]:
+    """Create three hosts, and run the rest of the module on their bridge."""
+    require_root()
+    require_tool("ip", "iproute2")
+    require_tool("nft", "nftables")
+    with hosts(3) as network, network.inside():
+        yield network
+
+
+@pytest.fixture(scope="module")
+def networked_cluster(network: Hosts, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Run one node on each host of the network. The tests of a module share them."""
+    with contextlib.closing(cluster_on(network, tmp_path_factory.mktemp("networked"))) as cluster:
+        yield cluster.start()
 
 
 @pytest.fixture
@@ -37,8 +82,9 @@ def print_result(capsys: pytest.CaptureFixture[str]) -> Callable[[str], None]:
 
 
 @pytest.fixture
-def env(watching: ContainerEnv) -> Iterator[ContainerEnv]:
+def env(watching: ContainerEnv, measured: bool) -> Iterator[ContainerEnv]:
     """Yield the module's container env, and remove the test's containers and names afterwards."""
     watching.start_test()
+    watching.poll_s = 0.001 if measured else POLL_S
     yield watching
     watching.clear()

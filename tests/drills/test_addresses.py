@@ -4,26 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
-import pytest
-from click.testing import CliRunner
-
-from discovery.cli.root import group
+from harness.cluster.cli import run_cli
 from harness.cluster.nodes import Cluster, Node, free_port
-from harness.cluster.site import live_site
 from harness.waiting import eventually
 
 
-@pytest.fixture
-def cluster(cluster: Cluster, tmp_path: Path) -> Iterator[Cluster]:
-    with live_site(tmp_path, cluster.nodes):
-        yield cluster
-
-
 def discovery(server: Node, *arguments: str) -> tuple[int, str]:
-    result = CliRunner().invoke(group, [*arguments, "--server", server.url], catch_exceptions=False)
+    result = run_cli(*arguments, "--server", server.url, code=None)
     return result.exit_code, result.output
 
 
@@ -46,27 +36,27 @@ def move(node: Node) -> Node:
     return node
 
 
-def test_addresses_are_stored_when_all_nodes_move_at_once(cluster: Cluster):
-    assert cluster.leader().request("PUT", "kv/key", b"value").status == 200
-    n1, n2, n3 = cluster
+def test_addresses_are_stored_when_all_nodes_move_at_once(live_cluster: Cluster):
+    assert live_cluster.leader().request("PUT", "kv/key", b"value").status == 200
+    n1, n2, n3 = live_cluster
     vacated = n1.raft_port, n2.raft_port
-    for node in cluster:
+    for node in live_cluster:
         move(node)
     n2.raft_port, n1.raft_port = vacated  # containers often get each other's addresses
-    Cluster.of(cluster.nodes).start()
-    wait_until_stored(cluster.nodes)
+    Cluster.of(live_cluster.nodes).start()
+    wait_until_stored(live_cluster.nodes)
     assert "keep --peer until" in n3.log()
 
-    for node in cluster:
+    for node in live_cluster:
         node.kill()
         node.peers = {}
-    cluster.start()
+    live_cluster.start()
     assert n3.request("GET", "kv/key?consistency=strong").body == b"value"
     assert "advertises" not in discovery(n1, "status")[1]
 
 
-def test_status_reports_a_moved_member_until_members_update_stores_its_address(cluster: Cluster):
-    n1, n2, n3 = cluster
+def test_status_reports_a_moved_member_until_members_update_stores_its_address(live_cluster: Cluster):
+    n1, n2, n3 = live_cluster
     move(n1).restart()  # n1 dials the others, so it rejoins although its stored address is wrong
     command = f"discovery members update n1 --raft {n1.raft}"
     eventually(lambda: command in discovery(n2, "status")[1], what="the mismatch in status")
@@ -74,7 +64,7 @@ def test_status_reports_a_moved_member_until_members_update_stores_its_address(c
     assert command in n1.log()
     for _ in range(2):
         assert discovery(n2, *command.split()[1:])[0] == 0
-    wait_until_stored(cluster.nodes)
+    wait_until_stored(live_cluster.nodes)
     assert "advertises" not in discovery(n2, "status")[1]
 
     assert "n9 is not a member" in discovery(n2, "members", "update", "n9", "--raft", "127.0.0.1:1")[1]
@@ -83,7 +73,7 @@ def test_status_reports_a_moved_member_until_members_update_stores_its_address(c
     move(n3).start()  # n3 is dialed by the others, so it needs the update to rejoin
     assert discovery(n2, "members", "update", "n3", "--raft", n3.raft, "--http", n3.url)[0] == 0
     n3.wait_ready()
-    wait_until_stored(cluster.nodes)
+    wait_until_stored(live_cluster.nodes)
 
 
 def test_single_node_stores_its_new_address(tmp_path: Path):

@@ -67,7 +67,7 @@ def target() -> Iterator[Target]:
     server.server.server_close()
 
 
-def register(node: Node, port: int) -> None:
+def register_checked(node: Node, port: int) -> None:
     for number in range(INSTANCES):
         check = {"type": "http", "port": port, "path": f"/{number}", "interval": 1, "failure_threshold": 2}
         assert node.register("web", f"web-{number}", "127.0.0.1", ttl=TTL_S, checks=[check]).status == 201
@@ -95,7 +95,7 @@ def test_checks_fail_over_and_return_to_home_node(
     cluster: Cluster, target: Target, print_result: Callable[[str], None], role: str
 ) -> None:
     home = cluster.leader() if role == "leader" else cluster.followers()[0]
-    register(home, target.port)
+    register_checked(home, target.port)
     wait_for_probes(target, lambda nodes: nodes == {home.id}, "probes from the node that accepted the registration")
 
     home.kill()

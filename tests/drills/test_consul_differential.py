@@ -17,7 +17,11 @@ def test_responses_match_those_of_consul(tmp_path):
     cases = differential.cases()
     assert len(cases) >= 250
     failures = []
-    with deployment(tmp_path / "a", "discovery") as ours, deployment(tmp_path / "b", "consul") as consul:
+    with (
+        deployment(tmp_path / "b", "consul", wait_healthy=False) as consul,
+        deployment(tmp_path / "a", "discovery") as ours,
+    ):
+        consul.wait_healthy()  # it elects its leader while discovery starts
         subjects = differential.Subject(ours), differential.Subject(consul)
         for case in cases:
             if found := differential.compare(case, *subjects, TIMEOUT_S):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import shutil
 import subprocess
 import sys
 import time
@@ -13,55 +14,39 @@ from pathlib import Path
 
 import pytest
 
+from harness.cluster.disks import fill_disk, ram_disk
 from harness.cluster.measuring import also_measured
-from harness.cluster.nodes import Cluster, Node
+from harness.cluster.nodes import Cluster, Node, running_cluster, running_node
 from harness.cluster.syscalls import injected
 from harness.waiting import eventually
 
 PrintResult = Callable[[str], None]
 Require = Callable[..., None]
-MEGABYTE = 2**20
 VALUE = os.urandom(6 * 1024)  # larger than a page, so it never fits in the space left on a full disk
 
 
-@contextlib.contextmanager
-def small_disk(mount_point: Path, megabytes: int) -> Iterator[Path]:
-    mount_point.mkdir(parents=True)
-    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={megabytes}m", "tmpfs", mount_point], check=True)
-    try:
-        yield mount_point
-    finally:
-        subprocess.run(["umount", "--lazy", mount_point], check=True)
-
-
-def fill(folder: Path) -> Path:
-    """Fill the file system of ``folder``. Removing the returned file frees the space."""
-    filler = folder / "filler"
-    with filler.open("wb", buffering=0) as file:
-        for step in (64 * 1024, 4096):
-            with contextlib.suppress(OSError):
-                while file.write(bytes(step)) == step:
-                    pass
-    return filler
-
-
-@pytest.fixture
-def disks(tmp_path: Path, require_root: Require) -> Iterator[Path]:
-    """Mount a 4 MiB disk as the data directory of each of n1, n2 and n3."""
-    require_root()
+@pytest.fixture(scope="module")
+def small_nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Run three nodes, each with a disk of 4 MiB as its data directory."""
+    folder = tmp_path_factory.mktemp("small")
     with contextlib.ExitStack() as stack:
         for number in (1, 2, 3):
-            stack.enter_context(small_disk(tmp_path / f"n{number}", 4))
-        yield tmp_path
+            stack.enter_context(ram_disk(folder / f"n{number}", 4))
+        yield stack.enter_context(running_cluster(folder))
 
 
 @pytest.fixture
-def cluster(disks: Path) -> Iterator[Cluster]:
-    cluster = Cluster(disks)
-    try:
-        yield cluster.start()
-    finally:
-        cluster.close()
+def small_cluster(small_nodes: Cluster) -> Iterator[Cluster]:
+    """Yield the nodes when all can write and ``web`` has one instance. Free their disks afterwards."""
+    eventually(lambda: all(write_succeeds(node, "start") for node in small_nodes), what="writes at every node")
+    eventually(lambda: not any(map(problems, small_nodes)), what="no disk problem")
+    leader = small_nodes.leader()
+    leader.request("DELETE", "namespaces/default/services/web/instances/two")
+    assert leader.register("web", "one", "10.0.0.1", ttl=600).status in (200, 201)
+    eventually(lambda: all(node.query("web.default").addresses == ["10.0.0.1"] for node in small_nodes))
+    yield small_nodes
+    for node in small_nodes:
+        (node.data / "filler").unlink(missing_ok=True)
 
 
 def put(node: Node, key: str, timeout_s: float = 12) -> int:
@@ -94,13 +79,12 @@ def ready(node: Node, purpose: str) -> int:
 
 
 def test_leader_with_a_full_disk_transfers_leadership_and_writes_continue(
-    cluster: Cluster, print_result: PrintResult
+    small_cluster: Cluster, print_result: PrintResult
 ) -> None:
-    leader = cluster.leader()
-    assert leader.register("web", "one", "10.0.0.1").status == 201
+    leader = small_cluster.leader()
     process = leader.node_process()
-    other = cluster.followers()[0]
-    filler = fill(leader.data)
+    other = small_cluster.followers()[0]
+    filler = fill_disk(leader.data)
     started = time.monotonic()
     assert put(leader, "first") in (200, 503), "the write that hit the full disk must have a known outcome"
     assert write_succeeds(other, "elsewhere")
@@ -110,7 +94,7 @@ def test_leader_with_a_full_disk_transfers_leadership_and_writes_continue(
     assert "Free space on its file system" in str(problem["detail"])
     assert problem["status"] == 503
 
-    assert cluster.leader() is not leader
+    assert small_cluster.leader() is not leader
     readiness = leader.request("GET", "/readyz?for=writes")
     assert readiness.status == 503
     assert "the disk is full" in readiness.body.decode()
@@ -147,36 +131,37 @@ def test_leader_with_a_full_disk_transfers_leadership_and_writes_continue(
     assert keys(leader) == before
 
 
-def test_all_disks_full_refuses_writes_serves_reads_and_recovers(cluster: Cluster, print_result: PrintResult) -> None:
-    first = cluster.nodes[0]
-    assert first.register("web", "one", "10.0.0.1").status == 201
+def test_all_disks_full_refuses_writes_serves_reads_and_recovers(
+    small_cluster: Cluster, print_result: PrintResult
+) -> None:
+    first = small_cluster.nodes[0]
+    processes = [node.node_process() for node in small_cluster]
     acknowledged = [f"k{number}" for number in range(20) if write_succeeds(first, f"k{number}")]
-    fillers = [fill(node.data) for node in cluster]
+    fillers = [fill_disk(node.data) for node in small_cluster]
     started = time.monotonic()
-    for node in cluster:
+    for node in small_cluster:
         eventually(lambda node=node: disk_full_problem(node), 40, "a refusal by every node")
     refusal_s = time.monotonic() - started
-    for node in cluster:
+    for node in small_cluster:
         assert ready(node, "writes") == 503
         assert node.query("web.default").addresses == ["10.0.0.1"]
         assert node.request("GET", "kv/k0").status == 200
     for filler in fillers:
         filler.unlink()
     freed = time.monotonic()
-    for node in cluster:
+    for node in small_cluster:
         eventually(lambda node=node: write_succeeds(node, f"after-{node.id}"), what="writes after freeing space")
     print_result(
         f"all disks full: refusals after {refusal_s:.1f} s; freed: writes after {time.monotonic() - freed:.2f} s"
     )
     assert set(acknowledged) <= keys(first)
-    assert not any(node.starts > 1 for node in cluster)
+    assert [node.node_process() for node in small_cluster] == processes, "recovery must not need a restart"
 
 
-def test_single_node_refuses_writes_immediately_and_starts_on_a_full_disk(disks: Path) -> None:
-    node = Node("n1", disks).start().wait_ready()
-    try:
+def test_single_node_refuses_writes_immediately_and_starts_on_a_full_disk(tmp_path: Path) -> None:
+    with ram_disk(tmp_path / "n1", 4), running_node(tmp_path) as node:
         assert write_succeeds(node, "before")
-        filler = fill(node.data)
+        filler = fill_disk(node.data)
         started = time.monotonic()
         problem = disk_full_problem(node)
         assert problem is not None, "the first write on the full disk must be refused"
@@ -189,14 +174,11 @@ def test_single_node_refuses_writes_immediately_and_starts_on_a_full_disk(disks:
         node.wait_ready()
         eventually(lambda: write_succeeds(node, "after"), 30, "a write after freeing space")
         assert keys(node) == {"before", "after"}
-    finally:
-        node.close()
 
 
 def test_file_size_limit_is_reported_as_a_full_disk(tmp_path: Path, require_tool: Require) -> None:
     prlimit = require_tool("prlimit", "util-linux")
-    node = Node("n1", tmp_path, prefix=[str(prlimit), f"--fsize={256 * 1024}:"]).start().wait_ready()
-    try:
+    with running_node(tmp_path, prefix=[str(prlimit), f"--fsize={256 * 1024}:"]) as node:
         count = 0
         while write_succeeds(node, f"k{count}"):
             count += 1
@@ -207,8 +189,6 @@ def test_file_size_limit_is_reported_as_a_full_disk(tmp_path: Path, require_tool
         subprocess.run([str(prlimit), "--pid", str(node.node_process()), "--fsize=unlimited"], check=True)
         eventually(lambda: write_succeeds(node, "after"), what="a write once the limit is lifted")
         assert len(keys(node)) == count + 1
-    finally:
-        node.close()
 
 
 # Failing and slow syncs
@@ -219,8 +199,7 @@ def test_failed_sync_stops_the_node_and_keeps_acknowledged_writes(
 ) -> None:
     require_root()
     strace = str(require_tool("strace", "strace"))
-    node = Node("n1", tmp_path).start().wait_ready()
-    try:
+    with running_node(tmp_path) as node:
         acknowledged = {f"k{number}" for number in range(20) if write_succeeds(node, f"k{number}")}
         with injected(strace, node.node_process(), "fdatasync", "error=EIO"):
             with contextlib.suppress(OSError):
@@ -233,67 +212,55 @@ def test_failed_sync_stops_the_node_and_keeps_acknowledged_writes(
         assert log.count("restarting it in") == 0, "the supervisor must not loop"
         node.restart()
         assert acknowledged <= keys(node) <= acknowledged | {"never"}
-    finally:
-        node.close()
 
 
 @also_measured
 def test_slow_syncs_only_delay_writes(
-    tmp_path: Path, require_root: Require, require_tool: Require, print_result: PrintResult, measured: bool
+    small_cluster: Cluster, require_root: Require, require_tool: Require, print_result: PrintResult, measured: bool
 ) -> None:
     require_root()
     strace = str(require_tool("strace", "strace"))
-    cluster = Cluster(tmp_path)
-    try:
-        leader = cluster.start().leader()
-        assert leader.register("web", "one", "10.0.0.1").status == 201
-        term = leader.request("GET", "cluster").json()["term"]
-        with injected(strace, leader.node_process(), "fdatasync", "delay_exit=300000"):
-            times = []
-            for number in range(8):
-                started = time.monotonic()
-                assert write_succeeds(cluster.nodes[number % 3], f"k{number}")
-                times.append(time.monotonic() - started)
-                assert leader.query("web.default").addresses == ["10.0.0.1"]
-        print_result(f"leader with 0.3 s syncs: the slowest write took {max(times):.2f} s")
-        if measured:
-            assert max(times) < 5
-        assert leader.request("GET", "cluster").json()["term"] <= term + 1, "leadership must not flap"
-    finally:
-        cluster.close()
+    leader = small_cluster.leader()
+    term = leader.request("GET", "cluster").json()["term"]
+    with injected(strace, leader.node_process(), "fdatasync", "delay_exit=300000"):
+        times = []
+        for number in range(8):
+            started = time.monotonic()
+            assert write_succeeds(small_cluster.nodes[number % 3], f"k{number}")
+            times.append(time.monotonic() - started)
+            assert leader.query("web.default").addresses == ["10.0.0.1"]
+    print_result(f"leader with 0.3 s syncs: the slowest write took {max(times):.2f} s")
+    if measured:
+        assert max(times) < 5
+    assert leader.request("GET", "cluster").json()["term"] <= term + 1, "leadership must not flap"
 
 
 def test_hanging_disk_is_reported_by_readiness_status_and_metrics(
-    tmp_path: Path, require_root: Require, require_tool: Require, print_result: PrintResult
+    small_cluster: Cluster, require_root: Require, require_tool: Require, print_result: PrintResult
 ) -> None:
     """A node whose fsync never returns must not report itself ready or as leader, or it keeps getting writes."""
     require_root()
     strace = str(require_tool("strace", "strace"))
-    cluster = Cluster(tmp_path)
-    try:
-        leader = cluster.start().leader()
-        other = cluster.followers()[0]
-        assert leader.register("web", "one", "10.0.0.1", ttl=60).status == 201
-        process = leader.node_process()
-        with injected(strace, process, "fdatasync", "delay_enter=600000000"):
-            started = time.monotonic()
-            with contextlib.suppress(TimeoutError):
-                assert put(leader, "hangs", timeout_s=1) in (503, 504)
-            eventually(lambda: write_succeeds(other, "elsewhere"), 30, "a write elsewhere")
-            eventually(lambda: ready(leader, "writes") == 503, what="the node to report not ready")
-            _assert_reports_hanging_disk(leader)
-            problem = eventually(lambda: problems(other).get(leader.id), 30, "another node to report the problem")
-            assert "the disk is not responding" in problem
-            eventually(lambda: ready(other, "writes") == 200, 30, "another node to accept writes")
-            hung_s = time.monotonic() - started
-        freed = time.monotonic()
-        eventually(lambda: ready(leader, "writes") == 200, 30, "the node to become ready again")
-        eventually(lambda: not problems(other), 30, "the problem to clear")
-        print_result(f"disk hung for {hung_s:.1f} s: ready again after {time.monotonic() - freed:.2f} s")
-        assert leader.node_process() == process
-        assert "elsewhere" in keys(leader)
-    finally:
-        cluster.close()
+    leader = small_cluster.leader()
+    other = small_cluster.followers()[0]
+    process = leader.node_process()
+    with injected(strace, process, "fdatasync", "delay_enter=600000000"):
+        started = time.monotonic()
+        with contextlib.suppress(TimeoutError):
+            assert put(leader, "hangs", timeout_s=1) in (503, 504)
+        eventually(lambda: write_succeeds(other, "during-hang"), 30, "a write elsewhere")
+        eventually(lambda: ready(leader, "writes") == 503, what="the node to report not ready")
+        _assert_reports_hanging_disk(leader)
+        problem = eventually(lambda: problems(other).get(leader.id), 30, "another node to report the problem")
+        assert "the disk is not responding" in problem
+        eventually(lambda: ready(other, "writes") == 200, 30, "another node to accept writes")
+        hung_s = time.monotonic() - started
+    freed = time.monotonic()
+    eventually(lambda: ready(leader, "writes") == 200, 30, "the node to become ready again")
+    eventually(lambda: not problems(other), 30, "the problem to clear")
+    print_result(f"disk hung for {hung_s:.1f} s: ready again after {time.monotonic() - freed:.2f} s")
+    assert leader.node_process() == process
+    assert "during-hang" in keys(leader)
 
 
 def _assert_reports_hanging_disk(node: Node) -> None:
@@ -313,15 +280,15 @@ def problems(node: Node) -> dict[str, str]:
     return {member["id"]: member["problem"] for member in members if member["problem"]}
 
 
-def test_every_node_reports_two_full_disks_of_three(cluster: Cluster) -> None:
-    full, also_full = cluster.followers()
-    leader = cluster.leader()
-    fillers = [fill(full.data), fill(also_full.data)]
+def test_every_node_reports_two_full_disks_of_three(small_cluster: Cluster) -> None:
+    full, also_full = small_cluster.followers()
+    leader = small_cluster.leader()
+    fillers = [fill_disk(full.data), fill_disk(also_full.data)]
     with contextlib.suppress(TimeoutError):  # a write makes them notice
         put(leader, "unknown", timeout_s=0.5)
     detail = eventually(lambda: refusal_naming(full, also_full), 60, "a refusal that names both nodes")
     assert {str(node.data / "raft") in detail for node in (full, also_full)} == {True}
-    for node in cluster:
+    for node in small_cluster:
         eventually(
             lambda node=node: {full.id, also_full.id} == set(problems(node)), 30, "both problems in the member list"
         )
@@ -333,7 +300,7 @@ def test_every_node_reports_two_full_disks_of_three(cluster: Cluster) -> None:
     for filler in fillers:
         filler.unlink()
     eventually(lambda: write_succeeds(leader, "after"), 30, "writes after freeing space")
-    for node in cluster:
+    for node in small_cluster:
         eventually(lambda node=node: not problems(node), 30, "the problems to clear")
 
 
@@ -346,22 +313,24 @@ def refusal_naming(node: Node, other: Node) -> str | None:
 # Corruption
 
 
-@pytest.mark.parametrize("kind", ["log", "snapshot", "identity"])
-def test_corruption_stops_the_daemon_with_file_offset_and_remedy(tmp_path: Path, kind: str) -> None:
-    node = Node("n1", tmp_path).start().wait_ready()
-    try:
+@pytest.fixture(scope="module")
+def intact_data(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the data directory of a killed node."""
+    with running_node(tmp_path_factory.mktemp("intact")) as node:
         for number in range(4):
             assert write_succeeds(node, f"k{number}")
-        node.kill()
-        victim = _damage(node.data, kind)
-        node.start()
-        assert node.wait_exit() == 1
-        log = node.log()
-        assert f"{victim}: damaged at offset " in log
-        assert ("To fix this, restore" if kind == "identity" else "To recover, keep a copy") in log
-        assert "restarting it in" not in log
-    finally:
-        node.close()
+    return node.data
+
+
+@pytest.mark.parametrize("kind", ["log", "snapshot", "identity"])
+def test_corruption_stops_the_daemon_with_file_offset_and_remedy(intact_data: Path, tmp_path: Path, kind: str) -> None:
+    with contextlib.closing(Node("n1", tmp_path)) as node:
+        victim = _damage(shutil.copytree(intact_data, node.data), kind)
+        assert node.start().wait_exit() == 1
+    log = node.log()
+    assert f"{victim}: damaged at offset " in log
+    assert ("To fix this, restore" if kind == "identity" else "To recover, keep a copy") in log
+    assert "restarting it in" not in log
 
 
 def _damage(data: Path, kind: str) -> str:

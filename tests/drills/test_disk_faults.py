@@ -5,36 +5,18 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Node
+from harness.cluster.disks import ram_disk
+from harness.cluster.nodes import Node, running_node
 from harness.cluster.syscalls import injected
 from harness.waiting import eventually
 
 Require = Callable[..., object]
 VALUE = os.urandom(400_000)
-
-
-@contextlib.contextmanager
-def mounted(mount_point: Path, options: str) -> Iterator[Path]:
-    mount_point.mkdir(parents=True)
-    subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", mount_point], check=True)
-    try:
-        yield mount_point
-    finally:
-        subprocess.run(["umount", "--lazy", mount_point], check=True)
-
-
-@contextlib.contextmanager
-def node_on(folder: Path) -> Iterator[Node]:
-    node = Node("n1", folder)
-    try:
-        yield node.start().wait_ready()
-    finally:
-        node.close()
 
 
 @pytest.fixture
@@ -55,7 +37,7 @@ def refusal(node: Node) -> str:
 
 
 def test_exceeded_quota_is_reported_as_a_full_disk(tmp_path: Path, strace: str) -> None:
-    with node_on(tmp_path) as node:
+    with running_node(tmp_path) as node:
         assert put(node, "before") == 200
         logs = list((node.data / "raft").glob("wal-*.log"))
         with injected(strace, node.node_process(), "write", "error=EDQUOT", *logs):
@@ -69,7 +51,7 @@ def test_exceeded_quota_is_reported_as_a_full_disk(tmp_path: Path, strace: str) 
 @pytest.mark.parametrize("error", ["ENOSPC", pytest.param("EDQUOT", marks=pytest.mark.long)])
 def test_sync_that_fails_on_a_full_disk_stops_the_node(tmp_path: Path, strace: str, error: str) -> None:
     """With delayed allocation, a full disk is reported by the sync, long after the write succeeded."""
-    with node_on(tmp_path) as node:
+    with running_node(tmp_path) as node:
         assert put(node, "before") == 200
         with injected(strace, node.node_process(), "fdatasync", f"error={error}:when=2+"):
             with contextlib.suppress(OSError):
@@ -82,9 +64,8 @@ def test_sync_that_fails_on_a_full_disk_stops_the_node(tmp_path: Path, strace: s
 
 
 @pytest.mark.long
-def test_exhausted_inodes_block_writes_and_lose_nothing(tmp_path: Path, require_root: Require) -> None:
-    require_root()
-    with mounted(tmp_path / "n1", "size=96m,nr_inodes=40") as disk, node_on(tmp_path) as node:
+def test_exhausted_inodes_block_writes_and_lose_nothing(tmp_path: Path) -> None:
+    with ram_disk(tmp_path / "n1", 96, "nr_inodes=40") as disk, running_node(tmp_path) as node:
         for number in range(40):
             try:
                 (disk / f"filler{number}").touch()
@@ -107,9 +88,8 @@ def test_exhausted_inodes_block_writes_and_lose_nothing(tmp_path: Path, require_
 
 
 @pytest.mark.long
-def test_read_only_disk_fails_startup_with_the_reason_and_keeps_data(tmp_path: Path, require_root: Require) -> None:
-    require_root()
-    with mounted(tmp_path / "n1", "size=64m") as disk, node_on(tmp_path) as node:
+def test_read_only_disk_fails_startup_with_the_reason_and_keeps_data(tmp_path: Path) -> None:
+    with ram_disk(tmp_path / "n1", 64) as disk, running_node(tmp_path) as node:
         assert put(node, "before") == 200
         assert node.terminate() == 0
         subprocess.run(["mount", "-o", "remount,ro", disk], check=True)

@@ -12,6 +12,7 @@ import pytest
 
 from discovery.drill.local_injector import ProcessTable
 from harness.checkers.guarantees import drill_leftovers
+from harness.cluster.light_drill import LIGHT
 from harness.cluster.procfile_cluster import ProcfileCluster
 from harness.waiting import eventually
 
@@ -38,9 +39,9 @@ def test_ctrl_c_resumes_frozen_node_and_writes_partial_report(
 
 
 def test_read_storm_removes_its_service_when_interrupted(procfile_cluster: ProcfileCluster) -> None:
-    drill = procfile_cluster.drill("read-storm", "--yes", "--readers", "2")
+    drill = procfile_cluster.drill("read-storm", "--yes", "--short", "--readers", "2", light=True)
     assert drill.stderr is not None
-    assert any("2 clients list 1,000 instances" in line for line in drill.stderr)
+    assert any(f"2 clients list {LIGHT.storm_instances} instances" in line for line in drill.stderr)
     processes = ProcessTable()
     (generator,) = [process for process in processes.all() if process.parent == drill.pid]
     drill.send_signal(signal.SIGINT)

@@ -6,7 +6,6 @@ import asyncio
 import json
 import subprocess
 import sys
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,18 +15,17 @@ from discovery.drill.context import SHORT
 from discovery.drill.plan import ACTIONS, parse
 from discovery.drill.report.model import Result
 from discovery.drill.runner import DrillOptions, run_drill
-from harness.cluster.nodes import Cluster, running_cluster
+from harness.cluster.nodes import Cluster
 from harness.waiting import eventually
 
 NO_EFFECT = "[commands]\n" + "".join(f'{act} = "true"\n' for act in ACTIONS)
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
-        path = "namespaces/system/services/discovery/instances"
-        eventually(lambda: len(cluster.nodes[0].request("GET", path).json()["instances"]) == 3)
-        yield cluster
+@pytest.fixture(scope="module", autouse=True)
+def wait_until_nodes_are_registered(nodes: Cluster) -> None:
+    """The drill finds the nodes by their instances."""
+    path = "namespaces/system/services/discovery/instances"
+    eventually(lambda: len(nodes.nodes[0].request("GET", path).json()["instances"]) == 3)
 
 
 async def run_scenario(cluster: Cluster, scenario: str, plan: str) -> Result:
@@ -37,10 +35,10 @@ async def run_scenario(cluster: Cluster, scenario: str, plan: str) -> Result:
 
 
 @pytest.mark.timeout(180)
-def test_plan_of_true_commands_fails_and_reports_no_fault(cluster: Cluster, tmp_path: Path) -> None:
+def test_plan_of_true_commands_fails_and_reports_no_fault(nodes: Cluster, tmp_path: Path) -> None:
     (tmp_path / "plan.toml").write_text(NO_EFFECT)
     command = [str(Path(sys.executable).with_name("discovery")), "drill", "all", "--yes", "--short"]
-    command += ["--config", "plan.toml", "--json", "r.json", "--html", "r.html", "--server", cluster.urls[0]]
+    command += ["--config", "plan.toml", "--json", "r.json", "--html", "r.html", "--server", nodes.urls[0]]
     drill = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert drill.returncode == 1, drill.stdout
     assert "FAILED: 0 of 1" in drill.stdout, drill.stderr
@@ -55,17 +53,17 @@ def test_plan_of_true_commands_fails_and_reports_no_fault(cluster: Cluster, tmp_
 
 
 @pytest.mark.parametrize("scenario", ["leader-pause", "partition", "node-kill", "rolling-restart"])
-async def test_scenario_fails_when_its_command_has_no_effect(cluster: Cluster, scenario: str) -> None:
-    result = await run_scenario(cluster, scenario, NO_EFFECT)
+async def test_scenario_fails_when_its_command_has_no_effect(nodes: Cluster, scenario: str) -> None:
+    result = await run_scenario(nodes, scenario, NO_EFFECT)
     assert "the fault was not observed" in result.failure
     assert result.timeline is not None
     assert result.timeline.down == {}
     assert [mark for mark in result.timeline.marks if mark.is_action] == []
 
 
-async def test_pause_that_ends_by_itself_fails(cluster: Cluster) -> None:
+async def test_pause_that_ends_by_itself_fails(nodes: Cluster) -> None:
     plan = NO_EFFECT
-    for node in cluster:
+    for node in nodes:
         pid = node.node_process()
         plan += f"[nodes.{node.id}]\npause = ['sh', '-c', 'kill -STOP {pid}; sleep 3; kill -CONT {pid}']\n"
-    assert "ended before the resume command" in (await run_scenario(cluster, "leader-pause", plan)).failure
+    assert "ended before the resume command" in (await run_scenario(nodes, "leader-pause", plan)).failure

@@ -6,18 +6,17 @@ import json
 import re
 import signal
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from harness.checkers.guarantees import drill_leftovers
-from harness.cluster.hosts import RAFT_PORT, Hosts, cluster_on, hosts
+from harness.cluster.hosts import RAFT_PORT, Hosts
 from harness.cluster.light_drill import drill_command
 from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import Cluster
-from harness.cluster.requirements import require_root, require_tool
 from harness.waiting import eventually
 
 pytestmark = pytest.mark.system
@@ -61,18 +60,9 @@ class PartitionEnv:
         return nodes
 
 
-@pytest.fixture(scope="module")
-def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PartitionEnv]:
-    require_root()
-    require_tool("ip", "iproute2")
-    require_tool("nft", "nftables")
-    folder = tmp_path_factory.mktemp("partition")
-    with hosts(3) as network, network.inside():
-        cluster = cluster_on(network, folder)
-        try:
-            yield PartitionEnv(network, cluster.start(), folder)
-        finally:
-            cluster.close()
+@pytest.fixture
+def env(network: Hosts, networked_cluster: Cluster, tmp_path: Path) -> PartitionEnv:
+    return PartitionEnv(network, networked_cluster, tmp_path)
 
 
 def read_report(file: Path) -> tuple[dict[str, Any], dict[str, float]]:

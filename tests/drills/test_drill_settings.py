@@ -42,24 +42,10 @@ def services(node: Node, namespace: str) -> list[str]:
     return [service["name"] for service in node.request("GET", f"namespaces/{namespace}/services").json()["services"]]
 
 
-def new_token(node: Node, rules: list[str]) -> str:
-    operator = {"Authorization": f"Bearer {(node.data / 'operator-token').read_text().strip()}"}
-    return str(node.request("POST", "tokens", {"name": "drill", "allow": rules}, headers=operator).json()["token"])
-
-
-def test_default_brake_does_not_hold_back_the_dead_instances(tmp_path: Path) -> None:
-    with single_node(tmp_path) as node:
-        assert node.request("PUT", "namespaces/system/services/defaults", {"min_healthy": 0.5}).status == 201
-        result = drill(node, "mass-expiry")["mass-expiry"]
-        assert result.failure == ""
-        assert [measure.label for measure in result.measures if measure.value is None] == []
-        assert services(node, "drill") == []
-
-
 @pytest.mark.timeout(180)
 def test_all_skips_the_read_storm_if_the_token_does_not_allow_it(tmp_path: Path) -> None:
     with single_node(tmp_path, "--http-anonymous", "read") as node:
-        token = new_token(node, DRILL_PERMISSIONS)
+        token = node.create_token("drill", *DRILL_PERMISSIONS)
         results = drill(node, "all", token)
         assert {result.failure for result in results.values()} == {""}
         assert "does not have permission to register" in results["read-storm"].skipped
@@ -67,9 +53,11 @@ def test_all_skips_the_read_storm_if_the_token_does_not_allow_it(tmp_path: Path)
 
 
 @pytest.mark.timeout(180)
-def test_all_skips_the_read_storm_under_a_rate_limit(tmp_path: Path) -> None:
+def test_all_bypasses_a_default_brake_and_skips_the_read_storm_under_a_rate_limit(tmp_path: Path) -> None:
     with single_node(tmp_path, "--http-rate-limit", "120") as node:
+        assert node.request("PUT", "namespaces/system/services/defaults", {"min_healthy": 0.5}).status == 201
         results = drill(node, "all")
         assert {result.failure for result in results.values()} == {""}
+        assert [measure.label for measure in results["mass-expiry"].measures if measure.value is None] == []
         assert "at most 120 requests per second" in results["read-storm"].skipped
-        assert services(node, "default") == []
+        assert services(node, "default") == services(node, "drill") == []

@@ -56,8 +56,7 @@ def idle(node: Node) -> float:
     """Return the share of a core that the idle node process uses."""
     pid, started = node.node_process(), time.monotonic()
     before = cpu_s(pid)
-    while time.monotonic() < started + IDLE_S:
-        time.sleep(0.2)
+    time.sleep(IDLE_S)
     return (cpu_s(pid) - before) / (time.monotonic() - started)
 
 

@@ -65,7 +65,7 @@ def expiry_delay(instance: DeadInstance, removed_at: float, elections: list[floa
     return last > instance.sent, removed_at - completed
 
 
-async def register(http: aiohttp.ClientSession, node: Node, instance: DeadInstance) -> None:
+async def register_instance(http: aiohttp.ClientSession, node: Node, instance: DeadInstance) -> None:
     path = f"{node.url}/api/v1/namespaces/default/services/{instance.service}/instances/a"
     async with http.put(path, json={"address": "10.7.7.7", "ttl": TTL_S}) as response:
         assert response.status == 201
@@ -119,7 +119,9 @@ async def one_round(cluster: Cluster, http: aiohttp.ClientSession, number: int) 
     current = Round()
     instances = [DeadInstance(f"late{number}-{index}") for index in range(GROUPS * GROUP)]
     nodes = cluster.nodes
-    await asyncio.gather(*(register(http, nodes[index % 3], instance) for index, instance in enumerate(instances)))
+    await asyncio.gather(
+        *(register_instance(http, nodes[index % 3], instance) for index, instance in enumerate(instances))
+    )
     async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
         clients = {node.id: await stack.enter_async_context(dns_client(*node.dns)) for node in nodes}
         started = time.monotonic()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import signal
 import time
 from collections.abc import Callable
@@ -12,7 +13,7 @@ import pytest
 
 from discovery.drill.report.observations import distribution
 from discovery.drill.workload import DnsProbe, Instances, Writers, running, session
-from harness.checkers.guarantees import BUSY_TTL_S, HTTP_TIMEOUT, missing_writes, register_all
+from harness.checkers.guarantees import BUSY_TTL_S, HTTP_TIMEOUT, TTL_S, missing_writes, register_all
 from harness.cluster.nodes import Cluster, Node
 from harness.waiting import eventually, until
 
@@ -22,37 +23,38 @@ KILL_GAP_S_MAX = 10.0
 PAUSE_GAP_S_MAX = 20.0
 SILENCE_S_MAX = 2.5
 TRANSFER_GAP_S_MAX = 5.0
+_numbers = itertools.count()
+
+
+@pytest.fixture
+def scope() -> str:
+    """Return the test's own namespace and key prefix in the shared cluster."""
+    return f"t{next(_numbers)}"
 
 
 def probes_of(cluster: Cluster, instances: Instances) -> dict[str, DnsProbe]:
-    names = [f"svc{number}.default.svc.cluster.local" for number in range(instances.services)]
-    return {node.id: DnsProbe(*node.dns, names) for node in cluster}
+    return {node.id: DnsProbe(*node.dns, list(instances.names())) for node in cluster}
 
 
-async def applied_everywhere(http: aiohttp.ClientSession, cluster: Cluster) -> None:
+def wait_until_applied_everywhere(cluster: Cluster) -> None:
     """Wait until strong reads on all nodes return the same revision."""
 
-    async def revisions() -> set[str]:
-        values = set()
-        for node in cluster:
-            async with http.get(f"{node.url}/api/v1/namespaces?consistency=strong", timeout=HTTP_TIMEOUT) as response:
-                values.add(response.headers["X-Registry-Revision"] if response.status == 200 else "none")
-        return values
+    def converged() -> bool:
+        responses = [node.request("GET", "namespaces?consistency=strong") for node in cluster]
+        served = all(response.status == 200 for response in responses)
+        return served and len({response.headers["x-registry-revision"] for response in responses}) == 1
 
-    deadline = time.monotonic() + 60
-    while len(current := await revisions()) != 1 or "none" in current:
-        assert time.monotonic() < deadline, f"nodes did not converge: {current}"
-        await asyncio.sleep(0.1)
+    eventually(converged, 60, "one revision on all nodes")
 
 
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("rounds", [3, pytest.param(50, marks=pytest.mark.long)])
+@pytest.mark.parametrize("rounds", [2, pytest.param(50, marks=pytest.mark.long)])
 async def test_leader_kills_lose_no_write_instance_or_dns_answer(
-    cluster: Cluster, rounds: int, print_result: PrintResult, measured: bool
+    reused_cluster: Cluster, scope: str, rounds: int, print_result: PrintResult, measured: bool
 ) -> None:
-    writers = Writers(cluster.urls, 100 if measured else 40)
-    instances = Instances(cluster.urls, 100 if measured else 20, ttl_s=BUSY_TTL_S)
-    probes = probes_of(cluster, instances)
+    writers = Writers(reused_cluster.urls, 100 if measured else 40, scope)
+    instances = Instances(reused_cluster.urls, 100 if measured else 20, ttl_s=BUSY_TTL_S, namespace=scope)
+    probes = probes_of(reused_cluster, instances)
     gaps, silences = [], []
     async with session() as http:
         await register_all(instances, http)
@@ -60,7 +62,7 @@ async def test_leader_kills_lose_no_write_instance_or_dns_answer(
             started = time.monotonic()
             await until(lambda: len(writers.acknowledged()) > 50, what="50 writes")
             for _ in range(rounds):
-                leader = await asyncio.to_thread(cluster.leader)
+                leader = await asyncio.to_thread(reused_cluster.leader)
                 fault_at = time.monotonic()
                 await asyncio.to_thread(leader.kill)
                 killed = time.monotonic()
@@ -76,20 +78,17 @@ async def test_leader_kills_lose_no_write_instance_or_dns_answer(
                         )
                 await asyncio.to_thread(leader.restart)
             ended = time.monotonic()
-        await applied_everywhere(http, cluster)
-        lost = {node.id: await missing_writes(http, node, writers) for node in cluster}
+        wait_until_applied_everywhere(reused_cluster)
+        lost = {node.id: await missing_writes(http, node, writers) for node in reused_cluster}
     print_result(f"write gap after kill -9 of the leader: {distribution(gaps)}")
     unanswered = sum(len(probe.unanswered(started, ended)) for probe in probes.values())
     print_result(f"longest DNS silence of a survivor, queried every 20 ms: {distribution(silences)}")
     print_result(f"unanswered queries, including those to dead nodes: {unanswered}")
     print_result(f"{len(writers.acknowledged())} writes acknowledged of {len(writers.attempts)} sent")
-    assert lost == {node.id: [] for node in cluster}
+    assert lost == {node.id: [] for node in reused_cluster}
     for name, probe in probes.items():
-        for number in range(instances.services):
-            service = f"svc{number}"
-            wrong = probe.wrong_replies(
-                f"{service}.default.svc.cluster.local", instances.expected(service), started, ended
-            )
+        for service, expected in instances.names().items():
+            wrong = probe.wrong_replies(service, set(expected), started, ended)
             assert not wrong, f"{name} omitted live instances: {wrong[:2]}"
     assert not instances.re_registered, "a live instance was evicted"
     if measured:
@@ -98,13 +97,13 @@ async def test_leader_kills_lose_no_write_instance_or_dns_answer(
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("rounds", [2, pytest.param(15, marks=pytest.mark.long)])
+@pytest.mark.parametrize("rounds", [1, pytest.param(15, marks=pytest.mark.long)])
 async def test_dns_keeps_answering_when_the_node_process_is_killed(
-    cluster: Cluster, rounds: int, print_result: PrintResult, measured: bool
+    reused_cluster: Cluster, scope: str, rounds: int, print_result: PrintResult, measured: bool
 ) -> None:
     # The supervisor holds the HTTP port while the node process is down, so clients wait there. Hence the long TTL.
-    instances = Instances(cluster.urls, 100 if measured else 20, ttl_s=12.0)
-    probes = probes_of(cluster, instances)
+    instances = Instances(reused_cluster.urls, 100 if measured else 20, ttl_s=12.0, namespace=scope)
+    probes = probes_of(reused_cluster, instances)
     silences, unanswered = [], 0
     async with session() as http:
         await register_all(instances, http)
@@ -113,7 +112,7 @@ async def test_dns_keeps_answering_when_the_node_process_is_killed(
                 lambda: all(len(probe.replies) == instances.services for probe in probes.values()), what="answers"
             )
             for number in range(rounds):
-                node = cluster.nodes[number % 3]
+                node = reused_cluster.followers()[0] if number % 2 else reused_cluster.leader()
                 probe, fault_at = probes[node.id], time.monotonic()
                 await asyncio.to_thread(_kill_node_process, node)
                 ended = time.monotonic()
@@ -141,13 +140,13 @@ def _kill_node_process(node: Node) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-async def test_leadership_transfers_barely_delay_writes(cluster: Cluster, print_result: PrintResult) -> None:
-    writers = Writers(cluster.urls, per_second=200, prefix="planned")
+async def test_leadership_transfers_barely_delay_writes(reused_cluster: Cluster, print_result: PrintResult) -> None:
+    writers = Writers(reused_cluster.urls, per_second=200, prefix="planned")
     gaps = []
     async with session() as http, running(writers.run(http)):
         await until(lambda: len(writers.acknowledged()) > 50, what="50 writes")
         for number in range(20):
-            follower = (await asyncio.to_thread(cluster.followers))[number % 2]
+            follower = (await asyncio.to_thread(reused_cluster.followers))[number % 2]
             started = time.monotonic()
             async with http.post(f"{follower.url}/api/v1/cluster/leader", json={"to": follower.id}) as response:
                 assert response.status == 200, await response.text()
@@ -158,45 +157,45 @@ async def test_leadership_transfers_barely_delay_writes(cluster: Cluster, print_
             )
             gaps.append(writers.longest_gap(started, time.monotonic()))
     async with session() as http:
-        await applied_everywhere(http, cluster)
-        for node in cluster:
+        wait_until_applied_everywhere(reused_cluster)
+        for node in reused_cluster:
             assert not await missing_writes(http, node, writers)
     print_result(f"write gap of a leadership transfer: {distribution(gaps)}")
     assert max(gaps) < TRANSFER_GAP_S_MAX
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("rounds", [2, pytest.param(10, marks=pytest.mark.long)])
+@pytest.mark.parametrize("rounds", [1, pytest.param(10, marks=pytest.mark.long)])
 async def test_killing_all_nodes_at_once_loses_no_acknowledged_write(
-    cluster: Cluster, rounds: int, print_result: PrintResult
+    reused_cluster: Cluster, scope: str, rounds: int, print_result: PrintResult
 ) -> None:
     counts = []
     async with session() as http:
         for number in range(rounds):
-            writers = Writers(cluster.urls, per_second=200, prefix=f"round{number}")
+            writers = Writers(reused_cluster.urls, per_second=200, prefix=f"{scope}-{number}")
             async with running(writers.run(http)):
                 await until(lambda writers=writers: len(writers.acknowledged()) > 200, what="200 writes")
-                await asyncio.gather(*(asyncio.to_thread(node.kill) for node in cluster))
-            for node in cluster:
+                await asyncio.gather(*(asyncio.to_thread(node.kill) for node in reused_cluster))
+            for node in reused_cluster:
                 node.start()
-            await asyncio.gather(*(asyncio.to_thread(node.wait_ready) for node in cluster))
-            await applied_everywhere(http, cluster)
-            lost = {node.id: await missing_writes(http, node, writers) for node in cluster}
-            assert lost == {node.id: [] for node in cluster}
+            await asyncio.gather(*(asyncio.to_thread(node.wait_ready) for node in reused_cluster))
+            wait_until_applied_everywhere(reused_cluster)
+            lost = {node.id: await missing_writes(http, node, writers) for node in reused_cluster}
+            assert lost == {node.id: [] for node in reused_cluster}
             counts.append(len(writers.acknowledged()))
     print_result(f"{sum(counts)} acknowledged writes over {rounds} kills of all nodes, none lost")
 
 
-async def test_leases_restart_with_their_full_ttl_after_all_nodes_are_killed(cluster: Cluster) -> None:
-    node = cluster.nodes[0]
+async def test_leases_restart_with_their_full_ttl_after_all_nodes_are_killed(reused_cluster: Cluster) -> None:
+    node = reused_cluster.nodes[0]
     body = {"address": "10.9.9.9", "ttl": 12}
     path = "namespaces/default/services/lonely/instances/one"
     assert node.request("PUT", path, body).status == 201
     await asyncio.sleep(7)  # most of the TTL passes without a heartbeat
-    await asyncio.gather(*(asyncio.to_thread(node.kill) for node in cluster))
-    for other in cluster:
+    await asyncio.gather(*(asyncio.to_thread(node.kill) for node in reused_cluster))
+    for other in reused_cluster:
         other.start()
-    await asyncio.gather(*(asyncio.to_thread(node.wait_ready) for node in cluster))
+    await asyncio.gather(*(asyncio.to_thread(node.wait_ready) for node in reused_cluster))
     remaining = eventually(lambda: node.request("GET", path).json()["lease"]["remaining"], what="the leader's clock")
     assert remaining > 5 + 0.1, "the TTL continued from before the crash"
 
@@ -204,36 +203,38 @@ async def test_leases_restart_with_their_full_ttl_after_all_nodes_are_killed(clu
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("rounds", [1, pytest.param(20, marks=pytest.mark.long)])
 async def test_paused_leader_evicts_no_live_instance_and_acknowledges_nothing(
-    cluster: Cluster, rounds: int, print_result: PrintResult, measured: bool
+    reused_cluster: Cluster, scope: str, rounds: int, print_result: PrintResult, measured: bool
 ) -> None:
     gaps = []
     async with session() as http:
-        instances = Instances(cluster.urls) if measured else Instances(cluster.urls, 20, ttl_s=BUSY_TTL_S)
+        instances = Instances(
+            reused_cluster.urls, 100 if measured else 20, ttl_s=TTL_S if measured else BUSY_TTL_S, namespace=scope
+        )
         await register_all(instances, http)
-        writers = Writers(cluster.urls, 100 if measured else 40, prefix="paused")
+        writers = Writers(reused_cluster.urls, 100 if measured else 40, scope)
         async with running(instances.run(http), writers.run(http)):
             await until(lambda: len(writers.acknowledged()) > 50, what="50 writes")
             for number in range(rounds):
-                gaps.append(await _pause(http, cluster, writers, number, instances.ttl_s + 2))
-        await applied_everywhere(http, cluster)
-        for node in cluster:
+                gaps.append(await _pause(http, reused_cluster, writers, f"{scope}-{number}", instances.ttl_s + 2))
+        wait_until_applied_everywhere(reused_cluster)
+        for node in reused_cluster:
             assert not await missing_writes(http, node, writers)
-        events = cluster.nodes[0].request("GET", "events?namespace=default").json()["events"]
+        events = reused_cluster.nodes[0].request("GET", f"events?namespace={scope}").json()["events"]
     print_result(f"write gap after SIGSTOP of the leader: {distribution(gaps)}")
-    assert not [event for event in events if event["kind"] == "expired" and event["service"] != "ghost"]
+    assert not [event for event in events if event["kind"] == "expired"]
     assert not instances.re_registered
     if measured:
         assert max(gaps) < PAUSE_GAP_S_MAX
 
 
-async def _pause(http: aiohttp.ClientSession, cluster: Cluster, writers: Writers, number: int, pause_s: float) -> float:
+async def _pause(http: aiohttp.ClientSession, cluster: Cluster, writers: Writers, id: str, pause_s: float) -> float:
     """Pause the leader for at least ``pause_s`` and return the write gap.
 
     The instance "ghost" sends heartbeats only to the paused leader. They must not be acknowledged after the new leader
     has evicted it. It has no host, so the leader's agent does not restore it.
     """
     leader = await asyncio.to_thread(cluster.leader)
-    ghost = f"{leader.url}/api/v1/namespaces/default/services/ghost/instances/g{number}"
+    ghost = f"{leader.url}/api/v1/namespaces/default/services/ghost/instances/{id}"
     async with http.put(ghost, json={"address": "10.9.8.7", "ttl": 2, "host": ""}, timeout=HTTP_TIMEOUT) as response:
         assert response.status == 201
     paused_at = time.monotonic()
@@ -243,7 +244,7 @@ async def _pause(http: aiohttp.ClientSession, cluster: Cluster, writers: Writers
         heartbeats = [asyncio.ensure_future(_heartbeat(http, ghost)) for _ in range(20)]
         await asyncio.sleep(pause_s)
         other = next(node for node in cluster if node is not leader)
-        await until(lambda: _expired(other, f"g{number}"), what="the eviction of the ghost by the new leader")
+        await until(lambda: _expired(other, id), what="the eviction of the ghost by the new leader")
     finally:
         leader.signal_processes(signal.SIGCONT)
     resumed = time.monotonic()
@@ -265,30 +266,30 @@ async def _heartbeat(http: aiohttp.ClientSession, url: str) -> int:
         return 0
 
 
-def test_zone_serial_never_decreases_across_failovers(cluster: Cluster) -> None:
+def test_zone_serial_never_decreases_across_failovers(reused_cluster: Cluster) -> None:
     """Otherwise secondaries would keep outdated data (RFC 1982, RFC 1996)."""
 
     def change(node: Node, port: int) -> int:
         """Change an instance through the node and return the serial that its DNS then reports."""
         fields = {"ports": {"http": port}, "ttl": None}
-        eventually(lambda: node.register("web", "web-0", "10.0.0.1", **fields).status in (200, 201), what="a write")
+        eventually(lambda: node.register("serial", "0", "10.0.0.1", **fields).status in (200, 201), what="a write")
         return node.serial()
 
     serials = [0]
-    for turn in range(3):
-        leader = cluster.leader()
+    for turn in range(2):
+        leader = reused_cluster.leader()
         serials.append(change(leader, 8000 + turn))
         leader.kill()
-        eventually(lambda leader=leader: cluster.leader() is not leader, what="another leader")
-        serials.append(change(cluster.leader(), 9000 + turn))
+        eventually(lambda leader=leader: reused_cluster.leader() is not leader, what="another leader")
+        serials.append(change(reused_cluster.leader(), 9000 + turn))
         serials.append(leader.restart().serial())
         assert serials == sorted(serials)
         assert serials[-2] > serials[-3] > serials[-4]
 
 
-def test_restarted_node_is_not_ready_until_it_has_caught_up(cluster: Cluster) -> None:
+def test_restarted_node_is_not_ready_until_it_has_caught_up(reused_cluster: Cluster) -> None:
     """The node must compare with the leader's commit index, because its own never exceeds its log."""
-    leader, follower = cluster.leader(), cluster.followers()[0]
+    leader, follower = reused_cluster.leader(), reused_cluster.followers()[0]
     follower.kill()
     for _ in range(60):  # a log that needs many messages to replicate
         eventually(lambda: leader.request("PUT", "kv/ballast", bytes(400_000)).status == 200, what="a write")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,7 +12,8 @@ from pathlib import Path
 import pytest
 
 from harness.checkers.guarantees import GuaranteeChecker
-from harness.cluster.nodes import Cluster, Node
+from harness.cluster.disks import make_ext4_image, mounted
+from harness.cluster.nodes import Cluster, Node, running_cluster
 from harness.cluster.processes import alive, children
 from harness.waiting import eventually, until
 
@@ -116,18 +116,11 @@ async def test_oom_killed_node_process_is_restarted(root: None, cluster: Cluster
 
 @pytest.mark.timeout(120)
 async def test_guarantees_hold_when_the_leaders_disk_is_limited_to_20_iops(
-    root: None, tmp_path: Path, require_tool: Require, print_result: PrintResult
+    root: None, tmp_path: Path, print_result: PrintResult
 ) -> None:
-    require_tool("mkfs.ext4", "e2fsprogs")
-    disk, image = tmp_path / "disk", tmp_path / "image"
-    disk.mkdir()
-    with image.open("wb") as file:
-        file.truncate(256 * 2**20)
-    subprocess.run(["mkfs.ext4", "-q", "-F", image], check=True)
-    subprocess.run(["mount", "-o", "loop", image, disk], check=True)
-    cluster = Cluster(disk)
-    try:
-        await asyncio.to_thread(cluster.start)
+    image = tmp_path / "image"
+    make_ext4_image(image, 256)
+    with mounted(tmp_path / "disk", "-o", "loop", str(image)) as disk, running_cluster(disk) as cluster:
         leader = await asyncio.to_thread(cluster.leader)
         device = disk.stat().st_dev
         async with GuaranteeChecker(cluster).checking() as checker:
@@ -137,6 +130,3 @@ async def test_guarantees_hold_when_the_leaders_disk_is_limited_to_20_iops(
                 slow = await checker.wait_for_writes(60)
             fast = await checker.wait_for_writes(30)
         print_result(f"20 IOPS: a write after {slow:.2f} s; unthrottled: {fast:.2f} s")
-    finally:
-        cluster.close()
-        subprocess.run(["umount", "--lazy", disk], check=True)

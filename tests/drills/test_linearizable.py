@@ -20,8 +20,8 @@ from harness.checkers.linearizability import check
 from harness.checkers.models import ConditionFailed, Get, GetResult, Operation, Put, PutResult, Txn, TxnResult
 from harness.checkers.operations import INSTANCE_PREFIX
 from harness.checkers.workload import Workload
-from harness.cluster.hosts import Hosts, cluster_on, hosts
-from harness.cluster.nodes import Cluster, Node, running_cluster
+from harness.cluster.hosts import Hosts
+from harness.cluster.nodes import Cluster, Node
 from harness.waiting import eventually, until
 
 PrintResult = Callable[[str], None]
@@ -30,10 +30,10 @@ SECONDS_MAX = 90.0  # per history; ends the test if the cluster stops serving
 
 @dataclass
 class FaultTarget:
-    """A cluster, its simulated network if it has one, and a random number generator."""
+    """A cluster, its simulated network, and a random number generator."""
 
     cluster: Cluster
-    network: Hosts | None
+    network: Hosts
     rng: random.Random
 
     async def leader(self) -> Node:
@@ -80,7 +80,6 @@ async def pause(target: FaultTarget, turn: int) -> None:
 
 async def partition(target: FaultTarget, turn: int) -> None:
     """Isolate a node in one or both directions, or all nodes from each other. Clients still reach all of them."""
-    assert target.network is not None
     number = target.cluster.nodes.index(await target.pick_node(turn))
     mode = 0 if turn == 0 else target.rng.randrange(5)
     if mode == 4:
@@ -92,23 +91,10 @@ async def partition(target: FaultTarget, turn: int) -> None:
     await target.sleep(0.5, 1.5)
 
 
-@pytest.fixture
-def network(require_root: Callable[[], None], require_tool: Callable[[str, str], str]) -> Iterator[Hosts]:
-    require_root()
-    require_tool("ip", "iproute2")
-    require_tool("nft", "nftables")
-    with hosts(3) as network, network.inside():
-        yield network
-
-
-@pytest.fixture
-def networked_cluster(network: Hosts, tmp_path: Path) -> Iterator[Cluster]:
-    """Run a cluster with one node on each host of the network."""
-    cluster = cluster_on(network, tmp_path)
-    try:
-        yield cluster.start()
-    finally:
-        cluster.close()
+@pytest.fixture(autouse=True)
+def heal_afterwards(network: Hosts) -> Iterator[None]:
+    yield
+    network.heal()
 
 
 @contextlib.asynccontextmanager
@@ -164,7 +150,7 @@ async def check_histories(
     seed: int,
 ) -> None:
     for number in range(histories):
-        name = f"{fault.__name__}{number}"
+        name = f"{fault.__name__}{seed + number}"
         workload = Workload(target.cluster.urls, name, seed + number)
         faults = await record_history(target, fault, workload, operations)
         history = workload.history.operations()
@@ -185,26 +171,18 @@ SIZES = [(1, 600), pytest.param((7, 2_000), marks=pytest.mark.long)]
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("size", SIZES, ids=["short", "long"])
-@pytest.mark.parametrize("fault", [kill, pause])
+@pytest.mark.parametrize("fault", [kill, pause, partition])
 async def test_history_is_linearizable_under(
-    fault: Fault, size: tuple[int, int], tmp_path: Path, print_result: PrintResult
+    network: Hosts,
+    networked_cluster: Cluster,
+    fault: Fault,
+    size: tuple[int, int],
+    tmp_path: Path,
+    print_result: PrintResult,
 ) -> None:
     seed = random.randrange(1_000_000)
-    with running_cluster(tmp_path) as cluster:
-        await check_histories(
-            FaultTarget(cluster, None, random.Random(seed)), fault, tmp_path, print_result, *size, seed
-        )
-
-
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("size", SIZES, ids=["short", "long"])
-async def test_history_is_linearizable_under_partition(
-    network: Hosts, networked_cluster: Cluster, size: tuple[int, int], tmp_path: Path, print_result: PrintResult
-) -> None:
-    seed = random.randrange(1_000_000)
-    await check_histories(
-        FaultTarget(networked_cluster, network, random.Random(seed)), partition, tmp_path, print_result, *size, seed
-    )
+    target = FaultTarget(networked_cluster, network, random.Random(seed))
+    await check_histories(target, fault, tmp_path, print_result, *size, seed)
 
 
 # An isolated leader
@@ -253,14 +231,15 @@ async def attempts(leader: Node, timeout_s: float) -> dict[str, list[int]]:
 async def test_isolated_leader_acknowledges_nothing_and_rejoins(
     network: Hosts, networked_cluster: Cluster, mode: str, print_result: PrintResult
 ) -> None:
+    eventually(lambda: all(map(_state, networked_cluster)), what="strong reads on every node")
     leader = networked_cluster.leader()
     others = [node for node in networked_cluster if node is not leader]
     assert leader.request("PUT", "kv/before", b"before").status == 200
-    assert leader.register("live", "one", "10.2.2.2", ttl=60).status == 201
+    assert leader.register("live", "one", "10.2.2.2", ttl=60).status in (200, 201)
     network.isolate(networked_cluster.nodes.index(leader), receives=mode == "outbound", sends=mode == "inbound")
     cut = time.monotonic()
     immediate = asyncio.create_task(attempts(leader, 2.5))
-    elected = asyncio.create_task(asyncio.to_thread(_write_elsewhere, others[0]))
+    elected = asyncio.create_task(asyncio.to_thread(_write_elsewhere, others[0], mode.encode()))
     first = await immediate
     second = await attempts(leader, 0.5)
     gap = await elected - cut
@@ -269,7 +248,7 @@ async def test_isolated_leader_acknowledges_nothing_and_rejoins(
     network.heal()
     healed = time.monotonic()
     eventually(
-        lambda: leader.request("GET", "kv/elsewhere?consistency=strong").body == b"elsewhere",
+        lambda: leader.request("GET", "kv/elsewhere?consistency=strong").body == mode.encode(),
         30,
         "the old leader to catch up",
     )
@@ -280,15 +259,16 @@ async def test_isolated_leader_acknowledges_nothing_and_rejoins(
         acknowledged = {kind: statuses for kind, statuses in results.items() if set(statuses) - {0, 503, 504}}
         assert not acknowledged, "an isolated leader acknowledged a request"
     assert leader.request("PUT", "kv/again", b"again").status == 200
-    assert {_state(node) for node in networked_cluster} == {_state(leader)}
+    assert {_state(node) for node in networked_cluster} == {_state(leader)} != {b""}
 
 
-def _write_elsewhere(node: Node) -> float:
+def _write_elsewhere(node: Node, value: bytes) -> float:
     """Return the time at which a node of the majority accepts a write again."""
-    put = ("PUT", "kv/elsewhere", b"elsewhere")
+    put = ("PUT", "kv/elsewhere", value)
     eventually(lambda: node.request(*put, timeout_s=12).status == 200, 30, "a write at the majority")
     return time.monotonic()
 
 
 def _state(node: Node) -> bytes:
-    return node.request("GET", "kv/?prefix=true&consistency=strong").body
+    response = node.request("GET", "kv/?prefix=true&consistency=strong")
+    return response.body if response.status == 200 else b""

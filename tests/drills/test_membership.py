@@ -6,8 +6,6 @@ import asyncio
 import json
 import shutil
 import signal
-import subprocess
-import sys
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -16,6 +14,7 @@ import pytest
 
 from discovery.drill.workload import Writers, running, session
 from harness.checkers.guarantees import missing_writes
+from harness.cluster import recovery
 from harness.cluster.measuring import also_measured
 from harness.cluster.nodes import Cluster, Node
 from harness.waiting import eventually, until
@@ -25,13 +24,8 @@ PLANNED_GAP_S_MAX = 5.0  # many times the goal for a planned leadership transfer
 PrintResult = Callable[[str], None]
 
 
-def discovery(node: Node, *arguments: str, code: int = 0) -> str:
-    """Run a ``discovery`` command against a node and return its output."""
-    argv = [sys.executable, "-P", "-m", "discovery", *arguments]
-    env = {"DISCOVERY_SERVER": node.url, "PATH": "/usr/bin:/bin"}
-    result = subprocess.run(argv, env=env, capture_output=True, text=True, timeout=90, check=False)
-    assert result.returncode == code, result.stdout + result.stderr
-    return result.stdout + result.stderr
+def discovery(node: Node, *arguments: str) -> str:
+    return recovery.discovery(*arguments, server=node.url)
 
 
 def roles(node: Node) -> dict[str, str]:
@@ -69,10 +63,8 @@ async def under_load(cluster: Cluster, survivors: list[str], act: Callable[[], A
         return writers.longest_gap(start, end)
 
 
-@also_measured
-async def test_fourth_node_is_added_under_load(
-    cluster: Cluster, capsys: pytest.CaptureFixture[str], measured: bool
-) -> None:
+@pytest.mark.long
+async def test_fourth_node_is_added_under_load(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     fourth = new_node(cluster, "n4").start()
     eventually(lambda: "must add this node first" in fourth.log() or "to bootstrap the cluster" in fourth.log(), 30)
 
@@ -84,8 +76,7 @@ async def test_fourth_node_is_added_under_load(
     gap = await under_load(cluster, ["n1", "n4"], act)
     with capsys.disabled():
         print(f"\n  add a fourth: write gap {gap:.3f} s")
-    if measured:
-        assert gap < GAP_S_MAX
+    assert gap < GAP_S_MAX
     fourth.wait_ready()
     assert fourth.register("web", "a", "10.0.0.1", ttl=None).status == 201
     eventually(

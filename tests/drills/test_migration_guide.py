@@ -23,7 +23,7 @@ from harness.cluster.nodes import Node, free_port, running_cluster
 from harness.cluster.requirements import require_client, require_tool
 from harness.consul.server import Consul, running_consul
 from harness.consul.sync import PROGRAM, environment
-from harness.waiting import eventually
+from harness.waiting import HOLD_POLL_S, eventually
 
 PAGE = (Path(__file__).parents[2] / "docs/guides/migration.md").read_text()
 SERVICES = ("web", "api")
@@ -157,7 +157,7 @@ def polling(agent: Node, is_correct: Callable[[Counter[str]], bool]) -> Iterator
     stopped, errors, rounds = threading.Event(), [], []
 
     def poll() -> None:
-        while not stopped.wait(0.02):
+        while not stopped.wait(HOLD_POLL_S):
             try:
                 views = {service: view(agent, service) for service in SERVICES}
                 assert all(is_correct(found) for kinds in views.values() for found in kinds.values()), views

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from harness.checkers.guarantees import BUSY_TTL_S, TTL_S, GuaranteeChecker
-from harness.cluster.hosts import RAFT_PORT, Hosts, cluster_on, hosts
+from harness.cluster.hosts import RAFT_PORT, Hosts, cluster_on
 from harness.cluster.nodes import Cluster, Node
 from harness.cluster.requirements import require_root, require_tool
 from harness.cluster.switch import SwitchedHosts
@@ -77,19 +77,6 @@ def small_mtu(network: Hosts, leader: int) -> Iterator[None]:
         network.set_mtu(follower, 1500)
 
 
-@pytest.fixture(scope="module")
-def networked_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Hosts, Cluster]]:
-    require_root()
-    require_tool("ip", "iproute2")
-    require_tool("nft", "nftables")
-    with hosts(3) as network, network.inside():
-        cluster = cluster_on(network, tmp_path_factory.mktemp("network"))
-        try:
-            yield network, cluster.start()
-        finally:
-            cluster.close()
-
-
 def long(fault: Fault) -> Any:
     return pytest.param(fault, marks=pytest.mark.long)
 
@@ -97,9 +84,9 @@ def long(fault: Fault) -> Any:
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("fault", [loss, link_down, long(resets), long(low_bandwidth), long(small_mtu)])
 async def test_guarantees_hold_under(
-    fault: Fault, networked_cluster: tuple[Hosts, Cluster], print_result: PrintResult, measured: bool
+    fault: Fault, network: Hosts, networked_cluster: Cluster, print_result: PrintResult, measured: bool
 ) -> None:
-    network, cluster = networked_cluster
+    cluster = networked_cluster
     leader = await asyncio.to_thread(cluster.leader, 30)
     checker = GuaranteeChecker(cluster, TTL_S if measured else BUSY_TTL_S)
     large = random.randbytes(40_000)

@@ -7,30 +7,35 @@ import shutil
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
-from discovery.cli.root import group
+from harness.cluster.cli import run_cli
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Cluster, Node
-from harness.cluster.recovery import recover, register, running_client, view, wait_for_name, wait_until_fenced
+from harness.cluster.recovery import (
+    recover,
+    register_with_retries,
+    running_client,
+    view,
+    wait_for_name,
+    wait_until_fenced,
+)
 from harness.waiting import eventually
 
 OLD_DATA = Path(__file__).parents[1] / "data/before-members"
 
 
 def add(member: Node, node: Node) -> None:
-    result = CliRunner().invoke(group, ["members", "add", node.id, "--raft", node.raft, "--server", member.url])
-    assert result.exit_code == 0, result.output
+    run_cli("members", "add", node.id, "--raft", node.raft, "--server", member.url)
 
 
 def test_recover_resynchronizes_an_edge_a_watcher_and_a_client_that_were_ahead(cluster: Cluster, tmp_path: Path):
     n1, n2, survivor = cluster
-    register(n1, "db", "10.0.0.1")
+    register_with_retries(n1, "db", "10.0.0.1")
     wait_for_name(survivor, "db", "10.0.0.1")
     assert "in use by a running node" in recover(survivor, code=1)
     survivor.kill()
     with running_edge(tmp_path, cluster.urls) as edge, running_client(cluster):
-        register(n1, "lost", "10.0.0.2")
+        register_with_retries(n1, "lost", "10.0.0.2")
         wait_for_name(edge, "lost", "10.0.0.2")
         wait_for_name(edge, "web", "10.0.0.7")
         ahead, serial = view(n1), n1.serial()
@@ -38,7 +43,7 @@ def test_recover_resynchronizes_an_edge_a_watcher_and_a_client_that_were_ahead(c
         n2.kill()
 
         recover(survivor)
-        register(survivor.restart(), "new", "10.0.0.3")
+        register_with_retries(survivor.restart(), "new", "10.0.0.3")
 
         def edge_follows() -> bool:
             assert edge.query("db.default").addresses == ["10.0.0.1"]
@@ -56,14 +61,14 @@ def test_recover_resynchronizes_an_edge_a_watcher_and_a_client_that_were_ahead(c
 def test_recover_fences_off_the_old_quorum_and_the_cluster_grows_again(cluster: Cluster):
     """The lower id dials, so n2 meets one old member in each direction."""
     n1, survivor, n3 = cluster
-    register(survivor, "db", "10.0.0.1")
+    register_with_retries(survivor, "db", "10.0.0.1")
     survivor.kill()
-    register(n1, "db", "10.0.0.66")  # the old quorum works, and has the longer log
+    register_with_retries(n1, "db", "10.0.0.66")  # the old quorum works, and has the longer log
     recover(survivor)
     term = view(survivor.restart())["term"]
     wait_until_fenced(n1)
     wait_until_fenced(n3)
-    register(survivor, "new", "10.0.0.3")
+    register_with_retries(survivor, "new", "10.0.0.3")
     assert view(survivor)["term"] == term
     assert [member["id"] for member in view(survivor)["members"]] == ["n2"]
     assert f"n1 at {n1.raft} is fenced off" in survivor.log()
@@ -80,7 +85,7 @@ def test_recover_fences_off_the_old_quorum_and_the_cluster_grows_again(cluster: 
         shutil.rmtree(node.data)
         add(survivor, node.start())
     survivor.kill()
-    register(n1, "last", "10.0.0.4")
+    register_with_retries(n1, "last", "10.0.0.4")
     wait_for_name(n3, "last", "10.0.0.4")
     assert n3.query("db.default").addresses == ["10.0.0.1"]
 
@@ -100,7 +105,7 @@ def test_recover_fences_off_old_members_that_return_after_their_ids_were_reused(
         before = [(member["raft"], member["http"], True) for member in view(survivor)["members"]]
         for old in (n1.start(), n3.start()):
             wait_until_fenced(old)
-        register(survivor, "new", "10.0.0.3")
+        register_with_retries(survivor, "new", "10.0.0.3")
         assert [(member["raft"], member["http"], member["alive"]) for member in view(survivor)["members"]] == before
 
 
@@ -112,4 +117,4 @@ def test_recover_opens_a_directory_of_the_oldest_format(tmp_path: Path):
         assert node.request("GET", "kv/config/a").body == b"two"
         assert node.request("GET", "kv/config/k9").status == 404  # deleted by the last entry
         assert len(node.query("web.default").addresses) == 6
-        register(node, "new", "10.0.0.3")
+        register_with_retries(node, "new", "10.0.0.3")

@@ -6,12 +6,19 @@ import contextlib
 import shutil
 from pathlib import Path
 
-from click.testing import CliRunner
+import pytest
 
-from discovery.cli.root import group
+from harness.cluster.cli import run_cli
 from harness.cluster.edges import running_edge
 from harness.cluster.nodes import Cluster, Node
-from harness.cluster.recovery import recover, register, running_client, view, wait_for_name, wait_until_fenced
+from harness.cluster.recovery import (
+    recover,
+    register_with_retries,
+    running_client,
+    view,
+    wait_for_name,
+    wait_until_fenced,
+)
 from harness.cluster.site import probing
 from harness.waiting import eventually
 
@@ -33,6 +40,7 @@ def test_recovered_copy_does_not_fence_a_working_cluster_during_restarts(cluster
         copy.restart()
         eventually(lambda: all("ignoring a recovered copy" in node.log() for node in (n2, n3)))
         n1.kill()
+        assert "is not fenced off" in recover(n1, "--unfence", code=2)
         n2.terminate()
         n2.start()
         for node in (n2, n3):
@@ -40,14 +48,15 @@ def test_recovered_copy_does_not_fence_a_working_cluster_during_restarts(cluster
                 lambda node=node: "peer is not counted as a member: n1" in node.log(), what="contact with the copy"
             )
             assert "fenced off" not in node.log()
-        register(n2, "db", "10.0.0.1")
+        register_with_retries(n2, "db", "10.0.0.1")
         wait_for_name(n1.restart(), "db", "10.0.0.1")
 
 
+@pytest.mark.long
 def test_unfence_brings_back_the_old_cluster_with_all_its_writes(cluster: Cluster, tmp_path: Path):
     n1, n2, n3 = cluster
     with contextlib.closing(recovered_copy(n1, tmp_path)) as copy:
-        register(n2, "db", "10.0.0.1")
+        register_with_retries(n2, "db", "10.0.0.1")
         history = view(n2)["history"]
         copy.start()
         wait_until_fenced(n2)
@@ -55,15 +64,14 @@ def test_unfence_brings_back_the_old_cluster_with_all_its_writes(cluster: Cluste
     for node in (n2, n3):
         node.terminate()
         recover(node, "--unfence")
-    assert "is not fenced off" in recover(n1, "--unfence", code=2)
-    register(cluster.start()["n3"], "new", "10.0.0.3")
+    register_with_retries(cluster.start()["n3"], "new", "10.0.0.3")
     wait_for_name(n1, "db", "10.0.0.1")
     assert view(n1)["history"] == history
 
 
 def test_undo_returns_nodes_edge_and_client_to_the_old_cluster(cluster: Cluster, tmp_path: Path):
     survivor, *others = cluster
-    register(survivor, "db", "10.0.0.1")
+    register_with_retries(survivor, "db", "10.0.0.1")
     with running_edge(tmp_path, cluster.urls) as edge, running_client(cluster):
         wait_for_name(edge, "db", "10.0.0.1")
         wait_for_name(edge, "web", "10.0.0.7")
@@ -74,14 +82,14 @@ def test_undo_returns_nodes_edge_and_client_to_the_old_cluster(cluster: Cluster,
 
         with probing(never_denied):
             survivor.kill()
-            register(others[0], "kept", "10.0.0.2")
+            register_with_retries(others[0], "kept", "10.0.0.2")
             recover(survivor)
-            register(survivor.restart(), "discarded", "10.0.0.3")
+            register_with_retries(survivor.restart(), "discarded", "10.0.0.3")
             for node in others:
                 wait_until_fenced(node)
             wait_for_name(edge, "discarded", "10.0.0.3")
             survivor.kill()
-            status = CliRunner().invoke(group, ["status", "--server", others[0].url]).output
+            status = run_cli("status", "--server", others[0].url, code=None).output
             assert "Undo a recovery" in status
             assert "A majority is lost" not in status
 

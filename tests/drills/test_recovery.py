@@ -4,28 +4,21 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from harness.cluster import certificates
 from harness.cluster.nodes import Cluster
-from harness.cluster.recovery import assert_filled, discovery, fill, members, wait_for_status, wipe
+from harness.cluster.recovery import assert_filled, discovery, fill, members, recover, wait_for_status, wipe
 from harness.cluster.site import live_site
 from harness.waiting import eventually
 
 
-@pytest.fixture
-def cluster(cluster: Cluster, tmp_path: Path) -> Iterator[Cluster]:
-    with live_site(tmp_path, cluster.nodes):
-        yield cluster
-
-
-def test_lost_minority_rejoins_on_its_own(cluster: Cluster) -> None:
-    lost, survivor = cluster["n3"], cluster["n1"]
+def test_lost_minority_rejoins_on_its_own(live_cluster: Cluster) -> None:
+    lost, survivor = live_cluster["n3"], live_cluster["n1"]
     lost.kill()
-    cluster.leader()
+    live_cluster.leader()
     fill(survivor)
     eventually(lambda: not members(survivor)["n3"], what="n1 to report n3 as down")
     assert "problem  n3 is down" in wait_for_status(survivor, "running, but needs attention: 2 problems", code=1)
@@ -36,42 +29,34 @@ def test_lost_minority_rejoins_on_its_own(cluster: Cluster) -> None:
     assert all("has a slow disk" in line for line in advice)  # a loaded host may have slow syncs
 
 
-def test_wiped_node_is_refused_and_does_no_harm(cluster: Cluster) -> None:
-    fill(cluster["n1"])
-    lost = cluster["n3"]
+def test_wiped_node_is_refused_until_it_is_removed_and_added_again(live_cluster: Cluster) -> None:
+    fill(live_cluster["n1"])
+    lost = live_cluster["n3"]
     lost.kill()
     wipe(lost)
     lost.start()
     eventually(lambda: "which must add this node first" in lost.log(), what="the wiped node's log message")
-    eventually(lambda: "n3 lost its data directory" in cluster["n1"].log(), what="n1's log message")
+    eventually(lambda: "n3 lost its data directory" in live_cluster["n1"].log(), what="n1's log message")
     assert lost.request("GET", "/readyz").status == 503
     assert lost.request("PUT", "kv/mine", b"1").status == 503
-    assert_filled(cluster["n1"])
-    assert cluster["n2"].request("PUT", "kv/more", b"1").status == 200
+    assert_filled(live_cluster["n1"])
+    assert live_cluster["n2"].request("PUT", "kv/more", b"1").status == 200
+
+    discovery("members", "remove", "n3", server=live_cluster["n1"].url)
+    add = "members", "add", "n3", "--raft", lost.raft, "--http", lost.url
+    assert "is now a voting member" in discovery(*add, server=live_cluster["n1"].url)
+    assert_filled(lost.wait_ready())
+    live_cluster["n1"].kill()
+    eventually(lambda: lost.request("PUT", "kv/last", b"1").status == 200, what="a write that needs the new member")
 
 
-def test_wiped_node_is_removed_and_added_again(cluster: Cluster) -> None:
-    fill(cluster["n1"])
-    lost = cluster["n3"]
-    lost.kill()
-    wipe(lost)
-    lost.start()
-    discovery("members", "remove", "n3", server=cluster["n1"].url)
-    assert "is now a voting member" in discovery(
-        "members", "add", "n3", "--raft", lost.raft, "--http", lost.url, server=cluster["n1"].url
-    )
-    lost.wait_ready()
-    assert_filled(lost)
-    cluster["n1"].kill()
-    eventually(lambda: lost.request("PUT", "kv/more", b"1").status == 200, what="a write that needs the new member")
-
-
-def test_majority_lost_recovers_from_the_survivor(cluster: Cluster) -> None:
-    survivor, *lost = cluster
+@pytest.mark.long
+def test_majority_lost_recovers_from_the_survivor(live_cluster: Cluster) -> None:
+    survivor, *lost = live_cluster
     fill(survivor)
     for node in (*lost, survivor):
         node.kill()
-    discovery("recover", "--data-dir", str(survivor.data), "--yes")
+    recover(survivor, "--yes")
     survivor.restart()
     for node in lost:
         wipe(node)
@@ -81,6 +66,7 @@ def test_majority_lost_recovers_from_the_survivor(cluster: Cluster) -> None:
         assert_filled(node.wait_ready())
 
 
+@pytest.mark.long
 def test_expired_peer_certificates_are_renewed_without_a_restart(tmp_path: Path) -> None:
     authority = certificates.Authority(tmp_path / "certs")
     (authority.folder / "ca-key.pem").touch(mode=0o600)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.request import urlopen
@@ -19,26 +18,10 @@ from harness.waiting import eventually
 STEP = 2**30
 
 
-@pytest.fixture
-def single(tmp_path: Path) -> Iterator[Node]:
-    node = Node("n1", tmp_path / "single")
-    try:
-        with live_site(tmp_path, [node.start().wait_ready()]):
-            yield node
-    finally:
-        node.close()
-
-
-@pytest.fixture
-def cluster(cluster: Cluster, tmp_path: Path) -> Iterator[Cluster]:
-    with live_site(tmp_path, cluster.nodes):
-        yield cluster
-
-
-def test_lost_majority_is_rebuilt_from_a_stale_backup_of_the_survivor(cluster: Cluster, tmp_path: Path) -> None:
-    fill(cluster["n1"])
-    survivor = cluster["n1"]
-    for node in (cluster["n2"], cluster["n3"]):
+def test_lost_majority_is_rebuilt_from_a_stale_backup_of_the_survivor(live_cluster: Cluster, tmp_path: Path) -> None:
+    fill(live_cluster["n1"])
+    survivor = live_cluster["n1"]
+    for node in (live_cluster["n2"], live_cluster["n3"]):
         eventually(lambda node=node: history(node) == history(survivor), what="all nodes to catch up")
         node.kill()
         wipe(node)
@@ -51,18 +34,19 @@ def test_lost_majority_is_rebuilt_from_a_stale_backup_of_the_survivor(cluster: C
     survivor.kill()
     wipe(survivor)
     survivor.options = ["--restore", str(file)]
-    cluster.start()
-    for node in cluster:
+    live_cluster.start()
+    for node in live_cluster:
         assert history(node)[1] >= old_revision + STEP
         assert_filled(node)
-    assert len({history(node)[0] for node in cluster} | {old_history}) == 2
+    assert len({history(node)[0] for node in live_cluster} | {old_history}) == 2
     eventually(lambda: set(survivor.query("discovery.system").addresses) == {"127.0.0.1"}, what="the nodes in DNS")
 
 
-def test_all_lost_bootstraps_from_a_scheduled_backup(tmp_path: Path) -> None:
+@pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.long)])
+def test_all_lost_bootstraps_from_a_scheduled_backup(tmp_path: Path, size: int) -> None:
     directory = tmp_path / "backups"
     options = ["--backup-dir", str(directory), "--backup-interval", "1"]
-    with running_cluster(tmp_path, options=options) as cluster, live_site(tmp_path, cluster.nodes):
+    with running_cluster(tmp_path, size, options=options) as cluster, live_site(tmp_path, cluster.nodes):
         fill(cluster["n1"])
         earlier = set(directory.iterdir())
         eventually(lambda: len(set(directory.glob("*-n1-*.snapshot")) - earlier) >= 2, what="a backup of all data")
@@ -104,31 +88,31 @@ def test_forced_restore_rolls_back_a_running_cluster(tmp_path: Path) -> None:
                 assert_filled(server)
 
 
-def test_all_lost_restores_a_backup_into_a_new_node(single: Node, tmp_path: Path) -> None:
-    fill(single)
-    lease = single.request("GET", "namespaces/default/services/web/instances/web-0").json()["lease"]["id"]
+def test_all_lost_restores_a_backup_into_a_new_node(live_node: Node, tmp_path: Path) -> None:
+    fill(live_node)
+    lease = live_node.request("GET", "namespaces/default/services/web/instances/web-0").json()["lease"]["id"]
     file = tmp_path / "daily.snapshot"
-    discovery("snapshot", "save", str(file), server=single.url)
-    assert single.request("PUT", "kv/after", b"written after the backup").status == 200
-    before = history(single)
-    serial = single.serial()
-    single.kill()
-    wipe(single)
-    single.start().wait_ready()
+    discovery("snapshot", "save", str(file), server=live_node.url)
+    assert live_node.request("PUT", "kv/after", b"written after the backup").status == 200
+    before = history(live_node)
+    serial = live_node.serial()
+    live_node.kill()
+    wipe(live_node)
+    live_node.start().wait_ready()
     info = json.loads(discovery("snapshot", "inspect", str(file), "--json"))
     assert KEYS < info["counts"]["keys"] <= KEYS + 9  # the cluster settings, and four records for each of two agents
-    eventually(lambda: single.request("GET", CLIENT_PATH).status == 200, what="the client in the empty cluster")
-    assert "--force" in discovery("snapshot", "restore", str(file), server=single.url, code=1)
-    output = discovery("snapshot", "restore", str(file), "--force", server=single.url)
+    eventually(lambda: live_node.request("GET", CLIENT_PATH).status == 200, what="the client in the empty cluster")
+    assert "--force" in discovery("snapshot", "restore", str(file), server=live_node.url, code=1)
+    output = discovery("snapshot", "restore", str(file), "--force", server=live_node.url)
     assert f"restored revision {info['revision']} of history {before[0]}" in output
-    after = history(single)
+    after = history(live_node)
     assert after[0] != before[0]
     assert after[1] >= before[1] - 1 + STEP
-    assert (single.serial() - serial) % 2**32 < 2**31, "secondaries must see an increased serial (RFC 1982)"
-    assert_filled(single)
-    assert single.request("GET", "kv/after").status == 404
+    assert (live_node.serial() - serial) % 2**32 < 2**31, "secondaries must see an increased serial (RFC 1982)"
+    assert_filled(live_node)
+    assert live_node.request("GET", "kv/after").status == 404
     heartbeat = f"namespaces/default/services/web/instances/web-0/heartbeat?lease={lease}"
-    assert single.request("PUT", heartbeat).json() == {"ttl": 600, "remaining": 600}
-    single.kill()
-    single.restart()
-    assert_filled(single)
+    assert live_node.request("PUT", heartbeat).json() == {"ttl": 600, "remaining": 600}
+    live_node.kill()
+    live_node.restart()
+    assert_filled(live_node)

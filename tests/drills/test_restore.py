@@ -17,11 +17,12 @@ VALUE = bytes(range(256)) * 400
 KEYS = 40
 
 
-def backup_of_a_full_cluster(folder: Path) -> bytes:
-    with running_cluster(folder, 1) as full:
-        for number in range(KEYS):
-            assert full["n1"].request("PUT", f"kv/k{number}", VALUE).status == 200
-        return full["n1"].request("GET", "snapshot?consistency=strong").body
+@pytest.fixture(scope="module")
+def data(node: Node) -> bytes:
+    """Fill the module's node, and return its backup."""
+    for number in range(KEYS):
+        assert node.request("PUT", f"kv/k{number}", VALUE).status == 200
+    return node.request("GET", "snapshot?consistency=strong").body
 
 
 def start_upload(node: Node, data: bytes) -> socket.socket:
@@ -40,8 +41,7 @@ def keys(node: Node) -> int:
     return len(node.request("GET", "kv/?prefix=true&consistency=strong").json()["items"])
 
 
-def test_killing_the_node_that_receives_a_restore_leaves_the_cluster_empty(cluster: Cluster, tmp_path: Path) -> None:
-    data = backup_of_a_full_cluster(tmp_path / "full")
+def test_killing_the_node_that_receives_a_restore_leaves_the_cluster_empty(cluster: Cluster, data: bytes) -> None:
     leader = cluster.leader()
     others = cluster.followers()
     before = others[0].request("GET", "cluster").json()["history"]
@@ -62,16 +62,13 @@ def test_killing_the_node_that_receives_a_restore_leaves_the_cluster_empty(clust
     assert [keys(node) for node in cluster] == [KEYS] * 3
 
 
-def test_large_restore_into_a_non_empty_cluster_gets_an_explanation(cluster: Cluster, tmp_path: Path) -> None:
-    data = backup_of_a_full_cluster(tmp_path / "full")
-    node = cluster["n1"]
-    assert node.request("PUT", "kv/mine", b"1").status == 200
+def test_large_restore_into_a_non_empty_cluster_gets_an_explanation(node: Node, data: bytes) -> None:
     connection = http.client.HTTPConnection(HOST, node.http_port, timeout=10)
     with contextlib.suppress(ConnectionError):  # the node responds without reading the rest of the body
         connection.request("PUT", "/api/v1/snapshot", data)
     response = connection.getresponse()
     assert response.status == 409
-    assert b"it holds 1 key(s)" in response.read()
+    assert b"it holds %d key(s)" % KEYS in response.read()
     connection.close()
 
 

@@ -146,18 +146,14 @@ def test_definition_uses_its_token_or_else_the_agents(tmp_path: Path, files: Pat
     options = ["--services-dir", str(files)]
     with running_cluster(tmp_path, 1, options=[*options, "--http-anonymous", "read"]) as cluster:
         node = cluster.leader()
-        operator = {"Authorization": f"Bearer {(node.data / 'operator-token').read_text().strip()}"}
 
-        def create(name: str, *rules: str) -> str:
-            response = node.request("POST", "/api/v1/tokens", {"name": name, "allow": rules}, headers=operator)
-            assert response.status < 300, response.body
-            return str(response.json()["token"])
-
-        (tmp_path / "token").write_text(create("edge", "read", "register:system/agents", "register:default/own"))
-        token = create("web", "register:default/web")
+        (tmp_path / "token").write_text(
+            node.create_token("edge", "read", "register:system/agents", "register:default/own")
+        )
+        token = node.create_token("web", "register:default/web")
         services = [{"name": "db", "token": token}, {"name": "web", "token": token}, {"name": "own"}, {"name": "any"}]
         write(files / "a.json", services=services)
-        assert b"service 'db'" in node.request("PUT", "/v1/agent/reload", headers=operator).body
+        assert b"service 'db'" in node.request("PUT", "/v1/agent/reload", headers=node.operator).body
         assert set(listed(node, "services")) == {"web", "own", "any"}
         with running_edge(tmp_path, cluster.urls, options=[*options, "--token-file", str(tmp_path / "token")]) as edge:
             eventually(lambda: all(f"cannot register service '{name}'" in edge.log() for name in ("db", "any")))

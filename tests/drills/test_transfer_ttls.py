@@ -43,7 +43,10 @@ def remaining_s(node: Node, lease: str) -> float:
 
 
 @pytest.mark.parametrize("transfer", [command, stop, upgrade, remove])
-def test_a_planned_transfer_keeps_the_remaining_ttls(cluster: Cluster, transfer: Callable[[Node, Node], None]) -> None:
+def test_a_planned_transfer_keeps_the_remaining_ttls(
+    request: pytest.FixtureRequest, transfer: Callable[[Node, Node], None]
+) -> None:
+    cluster: Cluster = request.getfixturevalue("cluster" if transfer is remove else "reused_cluster")
     old, other = cluster.leader(), cluster.followers()[0]
     silent, renewed = (old.request("POST", "leases", {"ttl": TTL_S}).json()["id"] for _ in range(2))
     eventually(lambda: remaining_s(old, silent) < TTL_S - 2)
@@ -73,15 +76,15 @@ def test_a_stopping_leader_carries_100_000_leases_over(cluster: Cluster, tmp_pat
     assert all(3000 < remaining_s(other, lease) < 3570.1 for lease in sample), old.log()
 
 
-def test_repeated_transfers_evict_only_the_dead_instance(cluster: Cluster) -> None:
-    node = cluster.leader()
+def test_repeated_transfers_evict_only_the_dead_instance(reused_cluster: Cluster) -> None:
+    node = reused_cluster.leader()
     node.register("web", "dead", "10.0.0.1", ttl=7)
     node.register("web", "live", "10.0.0.2", ttl=7)
 
     def transfer_and_resolve() -> bool:
         response = node.request("POST", "heartbeats", {"instances": [["default", "web", "live"]]})
         assert response.json()["missing"] == []
-        command(node, cluster.followers()[0])
+        command(node, reused_cluster.followers()[0])
         return eventually(lambda: node.query("web.default").addresses == ["10.0.0.2"], 1)  # a timeout is retried
 
     eventually(transfer_and_resolve, 45, "the eviction of the dead instance")

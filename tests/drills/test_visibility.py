@@ -17,18 +17,13 @@ import dnslib
 import pytest
 
 from discovery.drill.dns_client import DnsClient, dns_client
-from discovery.drill.report.observations import NO_ANSWER, distribution
+from discovery.drill.report.observations import distribution
 from harness.checkers.guarantees import BUSY_TTL_S
 from harness.cluster.nodes import HOST, Cluster, Node, free_port
+from harness.waiting import eventually
 
 PrintResult = Callable[[str], None]
 LATE_S_MAX = 2.5  # ten times the goal
-
-
-@pytest.fixture
-def cluster(nodes: Cluster) -> Cluster:
-    """Share one cluster, because no test here harms it."""
-    return nodes
 
 
 def addresses(node: Node, name: str) -> set[str]:
@@ -42,11 +37,11 @@ def addresses(node: Node, name: str) -> set[str]:
 
 @pytest.mark.parametrize("count", [60, pytest.param(500, marks=pytest.mark.long)])
 def test_registrations_and_removals_are_visible_in_dns_immediately(
-    cluster: Cluster, count: int, print_result: PrintResult
+    nodes: Cluster, count: int, print_result: PrintResult
 ) -> None:
     misses, stale = 0, 0
     for number in range(count):
-        node = cluster.nodes[number % 3]
+        node = nodes.nodes[number % 3]
         name, path = f"r{number}.default.svc.cluster.local", f"namespaces/default/services/r{number}/instances/a"
         assert not addresses(node, name)  # the negative answer must not stay cached
         response = node.request("PUT", path, {"address": "10.1.2.3"})
@@ -59,25 +54,25 @@ def test_registrations_and_removals_are_visible_in_dns_immediately(
     assert (misses, stale) == (0, 0)
 
 
-def test_visible_cluster_waits_for_every_node(cluster: Cluster) -> None:
+def test_visible_cluster_waits_for_every_node(nodes: Cluster) -> None:
     for number in range(30):
         path = f"namespaces/default/services/c{number}/instances/a?visible=cluster"
-        response = cluster.nodes[number % 3].request("PUT", path, {"address": "10.1.2.3"})
+        response = nodes.nodes[number % 3].request("PUT", path, {"address": "10.1.2.3"})
         assert response.headers["x-registry-visible"] == "true"
-        for node in cluster:
+        for node in nodes:
             assert addresses(node, f"c{number}.default.svc.cluster.local") == {"10.1.2.3"}
 
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("count", [2, pytest.param(50, marks=pytest.mark.long)])
 async def test_killed_service_leaves_dns_soon_after_its_ttl(
-    cluster: Cluster, count: int, print_result: PrintResult, measured: bool
+    nodes: Cluster, count: int, print_result: PrintResult, measured: bool
 ) -> None:
     lateness: list[float] = []
     ttl = 2.0 if measured else BUSY_TTL_S
     for number in range(0, count, 5):
         lateness += await asyncio.gather(
-            *(_expiry_delay(cluster, f"d{number + i}", ttl) for i in range(min(5, count - number)))
+            *(_expiry_delay(nodes, f"d{number + i}", ttl) for i in range(min(5, count - number)))
         )
     print_result(f"removed from all three nodes' DNS after last heartbeat + TTL: {distribution(lateness)}")
     assert min(lateness) >= 0.0, "evicted early"
@@ -95,15 +90,14 @@ async def _expiry_delay(cluster: Cluster, service: str, ttl: float) -> float:
         argv, env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True
     )
     name = f"{service}.default.svc.cluster.local"
+
+    def resolves(node: Node) -> bool:
+        return bool(node.query(f"{name}.").addresses and node.query(f"_http._tcp.{name}.", "SRV").answers)
+
     try:
         async with contextlib.AsyncExitStack() as stack:
             clients = [await stack.enter_async_context(dns_client(*node.dns)) for node in cluster]
-            for client in clients:
-                while not (await client.query(name)).addresses:
-                    await asyncio.sleep(0.02)
-                while (reply := await client.query(f"_http._tcp.{name}", "SRV")).rcode == NO_ANSWER:
-                    await asyncio.sleep(0.02)
-                assert reply.rcode == 0
+            await asyncio.to_thread(eventually, lambda: all(map(resolves, cluster)), 60, f"{service} in DNS")
             await asyncio.sleep(ttl / 2)  # allow a heartbeat
             os.killpg(wrapper.pid, signal.SIGKILL)
             removal_times = await asyncio.gather(*(_removed_at(client, name) for client in clients))

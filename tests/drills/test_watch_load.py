@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from harness.bench.cpu import cpu_s
-from harness.cluster.nodes import Node
+from harness.cluster.nodes import Node, running_node
 from harness.waiting import eventually
 
 COUNT = 5_000
@@ -31,16 +31,16 @@ LOOP_STALL_MS = 50
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[Node]:
+def fresh_node(tmp_path: Path) -> Iterator[Node]:
+    """Run a node that can open a file for every client, and whose memory no earlier test has used."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard < COUNT + 2_000:
         pytest.skip(f"the open file limit of {hard} is too low")
     resource.setrlimit(resource.RLIMIT_NOFILE, (COUNT + 2_000, hard))
-    node = Node("n1", tmp_path)
     try:
-        yield node.start().wait_ready()
+        with running_node(tmp_path) as node:
+            yield node
     finally:
-        node.close()
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
@@ -119,8 +119,9 @@ def change(node: Node, marker: str) -> int:
 @pytest.mark.parametrize("kind", ["watch", "blocking", "consul"])
 @pytest.mark.parametrize("count", [1_000, pytest.param(COUNT, marks=pytest.mark.long)])
 def test_change_reaches_all_clients(
-    node: Node, kind: str, count: int, print_result: Callable[[str], None], measured: bool
+    fresh_node: Node, kind: str, count: int, print_result: Callable[[str], None], measured: bool
 ) -> None:
+    node = fresh_node
     index = change(node, "first")
     before = memory(node)
     with load(node, kind, count) as send_command:

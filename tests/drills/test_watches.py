@@ -72,16 +72,16 @@ class Writers:
 
 
 @pytest.fixture
-def clients(cluster: Cluster) -> Iterator[list[tuple[WatchClient, dict[str, str]]]]:
+def clients(reused_cluster: Cluster) -> Iterator[list[tuple[WatchClient, dict[str, str]]]]:
     """Run watch clients, and yield each with its query."""
     watchers = [
-        (WatchClient(cluster.urls, CATALOG, 1), CATALOG),
-        (WatchClient(cluster.urls, CATALOG, 2, sse=True, stay_s=3), CATALOG),
-        (WatchClient(cluster.urls, WEB, 3, stay_s=30), WEB),
-        (WatchClient(cluster.urls, WEB, 4, slow=True, stay_s=4), WEB),
-        (WatchClient(cluster.urls, SOME_KEYS, 5, sse=True), SOME_KEYS),
-        (WatchClient(cluster.urls, SOME_KEYS, 6, slow=True, stay_s=3), SOME_KEYS),
-        (WatchClient(cluster.urls, ALL_KEYS, 7, stay_s=3), ALL_KEYS),
+        (WatchClient(reused_cluster.urls, CATALOG, 1), CATALOG),
+        (WatchClient(reused_cluster.urls, CATALOG, 2, sse=True, stay_s=3), CATALOG),
+        (WatchClient(reused_cluster.urls, WEB, 3, stay_s=30), WEB),
+        (WatchClient(reused_cluster.urls, WEB, 4, slow=True, stay_s=4), WEB),
+        (WatchClient(reused_cluster.urls, SOME_KEYS, 5, sse=True), SOME_KEYS),
+        (WatchClient(reused_cluster.urls, SOME_KEYS, 6, slow=True, stay_s=3), SOME_KEYS),
+        (WatchClient(reused_cluster.urls, ALL_KEYS, 7, stay_s=3), ALL_KEYS),
     ]
     for client, _ in watchers:
         client.start()
@@ -109,10 +109,11 @@ def settle(cluster: Cluster, clients: list[tuple[WatchClient, dict[str, str]]]) 
     """Wait until all clients have seen a final change, then compare their states with the registry."""
     node = cluster.leader()
     eventually(lambda: is_stable(node, len(cluster.running)), 60, "a stable catalog")
-    eventually(lambda: node.register("web", "last", "10.0.0.9", ttl=None).status in (200, 201), 60, "a last instance")
-    eventually(lambda: node.request("PUT", "kv/k/last", b"last").status == 200, 60, "a last key")
+    id = f"last-{time.monotonic_ns()}"  # new in a cluster that other tests have used
+    eventually(lambda: node.register("web", id, "10.0.0.9", ttl=None).status in (200, 201), 60, "a last instance")
+    eventually(lambda: node.request("PUT", f"kv/k/{id}", b"last").status == 200, 60, "a last key")
     for client, query in clients:
-        resource = ("key", "k/last") if "key_prefix" in query else ("instance", "default", "web", "last")
+        resource = ("key", f"k/{id}") if "key_prefix" in query else ("instance", "default", "web", id)
         revision = eventually(lambda query=query: read_current_state(node, query), 60, "a strong read")[resource]
 
         def has_seen(
@@ -130,29 +131,29 @@ def settle(cluster: Cluster, clients: list[tuple[WatchClient, dict[str, str]]]) 
 
 
 def test_watches_miss_no_change_across_kills_shutdowns_and_compaction(
-    cluster: Cluster, clients: list[tuple[WatchClient, dict[str, str]]], print_result: Callable[[str], None]
+    reused_cluster: Cluster, clients: list[tuple[WatchClient, dict[str, str]]], print_result: Callable[[str], None]
 ) -> None:
-    sleeper = WatchClient(cluster.urls, CATALOG, 8)
+    sleeper = WatchClient(reused_cluster.urls, CATALOG, 8)
     sleeper.start()
-    with Writers(cluster, 2):
+    with Writers(reused_cluster, 2):
         eventually(lambda: sleeper.checker.synced and sleeper.checker.changes > 20, 30, "some changes")
         sleeper.stop()
-        leader = cluster.leader()
+        leader = reused_cluster.leader()
         leader.kill()
-        eventually(lambda: cluster.leader() is not leader, 30, "another leader")
-        other = cluster.leader()
+        eventually(lambda: reused_cluster.leader() is not leader, 30, "another leader")
+        other = reused_cluster.leader()
         compact(other)
         leader.restart()
         other.kill_node_process()
-        third = next(node for node in cluster if node is not leader and node is not other)
+        third = next(node for node in reused_cluster if node is not leader and node is not other)
         eventually(lambda: other.request("GET", "/readyz").status == 200, 30, "the killed node to become ready")
         third.terminate()
         third.restart()
-    resumed = WatchClient(cluster.urls, CATALOG, 9)
+    resumed = WatchClient(reused_cluster.urls, CATALOG, 9)
     resumed.checker = sleeper.checker
     resumed.resume = True
     resumed.start()
-    settle(cluster, [*clients, (resumed, CATALOG)])
+    settle(reused_cluster, [*clients, (resumed, CATALOG)])
     assert resumed.compacted, "the changes that it missed must have been compacted"
     checkers = [client.checker for client, _ in clients]
     ends = [reason for checker in checkers for reason in checker.ends]
@@ -165,30 +166,30 @@ def test_watches_miss_no_change_across_kills_shutdowns_and_compaction(
 
 
 def test_watches_at_an_edge_miss_no_change(
-    cluster: Cluster, tmp_path: Path, print_result: Callable[[str], None]
+    reused_cluster: Cluster, tmp_path: Path, print_result: Callable[[str], None]
 ) -> None:
     """Kill the leader and the followed node, pause the edge until its position is compacted, then kill it."""
-    with running_edge(tmp_path, cluster.urls) as edge:
-        targets = [([edge.url], CATALOG), ([edge.url], ALL_KEYS), ([edge.url, *cluster.urls], SOME_KEYS)]
+    with running_edge(tmp_path, reused_cluster.urls) as edge:
+        targets = [([edge.url], CATALOG), ([edge.url], ALL_KEYS), ([edge.url, *reused_cluster.urls], SOME_KEYS)]
         clients = [(WatchClient(urls, query, seed, stay_s=5), query) for seed, (urls, query) in enumerate(targets)]
         for client, _ in clients:
             client.start()
-        with Writers(cluster, 2):
+        with Writers(reused_cluster, 2):
             eventually(lambda: all(client.checker.changes > 20 for client, _ in clients), 60, "some changes")
-            for choose in (cluster.leader, lambda: edge.followed_node(cluster)):
+            for choose in (reused_cluster.leader, lambda: edge.followed_node(reused_cluster)):
                 node = eventually(choose, 30, "a node to kill")
                 node.kill()
                 eventually(lambda node=node: edge.followed_url() not in ("", node.url), 30, "the edge to switch nodes")
                 node.restart()
-            node = eventually(lambda: edge.followed_node(cluster), 30, "the followed node")
+            node = eventually(lambda: edge.followed_node(reused_cluster), 30, "the followed node")
             edge.signal_processes(signal.SIGSTOP)
             node.kill()  # otherwise the socket buffers may hold all the changes that the edge should miss
             node.restart()
-            compact(cluster.leader(30))
+            compact(reused_cluster.leader(30))
             edge.signal_processes(signal.SIGCONT)
             eventually(lambda: edge.full_syncs() > 1, 60, "a second full sync")
             edge.kill_node_process()
-        settle(cluster, clients)
+        settle(reused_cluster, clients)
     checkers = [client.checker for client, _ in clients]
     print_result(f"{sum(checker.changes for checker in checkers):,} changes delivered by an edge, none missed")
     assert any(client.compacted for client, _ in clients), "watchers must get 410 after the edge's full sync"
@@ -196,15 +197,15 @@ def test_watches_at_an_edge_miss_no_change(
 
 @pytest.mark.long
 def test_watches_miss_no_change_across_many_random_faults(
-    cluster: Cluster, clients: list[tuple[WatchClient, dict[str, str]]], print_result: Callable[[str], None]
+    reused_cluster: Cluster, clients: list[tuple[WatchClient, dict[str, str]]], print_result: Callable[[str], None]
 ) -> None:
     rng = random.Random(1)
     deadline = time.monotonic() + 90
     rounds = 0
-    with Writers(cluster, 3):
+    with Writers(reused_cluster, 3):
         while time.monotonic() < deadline:
             rounds += 1
-            node = rng.choice(cluster.nodes)
+            node = rng.choice(reused_cluster.nodes)
             match rng.randrange(4):
                 case 0:
                     node.kill()
@@ -218,7 +219,7 @@ def test_watches_miss_no_change_across_many_random_faults(
                         lambda node=node: node.request("GET", "/readyz").status == 200, 60, "the node to become ready"
                     )
                 case _:
-                    compact(cluster.leader(30))
-    settle(cluster, clients)
+                    compact(reused_cluster.leader(30))
+    settle(reused_cluster, clients)
     checkers = [client.checker for client, _ in clients]
     print_result(f"{rounds} faults, {sum(checker.changes for checker in checkers):,} changes delivered")

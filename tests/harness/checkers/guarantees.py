@@ -11,13 +11,13 @@ import time
 from base64 import b64decode
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Final
+from typing import Any, Final
 
 import aiohttp
 
 from discovery.drill.workload import DnsProbe, Instances, Writers, running, session
 from harness.cluster.nodes import Cluster, Node
-from harness.waiting import until
+from harness.waiting import eventually, until
 
 TIMEOUT_S: Final = 45.0
 TTL_S: Final = 3.0
@@ -88,7 +88,7 @@ class GuaranteeChecker:
             self._assert_resolved(time.monotonic())
             assert not self.live_instances.re_registered, "a live instance was evicted"
             for node in self.cluster:
-                await self._assert_writes_present(http, node)
+                await asyncio.to_thread(self._assert_writes_present, node)
 
     async def wait_for_writes(self, count: int) -> float:
         """Wait for ``count`` more acknowledged writes and return the seconds until the first."""
@@ -105,19 +105,16 @@ class GuaranteeChecker:
                 wrong = probe.wrong_replies(name, set(addresses), self.started, ended)
                 assert not wrong, f"{node} omitted live instances from DNS answers: {wrong[:2]}"
 
-    async def _assert_writes_present(self, http: aiohttp.ClientSession, node: Node) -> None:
+    def _assert_writes_present(self, node: Node) -> None:
         """Check with a linearizable read that the node has every acknowledged write."""
-        path = f"{node.url}/api/v1/kv/guarantees?prefix=true&consistency=strong&limit=10000"
-        deadline = time.monotonic() + TIMEOUT_S
-        while True:
-            async with http.get(path, timeout=HTTP_TIMEOUT) as response:
-                status, body = response.status, await response.json()
-            if status == 200:
-                break
-            assert time.monotonic() < deadline, f"{node.id} does not serve strong reads: {body}"
-            await asyncio.sleep(POLL_S)
-        present = {item["key"] for item in body["items"]}
-        lost = sorted(set(self.writers.acknowledged()) - present)
+
+        def read() -> list[Any]:
+            path = f"kv/{self.writers.prefix}?prefix=true&consistency=strong&limit=10000"
+            response = node.request("GET", path, timeout_s=TIMEOUT_S)
+            return [response.json()["items"]] if response.status == 200 else []
+
+        [items] = eventually(read, TIMEOUT_S, f"a strong read at {node.id}")
+        lost = sorted(set(self.writers.acknowledged()) - {item["key"] for item in items})
         assert not lost, f"{node.id} lost acknowledged writes: {lost[:5]}"
 
 
@@ -135,8 +132,5 @@ class ExpiringInstance:
 
     async def wait_for_removal(self, node: Node) -> float:
         """Wait until the node's DNS omits the instance. Return the seconds since its TTL ended, by the local clock."""
-        deadline = time.monotonic() + TIMEOUT_S
-        while (await asyncio.to_thread(node.query, "expiring.default")).addresses:
-            assert time.monotonic() < deadline, "the expired instance is still in DNS answers"
-            await asyncio.sleep(POLL_S)
+        await asyncio.to_thread(eventually, lambda: not node.query("expiring.default").addresses, TIMEOUT_S, "expiry")
         return time.monotonic() - self._sent - self.ttl_s

@@ -22,6 +22,7 @@ LIGHT: Final = replace(
     mass=50,
     confirm_s=30.0,
     readers=4,
+    storm_instances=200,
     writes_per_second=25.0,
     queries_per_second=25.0,
 )

@@ -6,10 +6,10 @@ import contextlib
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from typing import Any
 
+from harness.cluster.cli import run_cli
 from harness.cluster.nodes import Cluster, Node
 from harness.waiting import eventually
 
@@ -18,26 +18,20 @@ KEYS = 40
 
 
 def discovery(*arguments: str, server: str = "", code: int = 0) -> str:
-    """Run a ``discovery`` command and return its output."""
-    argv = [sys.executable, "-P", "-m", "discovery", *arguments]
-    env = {"DISCOVERY_SERVER": server, "PATH": "/usr/bin:/bin"}
-    result = subprocess.run(argv, env=env, capture_output=True, text=True, timeout=60, check=False)  # noqa: S603
-    assert result.returncode == code, result.stdout + result.stderr
-    return result.stdout + result.stderr
+    """Run a ``discovery`` command, check its exit code, and return its output."""
+    return run_cli(*arguments, code=code, env={"DISCOVERY_SERVER": server}).output
 
 
 def wait_for_status(node: Node, summary: str, code: int = 0) -> str:
     """Repeat ``status`` until its summary matches. Nodes and their workers notice a change at different times."""
-    deadline = time.monotonic() + 60
-    while True:
-        try:
-            output = discovery("status", server=node.url, code=code)
-            assert output.splitlines()[-1].startswith(summary), output
-        except AssertionError:
-            if time.monotonic() > deadline:
-                raise
-        else:
-            return output
+
+    def matching_output() -> str:
+        result = run_cli("status", "--server", node.url, code=None)
+        if result.exit_code != code or not result.stdout.strip().rpartition("\n")[2].startswith(summary):
+            raise OSError(result.output)  # a timeout shows it
+        return result.output
+
+    return eventually(matching_output, 60, f"the status {summary!r}")
 
 
 def fill(node: Node) -> None:
@@ -82,7 +76,7 @@ def view(node: Node) -> Any:
     return node.request("GET", "cluster").json()
 
 
-def register(node: Node, service: str, address: str) -> None:
+def register_with_retries(node: Node, service: str, address: str) -> None:
     eventually(lambda: node.register(service, "0", address, ttl=None).status < 300, what=f"a write at {node.id}")
 
 

@@ -18,7 +18,7 @@ from harness.waiting import eventually
 
 CLIENT_PATH: Final = "namespaces/default/services/live/instances/live-0"
 CLIENT_ADDRESS: Final = "10.0.0.20"
-PROBE_S: Final = 0.02
+PROBE_S: Final = 0.05
 
 
 @contextlib.contextmanager

@@ -21,11 +21,10 @@ from harness.cluster.nodes import Cluster, Node
 from harness.cluster.processes import alive, freeze
 from harness.containers.engine_api import EngineError
 from harness.containers.engine_base import Container, Engine
-from harness.waiting import eventually
+from harness.waiting import POLL_S, eventually
 
 TIMEOUT_S: Final = 60.0
 DNS_TIMEOUT_S: Final = 30.0  # less than the 60 s resync interval, which would hide a missed event
-POLL_S: Final = 0.001
 READY: Final = "ready host="
 Addresses = frozenset[str]
 
@@ -130,6 +129,7 @@ class ContainerEnv:
         self.engine = engine
         self.agent = agent
         self.start_revision = 0
+        self.poll_s = POLL_S
 
     def start_test(self) -> None:
         """Ignore all registry events before the current revision."""
@@ -160,15 +160,18 @@ class ContainerEnv:
         Raises:
             TimeoutError: with the last answer and the agent's log.
         """
-        expected, actual = frozenset(addresses), None
-        deadline = time.monotonic() + DNS_TIMEOUT_S
-        for node in self.cluster.running:
-            while (actual := self.resolve(node, service)) != expected:
-                if time.monotonic() > deadline:
-                    raise TimeoutError(
-                        f"{node.id} resolves {service} to {actual}, not {expected}\n{self.agent.log()[-4000:]}"
-                    )
-                time.sleep(POLL_S)
+        expected = frozenset(addresses)
+        answers: dict[str, Addresses | None] = {}
+
+        def matches(node: Node) -> bool:
+            answers[node.id] = self.resolve(node, service)
+            return answers[node.id] == expected
+
+        try:
+            for node in self.cluster.running:
+                eventually(partial(matches, node), DNS_TIMEOUT_S, f"{service} as {expected}", poll_s=self.poll_s)
+        except TimeoutError as error:
+            raise TimeoutError(f"{error}\n{answers}\n{self.agent.log()[-4000:]}") from error
         return time.time()
 
     def wait_resolvable(self, *containers: Container) -> None:
