@@ -9,21 +9,22 @@ import time
 from collections.abc import Callable
 from datetime import datetime
 
+import aiohttp
 import dnslib
 import pytest
 
 from discovery.drill.expiry_workload import ExpiringGroup
 from discovery.drill.report.observations import distribution
-from discovery.drill.workload import session
 from harness.bench.cpu import CpuUsage
+from harness.checkers.guarantees import HTTP_TIMEOUT
 from harness.cluster.nodes import Cluster, Node
+from harness.waiting import POLL_S, eventually
 
 PrintResult = Callable[[str], None]
 GOALS_S = {5_000: 0.3, 20_000: 1.0}
-TTLS_S = {300: 6.0, 5_000: 8.0, 20_000: 15.0}  # long enough to renew all of them on a busy host
+TTLS_S = {300: 8.0, 5_000: 8.0, 20_000: 15.0}  # long enough to renew all of them on a busy host
 BATCH = 64  # outstanding queries per node; all fit in the socket buffer
 FEW = 4  # names polled until the first eviction, to detect an early one
-PAUSE_S = 0.004
 
 
 class Poller:
@@ -62,15 +63,23 @@ class Poller:
         self._sock.close()
 
 
-def watch(cluster: Cluster, fleet: ExpiringGroup, timeout_s: float = 60.0) -> list[Poller]:
+def wait_until_served(cluster: Cluster) -> None:
+    """Wait until every node's DNS has all earlier writes. Answers of a node that lags look like an early eviction."""
+    eventually(lambda: cluster.leader().register("marker", "0", "10.0.0.1", ttl=None).status < 300, what="a write")
+    eventually(lambda: all(node.query("marker.default").addresses for node in cluster), what="the marker in DNS")
+
+
+def watch(cluster: Cluster, fleet: ExpiringGroup, poll_s: float) -> list[Poller]:
     """Poll all nodes until every service is gone from all of them. Poll only a few until the first eviction."""
     pollers = [Poller(node, fleet) for node in cluster]
-    while any(poller.left for poller in pollers):
-        assert time.monotonic() < fleet.expires_at + timeout_s, "some services were never removed"
+
+    def all_gone() -> bool:
         unchanged = not any(poller.shrunk for poller in pollers)
         for poller in pollers:
             poller.sweep(FEW if unchanged else len(poller.left))
-        time.sleep(PAUSE_S)
+        return not any(poller.left for poller in pollers)
+
+    eventually(all_gone, fleet.ttl_s + 60, "the removal of all services", poll_s=poll_s)
     for poller in pollers:
         poller.close()
     return pollers
@@ -96,11 +105,13 @@ async def test_mass_expiry_leaves_the_dns_of_all_nodes_together(
 ) -> None:
     fleet = ExpiringGroup(cluster.urls, count, TTLS_S[count], "default", "mass", "cluster.local")
     leader = await asyncio.to_thread(cluster.leader)
-    async with session() as http:
+    async with aiohttp.ClientSession(timeout=HTTP_TIMEOUT) as http:
         await fleet.register(http)
         await fleet.heartbeat(http)
+        await asyncio.to_thread(wait_until_served, cluster)
+        await fleet.heartbeat(http)
     usage = CpuUsage(cluster)
-    pollers = await asyncio.to_thread(watch, cluster, fleet)
+    pollers = await asyncio.to_thread(watch, cluster, fleet, 0.004 if measured else POLL_S)
     due = await asyncio.to_thread(last_heartbeat_at, leader) + fleet.ttl_s
     delays = [at - due for poller in pollers for at in poller.gone.values()]
     print_result(
