@@ -17,38 +17,48 @@ OVERFLOWING = """[...document.querySelectorAll("html, dialog[open], body > heade
 
 
 @pytest.fixture(scope="module")
-def browser() -> Iterator[Any]:
-    """Debian's Chromium. Playwright's own would need a download."""
-    program = require_tool("chromium", "chromium")
+def window() -> Iterator[Any]:
+    """A browser context of Debian's Chromium. Playwright's own would need a download.
+
+    Opening a window costs more than most tests, so they share one. Emulating a GPU would be expensive too.
+    """
+    program, options = require_tool("chromium", "chromium"), ["--disable-gpu", "--disable-software-rasterizer"]
     with require_package("playwright.sync_api").sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=program)
-        yield browser
+        browser = playwright.chromium.launch(executable_path=program, args=options)
+        context = browser.new_context(viewport={"width": 1280, "height": 800})
+        context.set_default_timeout(WAIT_MS)
+        context.new_page()  # keeps the window open between tests
+        yield context
         browser.close()
 
 
 @pytest.fixture
-def blank_page(browser: Any) -> Iterator[Any]:
+def blank_page(window: Any) -> Iterator[Any]:
     """An empty tab. Any console error or warning, including a CSP violation, fails the test.
 
     A test adds the messages that it causes to ``expected_errors``, as substrings. They may arrive until the tab closes.
     """
-    context = browser.new_context(viewport={"width": 1280, "height": 800})
-    context.set_default_timeout(WAIT_MS)
-    page = context.new_page()
+    page = window.new_page()
     console_errors: list[str] = []
     page.on("console", lambda message: console_errors.append(message.text) if message.type != "log" else None)
     page.on("pageerror", lambda error: console_errors.append(str(error)))
     page.on("dialog", lambda dialog: (console_errors.append(dialog.message), dialog.dismiss()))
     page.expected_errors = []
     yield page
-    context.close()
+    page.close()
+    window.set_offline(False)
+    window.clear_permissions()
     assert [text for text in console_errors if not any(part in text for part in page.expected_errors)] == []
 
 
-@pytest.fixture
-def audit(blank_page: Any, tmp_path: Path) -> Callable[[str], None]:
-    """Assert that the page has no axe violation or horizontal overflow in any look, and save screenshots of it."""
+@pytest.fixture(params=["quick", pytest.param("thorough", marks=pytest.mark.long)])
+def audit(request: pytest.FixtureRequest, blank_page: Any, tmp_path: Path) -> Callable[[str], None]:
+    """Assert that the page has no horizontal overflow in any look, and no axe violation.
+
+    The quick variant runs axe only in the light look. The thorough one runs it in all looks, and saves screenshots.
+    """
     page, axe = blank_page, Path(require_npm("axe-core/axe.min.js")).read_text()
+    is_thorough = request.param == "thorough"
 
     def run(name: str) -> None:
         if page.evaluate("typeof axe") == "undefined":
@@ -56,9 +66,13 @@ def audit(blank_page: Any, tmp_path: Path) -> Callable[[str], None]:
         for look, (width, scheme) in LOOKS.items():
             page.set_viewport_size({"width": width, "height": 800})
             page.emulate_media(color_scheme=scheme, reduced_motion="reduce")
-            page.screenshot(path=tmp_path / f"{name}-{look}.png")
-            found = page.evaluate("axe.run({resultTypes: ['violations']}).then((results) => results.violations)")
-            problems = [f"{item['id']}: {each['html']}" for item in found for each in item["nodes"]]
-            assert problems + page.evaluate(OVERFLOWING) == [], f"{name}, {look}"
+            assert page.evaluate(OVERFLOWING) == [], f"{name}, {look}"
+            if is_thorough:
+                page.screenshot(path=tmp_path / f"{name}-{look}.png")
+            if is_thorough or look == "light":
+                found = page.evaluate("axe.run({resultTypes: ['violations']}).then((results) => results.violations)")
+                assert [f"{item['id']}: {each['html']}" for item in found for each in item["nodes"]] == [], (
+                    f"{name}, {look}"
+                )
 
     return run

@@ -20,7 +20,7 @@ from discovery.model import Instance, Port
 from discovery.store import Store
 from discovery.store.snapshot import backup
 from harness.cluster.measuring import also_measured
-from harness.cluster.nodes import Node
+from harness.cluster.nodes import Node, running_node
 from harness.cluster.processes import freeze
 from harness.cluster.requirements import require_npm
 from harness.waiting import eventually
@@ -60,14 +60,10 @@ def large_backup() -> bytes:
 @pytest.fixture(scope="module")
 def large_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     """A node with 10,000 instances."""
-    node = Node("n1", tmp_path_factory.mktemp("large"))
-    try:
-        node.start().wait_ready(60)
+    with running_node(tmp_path_factory.mktemp("large")) as node:
         response = node.request("PUT", "snapshot", large_backup(), timeout_s=60)
         assert response.status == 200, response.body
         yield node
-    finally:
-        node.close()
 
 
 @pytest.fixture
@@ -398,7 +394,10 @@ def test_node_outage_is_reported_and_ui_reconnects(page: Any, node: Node) -> Non
     page.expected_errors.append("Failed to load resource")
 
 
-@pytest.mark.parametrize(("width", "scheme"), [(1280, "light"), (1280, "dark"), (390, "light")])
+@pytest.mark.parametrize(
+    ("width", "scheme"),
+    [(1280, "dark"), *(pytest.param(width, "light", marks=pytest.mark.long) for width in (1280, 390))],
+)
 def test_axe_finds_no_accessibility_violation(page: Any, node: Node, width: int, scheme: str) -> None:
     axe = Path(require_npm("axe-core/axe.min.js")).read_text()
     node.register("shown", "shown-0", "10.0.0.7", tags=["v2"], meta={"version": "2"}, ttl=3600)
@@ -426,15 +425,13 @@ def test_axe_finds_no_accessibility_violation(page: Any, node: Node, width: int,
 
 
 def test_token_prompt_names_the_missing_permission(blank_page: Any, tmp_path: Path) -> None:
-    page, node = blank_page, Node("n1", tmp_path, options=["--http-anonymous", "none"])
-    try:
-        node.start().wait_ready(60)
-        operator = {"Authorization": f"Bearer {(node.data / 'operator-token').read_text().strip()}"}
+    page = blank_page
+    with running_node(tmp_path, options=["--http-anonymous", "none"]) as node:
         for service in ("web", "db"):
             path = f"namespaces/shop/services/{service}/instances/{service}-0"
-            node.request("PUT", path, {"address": "10.0.0.7", "ttl": 3600}, headers=operator)
+            node.request("PUT", path, {"address": "10.0.0.7", "ttl": 3600}, headers=node.operator)
         tokens = {
-            name: node.request("POST", "tokens", {"name": name, "allow": [rule]}, headers=operator).json()["token"]
+            name: node.create_token(name, rule)
             for name, rule in {"reader": "read:shop", "owner": "register:shop/web"}.items()
         }
 
@@ -458,6 +455,4 @@ def test_token_prompt_names_the_missing_permission(blank_page: Any, tmp_path: Pa
         row(page, "db-0").wait_for(state="detached")
         assert page.evaluate("localStorage.length + document.cookie.length") == 0
         page.goto("about:blank")
-    finally:
-        node.close()
     page.expected_errors.append("Failed to load resource: the server responded")

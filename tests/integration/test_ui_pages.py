@@ -11,10 +11,10 @@ import pytest
 
 from discovery import limits
 from harness.cluster.edges import Edge, running_edge
-from harness.cluster.nodes import Node
+from harness.cluster.nodes import Node, running_node
 from harness.waiting import eventually
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.serve("--locality", "eu/a")]
 
 Audit = Callable[[str], None]
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -23,17 +23,11 @@ ESCAPED = f"{MARKUP}\\u{{202e}}\\u{{1b}}[31m"
 BOM = b"\xef\xbb\xbf"
 
 
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    """A node with an agent that never renews its lease, and so fails while the first tests run."""
-    node = Node("n1", tmp_path_factory.mktemp("pages"), options=("--locality", "eu/a"))
-    try:
-        node.start().wait_ready(60)
-        agent = {"name": "web-7", "address": "127.0.0.7", "role": "edge", "meta": {"rack": MARKUP}}
-        eventually(lambda: node.request("PUT", "agents/web-7", agent).status == 200, 30, "the agent's registration")
-        yield node
-    finally:
-        node.close()
+@pytest.fixture(scope="module", autouse=True)
+def silent_agent(node: Node) -> None:
+    """Register an agent that never renews its lease, and so fails while the first tests run."""
+    agent = {"name": "web-7", "address": "127.0.0.7", "role": "edge", "meta": {"rack": MARKUP}}
+    eventually(lambda: node.request("PUT", "agents/web-7", agent).status == 200, 30, "the agent's registration")
 
 
 @pytest.fixture(scope="module")
@@ -357,14 +351,12 @@ def test_token_is_created_shown_once_and_revoked_through_an_edge(
 
 
 def test_pages_name_the_missing_permission(page: Any, tmp_path: Path, audit: Audit) -> None:
-    node = Node("n1", tmp_path, options=["--http-anonymous", "none"])
 
     def use(token: str) -> None:
         page.locator("#token-field").fill(token)
         page.keyboard.press("Enter")
 
-    try:
-        node.start().wait_ready(60)
+    with running_node(tmp_path, options=["--http-anonymous", "none"]) as node:
         operator = (node.data / "operator-token").read_text().strip()
         headers = {"Authorization": f"Bearer {operator}"}
         node.request("PUT", "kv/app/a", b"1", headers=headers)
@@ -399,8 +391,6 @@ def test_pages_name_the_missing_permission(page: Any, tmp_path: Path, audit: Aud
         page.locator("#toast", has_text="viewer is revoked").wait_for()
         assert node.request("GET", "kv/app/a", headers=bearer).status == 401
         page.goto("about:blank")
-    finally:
-        node.close()
     forgive(page, 401, 403)
 
 
