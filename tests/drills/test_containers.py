@@ -31,6 +31,12 @@ INVALID_LABELS = [("discovery.port.http", "99999"), ("discovery.wieght", "3"), (
 pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 
 
+# For behavior that does not depend on what the engine reports, and that Podman therefore repeats only in a long run.
+podman_is_long = pytest.mark.parametrize(
+    "watching", [docker, pytest.param(podman, marks=pytest.mark.long)], indirect=True
+)
+
+
 @pytest.fixture(scope="module", params=[docker, podman])
 def watching(
     request: pytest.FixtureRequest, nodes: Cluster, tmp_path_factory: pytest.TempPathFactory
@@ -105,6 +111,7 @@ def test_restarted_container_gets_its_new_address(env: ContainerEnv) -> None:
     env.wait_resolvable(web, between)
 
 
+@podman_is_long
 @pytest.mark.parametrize(("label", "value"), INVALID_LABELS)
 def test_invalid_label_is_logged_and_container_keeps_running(env: ContainerEnv, label: str, value: str) -> None:
     bad, good = env.run("bad", labels={label: value}), env.run("good")
@@ -114,6 +121,7 @@ def test_invalid_label_is_logged_and_container_keeps_running(env: ContainerEnv, 
     assert instances(env, "bad") == []
 
 
+@podman_is_long
 def test_duplicate_id_is_refused_until_first_container_exits(env: ContainerEnv) -> None:
     first = env.run("first", service="web", labels={"discovery.id": "one"})
     env.wait_for_addresses("web", [first.address()])
@@ -156,6 +164,7 @@ def check_health(web: Container) -> None:
         web.engine.check_health(web)  # type: ignore[attr-defined]
 
 
+@podman_is_long
 def test_exit_is_detected_while_engine_hangs(env: ContainerEnv) -> None:
     web, other = env.run("web"), env.run("other")
     env.wait_resolvable(web, other)
@@ -178,6 +187,7 @@ def test_exit_is_detected_while_engine_is_down(env: ContainerEnv) -> None:
     assert len(env.events("web", "registered")) == 1, "the container must not be registered again"
 
 
+@podman_is_long
 def test_frozen_agent_catches_up_after_resume(env: ContainerEnv) -> None:
     dies, stays = env.run("dies"), env.run("stays")
     env.wait_resolvable(dies, stays)
@@ -201,6 +211,7 @@ def test_restarted_agent_adopts_running_and_removes_exited_containers(env: Conta
     assert instances(env, "stays")[0]["created_revision"] == before["created_revision"], "it was re-registered"
 
 
+@podman_is_long
 def test_leases_expire_without_agent(env: ContainerEnv) -> None:
     web = env.run("web", labels={"discovery.ttl": "1s"})
     env.wait_resolvable(web)
@@ -287,6 +298,7 @@ class RandomOperations:
             container.kill()
 
 
+@podman_is_long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("count", "seed"), [(40, 1), *(pytest.param(200, seed, marks=pytest.mark.long) for seed in (2, 3))]

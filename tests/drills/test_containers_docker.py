@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.cluster.nodes import Cluster, Node
+from harness.cluster.nodes import Cluster
 from harness.cluster.processes import alive
 from harness.containers.agents import Agent, ContainerEnv, running_agent
 from harness.containers.engines import Docker, docker, podman
@@ -20,7 +20,7 @@ SLOW_SHUTDOWN = "trap 'while test ! -e /tmp/go; do sleep 0.1; done; exit 0' TERM
 EXHAUST_MEMORY = "while test ! -e /tmp/go; do sleep 0.1; done; exec tail /dev/zero"
 MEMORY_LIMIT = {"Memory": 16 * 2**20, "MemorySwap": 16 * 2**20}
 RESTART_ALWAYS = {"RestartPolicy": {"Name": "always"}}
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.system, pytest.mark.timeout(300), pytest.mark.serve(size=1)]
 
 
 @pytest.fixture(scope="module")
@@ -114,17 +114,3 @@ def test_one_agent_watches_two_engines(env: ContainerEnv, tmp_path: Path) -> Non
             env.wait_gone("here", "there")
         finally:
             agent.close()
-
-
-def test_node_with_engine_option_registers_containers(env: ContainerEnv, tmp_path: Path) -> None:
-    node = Node("n1", tmp_path, options=("--containers-engine", env.engine.url))
-    alone = ContainerEnv(Cluster.of([node]), env.engine, env.agent)
-    try:
-        node.start().wait_ready(60)
-        web = alone.run("web")
-        alone.wait_resolvable(web)
-        web.kill()
-        alone.wait_gone("web")
-        assert alone.wait_for_event("web", "container_died")
-    finally:
-        node.close()

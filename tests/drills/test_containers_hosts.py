@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from harness.cluster.hosts import Hosts, cluster_on, hosts
+from harness.cluster.hosts import Hosts, cluster_on
 from harness.cluster.nodes import Cluster
 from harness.containers.agents import ContainerEnv, running_agent
 from harness.containers.busybox import httpd_command
@@ -19,13 +19,7 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(scope="module")
-def network() -> Iterator[Hosts]:
-    with hosts(3) as network_hosts, network_hosts.inside():
-        yield network_hosts
-
-
-@pytest.fixture(scope="module")
-def nodes(network: Hosts, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def nameservers(network: Hosts, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A cluster whose nodes also serve DNS on port 53, for the containers' resolvers."""
     cluster = cluster_on(network, tmp_path_factory.mktemp("nodes"))
     for node in cluster:
@@ -36,15 +30,15 @@ def nodes(network: Hosts, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         cluster.close()
 
 
-@pytest.fixture(scope="module", params=[docker, podman])
+@pytest.fixture(scope="module", params=[docker, pytest.param(podman, marks=pytest.mark.long)])
 def watching(
-    request: pytest.FixtureRequest, network: Hosts, nodes: Cluster, tmp_path_factory: pytest.TempPathFactory
+    request: pytest.FixtureRequest, network: Hosts, nameservers: Cluster, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[ContainerEnv]:
     """An engine and an agent on the first host."""
     folder = tmp_path_factory.mktemp("agent")
     with (
         request.param(network.names[0]) as engine,
-        running_agent(nodes, engine, folder, prefix=network.prefix(0)) as env,
+        running_agent(nameservers, engine, folder, prefix=network.prefix(0)) as env,
     ):
         yield env
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from harness.cluster.nodes import Cluster, free_port, running_cluster
+from harness.cluster.nodes import Cluster, free_port
 from harness.cluster.requirements import require_client, require_tool
 from harness.containers import busybox, relay
 from harness.containers.agents import Agent, ContainerEnv, running_agent
@@ -23,18 +23,12 @@ from harness.containers.engine_base import IMAGE, Container, Engine
 from harness.containers.engines import docker, podman
 from harness.waiting import eventually
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.system, pytest.mark.timeout(300), pytest.mark.serve(size=1)]
 
 TIMEOUT_S = 60.0
 HOST_ADDRESS = "192.0.2.9"
 OPTIONS = ("--compose", "--registrator", "--host-address", HOST_ADDRESS)
 OWN_PIDS = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
-
-
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running_cluster(tmp_path_factory.mktemp("nodes"), 1) as cluster:
-        yield cluster
 
 
 @pytest.fixture(scope="module")
@@ -99,7 +93,7 @@ def test_compose_project_is_registered_without_labels(
         wait_for_instances(nodes, "web", "my_shop", 0)
 
 
-@pytest.mark.parametrize("kind", ["docker", "podman"])
+@pytest.mark.parametrize("kind", ["docker", pytest.param("podman", marks=pytest.mark.long)])
 def test_registrator_variables_are_read_and_secrets_are_not(
     nodes: Cluster, engine: Engine, tmp_path: Path, kind: str
 ) -> None:
@@ -175,6 +169,7 @@ def test_kernel_reports_exits_behind_tcp_proxy(nodes: Cluster, engine: Engine, t
             env.wait_gone("proxied")
 
 
+@pytest.mark.long
 def test_swarm_task_is_not_registered_with_its_ingress_address(nodes: Cluster, tmp_path: Path) -> None:
     with docker() as engine, running_agent(nodes, engine, tmp_path, ["--compose"]):
         engine.sandbox.run("ip", "address", "add", f"{HOST_ADDRESS}/32", "dev", "lo")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness.cluster.edges import running_edge
-from harness.cluster.nodes import Cluster, Node, running_cluster
+from harness.cluster.nodes import Node, running_cluster, running_node
 from harness.cluster.processes import children
 from harness.containers.engine_base import Engine
 from harness.containers.engines import docker
@@ -29,14 +29,11 @@ def engine() -> Iterator[Engine]:
 
 
 @pytest.fixture(scope="module")
-def node(engine: Engine, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    cluster = Cluster(
-        tmp_path_factory.mktemp("serve"), 1, options=("--containers-engine", engine.url, "--containers-compose")
-    )
-    try:
-        yield cluster.start()["n1"]
-    finally:
-        cluster.close()
+def engine_node(engine: Engine, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    """Run a node that watches the engine."""
+    options = "--containers-engine", engine.url, "--containers-compose"
+    with running_node(tmp_path_factory.mktemp("serve"), options=options) as node:
+        yield node
 
 
 def agent_pid(node: Node) -> int:
@@ -53,38 +50,41 @@ def resolve(node: Node, service: str) -> list[str]:
     return node.query(f"{service}.default").addresses
 
 
-def test_containers_engine_option_registers_containers(node: Node, engine: Engine) -> None:
+def test_containers_engine_option_registers_containers(engine_node: Node, engine: Engine) -> None:
     web = engine.run("web", labels={"discovery.service": "web", **LABELS})
-    eventually(lambda: resolve(node, "web") == [web.address()], TIMEOUT_S, "the container in DNS")
-    meta = node.request("GET", "namespaces/default/services/web/instances").json()["instances"][0]["meta"]
+    eventually(lambda: resolve(engine_node, "web") == [web.address()], TIMEOUT_S, "the container in DNS")
+    meta = engine_node.request("GET", "namespaces/default/services/web/instances").json()["instances"][0]["meta"]
     assert (meta["container.host"], meta["container.name"]) == ("n1", "web")
     web.kill()
-    eventually(lambda: not resolve(node, "web"), TIMEOUT_S, "the container to leave DNS")
+    eventually(lambda: not resolve(engine_node, "web"), TIMEOUT_S, "the container to leave DNS")
+    assert engine_node.request("GET", "events?service=web").json()["events"][-1]["kind"] == "container_died"
 
 
-def test_compose_option_reaches_the_agent(node: Node, engine: Engine) -> None:
+def test_compose_option_reaches_the_agent(engine_node: Node, engine: Engine) -> None:
     labels = {"project": "default", "service": "member", "container-number": "1"}
     member = engine.run("member", labels={f"com.docker.compose.{key}": value for key, value in labels.items()})
-    eventually(lambda: resolve(node, "member") == [member.address()], TIMEOUT_S, "the container in DNS")
+    eventually(lambda: resolve(engine_node, "member") == [member.address()], TIMEOUT_S, "the container in DNS")
 
 
-def test_killed_agent_is_restarted_without_dns_gap(node: Node, engine: Engine) -> None:
+def test_killed_agent_is_restarted_without_dns_gap(engine_node: Node, engine: Engine) -> None:
     lives, dies = (engine.run(name, labels={"discovery.service": name, **LABELS}) for name in ("lives", "dies"))
-    eventually(lambda: resolve(node, "lives") and resolve(node, "dies"), TIMEOUT_S, "both in DNS")
-    first = agent_pid(node)
+    eventually(lambda: resolve(engine_node, "lives") and resolve(engine_node, "dies"), TIMEOUT_S, "both in DNS")
+    first = agent_pid(engine_node)
     os.kill(first, signal.SIGSTOP)  # so that it cannot report this exit
     dies.kill()
     os.kill(first, signal.SIGKILL)
 
     def swept() -> bool:
-        assert resolve(node, "lives") == [lives.address()], "the running container must stay in DNS"
-        return not resolve(node, "dies")
+        assert resolve(engine_node, "lives") == [lives.address()], "the running container must stay in DNS"
+        return not resolve(engine_node, "dies")
 
     eventually(swept, TIMEOUT_S, "the exited container to leave DNS")
-    eventually(lambda: agent_pid(node) != first, TIMEOUT_S, "another agent")
-    kinds = [event["kind"] for event in node.request("GET", "events?namespace=default&service=lives").json()["events"]]
+    eventually(lambda: agent_pid(engine_node) != first, TIMEOUT_S, "another agent")
+    kinds = [
+        event["kind"] for event in engine_node.request("GET", "events?namespace=default&service=lives").json()["events"]
+    ]
     assert kinds == ["registered"]
-    [died] = node.request("GET", "events?namespace=default&service=dies").json()["events"][1:]
+    [died] = engine_node.request("GET", "events?namespace=default&service=dies").json()["events"][1:]
     assert died["kind"] == "container_died"
 
 

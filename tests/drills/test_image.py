@@ -176,6 +176,7 @@ class TestComposeExample:
         print_result(f"{len(responses)} requests, none failed, to {len(set(responses))} of 3 containers")
         example.shell("docker rm --force one-off")
 
+    @pytest.mark.long
     def test_second_project_is_reachable_under_its_own_namespace(self, example: DockerHost) -> None:
         """Both projects have a service ``web`` on one network, which Docker's own DNS would mix up."""
         example.shell("docker compose up --detach", f"{EXAMPLE}/second-project")
@@ -302,6 +303,7 @@ def test_stopped_container_drains_and_keeps_its_data(deployed: DockerHost) -> No
     eventually(lambda: deployed.shell(get).strip() == "value", TIMEOUT_S, "n2 to return the key")
 
 
+@pytest.mark.long
 def test_leader_container_kill_loses_no_write_or_answer(
     deployed: DockerHost, print_result: Callable[[str], None]
 ) -> None:
@@ -318,6 +320,7 @@ def test_leader_container_kill_loses_no_write_or_answer(
     assert report["writes"] > 100
 
 
+@pytest.mark.long
 def test_documented_three_host_command_bootstraps_cluster(deployed: DockerHost) -> None:
     """This machine plays all three hosts of the page by holding all of their addresses."""
     hosts = {node: f"10.0.0.{node[1]}" for node in NODES}

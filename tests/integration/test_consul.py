@@ -6,7 +6,6 @@ import contextlib
 import json
 import os
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,6 +13,8 @@ import pytest
 from harness.cluster.nodes import HOST, Cluster, Node, free_port, request, running_cluster
 from harness.cluster.requirements import require_client, require_node_client, require_tool
 from harness.waiting import eventually
+
+pytestmark = pytest.mark.serve("--dns-consul-zone", "consul")
 
 WAIT_S = 60.0
 SCRIPT = """
@@ -107,16 +108,7 @@ services().then(keys).then(() => console.log("done")).catch((error) => { console
 """
 
 
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    node = Node("n1", tmp_path_factory.mktemp("consul"), options=("--dns-consul-zone", "consul"))
-    try:
-        yield node.start().wait_ready()
-    finally:
-        node.close()
-
-
-def register(node: Node, name: str, **fields: object) -> None:
+def register_consul(node: Node, name: str, **fields: object) -> None:
     body = {"Name": name, "Address": "10.0.0.7", "Port": 8080, **fields}
     response = node.request("PUT", "/v1/agent/service/register", body)
     assert response.status == 200, response.body
@@ -137,7 +129,7 @@ def test_py_consul_client(node: Node, tmp_path: Path) -> None:
 
 
 def test_expired_ttl_check_leaves_dns_until_next_pass(node: Node) -> None:
-    register(node, "expiring", Check={"TTL": "4s", "Status": "passing"})
+    register_consul(node, "expiring", Check={"TTL": "4s", "Status": "passing"})
     assert node.query("expiring.default").addresses == ["10.0.0.7"]
     eventually(lambda: node.query("expiring.default").addresses == [], WAIT_S, "removal from DNS")
     [check] = node.request("GET", "/v1/health/checks/expiring").json()
@@ -173,7 +165,7 @@ def test_dig_resolves_consul_names(node: Node) -> None:
         ]
         return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout.split("\n")[:-1]
 
-    register(node, "shop_API", Port=81, Tags=["v1"], Check={"TTL": "1h", "Status": "passing"})
+    register_consul(node, "shop_API", Port=81, Tags=["v1"], Check={"TTL": "1h", "Status": "passing"})
     assert dig("SHOP_api.service.consul") == dig("v1.shop_api.service.dc1.consul", "+tcp") == ["10.0.0.7"]
     assert dig("_shop_api._v1.service.consul", "SRV") == ["1 1 81 0a000007.addr.dc1.consul."]
     assert dig("consul.service.consul") == dig("n1.node.consul") == [HOST]
@@ -194,7 +186,7 @@ def test_dig_resolves_consul_names(node: Node) -> None:
 
 
 def test_critical_service_is_deregistered_after_timeout(node: Node) -> None:
-    register(node, "brief", Check={"TTL": "1s", "Status": "passing", "DeregisterCriticalServiceAfter": "1s"})
+    register_consul(node, "brief", Check={"TTL": "1s", "Status": "passing", "DeregisterCriticalServiceAfter": "1s"})
     eventually(lambda: "brief" not in node.request("GET", "/v1/catalog/services").json(), WAIT_S, "deregistration")
     events = node.request("GET", "events?namespace=default&service=brief").json()["events"]
     assert events[-1]["kind"] == "check_failed"
@@ -204,8 +196,8 @@ def test_critical_service_is_deregistered_after_timeout(node: Node) -> None:
 def test_checks_pass_on_any_node_and_survive_leader_loss(tmp_path: Path) -> None:
     with running_cluster(tmp_path) as cluster:
         leader, others = cluster.leader(), cluster.followers()
-        register(others[0], "web", Check={"TTL": "20s", "Status": "passing"})
-        register(leader, "expiring", Check={"TTL": "2s", "Status": "passing"})
+        register_consul(others[0], "web", Check={"TTL": "20s", "Status": "passing"})
+        register_consul(leader, "expiring", Check={"TTL": "2s", "Status": "passing"})
         index = int(others[1].request("GET", "/v1/health/service/web").headers["x-consul-index"])
         leader.kill()
         eventually(lambda: _passed(others[1], "service:web"), WAIT_S, "a pass at another node")
@@ -245,9 +237,11 @@ def test_victoria_metrics_discovers_targets_by_consul_sd(node: Node, tmp_path: P
     with (tmp_path / "log").open("wb") as log:
         process = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
         try:
-            register(node, "app", ID="app-1", Address=HOST, Port=node.http_port)  # it scrapes the targets that it finds
+            register_consul(
+                node, "app", ID="app-1", Address=HOST, Port=node.http_port
+            )  # it scrapes the targets that it finds
             eventually(lambda: targets() == ["app-1"], WAIT_S, "one target")
-            register(node, "app", ID="app-2", Address=HOST, Port=node.http_port)
+            register_consul(node, "app", ID="app-2", Address=HOST, Port=node.http_port)
             eventually(lambda: targets() == ["app-1", "app-2"], WAIT_S, "two targets")
             for id in ("app-1", "app-2"):
                 node.request("PUT", f"/v1/agent/service/deregister/{id}")

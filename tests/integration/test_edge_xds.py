@@ -61,8 +61,10 @@ class Site:
     token_file: Path
 
     def put(self, path: str, body: object) -> None:
-        headers = {"Authorization": f"Bearer {(self.node.data / 'operator-token').read_text().strip()}"}
-        assert self.node.request("PUT", f"namespaces/default/services/{path}", body, headers=headers).status < 300
+        assert (
+            self.node.request("PUT", f"namespaces/default/services/{path}", body, headers=self.node.operator).status
+            < 300
+        )
 
     def bootstrap(self, path: Path, *options: str) -> str:
         command = [str(Path(sys.executable).with_name("discovery")), "xds", "bootstrap", *options]
@@ -95,9 +97,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     authority.install(files, authority.issue("e1", HOST))
     with running_cluster(folder / "nodes", 1, options=["--http-anonymous", "none"]) as cluster:
         [node] = cluster
-        operator = {"Authorization": f"Bearer {(node.data / 'operator-token').read_text().strip()}"}
-        token = node.request("POST", "tokens", {"name": "reader", "allow": ["read"]}, headers=operator).json()["token"]
-        (folder / "token").write_text(token)
+        (folder / "token").write_text(node.create_token("reader", "read"))
         options = ["--token-file", str(folder / "token"), "--http-cert", files.cert, "--http-key", files.key]
         options += ["--xds", f"{HOST}:{xds_port}", "--locality", "eu/a"]
         with running_edge(folder / "edges", cluster.urls, options=options) as edge:

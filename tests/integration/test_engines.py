@@ -18,7 +18,7 @@ from harness.containers.runtimes import runtime
 from harness.containers.sandbox import Sandbox, cgroup_roots
 from harness.waiting import eventually
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.long]
 
 EngineFactory = Callable[[], contextlib.AbstractContextManager[Engine]]
 WEB = busybox.httpd_command(8080)

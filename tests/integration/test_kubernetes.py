@@ -146,6 +146,7 @@ def test_service_type_changes_reach_dns(node: Node, api: ApiServer, ns: str, sta
 # Leases
 
 
+@pytest.mark.long
 def test_restart_keeps_leases_and_removes_deleted_pods(node: Node, api: ApiServer, ns: str, start: Start) -> None:
     headless(api, ns, "old", "10.1.4.7")
     headless(api, ns, "kept", "10.1.4.8")
@@ -187,6 +188,7 @@ def test_instances_and_virtual_services_expire_when_sync_dies(
 # Several writers
 
 
+@pytest.mark.long
 def test_clusters_are_separate_and_foreign_settings_are_kept(node: Node, api: ApiServer, ns: str, start: Start) -> None:
     node.register("both", "own", "10.1.6.1", ns, ttl=600)
     node.request("PUT", f"namespaces/{ns}/services/theirs", {"type": "external", "external_name": "a.example.com"})
@@ -201,6 +203,7 @@ def test_clusters_are_separate_and_foreign_settings_are_kept(node: Node, api: Ap
     assert node.query(f"theirs.{ns}", "CNAME").answers == ("a.example.com.",)
 
 
+@pytest.mark.long
 def test_replica_takes_over_settings_that_the_other_wrote(node: Node, api: ApiServer, ns: str, start: Start) -> None:
     first, second = start_pair(start)
     freeze(second.process.pid)
@@ -215,6 +218,7 @@ def test_replica_takes_over_settings_that_the_other_wrote(node: Node, api: ApiSe
     assert "did not create" not in second.log.read_text()
 
 
+@pytest.mark.long
 def test_clusters_share_a_service_with_equal_settings(node: Node, api: ApiServer, ns: str, start: Start) -> None:
     blue, green = start_pair(start, (f"{ns}-blue", f"{ns}-green"))
     freeze(green.process.pid)
@@ -225,6 +229,7 @@ def test_clusters_share_a_service_with_equal_settings(node: Node, api: ApiServer
     assert "did not create" not in blue.log.read_text() + green.log.read_text()
 
 
+@pytest.mark.long
 def test_settings_conflict_does_not_hold_back_pods(node: Node, api: ApiServer, ns: str, start: Start) -> None:
     settings = {"type": "virtual", "virtual_ips": ["10.9.0.1"]}
     assert node.request("PUT", f"namespaces/{ns}/services/db", settings).status < 300
@@ -237,6 +242,7 @@ def test_settings_conflict_does_not_hold_back_pods(node: Node, api: ApiServer, n
     assert node.query(f"db.{ns}").addresses == ["10.9.0.1"]
 
 
+@pytest.mark.long
 def test_operator_settings_survive_those_of_the_sync(node: Node, api: ApiServer, ns: str, start: Start) -> None:
     assert node.request("PUT", f"namespaces/{ns}/services/db", {"min_healthy": 0.5}).status < 300
     headless(api, ns, "db", "10.1.10.1", publishNotReadyAddresses=True)

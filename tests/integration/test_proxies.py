@@ -353,16 +353,22 @@ def test_prometheus_discovers_targets_by_dns_sd(scenario: Scenario, environment:
 
 @pytest.fixture(scope="module")
 def many_instances(scenario: Scenario, environment: Environment) -> None:
-    """Register a hundred instances, more than fit into a UDP response, and speed up the traffic."""
+    """Register a hundred instances, more than fit into a UDP response."""
     for number, address in enumerate(MANY_ADDRESSES):
         environment.host.register("web", f"i{number}", address=address, ports={"http": PORT})
-    for traffic in scenario.traffic.values():
-        if isinstance(traffic, HttpTraffic):
-            traffic.pause_s = 0.005
 
 
-@pytest.mark.parametrize("name", [name for name, client in CLIENTS.items() if client.port])
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=() if name == "envoy" else pytest.mark.long)
+        for name, client in CLIENTS.items()
+        if client.port
+    ],
+)
 def test_requests_reach_all_of_a_hundred_instances(many_instances: None, traffic: Traffic, name: str) -> None:
+    assert isinstance(traffic, HttpTraffic)
+    traffic.pause_s = 0.005
     expected = RANDOM_COVERAGE.get(name, len(MANY_ADDRESSES))
 
     def reached() -> bool:

@@ -60,7 +60,7 @@ def java() -> list[str]:
     return [require_tool("java", "default-jdk-headless"), *quick, "-cp", str(classes), "Probe"]
 
 
-def node() -> list[str]:
+def nodejs() -> list[str]:
     return [require_tool("node", "nodejs"), str(PROBES / "probe.mjs")]
 
 
@@ -72,7 +72,13 @@ def rust() -> list[str]:
     return [str(build(PROBES / "probe.rs", [require_tool("rustc", "rustc"), "--edition", "2021", "-o", OUT]))]
 
 
-COMMANDS: Mapping[str, Callable[[], list[str]]] = {"go": go, "java": java, "node": node, "python": python, "rust": rust}
+COMMANDS: Mapping[str, Callable[[], list[str]]] = {
+    "go": go,
+    "java": java,
+    "node": nodejs,
+    "python": python,
+    "rust": rust,
+}
 
 
 @pytest.fixture(scope="module")

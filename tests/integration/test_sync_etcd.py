@@ -26,7 +26,7 @@ from harness.sources.etcd import Etcd
 from harness.sources.following import following, run_sync, running_sync, take_over_and_hand_back, wait_for_stale
 from harness.waiting import eventually
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.serve("--dns-extra-zone", "corp.test")]
 
 A, B, C = "10.0.0.1", "10.0.0.2", "10.0.0.3"
 
@@ -47,13 +47,6 @@ def own_etcd(tmp_path: Path) -> Iterator[Etcd]:
     server = Etcd(tmp_path)
     yield server
     server.stop()
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    options = ("--dns-extra-zone", "corp.test")
-    with contextlib.closing(Node("n1", tmp_path_factory.mktemp("node"), options=options)) as node:
-        yield node.start().wait_ready()
 
 
 @pytest.fixture(autouse=True)

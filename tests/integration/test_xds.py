@@ -31,7 +31,6 @@ pytestmark = [pytest.mark.system, pytest.mark.timeout(400)]
 PROBES = Path(__file__).parent / "probes"
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
 WAIT_S = 60.0
-REQUESTS = 5_000
 ZONES = {"node": "eu/a", "edge": "eu/b"}
 BACKENDS = ("v1-a", "v1-b", "v2-a", "v2-b", "v2-c", "v3-a")
 
@@ -176,8 +175,10 @@ def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mesh]:
             assert "internal error" not in agent.log()
 
 
-@pytest.mark.parametrize("agent", ["node", pytest.param("edge", marks=pytest.mark.long)])
-def test_split_is_within_three_points(mesh: Mesh, agent: str) -> None:
+@pytest.mark.parametrize(
+    ("agent", "count"), [("node", 2_000), *(pytest.param(agent, 5_000, marks=pytest.mark.long) for agent in ZONES)]
+)
+def test_split_is_within_three_points(mesh: Mesh, agent: str, count: int) -> None:
     """The canary has more instances than the stable version, and one of them is not ready."""
     mesh.write("PUT", "split", {"split": {"v1": 90, "v2": 10}})
     for backend in ("v1-a", "v2-a", "v2-b", "v2-c", "v3-a"):
@@ -185,8 +186,8 @@ def test_split_is_within_three_points(mesh: Mesh, agent: str) -> None:
     mesh.expect("split.default", "v1-a", "v2-a", "v2-b", on=agent)
 
     def check(description: str, client: Client) -> None:
-        outcomes = client("split.default", REQUESTS)
-        print(f"{description}: v1 {percent(outcomes, 'v1'):.2f}%, v2 {percent(outcomes, 'v2'):.2f}% of {REQUESTS}")
+        outcomes = client("split.default", count)
+        print(f"{description}: v1 {percent(outcomes, 'v1'):.2f}%, v2 {percent(outcomes, 'v2'):.2f}% of {count}")
         assert set(outcomes) == {"v1-a", "v2-a", "v2-b"}
         assert abs(percent(outcomes, "v1") - 90) <= 3
 
