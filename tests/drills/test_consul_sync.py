@@ -213,7 +213,7 @@ def test_other_consul_with_the_same_datacenter_is_refused(pair: Pair, tmp_path: 
 def test_catalog_hidden_by_acls_is_stale_and_not_empty(pair: Pair) -> None:
     pair.register("host-e", "vault")
     pair.register("host-e", "open")
-    token = pair.consul.create_token(READ_ALL)
+    token = pair.consul.create_acl_token(READ_ALL)
     pair.token_file.write_text(token["SecretID"])
     policy = token["Policies"][0]
 

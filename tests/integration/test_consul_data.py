@@ -124,10 +124,12 @@ def test_both_directions_continue_after_kill_and_overwrite_no_change(sides: Side
 
 def test_imported_tokens_keep_their_secrets_and_permissions(sides: Sides, tmp_path: Path) -> None:
     consul, node = sides.consul, sides.node
-    web = consul.create_token('key_prefix "web/" { policy = "write" }', Description="Web \x1b[2J", ExpirationTTL="1h")
+    web = consul.create_acl_token(
+        'key_prefix "web/" { policy = "write" }', Description="Web \x1b[2J", ExpirationTTL="1h"
+    )
     role = consul.call("PUT", "/v1/acl/role", {"Name": "api", "ServiceIdentities": [{"ServiceName": "api"}]})
     api = consul.call("PUT", "/v1/acl/token", {"Roles": [{"ID": role["ID"]}]})
-    limited = consul.create_token('key_prefix "" { policy = "write" }\nkey "secret" { policy = "deny" }')
+    limited = consul.create_acl_token('key_prefix "" { policy = "write" }\nkey "secret" { policy = "deny" }')
 
     def status(token: dict[str, str], path: str, body: object) -> int:
         return node.request("PUT", path, body, headers={"X-Consul-Token": token["SecretID"]}).status
@@ -137,7 +139,7 @@ def test_imported_tokens_keep_their_secrets_and_permissions(sides: Sides, tmp_pa
         assert not any(token["SecretID"] in out + log for token in (web, api, limited))
         return {item["accessor"]: item["result"] for item in json.loads(out)["tokens"]}
 
-    assert set(results(consul_token=consul.create_token('acl = "read"')["SecretID"]).values()) == {"failed"}
+    assert set(results(consul_token=consul.create_acl_token('acl = "read"')["SecretID"]).values()) == {"failed"}
     assert results("--dry-run")[web["AccessorID"]] == "planned"
     assert status(web, "/v1/kv/web/a", b"1") == 403
     imported = results()
@@ -202,7 +204,7 @@ def test_keys_that_acls_hide_or_consul_loses_are_kept(sides: Sides) -> None:
     assert sides.run(*options)[0] == 0
     index = consul.call("GET", "/v1/kv/c/hidden")[0]["ModifyIndex"]
     rules = "".join(f'{resource}_prefix "" {{ policy = "read" }}\n' for resource in ("key", "service", "node"))
-    narrow = consul.create_token(rules + 'key "c/hidden" { policy = "deny" }')
+    narrow = consul.create_acl_token(rules + 'key "c/hidden" { policy = "deny" }')
     status, _, log = sides.run(*options, consul_token=narrow["SecretID"])
     assert (status, "key c/hidden is not copied" in log) == (1, True), log
     consul.kill()

@@ -72,7 +72,7 @@ class Consul(Node):
         eventually(ready, timeout_s, f"Consul agent {self.id} to start")
         return self
 
-    def create_token(self, rules: str, **fields: Any) -> dict[str, Any]:
+    def create_acl_token(self, rules: str, **fields: Any) -> dict[str, Any]:
         """Create a token with a policy of its own, and return it as Consul does."""
         name = f"policy-{len(self.call('GET', '/v1/acl/policies'))}"
         policy = self.call("PUT", "/v1/acl/policy", {"Name": name, "Rules": rules})
