@@ -34,7 +34,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
             assert "Traceback" not in host.agent.log()
 
 
-@pytest.fixture(params=[NODE, EDGE], ids=["node", "edge"])
+@pytest.fixture(params=[pytest.param(NODE, marks=pytest.mark.long), EDGE], ids=["node", "edge"])
 def host(site: Deployment, request: pytest.FixtureRequest) -> Host:
     return site[request.param]
 

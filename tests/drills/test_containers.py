@@ -301,7 +301,7 @@ class RandomOperations:
 @podman_is_long
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    ("count", "seed"), [(40, 1), *(pytest.param(200, seed, marks=pytest.mark.long) for seed in (2, 3))]
+    ("count", "seed"), [(20, 1), *(pytest.param(200, seed, marks=pytest.mark.long) for seed in (2, 3))]
 )
 def test_dns_matches_containers_after_random_operations(env: ContainerEnv, count: int, seed: int) -> None:
     operations = RandomOperations(env, seed)

@@ -15,6 +15,7 @@ from harness.cluster.site import live_site
 from harness.waiting import eventually
 
 
+@pytest.mark.long
 def test_lost_minority_rejoins_on_its_own(live_cluster: Cluster) -> None:
     lost, survivor = live_cluster["n3"], live_cluster["n1"]
     lost.kill()

@@ -18,6 +18,7 @@ from harness.waiting import eventually
 STEP = 2**30
 
 
+@pytest.mark.long
 def test_lost_majority_is_rebuilt_from_a_stale_backup_of_the_survivor(live_cluster: Cluster, tmp_path: Path) -> None:
     fill(live_cluster["n1"])
     survivor = live_cluster["n1"]
