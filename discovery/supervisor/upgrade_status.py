@@ -109,6 +109,7 @@ class Daemon(msgspec.Struct, frozen=True):
         http: the URL at which this host reaches the node's API.
         requires_client_cert: whether that API requires client certificates.
         advertised_http: the URL at which other hosts reach it.
+        is_edge: whether the node process is that of an edge.
     """
 
     supervisor: int
@@ -117,6 +118,7 @@ class Daemon(msgspec.Struct, frozen=True):
     http: str = ""
     requires_client_cert: bool = False
     advertised_http: str = ""
+    is_edge: bool = False
 
 
 def find(data_dir: Path) -> Daemon:
@@ -135,9 +137,8 @@ def find(data_dir: Path) -> Daemon:
             raise ValueError(settings)
         requires_client_cert = bool(settings["config"]["http"].get("client_ca"))
         directory = Path(settings["feed"]).parent
-        return Daemon(
-            _parent_pid(node), directory, node, _local_http_url(settings), requires_client_cert, settings["http_url"]
-        )
+        url, is_edge = _local_http_url(settings), b"discovery.edge" in command
+        return Daemon(_parent_pid(node), directory, node, url, requires_client_cert, settings["http_url"], is_edge)
     except PermissionError as error:
         raise RegistryError(f"{error.filename}: not readable by this user; run this as the daemon's user") from error
     except (OSError, ValueError, KeyError, IndexError, TypeError) as error:

@@ -82,7 +82,7 @@ def _upgrade(directory: Path, deadline: float, report: Callable[[str], None]) ->
     daemon = _find_daemon(directory)
     before = upgrade_status.read(daemon)
     with contextlib.ExitStack() as stack:
-        if before.version == member_sessions.RELEASE:
+        if before.version == member_sessions.RELEASE and not daemon.is_edge:
             stack.enter_context(member_sessions.kept(daemon, directory, output.warn))
         return before, _replace(daemon, before, deadline, report)
 
