@@ -39,11 +39,11 @@ from harness.bench.consul_clusters import (
 from harness.bench.cpu import pss_mib
 from harness.bench.dns_load import on_cpu_s
 from harness.bench.http_clusters import PER_SERVICE, Members, Request, running_discovery
-from harness.bench.release import previous_release
 from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, program_version, progress, publishing
 from harness.bench.throughput import ROUNDS, measure_throughput
 from harness.cluster.nodes import Node
+from harness.cluster.releases import previous_release
 from harness.waiting import eventually
 
 KNOWN = 200  # instances used for health lists and TTL updates

@@ -35,11 +35,11 @@ from harness.bench.dns_load import on_cpu_s, quantile
 from harness.bench.http_clients import Connection
 from harness.bench.http_clusters import Request
 from harness.bench.http_pool import connect_clients, send_all
-from harness.bench.release import previous_release
 from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, publishing
 from harness.cluster.edges import Edge
 from harness.cluster.nodes import Node
+from harness.cluster.releases import previous_release
 from harness.waiting import eventually
 
 COUNTS = (1_000, 10_000, 100_000, 1_000_000)

@@ -25,10 +25,10 @@ from harness.bench.dns_load import on_cpu_s
 from harness.bench.http_clients import Connection
 from harness.bench.http_clusters import Request
 from harness.bench.http_pool import connect_clients, send_all
-from harness.bench.release import previous_release
 from harness.bench.report import Range, Report
 from harness.bench.runner import parse_options, progress, publishing
 from harness.cluster.nodes import HOST, Node, free_port
+from harness.cluster.releases import previous_release
 from harness.cluster.xds_client import EndpointStream
 
 INSTANCES = 10_000

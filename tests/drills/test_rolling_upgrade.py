@@ -1,412 +1,629 @@
-"""Three nodes are upgraded one by one to a higher feature level while clients write and query."""
+"""A cluster of each real release is upgraded to this tree as ``docs/upgrade.md`` describes, while clients use it.
+
+Starting the daemons is the main cost, so one scenario per release checks everything. The release writes the data and
+answers a list of queries. Every later state of every host must give the same answers, and may only add fields.
+"""
 
 from __future__ import annotations
 
+import base64
 import http.client
 import itertools
-import subprocess
-import sys
-import threading
-from collections.abc import Callable, Iterator
-from pathlib import Path
-from typing import Any
+import os
+import re
+import signal
+import socket
+import time
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
 from discovery import __version__
-from discovery.core.feature_levels import AGENTS, BASE, EXACT, HANDOVER, LEVEL, MEMBERS, NETWORKS
-from harness.bench.release import RELEASE, check_out, install, previous_release
-from harness.cluster.edges import running_edge
-from harness.cluster.nodes import Cluster, HttpResponse, Node, running_cluster
+from discovery.core.feature_levels import EXACT, LEVEL, SITES
+from harness.cluster.installations import Deployment, EdgeHost, Host
+from harness.cluster.nodes import HOST, free_port
+from harness.cluster.releases import RELEASES, source_of
+from harness.cluster.site import probing
 from harness.dev.tree import ROOT
 from harness.waiting import eventually
 
-OLDER = ("env", f"DISCOVERY_TESTING_LEVEL={BASE}")
-RELEASES = {"0.1.0": RELEASE, "0.2.0": "86737fb"}
-AGENTS_RELEASE = "e165457"  # 0.3.0
-N4 = {"id": "n4", "raft": "127.0.0.1:1", "http": "http://127.0.0.1:1"}
+LEVELS = {"0.1.0": EXACT, "0.7.0": SITES}
+WAIT_S = 60
+AWAY_S_MAX = 8  # an agent that is away for 9 s may fail
+SERVICES = "namespaces/default/services"
+ONCE = {"headers": {"Idempotency-Key": "once"}}
+ROUTING = {"split": {"v1": 100, "v2": 0}, "aliases": ["canary.cluster.local"]}
+# Fields that change with time or with unrelated writes.
+VOLATILE = {"remaining", "Index", "KnownLeader", "LastContact"}
+# An agent that starts rewrites its own records, and may rewrite the results of its checks.
+REWRITTEN = {"revision", "ModifyIndex"}
+
+# What no member of 0.1.0 could apply.
+NEWER_THAN_0_1 = [
+    ("PUT", f"{SERVICES}/named/instances/a", {"address": "db.example", "ttl": None}),
+    ("PUT", f"{SERVICES}/my_db/instances/a", {"address": "10.0.0.1", "ttl": None}),
+    ("PUT", f"{SERVICES}/placed/instances/a", {"address": "10.0.0.1", "locality": "eu/a"}),
+    ("PUT", f"{SERVICES}/mirrored/instances/a", {"address": "10.0.0.1", "mirror": {"sync": "consul/old"}}),
+    ("PUT", f"{SERVICES}/weighted", {"use_weight": True}),
+    ("PUT", f"{SERVICES}/aliased", {"aliases": ["other.cluster.local"]}),
+    ("POST", "tokens", {"name": "team", "allow": ["operate:alias:*.team.cluster.local"]}),
+    ("PUT", "settings", {"consul_ids": "agent"}),
+]  # fmt: skip
 
 
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
-    """Run a cluster whose nodes all simulate an older version."""
-    cluster = Cluster(tmp_path)
-    for node in cluster:
-        node.prefix = OLDER
-    try:
-        yield cluster.start()
-    finally:
-        cluster.close()
+def call(host, method, path, body=None, **options):
+    """Send a request that must succeed, and return its JSON body if it has one."""
+    response = host.request(method, path, body, **options)
+    assert response.status in (200, 201, 204), f"{method} {path} at {host.id}: {response.status} {response.body}"
+    return response.json() if "json" in response.headers.get("content-type", "") and response.body else None
 
 
-class Client(threading.Thread):
-    """A thread that runs an action on each node in turn, without pausing. It skips the node being upgraded."""
-
-    def __init__(self, cluster: Cluster, action: Callable[[Node, int], None]) -> None:
-        super().__init__(daemon=True)
-        self.cluster, self.action = cluster, action
-        self.stopped = threading.Event()
-        self.upgrading: Node | None = None
-        self.errors: list[str] = []
-        self.done = 0
-
-    def run(self) -> None:
-        for number in itertools.count():
-            if self.stopped.is_set():
-                return
-            node = self.cluster.nodes[number % len(self.cluster.nodes)]
-            if node is self.upgrading:
-                continue
-            try:
-                self.action(node, number)
-                self.done += 1
-            except (OSError, http.client.HTTPException, ValueError) as error:
-                if node is not self.upgrading:  # the upgrade may have started during the request
-                    self.errors.append(f"{node.id}: {error!r}")
+def register(host, service, id, address, **fields):
+    return call(host, "PUT", f"{SERVICES}/{service}/instances/{id}", {"address": address, "ttl": None, **fields})
 
 
-class Writes:
-    """An action that writes a key and records it if the write is acknowledged."""
-
-    def __init__(self) -> None:
-        self.acknowledged: set[str] = set()
-
-    def __call__(self, node: Node, number: int) -> None:
-        headers = {"Idempotency-Key": f"w{number}"}
-        response = node.request("PUT", f"kv/written/{number}", b"x", headers=headers, timeout_s=30)
-        if response.status == 200:
-            self.acknowledged.add(f"written/{number}")
-        elif response.status not in (503, 504):
-            raise ValueError(f"{response.status} {response.body!r}")
+def resolves(hosts, name, *addresses):
+    for host in hosts:
+        eventually(
+            lambda host=host: host.query(*name.split()).addresses == [*addresses], WAIT_S, f"{name} at {host.id}"
+        )
 
 
-def query_dns(node: Node, _: int) -> None:
-    response = node.query("web.default", timeout_s=10)
-    if response.addresses != ["10.1.2.3"]:
-        raise ValueError(str(response))
+def level(node):
+    return call(node, "GET", "cluster")["level"]
 
 
-def level(node: Node) -> int:
-    value: int = node.request("GET", "cluster").json()["level"]
-    return value
+def versions(node):
+    return {member["id"]: member["version"] for member in call(node, "GET", "cluster")["members"]}
 
 
-def upgrade(node: Node, clients: list[Client]) -> None:
-    """Stop the older version and start the current one on its data directory."""
-    for client in clients:
-        client.upgrading = node
-    assert node.terminate() == 0
-    node.prefix = ()
-    node.start().wait_ready(60)
-    for client in clients:
-        client.upgrading = None
+def differences(old, new, where, ignored=VOLATILE):
+    """Yield what ``new`` has lost or changed."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        for name in old.keys() - ignored:
+            yield from differences(old[name], new.get(name, "missing"), f"{where} {name}", ignored)
+    elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        for number, pair in enumerate(zip(old, new, strict=True)):
+            yield from differences(*pair, f"{where}[{number}]", ignored)
+    elif old != new:
+        yield f"{where}: {old!r} is now {new!r}"
 
 
-def keys(node: Node) -> set[str]:
-    names: set[str] = set()
-    after = ""
-    while True:
-        page = node.request("GET", f"kv/written/?prefix=true&consistency=strong&limit=5000{after}").json()
-        names |= {item["key"] for item in page["items"]}
-        if "next" not in page:
-            return names
-        after = f"&after={page['next']}"
+def metrics_of(host):
+    """Return the name and the label names of each sample that a host exports."""
+    samples = re.findall(r"^(discovery_\w+)(\S*) ", host.request("GET", "/metrics").body.decode(), re.M)
+    return {(name, *re.findall(r'(\w+)="', labels)) for name, labels in samples}
 
 
-def member_change_refused(node: Node, older: list[Node]) -> bool:
-    """Return whether a membership change is refused with an error that names all older nodes.
+def local_paths(host):
+    return f"/v1/health/service/app-{host.id}", f"/v1/kv/locks/{host.id}", f"/v1/session/node/{host.id}"
 
-    A new leader may take a moment to learn their levels.
+
+class Data:
+    """Every kind of data that a release has, and the queries that show it.
+
+    Attributes:
+        paths, names: the HTTP paths, and the DNS names with their type and expected answers.
+        hosted: the paths and names whose answers depend on the hosts and clients that wrote the data.
     """
-    response = node.request("POST", "cluster/members", N4, timeout_s=30)
-    assert response.status in (409, 503, 504), response.body
-    detail = str(response.json()["detail"])
-    names_all = all(f"{node.id}, which supports only level {BASE}" in detail for node in older)
-    return names_all and f"needs feature level {MEMBERS}, but the cluster is at {BASE}" in detail
+
+    def __init__(self):
+        self.paths, self.names, self.hosted = [], {}, set()
+
+    def show(self, *paths, names=(), hosted=False):
+        self.paths += paths
+        self.names |= dict(names)
+        if hosted:
+            self.hosted |= {*paths, *dict(names)}
+
+    def read(self, host, queries):
+        answers = {name: host.query(*name.split()).addresses for name in self.names if name in queries}
+        absent = ("leases/", "/v1/session/", "tokens") if isinstance(host, EdgeHost) else ()
+        with host.connect() as connection:
+            for path in (path for path in self.paths if path in queries and not path.startswith(absent)):
+                answers[path] = body = call(host, "GET", path, connection=connection)
+                if isinstance(body, dict) and body.keys() & {"instances", "items", "tokens"}:
+                    body.pop("revision", None)  # that of the whole registry
+        return answers
+
+    def changes(self, answers, host):
+        """Return how the answers of a host differ from earlier ones."""
+        current, found = self.read(host, answers), []
+        for query, answer in answers.items():
+            ignored = VOLATILE | REWRITTEN if query in self.hosted else VOLATILE
+            found += differences(answer, current[query], f"{host.id} {query}", ignored)
+        return found
+
+    def write_instances(self, node, checked_port):
+        self.lease = call(node, "POST", "leases", {"ttl": 3600})["id"]
+        settings = {
+            "web": {"dns_ttl": 3, "default_ttl": 1800, "min_healthy": 0.2, "brake_timeout": 60},
+            "vip": {"type": "virtual", "virtual_ips": ["10.96.0.1"], "ports": [{"name": "http", "port": 80}]},
+            "outside": {"type": "external", "external_name": "db.example"},
+        }
+        for name, body in settings.items():
+            call(node, "PUT", f"{SERVICES}/{name}", body)
+        full = {
+            "addresses": ["10.1.0.1", "fd00::1"], "hostname": "first", "weight": 7, "priority": 2, "dns_ttl": 2,
+            "ports": [{"name": "dns", "port": 53, "protocol": "udp"}], "tags": ["blue"], "meta": {"version": "2.1"},
+        }  # fmt: skip
+        self.once = ("PUT", f"{SERVICES}/web/instances/full", full)
+        self.once_result = call(node, *self.once, **ONCE)
+        call(node, "PUT", f"{SERVICES}/web/instances/leased", {"address": "10.1.0.2", "lease": self.lease})
+        register(node, "web", "unready", "10.1.0.3", status="not_ready")
+        register(node, "web", "drained", "10.1.0.4")
+        call(node, "PUT", f"{SERVICES}/web/instances/drained/status", {"status": "draining"})
+        register(node, "web", "gone", "10.1.0.5")
+        call(node, "DELETE", f"{SERVICES}/web/instances/gone")
+        networks = ["10.1.1.1", {"address": "10.9.1.1", "network": "blue"}]
+        call(node, "PUT", "namespaces/shop/services/db/instances/a", {"addresses": networks, "ttl": None})
+        check = {"type": "tcp", "port": checked_port, "interval": 1, "timeout": 1, "failure_threshold": 5}
+        register(node, "checked", "a", HOST, checks=[check])
+        names = {
+            "web.default": ["10.1.0.1", "10.1.0.2"],
+            "first.web.default AAAA": ["fd00::1"],
+            "_dns._udp.web.default SRV": ["2 7 53 first.web.default.svc.cluster.local."],
+            "1.0.1.10.in-addr.arpa. PTR": ["first.web.default.svc.cluster.local."],
+            "vip.default": ["10.96.0.1"],
+            "outside.default CNAME": ["db.example."],
+        }
+        self.show(*(f"{SERVICES}/{name}" for name in settings), f"{SERVICES}/web/instances", names=names)
+        self.show("namespaces/shop/services/db/instances/a", f"leases/{self.lease}")
+        self.show(f"{SERVICES}/checked/instances/a", names={"checked.default": [HOST]}, hosted=True)
+
+    def write_keys_and_tokens(self, node):
+        for key, value in (("bytes", bytes(range(256))), ("%C3%BC%20x", b""), (f"held?lease={self.lease}", b"1")):
+            call(node, "PUT", f"kv/app/{key}", value)
+        call(
+            node,
+            "POST",
+            "txn",
+            {"then": [{"put": {"key": "app/txn", "value_base64": base64.b64encode(b"1").decode()}}]},
+        )
+        self.token = call(node, "POST", "tokens", {"name": "shop", "allow": ["read:shop"], "ttl": "24h"})["token"]
+        self.revoked = call(node, "POST", "tokens", {"name": "revoked", "allow": ["read"]})["token"]
+        call(node, "DELETE", "tokens/revoked")
+        self.show("kv/app/?prefix=true", "tokens")
+
+    def write_consul(self, node):
+        # The external node has a check that is named like the one of an agent.
+        external = {
+            "Node": "ext", "Address": "10.2.0.7", "Check": {"CheckID": "serfHealth", "Status": "passing"},
+            "Service": {"Service": "legacy", "Address": "10.2.0.8", "Port": 5432, "Tags": ["v1"], "Meta": {"a": "b"}},
+        }  # fmt: skip
+        call(node, "PUT", "/v1/catalog/register", external)
+        call(node, "POST", "/v1/query", {"Name": "best", "Service": {"Service": "legacy", "Tags": ["v1"]}})
+        call(node, "PUT", "/v1/kv/conf/flagged?flags=42", b"\0value")
+        self.session = self.lock(node, "conf/lock", Checks=[], TTL="1h")
+        names = {
+            "legacy.default": ["10.2.0.8"],
+            "v1.legacy.service.consul.": ["10.2.0.8"],
+            "ext.node.consul.": ["10.2.0.7"],
+            "best.query.consul.": ["10.2.0.8"],
+        }
+        self.show("/v1/health/service/legacy", "/v1/query/best/execute", "/v1/kv/conf/?recurse", names=names)
+        self.show(f"/v1/session/info/{self.session}")
+
+    def write_local(self, host, number):
+        """Write what the applications on a host have: a passing and a failing Consul service, and a lock."""
+        name = f"app-{host.id}"
+        for id, status in ((1, "passing"), (2, "critical")):
+            service = {"Name": name, "ID": f"{name}-{id}", "Address": f"10.3.{number}.{id}", "Port": 80, "Tags": ["v1"]}
+            call(host, "PUT", "/v1/agent/service/register", service | {"Check": {"TTL": "1h", "Status": status}})
+        self.lock(host, f"locks/{host.id}", Node=host.id, **({"TTL": "600s"} if number % 2 else {}))
+        self.show(*local_paths(host), names={f"{name}.service.consul.": [f"10.3.{number}.1"]}, hosted=True)
+
+    def lock(self, host, key, **fields):
+        session = call(host, "PUT", "/v1/session/create", {"LockDelay": "0s", **fields})["ID"]
+        assert call(host, "PUT", f"/v1/kv/{key}?acquire={session}", b"held") is True
+        return session
+
+    def write_routing(self, node):
+        """Write what needs feature levels 8 to 10: host names, underscores, a policy, an alias and a locality."""
+        for number in (1, 2):
+            register(node, "canary", f"i{number}", f"10.4.0.{number}", tags=[f"v{number}"], locality="us/x")
+        call(node, "PUT", f"{SERVICES}/canary", ROUTING)
+        register(node, "my_db", "a", "10.4.1.1", hostname="db_1", ports={"http-legacy_discovery": 80})
+        register(node, "named", "a", "db.example", ports={"http": 80})
+        alias_check = {"type": "alias", "alias": {"namespace": "system", "service": "discovery"}}
+        register(node, "aliased", "a", "10.4.2.1", checks=[alias_check])
+        service = {"Service": "tagged", "Address": "10.4.3.1", "Tags": ["", "t" * 300]}
+        call(node, "PUT", "/v1/catalog/register", {"Node": "ext2", "Address": "10.4.3.1", "Service": service})
+        call(node, "PUT", f"/v1/kv/{'k' * 4_000}", bytes(512 * 1024))
+        call(node, "POST", "tokens", {"name": "team", "allow": ["operate:alias:*.team.cluster.local"]})
+        names = {
+            "canary.default": ["10.4.0.1"],
+            "canary.cluster.local.": ["10.4.0.1"],
+            "db_1.my_db.default": ["10.4.1.1"],
+            "named.default CNAME": ["db.example."],
+            "tagged.default": ["10.4.3.1"],
+        }
+        self.show(f"{SERVICES}/canary", f"{SERVICES}/canary/instances", "/v1/health/service/tagged", names=names)
+
+    def write_site(self, node, east):
+        """Let a service fail over to the mirror of another site."""
+        register(east, "remote", "a", "10.5.0.1", ports={"http": 80}, tags=["far"])
+        call(node, "PUT", f"{SERVICES}/remote", {"failover": ["east"]})
+        names = ("remote.default", "remote.default.svc.clusterset.local.", "remote.service.east.consul.")
+        mirror = "namespaces/default@east/services/remote/instances"
+        self.show(f"{SERVICES}/remote", mirror, names=dict.fromkeys(names, ["10.5.0.1"]), hosted=True)  # noqa: RUF024
 
 
-def register_with_network(node: Node) -> HttpResponse:
-    """Register an address with a network, which older versions would silently drop."""
-    body = {"addresses": ["10.1.2.4", {"address": "10.9.2.4", "network": "blue"}], "ttl": None}
-    return node.request("PUT", "namespaces/default/services/db/instances/a", body, timeout_s=30)
+class Upgrade:
+    """The steps of the scenario."""
 
+    def __init__(self, release, folder, stack):
+        self.release, self.old, self.stack = release, source_of(release), stack
+        self.has_agents = release != "0.1.0"
+        self.site = Deployment(folder, self.old, stack)
+        self.nodes, self.edge, self.hosts = self.site.nodes, self.site.edge, self.site.hosts
+        self.data = Data()
+        self.client, self.sync = stack.enter_context(ExitStack()), stack.enter_context(ExitStack())
+        self.changing = None  # the host whose API is allowed to be away
+        self.stopped = None  # the same for DNS
+        self.written = set()
 
-def network_refused(node: Node) -> bool:
-    """Return whether that registration is refused because of the feature level."""
-    response = register_with_network(node)
-    assert response.status in (409, 503, 504), response.body
-    return f"needs feature level {NETWORKS}, but the cluster is at level {BASE}" in str(response.json()["detail"])
+    # The release
 
+    def start_release(self):
+        if self.has_agents:
+            self.site.start_with_init()
+        else:
+            self.site.start_with_flags("--dns-consul-zone", "consul")
+        first = self.nodes[0]
+        eventually(lambda: set(versions(first).values()) == {self.release}, WAIT_S, "three nodes of the release")
+        eventually(lambda: level(first) == LEVELS[self.release], WAIT_S, "the level of the release")
+        if self.has_agents:
+            self.wait_for_agents(*self.hosts)
 
-def test_rolling_upgrade_loses_nothing_and_raises_the_level_after_the_last_node(cluster: Cluster) -> None:
-    assert cluster.leader().register("web", "a", address="10.1.2.3", ttl=None).status == 201
-    for node in cluster:
-        eventually(lambda node=node: node.query("web.default").addresses, 30, "the registration everywhere")
-    writes = Writes()
-    clients = [Client(cluster, writes), Client(cluster, query_dns)]
-    for client in clients:
-        client.start()
-    older = [*cluster.followers(), cluster.leader()]
-    while older:
-        assert {level(node) for node in cluster} == {BASE}
-        eventually(lambda: member_change_refused(cluster.nodes[0], older), 30, "the refusal of a membership change")
-        eventually(lambda: network_refused(cluster.nodes[0]), 30, "the refusal of an address on a network")
-        upgrade(older.pop(0), clients)
-    for node in cluster:
-        eventually(lambda node=node: level(node) == LEVEL, 30, f"the new level at {node.id}")
-    for client in clients:
-        client.stopped.set()
-        client.join(60)
-        assert client.errors == []
-        assert client.done > 0
-    print(f"\n  {len(writes.acknowledged)} writes and {clients[1].done} queries during three upgrades")
-    for node in cluster:
-        assert writes.acknowledged <= keys(node)
-    assert register_with_network(cluster.nodes[1]).json()["networks"] == [None, "blue"]
-    assert cluster.nodes[1].request("POST", "cluster/members", N4).status == 200
-    assert cluster.nodes[2].request("DELETE", "cluster/members/n4").status == 204
+    def wait_for_agents(self, *hosts):
+        def alive():
+            return {
+                agent["name"] for agent in call(self.nodes[0], "GET", "agents")["agents"] if agent["status"] == "alive"
+            }
 
+        eventually(lambda: alive() >= {host.id for host in hosts}, WAIT_S, "the agents")
 
-def heartbeat(node: Node, _: int) -> None:
-    response = node.request("PUT", "namespaces/default/services/web/instances/a/heartbeat", timeout_s=30)
-    if response.status not in (200, 503, 504):
-        raise ValueError(f"{response.status} {response.body!r}")
+    def write_data(self):
+        data, node = self.data, self.nodes[0]
+        self.backend = self.stack.enter_context(socket.create_server((HOST, free_port()), backlog=4096))
+        data.write_instances(node, self.backend.getsockname()[1])
+        data.write_keys_and_tokens(node)
+        data.write_consul(node)
+        for number, host in enumerate(self.hosts if self.has_agents else self.nodes):
+            data.write_local(host, number)
+        options = "--id", "a", "--address", "10.6.0.1", "--ttl", "30", "--", "sleep", "600"
+        self.client.enter_context(self.site.running(self.old, "run live", *options))
+        data.show(f"{SERVICES}/live/instances/a", names={"live.default": ["10.6.0.1"]}, hosted=True)
+        if self.has_agents:
+            data.write_routing(node)
+            self.east = self.site.add(Host("east", self.site.folder, options=("--datacenter", "east")), self.old)
+            data.write_site(node, self.east.start().wait_ready())
+            self.start_sync(self.old)
 
+    def start_sync(self, source):
+        options = "--site", "east", "--source", self.east.url, "--namespace", "default"
+        self.sync.enter_context(self.site.running(source, "sync cluster", *options))
 
-def versions(node: Node) -> set[str]:
-    return {member["version"] for member in node.request("GET", "cluster").json()["members"]}
+    def record_answers(self):
+        self.wait_for_names(self.hosts)
+        self.answers = {host.id: self.data.read(host, [*self.data.names, *self.data.paths]) for host in self.hosts}
+        assert all(all(answers.values()) for answers in self.answers.values())
+        self.backup = self.site.folder / "release.backup"
+        self.nodes[0].run("snapshot", "save", str(self.backup), *self.site.client_flags())
+        self.metrics = {host.id: metrics_of(host) for host in self.hosts}
 
+    # Checks
 
-@pytest.mark.long
-def test_live_upgrade_from_previous_release_loses_no_write_and_no_dns_answer(tmp_path: Path) -> None:
-    """Run the real previous release, which needs the git history. DNS is queried on the upgrading node too."""
-    release = check_out(RELEASE, tmp_path / "release")
-    cluster = Cluster(tmp_path, workers=2)
-    for node in cluster:
-        install(release, tmp_path / f"site-{node.id}")
-        node.prefix = ("env", f"PYTHONPATH={tmp_path / f'site-{node.id}'}")
-    writes = Writes()
-    clients = [Client(cluster, writes), Client(cluster, heartbeat), dns := Client(cluster, query_dns)]
-    try:
-        leader = cluster.start().leader()
-        eventually(lambda: versions(leader) == {"0.1.0"}, 30, "three nodes of the previous release")
-        assert leader.register("web", "a", address="10.1.2.3", ttl=10).status == 201
-        for node in cluster:
-            eventually(lambda node=node: node.query("web.default").addresses, 30, "the registration everywhere")
-        for client in clients:
-            client.start()
-        for node in [leader, *cluster.followers()]:
-            install(ROOT, tmp_path / f"site-{node.id}")
-            clients[0].upgrading = clients[1].upgrading = node
-            command = [sys.executable, "-P", "-m", "discovery", "upgrade", "--data-dir", str(node.data)]
-            result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
-            assert result.returncode == 0, result.stdout + result.stderr
-            clients[0].upgrading = clients[1].upgrading = None
-            target = len(writes.acknowledged) + 100
-            eventually(lambda target=target: len(writes.acknowledged) > target, 60, "writes after the upgrade")
-        for node in cluster:
-            eventually(lambda node=node: level(node) == LEVEL, 30, f"the new level at {node.id}")
-        for client in clients:
-            client.stopped.set()
-            client.join(60)
-            assert client.errors == []
-        print(f"\n  {len(writes.acknowledged)} writes and {dns.done} queries during three live upgrades")
-        assert versions(leader) == {__version__}
-        for node in cluster:
-            assert writes.acknowledged <= keys(node)
-            assert "Traceback" not in node.log()
-    finally:
-        for client in clients:
-            client.stopped.set()
-        cluster.close()
+    def check_answers(self, hosts=None):
+        """Check that the hosts answer as the release did."""
+        for host in hosts or self.hosts:
+            assert self.data.changes(self.answers[host.id], host) == []
+            self.check_tokens(host)
 
+    def wait_for_names(self, hosts):
+        for name, addresses in self.data.names.items():
+            resolves(hosts, name, *addresses)
 
-def write_new_data(node: Node, suffix: str) -> None:
-    """Write one of everything that an edge below feature level 8 does not know."""
-    ports, alias = {"http": 80}, {"type": "alias", "alias": {"namespace": "system", "service": "discovery"}}
-    consul = {"Name": "db", "ID": f"c{suffix}", "Address": "db.example", "Port": 80, "Tags": ["", "t" * 300]}
-    responses = [
-        node.register("db", f"named.{suffix}", "db.example", ports=ports, ttl=None),
-        node.register("web", f"named.{suffix}", "web.example", ports=ports, ttl=None),
-        node.register("web", f"a{suffix}", f"10.0.0.{suffix}", ports=ports, checks=[alias]),
-        node.request("PUT", "/v1/agent/service/register", consul),
-        node.request("PUT", "/v1/agent/service/register", {**consul, "Name": "t", "ID": suffix, "Address": "10.0.1.1"}),
-        node.request("PUT", f"/v1/kv/{suffix}{'k' * 4_000}", bytes(512 * 1024)),
-    ]
-    assert [response.body for response in responses if response.status not in (200, 201)] == []
+    def check_tokens(self, host):
+        allowed, other = "namespaces/shop/services/db/instances/a", f"{SERVICES}/web/instances/full"
+        cases = (allowed, self.data.token), (other, self.data.token), (allowed, self.data.revoked), (allowed, "")
+        with host.connect() as connection:
+            statuses = [host.request("GET", path, token=token, connection=connection).status for path, token in cases]
+        assert statuses == [200, 403, 401, 401]
 
+    def check_mixed_cluster(self):
+        """Check that both versions hold the same state, and that the new one writes nothing that the old one lacks."""
+        self.wait_for_writes()
+        self.check_answers()
+        for node in self.nodes:
+            assert level(node) == LEVELS[self.release]
+            assert call(node, *self.data.once, **ONCE)["lease"]["id"] == self.data.once_result["lease"]["id"]
+            call(node, "PUT", f"{SERVICES}/mixed", {"dns_ttl": 1})
+            service = {"Name": "mixed", "ID": "mixed", "Address": "10.7.0.1", "Check": {"TTL": "1h"}}
+            call(node, "PUT", "/v1/agent/service/register", service)
+            call(node, "PUT", "/v1/agent/check/pass/service:mixed")
+            resolves(self.hosts, "mixed.service.consul.", "10.7.0.1")
+            call(node, "PUT", "/v1/agent/service/deregister/mixed")
+            resolves(self.hosts, "mixed.service.consul.")
+        new = self.nodes[0]
+        call(new, "PUT", f"{SERVICES}/mixed", call(new, "GET", f"{SERVICES}/mixed"))  # it shows fields of later levels
+        for request in () if self.has_agents else NEWER_THAN_0_1:
+            refusal = new.request(*request)
+            assert (refusal.status, "feature level" in refusal.json()["detail"]) == (409, True), request
+        eventually(lambda: self.stored(new) == self.stored(self.nodes[2]), WAIT_S, "the same state in both versions")
 
-@pytest.mark.long
-@pytest.mark.parametrize("version", RELEASES)
-def test_edge_of_an_earlier_release_serves_what_it_can_until_it_is_upgraded(tmp_path: Path, version: str) -> None:
-    install(check_out(RELEASES[version], tmp_path / "release"), site := tmp_path / "site")
-    with running_cluster(tmp_path / "nodes", 1) as cluster:
-        node = cluster.leader()
-        eventually(lambda: node.request("GET", "agents").json()["agents"], what="the node as an agent")
-        write_new_data(node, "1")  # reaches the edge in a full state
-        with running_edge(tmp_path / "edges", cluster.urls, prefix=("env", f"PYTHONPATH={site}")) as edge:
-            write_new_data(node, "2")  # reaches it as changes
-            assert node.request("DELETE", "namespaces/default/services/web/instances/named.1").status == 204
-            assert node.register("last", "a", "10.0.0.9", ttl=None).status == 201
-            eventually(lambda: edge.query("last.default").addresses, what="the last write at the edge")
-            assert sorted(edge.query("web.default").addresses) == ["10.0.0.1", "10.0.0.2"]
-            assert edge.query("t.default").addresses == ["10.0.1.1"]
-            assert edge.query("db.default").answers == edge.query("_http._tcp.db.default", "SRV").answers == ()
-            assert edge.request("GET", "/v1/health/service/db?passing").json() == []
-            assert len(edge.request("GET", "/v1/kv/?keys").json()) == 2
+    def stored(self, node):
+        """Return the records behind the Consul API, and the sizes that quotas count."""
+        keys = call(node, "GET", "kv/consul/?prefix=true&consistency=strong")["items"]
+        quotas = call(node, "GET", "quotas")["quotas"] if self.has_agents else []
+        return keys, {quota["resource"]: quota["used"] for quota in quotas}
+
+    # Clients
+
+    @contextmanager
+    def traffic(self):
+        """Write keys through the nodes and query every host during the block. No answer or write may be lost."""
+        numbers, names = itertools.count(), itertools.cycle(["live.default", "best.query.consul."])
+
+        def write():
+            time.sleep(0.2)
+            node = self.nodes[(number := next(numbers)) % 3]
+            was_changing = node is self.changing
+            try:
+                response = node.request("PUT", f"kv/written/{number}", b"x")
+            except (OSError, http.client.HTTPException) as error:
+                if was_changing or node is self.changing:
+                    return
+                raise AssertionError(f"{node.id} did not answer a write") from error
+            assert response.status in (200, 503, 504), response.body
+            if response.status == 200:
+                self.written.add(f"written/{number}")
+
+        def resolve():
+            time.sleep(0.05)
+            name = next(names)
+            for host in self.hosts:
+                if host is not self.stopped:
+                    try:
+                        assert host.query(name, timeout_s=10).addresses == self.data.names[name], f"{name} at {host.id}"
+                    except OSError as error:
+                        if host is not self.stopped:
+                            raise AssertionError(f"{host.id} did not answer for {name}") from error
+
+        with probing(write, resolve):
+            yield
+        self.check_writes()
+
+    def wait_for_writes(self):
+        target = len(self.written) + 3
+        eventually(lambda: len(self.written) >= target, WAIT_S, "more writes")
+
+    def check_writes(self):
+        for host in self.hosts:
+            items = call(host, "GET", "kv/written/?prefix=true&consistency=strong&limit=10000")["items"]
+            assert self.written <= {item["key"] for item in items}
+
+    # The operator
+
+    @contextmanager
+    def changing_to(self, version, host, stops_dns=True):
+        """Let the block change a host's version, and wait until the host is healthy again."""
+        ready_at = [time.monotonic()]
+
+        def note_readiness():
+            time.sleep(0.2)
+            if host.request("GET", "/readyz").status == 200:
+                ready_at.append(time.monotonic())
+
+        def is_healthy():
+            metrics = host.request("GET", "/metrics").body.decode()
+            return f'version="{version}"' in metrics and host.request("GET", "/readyz").status == 200
+
+        self.changing, self.stopped = host, host if stops_dns else None
+        with probing(note_readiness):
+            yield
+            eventually(is_healthy, WAIT_S, f"{host.id} with version {version}")
+        ready_at.append(time.monotonic())
+        eventually(lambda: host.query("live.default", timeout_s=1).addresses, WAIT_S, f"DNS at {host.id}")
+        self.changing = self.stopped = None
+        if max(end - start for start, end in itertools.pairwise(ready_at)) > AWAY_S_MAX:
+            self.excuse_failure(host)
+
+    def excuse_failure(self, host):
+        """Allow for a machine so busy that the host's agent may have failed, which ends its sessions."""
+        print(f"{host.id} was away for more than {AWAY_S_MAX} s, so its lock is no longer checked")
+        for answers, path in itertools.product(self.answers.values(), local_paths(host)):
+            answers.pop(path, None)
+        if self.has_agents:
+            self.report_passing(host)
+        self.wait_for_names(self.hosts)
+
+    def report_passing(self, host):
+        path = f"/v1/agent/check/pass/service:app-{host.id}-1"
+        eventually(lambda: host.request("PUT", path).status == 200, WAIT_S, path)
+
+    def upgrade_live(self, host):
+        with self.changing_to(__version__, host, stops_dns=False):
+            assert f"to {__version__}" in host.install(ROOT).run("upgrade", "--data-dir", str(host.data))
+
+    def replace(self, node, source, version):
+        """Stop a node and start another version on its data directory, as with a container."""
+        with self.changing_to(version, node):
+            assert node.terminate() == 0
+            node.install(source).restart()
+
+    def crash_after_install(self, node):
+        """Make the old supervisor start children of the new version."""
+        with self.changing_to(__version__, node):
+            node.install(ROOT)
+            for pid in (node.node_process(), *node.worker_processes()):
+                os.kill(pid, signal.SIGKILL)
+
+    def make_leader(self, node):
+        eventually(lambda: node.request("POST", "cluster/leader", {"to": node.id}).status == 200, WAIT_S, "a transfer")
+
+    def upgrade_nodes(self):
+        first, second, third = self.nodes
+        self.make_leader(second)
+        self.upgrade_live(first)
+        self.check_mixed_cluster()  # under an old leader
+        self.upgrade_live(second)
+        self.make_leader(first)
+        self.check_mixed_cluster()  # under a new one
+        self.mixed_backup = first.request("GET", "snapshot?consistency=strong").body
+        self.replace(second, self.old, self.release)
+        self.check_answers([second])
+        self.replace(second, ROOT, __version__)
+        self.crash_after_install(third)
+        self.upgrade_live(third)
+        for node in self.nodes:
+            eventually(lambda node=node: level(node) == LEVEL, WAIT_S, f"the new level at {node.id}")
+        self.wait_for_agents(*self.nodes)
+        eventually(lambda: "healthy" in first.run("status", *self.site.client_flags()), WAIT_S, "a healthy cluster")
+        self.check_answers()
+
+    def check_edge_of_0_1(self):
+        """An edge of 0.1.0 serves what it can of newer data, whether it gets it as changes or in a full state."""
+        node, edge = self.nodes[0], self.edge
+        full_syncs = edge.full_syncs()
+        register(node, "named", "gone", "gone.example")
+        self.data.write_routing(node)
+        call(node, "DELETE", f"{SERVICES}/named/instances/gone")
+        register(node, "last", "a", "10.0.0.9")
+        late = EdgeHost("e2", self.site.folder, follow=edge.follow, options=edge.options, token=edge.token)
+        self.late_edge = self.site.add(late, self.old).start().wait_ready()
+        for host in (edge, late):
+            resolves([host], "last.default", "10.0.0.9")
+            resolves([host], "canary.default", "10.4.0.1", "10.4.0.2")
+            for name, address in (("db_1.my_db", "10.4.1.1"), ("aliased", "10.4.2.1"), ("tagged", "10.4.3.1")):
+                resolves([host], f"{name}.default", address)
+            assert len(host.query("_http-legacy_discovery._tcp.my_db.default", "SRV").answers) == 1
+            assert host.query("named.default").answers == host.query("_http._tcp.named.default", "SRV").answers == ()
+            assert call(host, "GET", "/v1/health/service/named?passing") == []
+            assert "k" * 4_000 in call(host, "GET", "/v1/kv/?keys")
             for path in ("instances", "kv/?prefix=true", "/v1/catalog/nodes", "/v1/health/state/any"):
-                assert edge.request("GET", path).status == 200
-            envoy = edge.request("POST", "/v3/discovery:endpoints", {"resource_names": ["web.default"]})
-            assert (envoy.status, b".example" in envoy.body) == (200, False)
-            assert edge.full_syncs() == 1
-            assert edge.terminate() == 0
-            assert "Traceback" not in edge.log()
-            edge.prefix = ()
-            edge.start().wait_ready()
-            eventually(lambda: len(edge.request("GET", "/v1/health/service/db?passing").json()) == 4, what="db")
+                call(host, "GET", path)
+            assert "db.example" not in str(
+                call(host, "POST", "/v3/discovery:endpoints", {"resource_names": ["named.default"]})
+            )
+        assert edge.full_syncs() == full_syncs
+        assert late.terminate() == 0
+        for answers in self.answers.values():
+            answers.pop("tokens", None)  # the list has grown
+
+    def upgrade_edge_and_sync(self):
+        self.upgrade_live(self.edge)
+        self.wait_for_agents(self.edge)
+        self.wait_for_names([self.edge])
+        assert call(self.edge, "GET", f"{SERVICES}/canary/instances/i1")["locality"] == "us/x"
+        if self.has_agents:
+            self.sync.close()
+            self.start_sync(ROOT)
+            register(self.east, "later", "a", "10.5.0.2")
+            resolves(self.hosts, "later.service.east.consul.", "10.5.0.2")
+        self.check_answers()
+        for host in self.hosts:
+            self.check_metrics(host)
+
+    def check_metrics(self, host):
+        """Wait for the samples of the release. A DNS worker reports its own with a delay."""
+        eventually(lambda: self.metrics[host.id] <= metrics_of(host), WAIT_S, f"the metrics of {host.id}")
+
+    def restart_everything(self):
+        """Kill the nodes, and restart the edges during their outage."""
+        edge = self.edge
+        if self.has_agents:
+            self.report_passing(edge)  # tells the edge the client's token
+            eventually(lambda: "app-e1-1" in (edge.data / "host.json").read_text(), WAIT_S, "the edge's record")
+        self.site.cluster.close()
+        if self.has_agents:  # this needs level 12, and an agent that has adopted the services of its host
+            eventually(lambda: edge.request("PUT", "/v1/agent/check/fail/service:app-e1-1").status == 200, WAIT_S)
+            resolves([edge], "app-e1.service.consul.")
+        assert edge.terminate() == 0
+        edge.restart()
+        resolves([edge], "canary.cluster.local.", "10.4.0.1")
+        if not self.has_agents:  # this edge has only the incomplete state that 0.1.0 stored
+            resolves([self.late_edge.install(ROOT).restart()], "canary.default", "10.4.0.1", "10.4.0.2")
+        self.site.cluster.start()
+        if not self.has_agents:
+            resolves([self.late_edge], "canary.default", "10.4.0.1")
+            self.late_edge.close()
+        self.wait_for_agents(*self.hosts)
+        for host in self.hosts if self.has_agents else ():  # after a slow start, an agent waits for new reports
+            self.report_passing(host)
+        self.wait_for_names(self.hosts)
+        self.check_writes()
+        self.check_answers()
+        assert edge.full_syncs() == 0
+
+    def use_old_data(self):
+        """Check that the data of the release still has its effects."""
+        data, (first, second, third) = self.data, self.nodes
+        self.client.close()
+        self.sync.close()
+        resolves(self.hosts, "live.default")
+        if self.has_agents:
+            joined = self.site.add(Host("n4", self.site.folder), ROOT)
+            joined.set_up(*self.site.join_node)
+            resolves([joined], "web.default", "10.1.0.1", "10.1.0.2")
+        third.kill()
+        self.backend.close()
+        hosts = first, second, self.edge
+        call(self.edge, "PUT", f"leases/{data.lease}")
+        call(self.edge, "DELETE", f"leases/{data.lease}")
+        resolves(hosts, "web.default", "10.1.0.1")
+        assert first.request("GET", "kv/app/held").status == 404
+        call(second, "PUT", "/v1/agent/check/pass/service:app-n2-2")
+        call(second, "PUT", "/v1/agent/service/deregister/app-n2-1")
+        resolves(hosts, "app-n2.service.consul.", "10.3.1.2")
+        session = call(first, "PUT", "/v1/session/create", {})["ID"]
+        assert call(first, "PUT", f"/v1/kv/conf/lock?acquire={session}", b"") is False
+        call(first, "PUT", f"/v1/session/renew/{data.session}")
+        call(first, "PUT", f"/v1/session/destroy/{data.session}")
+        eventually(lambda: call(first, "PUT", f"/v1/kv/conf/lock?acquire={session}", b""), WAIT_S, "the lock")
+        resolves(hosts, "checked.default")
+        eventually(lambda: "Session" not in call(first, "GET", "/v1/kv/locks/n3")[0], WAIT_S, "the end of n3's session")
+
+    def restore_backups(self):
+        """Restore the release's backup into this version, and the mixed cluster's backup into the release."""
+        folder, latest = self.site.folder, self.nodes[0].request("GET", "snapshot").body
+        for host in self.hosts:
+            host.close()
+        fresh = self.site.add(Host("fresh", folder), ROOT).start()
+        older = self.site.add(Host("older", folder), self.old).start()
+        edge = self.site.add(EdgeHost("e3", folder, follow=[fresh.wait_ready().url]), ROOT).start().wait_ready()
+        fresh.run("snapshot", "restore", str(self.backup), "--server", fresh.url)
+        older.wait_ready()
+        if not self.has_agents:
+            assert older.request("PUT", "snapshot", latest).status == 400
+        call(older, "PUT", "snapshot", self.mixed_backup)
+        resolves([older, edge], "web.default", "10.1.0.1", "10.1.0.2")
+        if not self.has_agents:  # the backup brings the settings of its release, which differ from a new cluster's
+            for host in (fresh, edge):
+                assert call(host, "GET", "settings") == {"consul_ids": "cluster", "consul_zone": False}
+                assert host.query("ext.node.consul.").rcode == "REFUSED"
+            assert "app-n1-1" in call(edge, "GET", "/v1/agent/services")
+            fresh.run("settings", "--consul-zone", "--server", fresh.url)
+        resolves([fresh, edge], "best.query.consul.", "10.2.0.8")
+        expected = {query: answer for query, answer in self.answers["n1"].items() if query not in self.data.hosted}
+        assert self.data.changes(expected, fresh) == []
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("commit", [*RELEASES.values(), AGENTS_RELEASE])
-def test_edge_of_an_earlier_release_resolves_names_with_underscores(tmp_path: Path, commit: str) -> None:
-    install(check_out(commit, tmp_path / "release"), site := tmp_path / "site")
-    port = "http-legacy_discovery"
-    with running_cluster(tmp_path / "nodes", 1) as cluster:
-        node = cluster.leader()
-
-        def write(number: int) -> None:
-            fields: dict[str, Any] = {"ports": {port: 80}, "hostname": f"db_{number}", "ttl": None}
-            assert node.register("proj_db", f"i{number}", f"10.0.0.{number}", **fields).status == 201
-            external = {"type": "external", "external_name": "my_db.corp.example"}
-            assert node.request("PUT", f"namespaces/my_shop/services/out_{number}", external).status == 201
-
-        eventually(lambda: level(node) == LEVEL, what="the new level")
-        write(1)  # reaches the edge in a full state
-        with running_edge(tmp_path / "edges", cluster.urls, prefix=("env", f"PYTHONPATH={site}")) as edge:
-            write(2)  # reaches it as changes
-            eventually(lambda: edge.query("out_2.my_shop", "CNAME").answers, what="the last write at the edge")
-            assert edge.query("db_2.proj_db.default").addresses == ["10.0.0.2"]
-            assert len(edge.query(f"_{port}._tcp.proj_db.default", "SRV").answers) == 2
-            for path in ("instances", "/v1/catalog/services", "/v1/health/state/any"):
-                assert edge.request("GET", path).status == 200
-            assert edge.full_syncs() == 1
-            assert edge.terminate() == 0
-            assert "Traceback" not in edge.log()
-
-
-@pytest.mark.long
-def test_names_with_underscores_are_refused_while_a_member_is_older(tmp_path: Path) -> None:
-    old, new = previous_release(tmp_path, AGENTS_RELEASE), Node("n2", tmp_path / "new")
-    cluster = Cluster.of([old, new])
-    try:
-        cluster.start().leader()
-        eventually(lambda: level(new) == level(old) == AGENTS, what="the highest common level")
-        refused = new.register("proj_db", "a", "10.0.0.1", ttl=None)
-        assert (refused.status, "needs feature level 9" in refused.json()["detail"]) == (409, True)
-        assert new.register("db", "a", "10.0.0.1", ttl=None).status == 201
-        eventually(lambda: old.query("db.default").addresses == ["10.0.0.1"], what="the write at the older member")
-    finally:
-        cluster.close()
-
-
-def write_consul_data(node: Node) -> None:
-    """Register a service, an external node whose check is named like an agent's, and a prepared query."""
-    external = {"Node": "ext", "Address": "10.0.0.7", "Check": {"CheckID": "serfHealth", "Status": "passing"}}
-    responses = [
-        node.request("PUT", "/v1/agent/service/register", {"Name": "web", "Address": "10.0.0.1", "Tags": ["v1"]}),
-        node.request("PUT", "/v1/catalog/register", external),
-        node.request("POST", "/v1/query", {"Name": "best", "Service": {"Service": "web", "Tags": ["v1"]}}),
-    ]
-    assert [response.body for response in responses if response.status != 200] == []
-
-
-CONSUL_NAMES = {"v1.web.service": ["10.0.0.1"], "ext.node": ["10.0.0.7"], "best.query": ["10.0.0.1"]}
-
-
-def consul_answers(node: Node) -> dict[str, list[str]]:
-    return {name: node.query(f"{name}.consul.", timeout_s=10).addresses for name in CONSUL_NAMES}
-
-
-@pytest.mark.long
-def test_live_upgrade_keeps_a_configured_consul_zone(tmp_path: Path) -> None:
-    def query_consul(node: Node, _: int) -> None:
-        if (answers := consul_answers(node)) != CONSUL_NAMES:
-            raise ValueError(str(answers))
-
-    node = previous_release(tmp_path, workers=2, options=("--dns-consul-zone", "consul"))
-    client = Client(Cluster.of([node]), query_consul)
-    try:
-        write_consul_data(node.start().wait_ready())
-        client.start()
-        install(ROOT, tmp_path / "site")
-        command = [sys.executable, "-P", "-m", "discovery", "upgrade", "--data-dir", str(node.data)]
-        result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
-        assert result.returncode == 0, result.stdout + result.stderr
-        eventually(lambda: node.request("GET", "agents").json()["agents"], what="the node as an agent")
-        assert node.register("db", "a", "db.example", ttl=None).status == 201
-        assert node.query("db.service.consul.").addresses == ["db.example."]
-        client.stopped.set()
-        client.join(60)
-        assert (client.errors, client.done > 0) == ([], True)
-        assert "Traceback" not in node.log()
-    finally:
-        client.stopped.set()
-        node.close()
-
-
-@pytest.mark.long
-def test_backup_of_previous_release_keeps_its_settings_on_nodes_and_edges(tmp_path: Path) -> None:
-    old = previous_release(tmp_path)
-    try:
-        write_consul_data(old.start().wait_ready())
-        backup = old.request("GET", "snapshot?consistency=strong").body
-    finally:
-        old.close()
-    with running_cluster(tmp_path / "new", 1) as cluster, running_edge(tmp_path / "edges", cluster.urls) as edge:
-        node = cluster.leader()
-        for agent in (node, edge):
-            eventually(lambda agent=agent: agent.query("e1.node.consul.").addresses, what="the Consul zone")
-        assert node.request("PUT", "snapshot", backup).status == 200
-        for agent in (node, edge):
-            eventually(lambda agent=agent: agent.query("web.default").addresses, what="the restored service")
-            assert agent.query("e1.node.consul.").rcode == "REFUSED"
-            assert agent.request("GET", "settings").json().items() >= {("consul_ids", "cluster")}
-            assert list(agent.request("GET", "/v1/agent/services").json()) == ["web"]
-        service = {"Name": "web", "Address": "10.0.0.1", "Tags": ["v1"], "Port": 81}
-        assert edge.request("PUT", "/v1/agent/service/register", service).status == 200
-        [entry] = node.request("GET", "/v1/catalog/service/web").json()
-        assert (entry["Node"], entry["ServicePort"]) == ("discovery", 81)
-        assert node.request("PUT", "settings", {"consul_ids": "cluster", "consul_zone": True}).status == 200
-        for agent in (node, edge):
-            eventually(lambda agent=agent: consul_answers(agent) == CONSUL_NAMES, what="the Consul zone")
-            assert "Traceback" not in agent.log()
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(("version", "common_level"), [("0.1.0", EXACT), ("0.2.0", HANDOVER)])
-def test_cluster_with_an_older_member_stays_readable_for_it(tmp_path: Path, version: str, common_level: int) -> None:
-    old = previous_release(tmp_path, RELEASES[version])
-    new, empty = Node("n2", tmp_path / "new"), Node("n3", tmp_path / "empty", prefix=old.prefix)
-    cluster = Cluster.of([old, new])
-    path, once = "namespaces/default/services/db/instances/a", {"Idempotency-Key": "once"}
-    body = {"address": "10.0.0.2", "ttl": None}
-    try:
-        cluster.start().leader()
-        eventually(lambda: level(new) == level(old) == common_level, what="the highest common level")
-        write_consul_data(new)
-        assert [node.request("PUT", path, body, headers=once).status for node in (new, old)] == [201, 201]
-        assert new.register("db", "b", "db.example", ttl=None).status == 409
-        for query in ("/v1/health/service/web", "/v1/health/node/ext", "/v1/query/best/execute"):
-            assert old.request("GET", f"{query}?consistent").status == 200
-        assert "web" in old.request("GET", "/v1/agent/services").json()
-        listings = [node.request("GET", "kv/?prefix=true&consistency=strong").json()["items"] for node in cluster]
-        assert listings[0] == listings[1]
-        backup = new.request("GET", "snapshot?consistency=strong").body
-        assert "Traceback" not in old.log() + new.log()
-        cluster.close()
-        restored = empty.start().wait_ready().request("PUT", "snapshot", backup)
-        assert restored.status == 200, restored.body
-        eventually(lambda: empty.query("web.default").addresses == ["10.0.0.1"], what="the restored service")
-    finally:
-        cluster.close()
-        empty.close()
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("release", RELEASES)
+def test_rolling_upgrade_keeps_all_data_and_loses_no_write_or_answer(tmp_path, release):
+    with ExitStack() as stack:
+        upgrade = Upgrade(release, tmp_path, stack)
+        upgrade.start_release()
+        upgrade.write_data()
+        upgrade.record_answers()
+        with upgrade.traffic():
+            upgrade.upgrade_nodes()
+            if release == "0.1.0":
+                upgrade.check_edge_of_0_1()
+            upgrade.upgrade_edge_and_sync()
+        upgrade.restart_everything()
+        upgrade.use_old_data()
+        upgrade.restore_backups()
+    assert "Traceback" not in upgrade.site.logs()

@@ -1,0 +1,180 @@
+"""A secured cluster and an edge on loopback, where each host has its own installation that a test can replace."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+import re
+import shlex
+import signal
+import ssl
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypeVar
+
+from discovery.errors import NotFound
+from discovery.supervisor import upgrade_status
+from harness.cluster.edges import Edge
+from harness.cluster.nodes import Cluster, HttpResponse, Node
+from harness.cluster.processes import alive
+from harness.cluster.releases import running_from
+from harness.cluster.setup_hosts import join_commands
+from harness.waiting import eventually
+
+
+@dataclass
+class Host(Node):
+    """A node that runs whichever package :meth:`install` installed last. Requests and commands carry ``token``."""
+
+    token: str = ""
+    tls: ssl.SSLContext | None = None
+    start_command: Sequence[str] = ()  # what `discovery init` or `discovery join` printed
+
+    def __post_init__(self) -> None:
+        self.home = self.folder / f"{self.id}-home"
+        self.home.mkdir(parents=True)
+        self.prefix = running_from(self.home)
+
+    @property
+    def url(self) -> str:
+        return f"{'https' if self.tls else 'http'}://{self.host}:{self.http_port}"
+
+    def command(self) -> list[str]:
+        return [*self.prefix, *self.start_command] if self.start_command else super().command()
+
+    def install(self, source: Path) -> Host:
+        """Replace the package as pip does: running processes see the new files under the old paths."""
+        (link := self.home / "new").symlink_to(source / "discovery")
+        link.replace(self.home / "discovery")
+        return self
+
+    def run(self, *arguments: str, profile: Path | str = "") -> str:
+        """Run a ``discovery`` command, and return its stdout. Raises :class:`OSError` if it fails or warns."""
+        command = [*self.prefix, f"DISCOVERY_PROFILE={profile}", str(self.program), *arguments]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=200, check=False)  # noqa: S603
+        if result.returncode or "warning" in result.stderr:
+            raise OSError(
+                f"{self.id}: discovery {arguments[0]}: exit code {result.returncode}\n{result.stdout}{result.stderr}"
+            )
+        return result.stdout
+
+    def connect(self) -> closing[http.client.HTTPConnection]:
+        """Return a connection for several requests, which then share one TLS handshake."""
+        if self.tls:
+            return closing(http.client.HTTPSConnection(self.host, self.http_port, timeout=30, context=self.tls))
+        return closing(http.client.HTTPConnection(self.host, self.http_port, timeout=30))
+
+    def request(self, method: str, path: str, body: object = None, **options: Any) -> HttpResponse:
+        """Send an HTTP request. The options are ``headers``, another ``token``, and a ``connection`` to use."""
+        token = options.get("token", self.token)
+        headers = options.get("headers", {}) | ({"Authorization": f"Bearer {token}"} if token else {})
+        data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
+        with nullcontext(options["connection"]) if "connection" in options else self.connect() as connection:
+            connection.request(method, path if path.startswith("/") else f"/api/v1/{path}", data, headers)
+            response = connection.getresponse()
+            return HttpResponse(response.status, {k.lower(): v for k, v in response.getheaders()}, response.read())
+
+    def set_up(self, *arguments: str) -> str:
+        """Run ``discovery init`` or ``discovery join``, and return its output. The daemon runs until :meth:`close`."""
+        flags = ["--id", self.id, "--address", self.host, "--config-dir", str(self.home), "--data-dir", str(self.data)]
+        flags += ["--http-port", str(self.http_port), "--dns-port", str(self.dns_port)]
+        flags += [] if isinstance(self, Edge) else ["--raft-port", str(self.raft_port)]
+        output = self.run(*arguments, *flags, profile=self.home / "client.toml")
+        [line] = re.findall(r"^start +setsid (.+) </dev/null", output, re.M)
+        self.start_command = [*shlex.split(line), "--dns-workers", str(self.workers)]
+        if not isinstance(self, Edge):
+            self.tls = ssl.create_default_context(cafile=self.home / "ca.pem")
+        return output
+
+    def close(self) -> None:
+        super().close()
+        with suppress(NotFound):  # the daemon that :meth:`set_up` left running
+            os.kill(pid := upgrade_status.find(self.data).supervisor, signal.SIGTERM)
+            eventually(lambda: not alive(pid), 60, f"the end of {self.id}")
+
+
+@dataclass
+class EdgeHost(Host, Edge):
+    """The same for an edge."""
+
+
+_HostT = TypeVar("_HostT", bound=Host)
+
+
+class Deployment:
+    """Three nodes and the edge e1, which require tokens.
+
+    Attributes:
+        join_node: the arguments of ``discovery join`` for another node, if ``discovery init`` made the cluster.
+    """
+
+    def __init__(self, folder: Path, source: Path, stack: ExitStack) -> None:
+        self.folder, self._stack = folder, stack
+        self.nodes = [self.add(Host(id, folder), source) for id in ("n1", "n2", "n3")]
+        self.cluster = Cluster.of(self.nodes)
+        self.edge = self.add(EdgeHost("e1", folder), source)
+        self.hosts: list[Host] = [*self.nodes, self.edge]
+        self.join_node: list[str] = []
+
+    def add(self, host: _HostT, source: Path) -> _HostT:
+        """Install a package on another host, and stop its daemon together with the deployment."""
+        host.install(source)
+        return self._stack.enter_context(closing(host))
+
+    def start_with_flags(self, *options: str) -> None:
+        """Start the hosts with ``--peer``, ``--follow`` and the given options, and bootstrap a token."""
+        first, token_file = self.nodes[0], self.folder / "operator.token"
+        for node in self.nodes:
+            node.options = ("--http-anonymous", "none", *options)
+        self.cluster.start()
+        token_file.write_text(first.run("tokens", "bootstrap", "--data-dir", str(first.data), "--server", first.url))
+        self._use_token(token_file)
+        self.edge.follow = self.cluster.urls
+        self.edge.options = ("--token-file", str(token_file), *first.options)
+        self.edge.start().wait_ready()
+
+    def start_with_init(self) -> None:
+        """Run ``discovery init`` and ``discovery join``. Then restart the daemons as children of this process."""
+        first = self.nodes[0]
+        output = first.set_up("init", "--locality", "eu/a")
+        self.join_node, join_edge = (line.split()[1:] for line in join_commands(output))
+        for host in self.hosts[1:]:
+            host.set_up(*(join_edge if host is self.edge else self.join_node), "--locality", "eu/b")
+        self._use_token(first.home / "operator.token")
+        for host in reversed(self.hosts):
+            host.close()
+        for host in self.hosts:
+            host.start()
+        for host in self.hosts:
+            host.wait_ready()
+
+    def _use_token(self, file: Path) -> None:
+        self.token_file = file
+        for host in self.hosts:
+            host.token = file.read_text().strip()
+
+    def client_flags(self) -> list[str]:
+        """Return the flags that connect a client command to all nodes."""
+        trust = ["--ca-file", str(self.nodes[0].home / "ca.pem")] if self.nodes[0].tls else []
+        return [*(f"--server={url}" for url in self.cluster.urls), "--token-file", str(self.token_file), *trust]
+
+    @contextmanager
+    def running(self, source: Path, command: str, *arguments: str) -> Iterator[None]:
+        """Run a client command from the package in ``source``. It must still be running at the end of the block."""
+        line = [*running_from(source), str(self.edge.program), *command.split(), *self.client_flags(), *arguments]
+        with (self.folder / "clients.err").open("ab") as log:
+            process = subprocess.Popen(line, stdin=subprocess.DEVNULL, stderr=log)  # noqa: S603
+        try:
+            yield
+            assert process.poll() is None, f"discovery {command} has exited"
+        finally:
+            process.terminate()
+            process.wait()
+
+    def logs(self) -> str:
+        """Return everything that the daemons and the clients have logged."""
+        return "".join(f"--- {path.name}\n{path.read_text()}" for path in sorted(self.folder.glob("*.err")))

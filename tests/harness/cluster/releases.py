@@ -1,0 +1,45 @@
+"""Run a release from the git history, as the start of an upgrade or the baseline of a benchmark."""
+
+from __future__ import annotations
+
+import subprocess
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from harness.cluster.build import cache
+from harness.cluster.nodes import Node
+from harness.cluster.requirements import require
+from harness.dev.tree import ROOT
+
+RELEASES: Final = {
+    "0.1.0": "54fe0b124b16964212045399cfd2209a837bd27c",
+    "0.7.0": "bfb8c97817afe9aeb379fe0e3de3995dd2006d99",
+}
+
+
+def source_of(version: str) -> Path:
+    """Return a directory with the package of a release. It is unpacked once, and keeps its bytecode between runs."""
+    commit = RELEASES[version]
+    target = cache() / f"release-{commit}"
+    if not target.exists():
+        command = ["git", "-C", str(ROOT), "archive", commit, "discovery", "dns", "api"]
+        archive = subprocess.run(command, capture_output=True, check=False)  # noqa: S603
+        require(archive.returncode == 0, f"the git history: {archive.stderr.decode().strip()}")
+        with tempfile.TemporaryDirectory(dir=cache()) as folder:
+            (unpacked := Path(folder, "source")).mkdir()
+            subprocess.run(["tar", "-xC", str(unpacked)], input=archive.stdout, check=True)  # noqa: S603, S607
+            with suppress(OSError):  # another process was faster
+                unpacked.rename(target)
+    return target
+
+
+def running_from(folder: Path) -> tuple[str, ...]:
+    """Return the prefix that makes a command use the package in ``folder``."""
+    return "env", f"PYTHONPATH={folder}"
+
+
+def previous_release(folder: Path, **settings: Any) -> Node:
+    """Return a node of release 0.1.0 that is not yet started."""
+    return Node("n1", folder / "old", prefix=running_from(source_of("0.1.0")), **settings)
