@@ -1,0 +1,95 @@
+"""This tree still has the interfaces of every release, as ``tests/data/interfaces/`` lists them."""
+
+from __future__ import annotations
+
+import pkgutil
+from functools import cache
+
+import pytest
+
+from harness.cluster.releases import RELEASES
+from harness.dev import interfaces
+
+SOURCES = {
+    ("route",): interfaces.routes,
+    ("request", "response"): interfaces.bodies,
+    ("command",): interfaces.commands,
+    ("option",): interfaces.configuration,
+    ("label",): interfaces.labels,
+    ("metric",): interfaces.metrics,
+}
+members = cache(interfaces.members)
+
+
+def frozen(version, kinds):
+    entries = {name: parts for name, parts in interfaces.frozen(version).items() if name.split()[0] in kinds}
+    assert entries
+    return entries
+
+
+@pytest.mark.parametrize("kinds", SOURCES, ids="-".join)
+def test_released_interfaces_still_exist(kinds):
+    current = {name: set(parts) for name, parts in SOURCES[kinds]()}
+    missing = []
+    for version in RELEASES:
+        for name, parts in frozen(version, kinds).items():
+            if name not in current:
+                missing.append(f"{version}: {name}")
+            elif lost := set(parts) - current[name]:
+                missing.append(f"{version}: {name}: {' '.join(sorted(lost))}")
+    assert missing == []
+
+
+def split(words):
+    """Return the names of the positional parameters, of all parameters, and of the required ones."""
+    names = [word.removesuffix("=") for word in words[1:-1]]
+    positional = names[: names.index("*")] if "*" in names else [name for name in names if name != "**"]
+    return positional, set(names) - {"*"}, {word for word in words if word.isidentifier()}
+
+
+def accepts_released_calls(name, released):
+    """Return whether a Python name exists, and takes all arguments that it took with the released parameters."""
+    module, _, path = name.removeprefix("python ").partition(":")
+    top, _, member = path.partition(".")
+    try:
+        value = pkgutil.resolve_name(f"{module}:{top}")
+        value = members(value)[member] if member else value
+    except (AttributeError, KeyError):
+        return False
+    if not released:
+        return True
+    current = interfaces.parameters(value)
+    (old_positional, old_names, old_required), (positional, names, required) = split(released), split(current)
+    is_prefix = positional[: len(old_positional)] == old_positional
+    return bool(current) and is_prefix and old_names <= names and required <= old_required
+
+
+@pytest.mark.parametrize("version", RELEASES)
+def test_released_python_names_accept_the_same_calls(version):
+    entries = frozen(version, ["python"])
+    assert {name: " ".join(words) for name, words in entries.items() if not accepts_released_calls(name, words)} == {}
+
+
+@pytest.mark.parametrize(
+    ("name", "released"),
+    [
+        ("Missing", ""),
+        ("Store.missing", ""),
+        ("Store.revision", "( self )"),
+        ("Store.apply", "( self data meta )"),
+        ("Store.apply", "( self meta command )"),
+        ("Store.apply", "( self command )"),
+        ("Store.apply", "( self command meta= )"),
+        ("Store.apply", "( self command meta * fast= )"),
+    ],
+)
+def test_incompatible_python_name_is_detected(name, released):
+    assert accepts_released_calls("python discovery.store:Store.apply", ["(", "self", "command", "meta", ")"])
+    assert not accepts_released_calls(f"python discovery.store:{name}", released.split())
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("version", RELEASES)
+def test_list_is_that_of_the_real_release(version):
+    """Deleting a line must not make a removal pass."""
+    assert (interfaces.FOLDER / f"{version}.txt").read_text() == interfaces.record(version)
