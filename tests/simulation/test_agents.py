@@ -13,6 +13,7 @@ from discovery.definitions.record import HostRecord
 from discovery.store import Store
 from harness.fleet.model import Action, Kind
 from harness.fleet.plan import EDGES, NODES, Fault, FaultKind, Operation, Plan, Round
+from harness.scale import scaled
 from harness.sim.agents import AgentSimulation
 from harness.sim.invariants import Violation
 
@@ -40,7 +41,7 @@ def run_command(*arguments, **environment):
     return result.stdout
 
 
-@pytest.mark.parametrize("seed", ["5", "12"])
+@pytest.mark.parametrize("seed", scaled(["5"], ["5", "12"]))
 def test_hosts_agree_with_the_model_after_every_fault(seed):
     assert "to match this host" in run_command("--seeds", seed, "--rounds", "2", "--verbose")
 

@@ -9,28 +9,20 @@ import sys
 
 import pytest
 
+from harness.scale import scaled
 from harness.sim.faults import DEFAULT_WEIGHTS, FaultInjector
 from harness.sim.runner import Plan, Report, Simulation, main, simulate
 
-CHUNK = 20
-"""Seeds per test, so that no test takes long on a loaded machine. `make simulate` runs thousands."""
+# The quick run with three nodes starts at seed 9, because `test_runs_exercise_every_checked_behavior` has the others.
+SEEDS = {1: range(1, scaled(5, 21)), 3: scaled(range(9, 11), range(1, 41)), 5: range(1, scaled(4, 21))}
 
 
-@pytest.mark.parametrize("first", range(1, 41, CHUNK))
-def test_invariants_hold_with_three_nodes(first):
-    assert main(["--seeds", f"{first}..{first + CHUNK - 1}", "--nodes", "3"]) == 0
+@pytest.mark.parametrize(("nodes", "seed"), [(nodes, seed) for nodes in SEEDS for seed in SEEDS[nodes]])
+def test_invariants_hold(nodes, seed):
+    assert main(["--seeds", str(seed), "--nodes", str(nodes)]) == 0
 
 
-@pytest.mark.parametrize("first", range(1, 21, CHUNK))
-def test_invariants_hold_with_five_nodes(first):
-    assert main(["--seeds", f"{first}..{first + CHUNK - 1}", "--nodes", "5"]) == 0
-
-
-def test_invariants_hold_with_one_node():
-    assert main(["--seeds", "1..20", "--nodes", "1"]) == 0
-
-
-@pytest.mark.parametrize("seed", range(1, 7))
+@pytest.mark.parametrize("seed", range(1, scaled(2, 7)))
 def test_log_time_stays_bounded_during_clock_jumps_and_elections(seed):
     weights = (("clock", 6), ("transfer", 2), ("kill", 2), ("power", 1), ("partition", 2), ("pause", 1))
     run = Simulation(seed, Plan(nodes=3, weights=weights, fault_every_s=(0.1, 0.6)))
@@ -41,7 +33,7 @@ def test_log_time_stays_bounded_during_clock_jumps_and_elections(seed):
 def test_runs_exercise_every_checked_behavior():
     reports = [simulate(seed) for seed in range(1, 9)]
     # A subscriber falls behind the change log only if one node is down for long while the others keep committing.
-    reports += [simulate(seed, Plan(weights=(("long_outage", 1),)), only=[1]) for seed in (1, 2)]
+    reports += [simulate(seed, Plan(weights=(("long_outage", 1),)), only=[1]) for seed in scaled([1], [1, 2])]
     sums = {name: sum(getattr(report, name) for report in reports) for name in Report.__struct_fields__[1:-1]}
     minimums = {
         "acknowledged": 1000,
@@ -70,7 +62,7 @@ def test_every_fault_kind_is_injected():
 
 
 def test_seed_reproduces_the_run_in_another_process():
-    code = "from harness.sim.runner import simulate, Plan; print(simulate(7, Plan(nodes=3, chaos_s=3.0)))"
+    code = "from harness.sim.runner import simulate, Plan; print(simulate(7, Plan(nodes=3, chaos_s=3.0, quiet_s=3.0)))"
     runs = {
         subprocess.run(
             [sys.executable, "-c", code],
@@ -82,7 +74,7 @@ def test_seed_reproduces_the_run_in_another_process():
         for seed in ("1", "2")
     }
     assert len(runs) == 1
-    assert str(simulate(7, Plan(nodes=3, chaos_s=3.0))) in runs.pop()
+    assert str(simulate(7, Plan(nodes=3, chaos_s=3.0, quiet_s=3.0))) in runs.pop()
 
 
 def test_omitting_faults_leaves_the_others_unchanged():
@@ -94,7 +86,7 @@ CHAOS_S = 8.0
 
 
 def kinds_of(seed: int) -> list[str]:
-    return [fault.kind for fault in Simulation(seed, Plan(chaos_s=CHAOS_S)).injector.faults]
+    return [fault.kind for fault in Simulation(seed, Plan(nodes=1, chaos_s=CHAOS_S)).injector.faults]
 
 
 def test_failing_seed_prints_minimal_faults_and_replay_command(capsys, monkeypatch):
@@ -106,10 +98,10 @@ def test_failing_seed_prints_minimal_faults_and_replay_command(capsys, monkeypat
     original = FaultInjector._inject
     monkeypatch.setattr(FaultInjector, "_inject", broken)
     seed = next(seed for seed in range(1, 200) if kinds_of(seed).count("kill") >= 3)
-    assert main(["--seeds", str(seed), "--nodes", "3", "--chaos-s", str(CHAOS_S)]) == 1
+    assert main(["--seeds", str(seed), "--nodes", "1", "--chaos-s", str(CHAOS_S)]) == 1
     output = capsys.readouterr().out
-    numbers = re.search(rf"replay: .* --seeds {seed} --nodes 3 --chaos-s {CHAOS_S} --faults ([\d,]+)", output).group(1)
+    numbers = re.search(rf"replay: .* --seeds {seed} --nodes 1 --chaos-s {CHAOS_S} --faults ([\d,]+)", output).group(1)
     assert len(numbers.split(",")) == 2
     assert output.count(" kill ") == 2
-    assert main(["--seeds", str(seed), "--nodes", "3", "--chaos-s", str(CHAOS_S), "--faults", numbers]) == 1
+    assert main(["--seeds", str(seed), "--nodes", "1", "--chaos-s", str(CHAOS_S), "--faults", numbers]) == 1
     assert "a second kill" in capsys.readouterr().out

@@ -6,50 +6,38 @@ import pytest
 
 from discovery.raft.core import engine
 from discovery.raft.core.syncobj import Core
-from harness.sim.membership import main, simulate
+from harness.scale import scaled
+from harness.sim.membership import MemberSimulation, main, simulate
+from harness.sim.mutants import first_caught
 from harness.sim.runner import Plan
 
-CHUNK = 10
+SEED_WITH_CONCURRENT_REMOVAL = 69
 
 
-@pytest.mark.parametrize("first", range(1, 21, CHUNK))
-def test_cluster_grows_to_five_replaces_a_wiped_node_and_shrinks_to_three(first):
-    assert main(["--seeds", f"{first}..{first + CHUNK - 1}", "--nodes", "3"]) == 0
+@pytest.mark.parametrize("seed", [*scaled([], range(1, 21)), SEED_WITH_CONCURRENT_REMOVAL])
+def test_cluster_grows_to_five_replaces_a_wiped_node_and_shrinks_to_three(seed):
+    assert main(["--seeds", str(seed), "--nodes", "3"]) == 0
 
 
-@pytest.mark.parametrize("first", range(1, 21, CHUNK))
-def test_cluster_grows_from_one_to_three(first):
-    assert main(["--seeds", f"{first}..{first + CHUNK - 1}", "--nodes", "1"]) == 0
-
-
-def test_wiped_node_is_replaced_despite_a_concurrent_removal():
-    assert main(["--seeds", "69", "--nodes", "3"]) == 0
+@pytest.mark.parametrize("seed", range(1, scaled(3, 21)))
+def test_cluster_grows_from_one_to_three(seed):
+    assert main(["--seeds", str(seed), "--nodes", "1"]) == 0
 
 
 def test_runs_exercise_every_kind_of_change():
-    runs = [simulate(seed, Plan(chaos_s=14.0)) for seed in range(1, 6)]
+    runs = [simulate(seed, Plan(chaos_s=14.0)) for seed in range(1, scaled(3, 6))]
     done = " ".join(" ".join(steps) for _, steps, _ in runs)
     assert all(word in done for word in ("n4 added", "n5 added", "wiped", "removed", "n9 removed"))
-    assert sum(refused for _, _, refused in runs) > 5
-    assert sum(report.installs for report, _, _ in runs) > 5
+    assert sum(refused for _, _, refused in runs) > len(runs)
+    assert sum(report.installs for report, _, _ in runs) > len(runs)
 
 
 def test_seed_reproduces_the_run():
-    assert simulate(3) == simulate(3)
-
-
-def count_failures(seeds: range) -> int:
-    """Return the number of runs that violate an invariant or crash."""
-    failed = 0
-    for seed in seeds:
-        try:
-            simulate(seed, Plan(chaos_s=14.0))
-        except Exception:
-            failed += 1
-    return failed
+    plan = Plan(nodes=scaled(1, 3))
+    assert simulate(3, plan) == simulate(3, plan)
 
 
 def test_mutant_that_accepts_acks_from_removed_members_is_caught(monkeypatch):
     monkeypatch.setattr(engine, "_MEMBER_ONLY_MESSAGES", ())
     monkeypatch.setattr(Core, "is_member", lambda self, peer: peer in self.links)
-    assert count_failures(range(1, 4)) > 0
+    assert first_caught(MemberSimulation, range(1, 4), Plan(chaos_s=14.0)) is not None

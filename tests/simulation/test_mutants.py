@@ -16,6 +16,7 @@ from discovery.raft.core.syncobj import Core
 from discovery.raft.protocol import entries, messages
 from discovery.raft.protocol.configuration import Add
 from harness.fakes.raft_network import FakeNetwork
+from harness.scale import scaled
 from harness.sim import mutants
 from harness.sim.invariants import Violation
 from harness.sim.membership import MemberNode, MemberSimulation
@@ -55,56 +56,58 @@ from harness.sim.node import SimNode
 from harness.sim.runner import Plan, Simulation, small_limits
 from harness.sim.scenario import Scenario
 
+# The simulation, the seed at which the search starts, a part of the error, and the plan. The first seed catches the
+# mutant at once, until a change to the product alters the run.
 CAUGHT_BY_RANDOM_FAULTS = {
-    "acknowledges before a quorum has the entry": (mutant_simulation(AcknowledgesBeforeQuorum), 5, "", {}),
+    "acknowledges before a quorum has the entry": (mutant_simulation(AcknowledgesBeforeQuorum), 1, "", {}),
     "never elects": (mutant_simulation(CountsNoVotes), 1, "without a leader", {}),
     "grants a pre-vote after winning one": (
         mutant_simulation(parts={"PreVoter": GrantsAfterWinning}),
-        20,
+        3,
         "without a leader",
         {"chaos_s": 15, "fault_every_s": (1.8, 2.2), "weights": (("long_outage", 1),), "busy_s": 0.03},
     ),
-    "counts stalls toward TTLs": (mutant_simulation(registry=CountsStalls), 40, "s after its last renewal", {}),
-    "scans for expired leases too rarely": (mutant_simulation(registry=ScansTooRarely), 5, "is alive", {}),
+    "counts stalls toward TTLs": (mutant_simulation(registry=CountsStalls), 4, "s after its last renewal", {}),
+    "scans for expired leases too rarely": (mutant_simulation(registry=ScansTooRarely), 1, "is alive", {}),
     "acknowledges a heartbeat during the eviction": (
         mutant_simulation(registry=AcknowledgesDuringEviction),
-        30,
+        1,
         "after an acknowledged heartbeat",
         {},
     ),
     "ignores idempotency keys": (
         mutant_simulation(registry=IgnoresIdempotencyKeys),
-        10,
+        1,
         "repeated with its idempotency key",
         {},
     ),
-    "serves strong reads locally": (mutant_simulation(registry=ReadsLocally), 10, "read started", {}),
-    "applies commands with its local time": (mutant_simulation(registry=AppliesLocalTime), 3, "", {}),
-    "omits a revision from the feed": (mutant_simulation(registry=SkipsGroups), 3, "published revision", {}),
+    "serves strong reads locally": (mutant_simulation(registry=ReadsLocally), 1, "read started", {}),
+    "applies commands with its local time": (mutant_simulation(registry=AppliesLocalTime), 1, "", {}),
+    "omits a revision from the feed": (mutant_simulation(registry=SkipsGroups), 1, "published revision", {}),
     "ignores failed syncs": (
         mutant_simulation(node=IgnoresFailedSyncs),
-        40,
+        1,
         "",
         {"weights": (("bad_sync", 6), ("power_all", 4), ("kill", 1)), "fault_every_s": (0.05, 0.4)},
     ),
     "acknowledges writes on a full disk": (
         mutant_simulation(node=AcknowledgesOnFullDisk),
-        40,
+        3,
         "",
         {"weights": (("full_disk", 3), ("power_all", 1), ("kill", 1)), "fault_every_s": (0.05, 0.8)},
     ),
-    "lets a wiped node vote": (WipedVoter, 40, "", {"weights": (("kill", 1), ("power_all", 2))}),
+    "lets a wiped node vote": (WipedVoter, 2, "", {"weights": (("kill", 1), ("power_all", 2))}),
     "acknowledges a membership change before it is committed": (
         mutant_simulation(
             node=MemberNode, kind=MemberSimulation, parts={"ConfChanges": AcknowledgesChangeBeforeCommit}
         ),
-        10,
+        1,
         "without the membership changes",
         {"chaos_s": 14.0, "weights": (("partition", 1),), "fault_every_s": (0.5, 2.5)},
     ),
     "scans for expired leases too rarely during membership changes": (
         mutant_simulation(registry=ScansTooRarely, node=MemberNode, kind=MemberSimulation),
-        5,
+        2,
         "is alive",
         {"chaos_s": 14.0},
     ),
@@ -126,14 +129,14 @@ def test_mutant_overrides_only_existing_methods(mutant):
 
 @pytest.mark.parametrize("name", CAUGHT_BY_RANDOM_FAULTS)
 def test_random_faults_catch_mutant(name):
-    kind, seeds, message, plan = CAUGHT_BY_RANDOM_FAULTS[name]
-    caught = first_caught(kind, range(1, seeds + 1), Plan(**plan))
+    kind, first_seed, message, plan = CAUGHT_BY_RANDOM_FAULTS[name]
+    caught = first_caught(kind, range(first_seed, first_seed + 40), Plan(**plan))
     assert caught is not None
     assert message in caught[1]
 
 
 def test_unsynced_log_is_caught():
-    assert first_caught(Simulation, range(1, 10), skip_syncs=True) is not None
+    assert first_caught(Simulation, range(2, 10), skip_syncs=True) is not None
 
 
 def votes_twice(core_class: type[Core]) -> bool:
@@ -194,8 +197,9 @@ def loses_a_write_found_in_the_page_cache(node: type[SimNode], seed: int) -> boo
 
 
 def test_trusting_the_page_cache_is_caught():
-    assert not any(loses_a_write_found_in_the_page_cache(SimNode, seed) for seed in range(20))
-    assert any(loses_a_write_found_in_the_page_cache(TrustsThePageCache, seed) for seed in range(20))
+    caught = [seed for seed in range(scaled(6, 20)) if loses_a_write_found_in_the_page_cache(TrustsThePageCache, seed)]
+    assert caught
+    assert not any(loses_a_write_found_in_the_page_cache(SimNode, seed) for seed in scaled(caught, range(20)))
 
 
 def rejoins_after_a_failed_campaign(core: type[Core]) -> bool:

@@ -11,6 +11,7 @@ from discovery.command import Grant, Revoke, encode
 from discovery.core import feature_levels
 from discovery.lease import carryover
 from discovery.raft.protocol import messages
+from harness.scale import scaled
 from harness.sim import mutants
 from harness.sim.invariants import Violation
 from harness.sim.node import SimNode
@@ -30,24 +31,25 @@ TRANSFERS_AND_FAULTS = Plan(
     fault_every_s=(0.005, 0.3),
 )
 LEASE, TTL_MS = 7, 3000
+SEED_WITH_DEAD_LEASE = 7  # its transfers keep a dead lease alive unless they carry the remaining TTL over
 
 
 def test_transfers_do_not_keep_dead_leases_alive():
-    runs = [Simulation(seed, TRANSFERS) for seed in range(1, 5)]
+    runs = [Simulation(seed, TRANSFERS) for seed in [*scaled([], range(1, 5)), SEED_WITH_DEAD_LEASE]]
     for run in runs:
         run.run()
-    assert sum(run.invariants.lease_expiry.carried for run in runs) > 50
+    assert sum(run.invariants.lease_expiry.carried for run in runs) > 12 * len(runs)
 
 
 def test_dropping_the_remaining_ttls_is_caught():
     caught = mutants.first_caught(
-        mutants.mutant_simulation(registry=mutants.DropsRemainingTtls), range(1, 20), TRANSFERS
+        mutants.mutant_simulation(registry=mutants.DropsRemainingTtls), range(SEED_WITH_DEAD_LEASE, 20), TRANSFERS
     )
     assert caught is not None
     assert "is alive" in caught[1]
 
 
-@pytest.mark.parametrize("seed", range(1, 7))
+@pytest.mark.parametrize("seed", range(1, scaled(4, 7)))
 def test_interrupted_transfers_evict_nothing_early(seed):
     Simulation(seed, TRANSFERS_AND_FAULTS).run()
 
@@ -71,11 +73,11 @@ class Scenario:
     def run(self, seconds: float) -> None:
         self.world.run_until(self.world.now + seconds)
 
-    def run_until(self, condition: Callable[[], object]) -> None:
+    def run_until(self, condition: Callable[[], object], step_s: float = 0.0001) -> None:
         deadline = self.world.now + 10
         while not condition():
             assert self.world.now < deadline
-            self.run(0.0001)
+            self.run(step_s)
 
     def transfer(self, source: SimNode, target: SimNode) -> None:
         source.transfer(target.name)
@@ -94,7 +96,7 @@ class Scenario:
     def expire(self) -> float:
         """Run until the lease is evicted, which the invariants check, and return how long that took."""
         started = self.world.now
-        self.run_until(lambda: LEASE in self.invariants.evicted)
+        self.run_until(lambda: LEASE in self.invariants.evicted, step_s=0.005)
         return self.world.now - started
 
 
