@@ -77,6 +77,13 @@ class _Handler(BaseHTTPRequestHandler):
         """Disable logging."""
 
 
+class _TlsSocket(ssl.SSLSocket):
+    """A socket that closes itself. Python 3.11.7 leaks one if the client resets before the handshake."""
+
+    def __del__(self) -> None:
+        self.close()
+
+
 @contextlib.contextmanager
 def server(tls: ssl.SSLContext | None = None) -> Iterator[Server]:
     """Run a stub server for the duration of the block. It serves HTTPS if ``tls`` is set."""
@@ -84,6 +91,7 @@ def server(tls: ssl.SSLContext | None = None) -> Iterator[Server]:
     listener = ThreadingHTTPServer(("127.0.0.1", 0), type("Bound", (_Handler,), {"stub": stub}))
     listener.daemon_threads = True
     if tls is not None:
+        tls.sslsocket_class = _TlsSocket
         listener.socket = tls.wrap_socket(listener.socket, server_side=True)
     stub.url = f"{'https' if tls else 'http'}://127.0.0.1:{listener.server_address[1]}"
     thread = threading.Thread(target=listener.serve_forever, kwargs={"poll_interval": 0.01})

@@ -73,8 +73,9 @@ CALLERS: Final[dict[str, Sequence[str]]] = {
 
 
 @pytest.mark.parametrize("caller", CALLERS)
-async def test_routes_enforce_the_documented_permissions(caller: str, registry: Any) -> None:
+async def test_routes_enforce_the_documented_permissions(caller: str, registry: Any, monkeypatch: Any) -> None:
     """Call both APIs without a body. An authorized request either succeeds or fails for another reason."""
+    monkeypatch.setattr("discovery.api.auth.CATCH_UP_INTERVAL_S", 0.0)
     text, token = tokens.generate("one", CALLERS[caller] or ("read",))
     await registry.write(PutToken(token))
     headers = {"anonymous": {}, "wrong": {"Authorization": f"Bearer {text}x"}}.get(

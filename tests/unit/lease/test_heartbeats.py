@@ -119,13 +119,15 @@ async def test_failed_round_acknowledges_nothing(member, monkeypatch):
         raise NotApplied("deposed")
 
     monkeypatch.setattr(member.raft, "confirm", deposed)
+    monkeypatch.setattr(limits, "HEARTBEAT_TIMEOUT_S", 0.3)
     for items in ([beat("a")], [beat("x")]):
         with pytest.raises(NotApplied):
             await member.registry.heartbeat(items)
 
 
-async def test_heartbeat_fails_without_leader(member):
+async def test_heartbeat_fails_without_leader(member, monkeypatch):
     await member.registry.write(leased("a"))
+    monkeypatch.setattr(limits, "HEARTBEAT_TIMEOUT_S", 0.3)
     member.registry.role("follower", 2, None, False)
     with pytest.raises(NotApplied):
         await member.registry.heartbeat([beat("a")])

@@ -162,8 +162,9 @@ async def test_repeated_restore_has_a_higher_dns_serial(
     assert serials[1] == serials[0] + 60 * backup.SERIALS_PER_S
 
 
-async def test_restore_into_a_non_empty_cluster_is_409_before_the_body(client: Any, saved: bytes) -> None:
+async def test_restore_into_a_non_empty_cluster_is_409_before_the_body(client, saved, monkeypatch) -> None:
     await client.request("PUT", "/api/v1/kv/mine", b"1")
+    monkeypatch.setattr(limits, "HTTP_LINGER_S_MAX", 0.3)
     response = await client.raw(
         f"PUT {PATH} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(saved)}\r\n\r\n".encode() + saved[:1000]
     )

@@ -141,6 +141,7 @@ async def test_body_timeout_leaves_no_reference_cycle(
     client: Any, peer: socket.socket, freed: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_BODY_S_MAX", DEADLINE_S)
+    monkeypatch.setattr(limits, "HTTP_LINGER_S_MAX", 0.3)
     await connect(peer, client, PUT)
     assert (await asyncio.to_thread(peer.recv, 65_536)).startswith(b"HTTP/1.1 408")
     peer.close()
