@@ -16,7 +16,27 @@ from harness.waiting import eventually
 SECRET = "kv/secrets/db"
 
 
-def test_edge_of_a_closed_cluster_requires_a_token_until_the_cluster_opens(tmp_path: Path) -> None:
+def check_agent_permission(node: Node, edge: Edge, token_file: Path) -> None:
+    """Check that an edge with a read-only token is no agent, and that it lends no permission once it is one."""
+    app = bearer(node.create_token("app", "register:default", "register:key:app/*"))
+
+    def put_service(headers: dict[str, str]) -> HttpResponse:
+        return edge.request("PUT", "/v1/agent/service/register", {"Name": "web"}, headers=headers)
+
+    eventually(lambda: edge.request("PUT", "kv/app/a", b"1", headers=app).status == 200, what="a forwarded write")
+    refusal = put_service(app)
+    assert (refusal.status, b"system/agents" in refusal.body) == (403, True)
+
+    token_file.write_text(node.create_token("agent", "read", "register"))
+    eventually(lambda: put_service(app).status == 200, 60, "the edge to become an agent")
+    assert [entry["Node"] for entry in edge.request("GET", "/v1/catalog/service/web").json()] == [edge.id]
+    assert put_service({}).status == 403
+    assert edge.request("PUT", "kv/other", b"1", headers=app).status == 403
+    assert edge.request("PUT", "kv/other", b"1", headers=edge.operator).status == 200, "as the container agent does"
+    assert edge.request("GET", "tokens", headers=edge.operator).status == 403
+
+
+def test_edge_is_closed_like_its_cluster_and_is_an_agent_only_with_the_permission(tmp_path: Path) -> None:
     with running_node(tmp_path / "nodes", options=["--http-anonymous", "none"]) as node:
         assert node.request("PUT", SECRET, b"password", headers=node.operator).status == 200
         token = node.create_token("edges", "read")
@@ -39,29 +59,7 @@ def test_edge_of_a_closed_cluster_requires_a_token_until_the_cluster_opens(tmp_p
             node.options = ["--http-anonymous", "read"]
             node.restart()
             eventually(lambda: edge.request("GET", SECRET).body == b"password", what="anonymous reads")
-
-
-def test_edge_is_an_agent_only_with_the_permission_and_never_lends_it(tmp_path: Path) -> None:
-    with running_node(tmp_path / "nodes", options=["--http-anonymous", "read"]) as node:
-        file, app = tmp_path / "edge.token", bearer(node.create_token("app", "register:default", "register:key:app/*"))
-        file.write_text(node.create_token("reader", "read"))
-        with running_edge(tmp_path / "edges", [node.url], options=["--token-file", str(file)]) as edge:
-
-            def put_service(headers: dict[str, str]) -> HttpResponse:
-                return edge.request("PUT", "/v1/agent/service/register", {"Name": "web"}, headers=headers)
-
-            assert edge.request("PUT", "kv/app/a", b"1", headers=app).status == 200
-            refusal = put_service(app)
-            assert (refusal.status, b"system/agents" in refusal.body) == (403, True)
-
-            file.write_text(node.create_token("agent", "read", "register"))
-            eventually(lambda: put_service(app).status == 200, 60, "the edge to become an agent")
-            assert [entry["Node"] for entry in edge.request("GET", "/v1/catalog/service/web").json()] == [edge.id]
-            assert put_service({}).status == 403
-            assert edge.request("PUT", "kv/other", b"1", headers=app).status == 403
-            local = edge.operator
-            assert edge.request("PUT", "kv/other", b"1", headers=local).status == 200, "as the container agent does"
-            assert edge.request("GET", "tokens", headers=local).status == 403
+            check_agent_permission(node, edge, file)
 
 
 def test_edge_follows_over_https_with_a_token(tmp_path: Path) -> None:

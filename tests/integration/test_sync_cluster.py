@@ -14,16 +14,17 @@ from pathlib import Path
 import pytest
 
 from discovery import limits
+from discovery.cli.sync import manage
 from discovery.client.http import Client
 from discovery.core import consul_names
 from discovery.security import client_tls
 from harness.cluster.certificates import Authority
+from harness.cluster.cli import run_cli
 from harness.cluster.link import Link
 from harness.cluster.mirrors import WAIT_S, instances, is_stale, running_sync, site_node, wait_for_mirror
 from harness.cluster.nodes import HOST, Node, running_cluster
 from harness.waiting import eventually
 
-PROGRAM = str(Path(sys.executable).with_name("discovery"))
 A, B, C = "10.0.0.1", "10.0.0.2", "10.0.0.3"
 
 
@@ -80,9 +81,14 @@ def wait_for_stale(node: Node, site: str, stale: bool = True) -> None:
     eventually(lambda: is_stale(node, site) == stale, WAIT_S, f"stale to be {stale}")
 
 
-def sync_once(*arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [PROGRAM, "sync", "cluster", "--once", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, check=False, timeout=WAIT_S)
+def sync_once(*arguments: str, code: int = 0) -> str:
+    """Run ``--once``, assert its exit code, and return its stderr. A run that must fail gives up early."""
+    impatient = "from discovery.sync.engine import runner; runner.PATIENCE_S = 1.0; " if code else ""
+    command = [sys.executable, "-P", "-c", f"{impatient}from discovery.cli import main; main()"]
+    command += ["sync", "cluster", "--once", *arguments]
+    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=WAIT_S)
+    assert result.returncode == code, result.stderr
+    return result.stderr
 
 
 @pytest.mark.parametrize("others", [(), pytest.param(("north",), marks=pytest.mark.long)], ids=["two", "three"])
@@ -126,8 +132,7 @@ def test_fields_and_consul_names_are_mirrored(east: Node, west: Node) -> None:
     for query, expected in (("", None), ("?consul=true", names), ("?consul=false", None)):
         assert east.request("GET", listing + query).json()["instances"][0].get("consul") == expected
 
-    result = sync_once("--source", east.url, "--server", west.url, "--site", "fields")
-    assert result.returncode == 0, result.stderr
+    sync_once("--source", east.url, "--server", west.url, "--site", "fields")
     copy = instances(west, "default@fields")["a"]
     assert {name: copy[name] for name in fields} == fields
     assert (copy["host"], copy["mirror"]) == ("west.fields", {"sync": "cluster/fields"})
@@ -138,12 +143,10 @@ def test_fields_and_consul_names_are_mirrored(east: Node, west: Node) -> None:
 
 
 def test_own_cluster_own_site_name_and_a_mix_of_sites_are_refused(east: Node, west: Node, link: Link) -> None:
-    result = sync_once("--source", f"{east.url},{west.url}", "--server", west.url, "--site", "mix")
-    assert (result.returncode, "belong to different sites" in result.stderr) == (2, True), result.stderr
-    result = sync_once("--source", link.url, "--server", east.url, "--site", "other")
-    assert (result.returncode, "into itself" in result.stderr) == (2, True), result.stderr
-    result = sync_once("--source", east.url, "--server", west.url, "--site", "WEST")
-    assert (result.returncode, "name of the local one" in result.stderr) == (2, True), result.stderr
+    both = f"{east.url},{west.url}"
+    assert "belong to different sites" in sync_once("--source", both, "--server", west.url, "--site", "mix", code=2)
+    assert "into itself" in sync_once("--source", link.url, "--server", east.url, "--site", "other", code=2)
+    assert "name of the local one" in sync_once("--source", east.url, "--server", west.url, "--site", "WEST", code=2)
 
 
 def test_source_restart_keeps_the_mirror_and_the_sync_starts_without_it(east: Node, west: Node, log: Path) -> None:
@@ -155,8 +158,7 @@ def test_source_restart_keeps_the_mirror_and_the_sync_starts_without_it(east: No
             revision = instances(west, "restart@restart")["a"]["revision"]
             east.kill()
             wait_for_stale(west, "restart")
-        result = sync_once(*arguments[:-2])
-        assert (result.returncode, "pass --site" in result.stderr) == (1, True), result.stderr
+        assert "pass --site" in sync_once(*arguments[:-2], code=1)
         log.write_text("")
         with running_sync(log, *arguments):
             eventually(lambda: "refused" in log.read_text(), WAIT_S, "a failed attempt")
@@ -228,7 +230,10 @@ def test_restored_source_replaces_the_mirror(east: Node, west: Node, log: Path) 
         assert "the source was restored or replaced" in log.read_text()
 
 
-def test_second_source_is_refused_unless_replacing(east: Node, west: Node, log: Path, tmp_path: Path) -> None:
+def test_second_source_is_refused_unless_replacing(
+    east: Node, west: Node, log: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(manage, "REAPPEAR_S", 0.1)
     put(east, "two", "a", A)
     with running(site_node(tmp_path, "east")) as (twin,):  # the same datacenter, but another cluster
         put(twin, "two", "b", B)
@@ -236,12 +241,12 @@ def test_second_source_is_refused_unless_replacing(east: Node, west: Node, log: 
             wait_for_mirror(west, "two@two", {"a": A})
             revision = instances(west, "two@two")["a"]["revision"]
             for flags in ((), ("--dry-run",)):
-                result = sync_once(*options(twin.url, west, "two"), *flags)
-                assert (result.returncode, "mirrors another source" in result.stderr) == (1, True), result.stderr
+                refusal = sync_once(*options(twin.url, west, "two"), *flags, code=1)
+                assert "mirrors another source" in refusal
             assert {id: view["revision"] for id, view in instances(west, "two@two").items()} == {"a": revision}
-        remedy = result.stderr.split("`")[1].split()[1:]
-        subprocess.run([PROGRAM, *remedy, "--server", west.url], check=True, capture_output=True, timeout=WAIT_S)
-        assert sync_once(*options(twin.url, west, "two")).returncode == 0
+        remedy = refusal.split("`")[1].split()[1:]
+        run_cli(*remedy, "--server", west.url)
+        sync_once(*options(twin.url, west, "two"))
         assert list(instances(west, "two@two")) == ["b"]
 
 
@@ -346,8 +351,7 @@ class SecureSite:
 
     def __init__(self, folder: Path, site: str) -> None:
         authority = Authority(folder / f"{site}-ca")
-        files = authority.files(site)
-        authority.install(files, authority.issue(site, HOST))
+        files = authority.files(site, HOST)
         tls = ("--http-cert", files.cert, "--http-key", files.key)
         self.node = site_node(folder, site, *tls, "--http-anonymous", "none")
         self.ca = files.ca
@@ -384,10 +388,8 @@ def test_tls_with_least_privilege_and_a_revoked_token(tmp_path: Path, log: Path)
         for secret in (source.token_file, local.token_file):
             assert secret.read_text().strip() not in log.read_text()
 
-        result = sync_once(*base, *source_token, "--ca-file", source.ca)
-        assert (result.returncode, "certificate with --source-ca" in result.stderr) == (1, True), result.stderr
-        result = sync_once(*base, *source_ca, "--ca-file", local.ca)
-        assert (result.returncode, "required: pass --source-token-file" in result.stderr) == (1, True), result.stderr
+        assert "certificate with --source-ca" in sync_once(*base, *source_token, "--ca-file", source.ca, code=1)
+        assert "required: pass --source-token-file" in sync_once(*base, *source_ca, "--ca-file", local.ca, code=1)
 
 
 def test_each_token_goes_only_to_its_own_cluster(east: Node, west: Node, link: Link, tmp_path: Path) -> None:
@@ -398,11 +400,11 @@ def test_each_token_goes_only_to_its_own_cluster(east: Node, west: Node, link: L
     put(east, "tokens", "a", A)
     with contextlib.closing(Link(west.http_port)) as local:
         base = ("--source", link.url, "--server", local.url, "-n", "tokens", "--site", "tokens")
-        assert sync_once(*base, "--token-file", str(tokens["west"])).returncode == 0
+        sync_once(*base, "--token-file", str(tokens["west"]))
         assert {b"Authorization" in request for request in link.requests} == {False}
         assert {b"Authorization" in request for request in local.requests} == {True}
         link.requests.clear()
         local.requests.clear()
-        assert sync_once(*base, "--source-token-file", str(tokens["east"])).returncode == 0
+        sync_once(*base, "--source-token-file", str(tokens["east"]))
         assert {b"Authorization" in request for request in link.requests} == {True}
         assert {b"Authorization" in request for request in local.requests} == {False}
