@@ -14,23 +14,14 @@ from discovery.core import feature_levels
 from discovery.core.agents import NEW_CLUSTER, SETTINGS_KEY, ClusterSettings
 from discovery.core.failure_text import to_exception
 from discovery.feed.frames import Sample
-from discovery.lease.heartbeats import Beat, Records
+from discovery.lease.heartbeats import CONFLICT, MISSING, PERMANENT, Beat, HeartbeatResult, Records, summary
 from discovery.model import Instance, Lease
 from discovery.raft.protocol.types import CertificateStatus, DiskStatus
 from discovery.registry.waiters import ChangeNotifier
-from discovery.store import Store
+from discovery.store import Outcome, Store
 from harness.commands import registration
 
 START_MS = 1_700_000_000_000
-
-
-class HeartbeatResult(msgspec.Struct):
-    """The outcome of a batch of heartbeats."""
-
-    renewed: int
-    missing: list[tuple[str, str, str]]
-    conflict: list[tuple[str, str, str]]
-    ttls: list[int | None]
 
 
 class Member(msgspec.Struct):
@@ -72,7 +63,10 @@ class ReadinessProblem(msgspec.Struct):
 
 
 class MemoryRegistry:
-    """A single-node registry that is always the leader. Tests set its attributes to simulate failures."""
+    """A single-node registry that is always the leader. Its leases do not expire.
+
+    Tests set its attributes to simulate failures.
+    """
 
     def __init__(self) -> None:
         self.store = Store()
@@ -114,9 +108,12 @@ class MemoryRegistry:
     def _apply(self, data: bytes) -> Any:
         self.index += 1
         outcome = self.store.apply(data, Meta(self.index, 1, self.now_ms, self.level))
+        self._applied(outcome)
+        return outcome.result
+
+    def _applied(self, outcome: Outcome) -> None:
         if outcome.group is not None:
             self.waiting.applied(outcome.group)
-        return outcome.result
 
     async def write(
         self,
@@ -132,7 +129,7 @@ class MemoryRegistry:
         data = encode(command, idempotency, actor)
         if len(data) > limits.COMMAND_BYTES_MAX:
             raise errors.TooLarge("the command is too large")
-        result = self._apply(data)
+        result: Written | TxnDone | Failure = self._apply(data)
         if isinstance(result, Failure):
             raise to_exception(result)
         return result
@@ -144,21 +141,22 @@ class MemoryRegistry:
     async def heartbeat(self, items: Sequence[Beat], records: Records | None = None) -> HeartbeatResult:
         if self.failure is not None:
             raise self.failure
-        beats = HeartbeatResult(0, [], [], [])
-        for namespace, service, id, holder in items:
-            record = self.store.instance(namespace, service, id)
-            if record is None:
-                beats.missing.append((namespace, service, id))
-            elif holder and holder != record.lease:
-                beats.conflict.append((namespace, service, id))
-            else:
-                beats.renewed += 1
-            lease = self.store.lease(record.lease) if record is not None and record.lease else None
-            beats.ttls.append(None if lease is None else lease.ttl_ms)
-        return beats
+        return summary(items, [self._beat(*item) for item in items])
+
+    def _beat(self, namespace: str, service: str, id: str, holder: int) -> int:
+        record = self.store.instance(namespace, service, id)
+        if record is None:
+            return MISSING
+        if holder and holder != record.lease:
+            return CONFLICT
+        lease = self._renew(record.lease)
+        return PERMANENT if lease is None else lease.ttl_ms
+
+    def _renew(self, id: int) -> Lease | None:
+        return self.store.lease(id)
 
     async def renew_lease(self, id: int) -> Lease:
-        lease = self.store.lease(id)
+        lease = self._renew(id)
         if lease is None:
             raise errors.NotFound("no such lease")
         return lease

@@ -7,14 +7,17 @@ import contextlib
 import io
 import json
 import socket
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import Any
+from unittest import mock
 
 import aiohttp
 import msgspec
+from yarl import URL
 
-from discovery.api import Settings, make_app, serve
+from discovery.api import Settings, app, make_app, serve
 from discovery.api.http.server import Server
+from discovery.api.request.router import Route, Router
 from discovery.core.agents import AgentInfo, Locality
 from discovery.core.zones import Zones
 from discovery.model import Token
@@ -110,7 +113,7 @@ class Client:
     ) -> Response:
         """Send one request with the path unmodified. A ``body`` other than bytes is sent as JSON."""
         data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
-        url = aiohttp.client.URL(f"http://127.0.0.1:{self.port}{path}", encoded=True)
+        url = URL(f"http://127.0.0.1:{self.port}{path}", encoded=True)
         headers = self.headers | (headers or {})
         payload = io.BytesIO(data) if data is not None and len(data) > 2**20 else data
         async with self.session.request(method, url, data=payload, headers=headers, allow_redirects=False) as response:
@@ -119,7 +122,7 @@ class Client:
     @contextlib.asynccontextmanager
     async def watch(self, query: str = "", headers: dict[str, str] | None = None) -> AsyncIterator[Watch]:
         """Open a watch for the duration of the block."""
-        url = aiohttp.client.URL(f"http://127.0.0.1:{self.port}/api/v1/watch{query}", encoded=True)
+        url = URL(f"http://127.0.0.1:{self.port}/api/v1/watch{query}", encoded=True)
         async with self.session.get(url, headers=headers, read_bufsize=2**22) as response:
             yield Watch(response, response.content_type == "text/event-stream")
 
@@ -177,6 +180,22 @@ class Watch:
         return objects
 
 
+def make_server(registry: Any, settings: Settings) -> Server:
+    """Return the HTTP server of ``registry``. Plain nodes share one router, which is most of a server's cost."""
+    is_plain = (settings.link, settings.elsewhere, settings.host) == (None, None, None)
+    with mock.patch.object(app, "Router", _shared_router if is_plain else Router):
+        return make_app(registry, resolver=EchoResolver(), settings=settings)
+
+
+_routers: list[Router] = []
+
+
+def _shared_router(routes: Iterable[Route]) -> Router:
+    if not _routers:
+        _routers.append(Router(routes))
+    return _routers[0]
+
+
 def bound_socket() -> socket.socket:
     """Return a listening socket on a free loopback port."""
     bound = socket.create_server(("127.0.0.1", 0))
@@ -190,11 +209,8 @@ async def serving(
 ) -> AsyncIterator[Client]:
     """Serve ``registry`` and yield a client. ``anonymous`` is the permission of requests without a token."""
     bound = bound_socket()
-    server = make_app(
-        registry,
-        resolver=EchoResolver(),
-        settings=Settings("cluster.local", frozenset({"n1.example.org"}), anonymous, own, rate_limit, **more),
-    )
+    settings = Settings("cluster.local", frozenset({"n1.example.org"}), anonymous, own, rate_limit, **more)
+    server = make_server(registry, settings)
     runner = await serve(server, [bound], shutdown_timeout_s=0.2)
     try:
         async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session:

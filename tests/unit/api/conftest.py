@@ -25,9 +25,9 @@ def agent_scope(registry: MemoryRegistry) -> None:
     registry.enable_agents()
 
 
-@pytest.fixture(params=[feature_levels.ATOMIC - 1, feature_levels.LEVEL], ids="level{}".format)
+@pytest.fixture(params=[feature_levels.EXACT, feature_levels.LEVEL], ids="level{}".format)
 def level(request: pytest.FixtureRequest, registry: MemoryRegistry) -> int:
-    """Run a test with and without the Batch command."""
+    """Run a test at the level of release 0.1.0, which has no Batch command, and at the current one."""
     registry.level = request.param
     return request.param
 
@@ -37,11 +37,6 @@ async def client(registry: MemoryRegistry) -> AsyncIterator[Client]:
     """A client of a node that serves ``registry``."""
     async with serving(registry) as connected:
         yield connected
-
-
-@pytest.fixture
-def node():
-    return serving
 
 
 def pytest_asyncio_loop_factories(config: pytest.Config, item: pytest.Item) -> Mapping[str, Callable[[], Any]]:

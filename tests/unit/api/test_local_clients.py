@@ -21,6 +21,7 @@ from discovery.definitions.reconciler import Reconciler
 from discovery.definitions.record_file import FILE, RecordFile
 from discovery.errors import NotApplied
 from discovery.node.local_services import NodeTransport
+from harness.api.server import serving
 from harness.waiting import until
 
 REGISTER = "/v1/agent/service/register"
@@ -72,10 +73,10 @@ class Agent:
 
 
 @pytest.fixture
-async def agent(registry: Any, node: Any, agent_scope: None, tmp_path: Path, monkeypatch: Any) -> AsyncIterator[Agent]:
+async def agent(registry: Any, agent_scope: None, tmp_path: Path, monkeypatch: Any) -> AsyncIterator[Agent]:
     monkeypatch.setattr(host_module, "DELIVERY_WAIT_S", 0)
     agent = Agent(registry, tmp_path)
-    async with node(registry, agent=agent.info, allowed=Allowlist(["10.0.0.0/8"]), host=agent.host) as agent.client:
+    async with serving(registry, agent=agent.info, allowed=Allowlist(["10.0.0.0/8"]), host=agent.host) as agent.client:
         await agent.register()
         await agent.run_for(3)
         yield agent

@@ -15,9 +15,10 @@ import pytest
 
 from discovery import limits
 from discovery.api.http import read_budget
-from discovery.command import Put, Register
-from discovery.model import Instance, Port
+from discovery.command import Put
+from discovery.model import Port
 from discovery.security import tokens
+from harness.api.server import serving
 from harness.waiting import until
 
 NATIVE = "/api/v1/namespaces/default/services/web/instances"
@@ -86,16 +87,17 @@ def _one_step_per_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "READ_QUEUE_S_MAX", 600.0)
 
 
-async def register(registry: Any, *numbers: int) -> None:
+def add_instances(registry: Any, *numbers: int) -> None:
     for number in numbers:
         address = f"10.0.{number // 200}.{7 + number % 200}"
-        spec = Instance("default", "web", f"web-{number}", (address,), (Port("http", 80),))
-        await registry.write(Register(spec, True, 10_000, True, 0, 0, number + 1))
+        registry.register(
+            f"web-{number}", addresses=(address,), ports=(Port("http", 80),), ttl_ms=10_000, new_lease=number + 1
+        )
 
 
 @pytest.fixture
 async def web(client: Any, registry: Any) -> None:
-    await register(registry, *range(INSTANCES))
+    add_instances(registry, *range(INSTANCES))
     await client.request("POST", "/v1/query", {"Name": "web", "Service": {"Service": "web"}})
 
 
@@ -150,7 +152,7 @@ async def test_work_per_iteration_does_not_grow_with_distinct_reads(
 async def test_burst_of_reads_is_parsed_over_several_iterations(
     client: Any, registry: Any, connect: Any, path: str
 ) -> None:
-    await register(registry, 0)
+    add_instances(registry, 0)
     readers = await connect(client, 200)
     with calls_per_iteration("app.App._target") as calls:
         for reader in readers:
@@ -201,25 +203,25 @@ async def test_all_apis_share_one_budget(client: Any, web: None, connect: Any) -
 async def test_woken_blocking_queries_stay_within_the_budget(
     client: Any, registry: Any, connect: Any, path: str, function: str, calls_per_response: int
 ) -> None:
-    await register(registry, 0)
+    add_instances(registry, 0)
     readers = await connect(client, 30)
     for number, reader in enumerate(readers):
         reader.send(f"{path.format(number)}&index=1")
     await until(lambda: client.server.app.waiting_count == 30)
     with calls_per_iteration(function) as calls:
-        await register(registry, 1)
+        add_instances(registry, 1)
         assert {status for status, _ in await responses(readers)} == {200}
     assert list(calls.values()) == [calls_per_response] * 30
 
 
 async def test_only_short_cached_health_lists_skip_the_queue(client: Any, registry: Any, connect: Any) -> None:
     short, long = await connect(client, 2)
-    await register(registry, 0)
+    add_instances(registry, 0)
     expected = (await client.request("GET", HEALTH)).body
     with saturated():
         short.send(HEALTH)
         assert await short.response() == (200, expected)
-    await register(registry, *range(1, INSTANCES))
+    add_instances(registry, *range(1, INSTANCES))
     await client.request("GET", HEALTH)
     with saturated():
         long.send(HEALTH)
@@ -231,7 +233,7 @@ async def test_few_pipelined_reads_skip_the_queue_in_one_iteration(
     client: Any, registry: Any, connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(read_budget, "SKIPS_PER_ITERATION", 4)
-    await register(registry, 0)
+    add_instances(registry, 0)
     expected = (await client.request("GET", HEALTH)).body
     readers = await connect(client, 30)
     with calls_per_iteration("consul.protocol.request.ConsulRequest.respond_encoded") as calls:
@@ -257,7 +259,7 @@ async def test_identical_reads_share_a_response(client: Any, web: None, connect:
 async def test_read_never_shares_a_response_that_started_before_it(
     client: Any, registry: Any, connect: Any, write: str
 ) -> None:
-    await register(registry, 0)
+    add_instances(registry, 0)
     late, *early = await connect(client, 4)
     release, builds, remaining_ms = asyncio.Event(), [], 1_000
 
@@ -273,7 +275,7 @@ async def test_read_never_shares_a_response_that_started_before_it(
         await until(lambda: client.server.app.reads.queued == 3)
     await until(lambda: builds)
     remaining_ms = 9_000
-    await register(registry, *([1] if write == "registration" else []))
+    add_instances(registry, *([1] if write == "registration" else []))
     with saturated():
         late.send(NATIVE)
         await until(lambda: client.server.app.reads.queued == 3)
@@ -293,12 +295,12 @@ async def test_shared_consistent_reads_each_pass_a_barrier(client: Any, registry
 
 
 @pytest.fixture
-async def closed(node: Any, registry: Any) -> AsyncIterator[tuple[Any, str, str]]:
+async def closed(registry: Any) -> AsyncIterator[tuple[Any, str, str]]:
     """A node that requires tokens, the operator's token, and one that cannot read the service ``web``."""
-    async with node(registry, "none", OWN) as client:
+    async with serving(registry, "none", OWN) as client:
         body = {"name": "limited", "allow": ["read:default/other"]}
         created = await client.request("POST", "/api/v1/tokens", body, {"Authorization": f"Bearer {OPERATOR}"})
-        await register(registry, 0, 1)
+        add_instances(registry, 0, 1)
         yield client, f"Authorization: Bearer {OPERATOR}", f"Authorization: Bearer {created.json['token']}"
 
 
@@ -322,7 +324,7 @@ async def test_blocking_queries_are_not_shared_across_tokens(
     for reader, header in zip(readers, headers, strict=True):
         reader.send(f"{path}?index={registry.store.revision}", header)
     await until(lambda: client.server.app.waiting_count == 2)
-    await register(registry, 2)
+    add_instances(registry, 2)
     assert [b"web" in body for _, body in await responses(readers)] == [True, False]
 
 
@@ -344,7 +346,7 @@ async def test_queued_read_gives_up_its_connection_to_a_heartbeat(
     client: Any, registry: Any, connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_CONNECTIONS_MAX", 3)
-    await register(registry, 0)
+    add_instances(registry, 0)
     readers = await connect(client, 3)
     with saturated():
         for reader in reversed(readers):
@@ -384,7 +386,7 @@ async def test_cluster_status_does_not_wait_for_reads(client: Any) -> None:
 
 async def test_read_before_a_status_change_does_not_queue(client: Any, registry: Any) -> None:
     """``discovery run`` sends neither a new status nor a heartbeat until this read succeeds."""
-    await register(registry, 0)
+    add_instances(registry, 0)
     with saturated():
         assert (await asyncio.wait_for(client.request("GET", f"{NATIVE}/web-0?consistency=strong"), 20)).status == 200
 

@@ -3,51 +3,36 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, field
-from typing import Any
 
 import pytest
 
-from discovery.command import Deregister, Meta, Register, encode
-from discovery.core import feature_levels
+from discovery.command import Deregister, Register
 from discovery.errors import NotApplied
-from discovery.lease.heartbeats import HeartbeatResult
 from discovery.model import Port
 from discovery.node import self_registration
-from discovery.store import Store
+from harness.api.registry import MemoryRegistry
+from harness.waiting import until
 
 NAME = (self_registration.NAMESPACE, self_registration.SERVICE, "n1")
 
 
-@dataclass
-class FakeRegistry:
-    """A registry with the real state machine, whose writes can be made to fail."""
+class RecordingRegistry(MemoryRegistry):
+    """A registry that records writes and counts heartbeats. The next ``failures`` writes fail."""
 
-    store: Store = field(default_factory=Store)
-    failures: int = 0
-    index: int = 0
-    barriers: int = 0
-    written: list[Any] = field(default_factory=list)
-    beats: asyncio.Queue[Any] = field(default_factory=asyncio.Queue)
-    conflict: bool = False
-    level: int = feature_levels.EXACT
+    def __init__(self, failures=0):
+        super().__init__()
+        self.failures, self.written, self.beats = failures, [], 0
 
-    async def write(self, command: Any, **_: Any) -> Any:
+    async def write(self, command, **options):
         self.written.append(command)
         if self.failures:
             self.failures -= 1
             raise NotApplied("no leader")
-        self.index += 1
-        return self.store.apply(encode(command), Meta(self.index, 1, self.index)).result
+        return await super().write(command, **options)
 
-    async def barrier(self) -> None:
-        self.barriers += 1
-
-    async def heartbeat(self, items: list[Any]) -> HeartbeatResult:
-        self.beats.put_nowait(items)
-        known = self.store.instance(*items[0][:3]) is not None
-        conflict, self.conflict = self.conflict, False
-        return HeartbeatResult(1, [] if known else items, items if conflict else [], [])
+    async def heartbeat(self, items):
+        self.beats += 1
+        return await super().heartbeat(items)
 
 
 @pytest.fixture(autouse=True)
@@ -56,22 +41,22 @@ def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(self_registration, "RETRY_S", 0.01)
 
 
-def make_registration(registry: FakeRegistry) -> self_registration.SelfRegistration:
+def make_registration(registry: RecordingRegistry) -> self_registration.SelfRegistration:
     instance = self_registration.own_instance("n1", "http://10.0.0.1:8500", "10.0.0.1:53", "10.0.0.1:8300")
     assert instance is not None
     return self_registration.SelfRegistration(registry, instance)  # type: ignore[arg-type]
 
 
-async def run_until(registration: self_registration.SelfRegistration, registry: FakeRegistry, beats: int) -> None:
+async def run_until(registration: self_registration.SelfRegistration, registry: RecordingRegistry, beats: int) -> None:
     task = asyncio.create_task(registration.run())
-    for _ in range(beats):
-        await asyncio.wait_for(registry.beats.get(), 5)
+    total = registry.beats + beats
+    await until(lambda: registry.beats >= total)
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
 
 
 async def test_node_registers_once_and_renews_its_lease() -> None:
-    registry = FakeRegistry()
+    registry = RecordingRegistry()
     await run_until(make_registration(registry), registry, beats=3)
     (command,) = registry.written
     assert isinstance(command, Register)
@@ -87,14 +72,14 @@ async def test_node_registers_once_and_renews_its_lease() -> None:
 
 
 async def test_failed_registration_is_retried() -> None:
-    registry = FakeRegistry(failures=3)
+    registry = RecordingRegistry(failures=3)
     await run_until(make_registration(registry), registry, beats=1)
     assert len(registry.written) == 4
     assert registry.store.instance(*NAME) is not None
 
 
 async def test_restart_keeps_the_registration_unchanged() -> None:
-    registry = FakeRegistry()
+    registry = RecordingRegistry()
     await run_until(make_registration(registry), registry, beats=1)
     revision = registry.store.revision
     await run_until(make_registration(registry), registry, beats=1)
@@ -103,22 +88,21 @@ async def test_restart_keeps_the_registration_unchanged() -> None:
 
 
 async def test_lost_registration_is_restored() -> None:
-    registry = FakeRegistry()
+    registry = RecordingRegistry()
     registration = make_registration(registry)
     task = asyncio.create_task(registration.run())
-    await asyncio.wait_for(registry.beats.get(), 5)
-    await registry.write(Deregister(*NAME))
-    while registry.store.instance(*NAME) is None:
-        await asyncio.wait_for(registry.beats.get(), 5)
-    registry.conflict = True
-    while len([command for command in registry.written if isinstance(command, Register)]) < 3:
-        await asyncio.wait_for(registry.beats.get(), 5)
+    await until(lambda: registry.beats)
+    registry.apply(Deregister(*NAME))
+    restored = await until(lambda: registry.store.instance(*NAME))
+    registry.register(restored.spec, ttl_ms=10_000, weight=7)  # under another lease
+    await until(lambda: registry.store.instance(*NAME).spec == restored.spec)
+    assert len(registry.written) == 3
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
 
 
 async def test_leave_deregisters() -> None:
-    registry = FakeRegistry()
+    registry = RecordingRegistry()
     registration = make_registration(registry)
     await registration.leave()  # not registered yet: nothing to do
     await run_until(registration, registry, beats=1)
@@ -128,7 +112,7 @@ async def test_leave_deregisters() -> None:
 
 
 async def test_leave_does_not_wait_for_an_unavailable_cluster() -> None:
-    registry = FakeRegistry()
+    registry = RecordingRegistry()
     registration = make_registration(registry)
     await run_until(registration, registry, beats=1)
     registry.failures = 1

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,38 +11,32 @@ import pytest
 
 from discovery import command, errors
 from discovery.core import feature_levels, sync_keys
-from discovery.model import Instance, Policy, Service
+from discovery.model import Policy, Service
 from discovery.node import sync_reaper
 from discovery.node.sync_reaper import SyncReaper
 from discovery.store import Store
+from harness.api.registry import MemoryRegistry
 
 VIRTUAL = Service("shop", "web", "virtual", ("10.96.0.1",))
 CLAIM = "sync/kubernetes/blue/service/shop/web"
 
 
-class Leader:
+class Leader(MemoryRegistry):
     """A leader with a virtual service that the dead sync ``blue`` has claimed."""
 
     def __init__(self) -> None:
-        self.store, self.lead = Store(), SimpleNamespace(ready=True, term=1)
+        super().__init__()
+        self.lead = SimpleNamespace(ready=True, term=1)
         self.on_barrier = lambda: None
-        self.level = feature_levels.LEVEL
-        self._indexes = itertools.count(1)
         self.now = 0.0
         self.reaper = SyncReaper(self, lambda: self.now)
-        self.apply(command.StartHistory("h1"))
         self.apply(command.Put(CLAIM, sync_keys.encode_claim(sync_keys.Settings("virtual", VIRTUAL.virtual_ips))))
         self.apply(command.SetService(VIRTUAL))
 
     def apply(self, change: command.Command) -> Any:
-        meta = command.Meta(next(self._indexes), 1, 0, self.level)
-        result = self.store.apply(command.encode(change), meta).result
-        if isinstance(result, command.Failure):
-            raise errors.from_code(result.code, result.detail, ())
+        result = super().apply(change)
+        assert not isinstance(result, command.Failure), result
         return result
-
-    async def write(self, change: command.Command, actor: str) -> Any:
-        return self.apply(change)
 
     async def barrier(self) -> None:
         self.on_barrier()
@@ -112,7 +105,7 @@ def test_remaining_claim_that_cannot_be_applied_does_not_keep_dead_settings(lead
     alias = sync_keys.encode_claim(sync_keys.Settings("external", external_name="a.example.com"))
     leader.apply(command.Put(CLAIM.replace("blue", "green"), alias))
     leader.apply(command.Put("sync/kubernetes/green/replica/1", b""))
-    leader.apply(command.Register(Instance("shop", "web", "own", ("10.0.0.1",)), True, None, True, 0, 0, 1))
+    leader.register("own", namespace="shop")
     assert leader.sweep() == (Service("shop", "web"), False)
 
 
@@ -158,7 +151,7 @@ def test_policy_written_just_before_the_deletion_stays(leader: Leader, monkeypat
     async def write(change: command.Command, actor: str) -> Any:
         if isinstance(change, command.DeleteService):
             leader.apply(command.SetService(theirs))
-        return leader.apply(change)
+        return await MemoryRegistry.write(leader, change)
 
     monkeypatch.setattr(leader, "write", write)
     assert leader.sweep() == (theirs, False)

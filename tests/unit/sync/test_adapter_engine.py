@@ -6,7 +6,7 @@ import contextlib
 import itertools
 import random
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import pytest
@@ -24,7 +24,8 @@ from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.source_claim import SourceConflict
 from discovery.sync.engine.staleness import CONNECTED_TTL_S
 from discovery.sync.engine.work_queue import WorkQueue
-from harness.fakes.sync_registry import Registry
+from harness.api.virtual_time import TimedRegistry
+from harness.scale import scaled
 from harness.waiting import eventually
 
 OWNER = Owner("old", kind="etcd")
@@ -101,8 +102,8 @@ class Replica:
 class World:
     """A registry, the entries of a source, and the running replicas."""
 
-    def __init__(self) -> None:
-        self.registry = Registry()
+    def __init__(self, registry: TimedRegistry) -> None:
+        self.registry = registry
         self.entries: dict[str, Record | Malformed] = {}
         self.replicas: list[Replica] = []
         self.reads = 0
@@ -131,7 +132,7 @@ class World:
     def register(self, id: str, number: int, port: int = 80, service: str = "web", **fields: Any) -> None:
         """Register an instance as a client would."""
         spec = model.Instance("default", service, id, (f"10.0.0.{number}",), (model.Port(None, port),), **fields)
-        self.registry.apply(command.Register(spec, True, None, True, 0, 0, 1))
+        self.registry.register(spec)
 
     def deregister(self, id: str, service: str = "web") -> None:
         self.registry.apply(command.Deregister("default", service, id))
@@ -153,12 +154,13 @@ class World:
 
 
 @pytest.fixture
-def world(monkeypatch: pytest.MonkeyPatch) -> World:
+def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     """Return a world with small limits, so that a few instances take several turns and leases."""
     monkeypatch.setattr(backlog, "SELECTED_MAX", 3)
     monkeypatch.setattr(backlog, "SCANNED_MAX", 5)
     monkeypatch.setattr(leases, "FILL_MAX", 4)
-    return World()
+    with contextlib.closing(TimedRegistry()) as registry:
+        yield World(registry)
 
 
 # Records
@@ -218,9 +220,11 @@ def test_first_path_wins_among_records_with_one_id(world: World) -> None:
 
 
 @pytest.mark.parametrize("error", [KeyError("bug"), SystemExit(), None])
-def test_follower_is_restarted_after_a_bug(monkeypatch: pytest.MonkeyPatch, error: BaseException | None) -> None:
+def test_follower_is_restarted_after_a_bug(
+    world: World, monkeypatch: pytest.MonkeyPatch, error: BaseException | None
+) -> None:
     monkeypatch.setattr(tasks, "RESTART_S_MAX", 0.01)
-    replica, calls = World().start(), list[str]()
+    replica, calls = world.start(), list[str]()
 
     def follow(scope: str, sink: Sink, stopped: threading.Event) -> None:
         calls.append(scope)
@@ -591,7 +595,7 @@ class Chaos:
         elif fault == "kill":
             world.replicas.remove(victim)
         elif fault == "lease" and world.registry.deadlines:
-            world.registry.revoke(self.random.choice(sorted(world.registry.deadlines)))
+            world.registry.revoke(self.random.choice(list(world.registry.deadlines)))
         for _ in range(self.random.randint(1, 8)):
             self.change()
             self.random.shuffle(world.replicas)
@@ -609,7 +613,7 @@ class Chaos:
             assert self.world.registry.store.instances("default", service).keys() == {*expected, *native}, label
 
 
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 100))])
+@pytest.mark.parametrize("seed", range(scaled(2, 100)))
 def test_two_replicas_match_the_source_within_3_s_of_each_fault(world: World, seed: int) -> None:
     chaos, marks = Chaos(world, seed), world.history(world.stale)
     for number in range(25):

@@ -9,17 +9,15 @@ from typing import Any
 import pytest
 
 from discovery.api.consul.backend import write_locks
-from discovery.command import Batch, Evict, Txn, encode
+from discovery.command import Batch, Evict, Txn
+from discovery.core import feature_levels
 from harness.waiting import until
 
 pytestmark = pytest.mark.usefixtures("level")
+current_level_only = pytest.mark.parametrize("level", [feature_levels.LEVEL], indirect=True)
 
 WEB = {"Name": "web", "ID": "web-1", "Address": "10.0.0.7", "Port": 8080, "Tags": ["v1"], "Meta": {"version": "2"}}
 NATIVE = "/api/v1/namespaces/default/services/web/instances"
-
-
-async def register(client: Any, **fields: Any) -> Any:
-    return await client.request("PUT", "/v1/agent/service/register", {**WEB, **fields})
 
 
 async def health(client: Any, name: str = "web", query: str = "") -> Any:
@@ -41,7 +39,7 @@ def waiters(client: Any) -> Callable[[int], Awaitable[None]]:
 
 
 async def test_registered_service_is_a_native_instance_and_in_every_list(client: Any) -> None:
-    response = await register(client)
+    response = await client.register_consul(**WEB)
     assert (response.status, response.body) == (200, b"")
     native = (await client.request("GET", f"{NATIVE}/web-1")).json
     assert (native["addresses"], native["ports"][0]["port"], native["status"]) == (["10.0.0.7"], 8080, "ready")
@@ -68,7 +66,7 @@ async def test_field_names_ignore_case_and_service_id_is_optional(client: Any) -
 
 
 async def test_service_name_that_is_not_a_label_is_preserved(client: Any) -> None:
-    await register(client, Name="My_Service", ID="a#b/c")
+    await client.register_consul(**WEB | {"Name": "My_Service", "ID": "a#b/c"})
     assert "My_Service" in (await client.request("GET", "/v1/catalog/services")).json
     assert [item["Service"]["ID"] for item in await health(client, "My_Service")] == ["a#b/c"]
     assert (await client.request("PUT", "/v1/agent/service/deregister/a%23b%2Fc")).status == 200
@@ -76,12 +74,12 @@ async def test_service_name_that_is_not_a_label_is_preserved(client: Any) -> Non
 
 
 async def test_service_address_defaults_to_client_address(client: Any) -> None:
-    await register(client, Address="")
+    await client.register_consul(**WEB | {"Address": ""})
     assert (await health(client))[0]["Service"]["Address"] == "127.0.0.1"
 
 
 async def test_ttl_check_starts_critical_and_follows_reports(client: Any) -> None:
-    await register(client, Check={"TTL": "10s"})
+    await client.register_consul(**WEB, Check={"TTL": "10s"})
     assert await status(client) == "not_ready"
     for verb, check_status, instance_status in (
         ("pass", "passing", "ready"),
@@ -99,7 +97,7 @@ async def test_ttl_check_starts_critical_and_follows_reports(client: Any) -> Non
 
 async def test_check_report_by_get_is_rejected(client: Any) -> None:
     """An image on a foreign web page makes a browser send a GET, which may have no header that reveals its origin."""
-    await register(client, Check={"TTL": "10s"})
+    await client.register_consul(**WEB, Check={"TTL": "10s"})
     for verb in ("pass", "warn", "fail"):
         refused = await client.request("GET", f"/v1/agent/check/{verb}/service:web-1")
         assert (refused.status, refused.headers["Allow"]) == (405, "OPTIONS, PUT")
@@ -107,7 +105,7 @@ async def test_check_report_by_get_is_rejected(client: Any) -> None:
 
 
 async def test_repeated_pass_writes_nothing_and_keeps_index(client: Any, registry: Any) -> None:
-    await register(client, Check={"TTL": "10s"})
+    await client.register_consul(**WEB, Check={"TTL": "10s"})
     await client.request("PUT", "/v1/agent/check/pass/service:web-1")
     before = (await client.request("GET", "/v1/health/service/web")).headers["X-Consul-Index"]
     index_before = registry.index
@@ -120,7 +118,7 @@ async def test_repeated_pass_writes_nothing_and_keeps_index(client: Any, registr
 @pytest.mark.parametrize("verb", ["pass", "warn", "fail"])
 @pytest.mark.parametrize("owner", [{"ServiceID": "web-1"}, {}])
 async def test_new_check_output_alone_does_not_change_index(client: Any, registry: Any, owner: Any, verb: str) -> None:
-    await register(client)
+    await client.register_consul(**WEB)
     await client.request("PUT", "/v1/agent/check/register", {"Name": "c", "TTL": "10s", **owner})
     await client.request("PUT", f"/v1/agent/check/{verb}/c?note=first")
     before = (await client.request("GET", "/v1/health/service/web")).headers["X-Consul-Index"]
@@ -138,10 +136,10 @@ async def test_new_check_output_alone_does_not_change_index(client: Any, registr
 
 
 async def test_reregistration_keeps_check_status_and_index(client: Any) -> None:
-    await register(client, Check={"TTL": "10s"})
+    await client.register_consul(**WEB, Check={"TTL": "10s"})
     await client.request("PUT", "/v1/agent/check/pass/service:web-1")
     before = (await client.request("GET", "/v1/health/service/web")).headers["X-Consul-Index"]
-    await register(client, Check={"TTL": "10s"})
+    await client.register_consul(**WEB, Check={"TTL": "10s"})
     after = await client.request("GET", "/v1/health/service/web?passing")
     assert (len(after.json), after.headers["X-Consul-Index"]) == (1, before)
 
@@ -155,9 +153,9 @@ async def test_reregistration_does_not_revive_failed_check(client: Any, registry
             body = {"CheckID": "c", "Name": "c", "ServiceID": "web-1", "TTL": "10s", "Status": "passing"}
             await client.request("PUT", "/v1/agent/check/register", body)
         else:
-            await register(client, Check={"CheckID": "c", "TTL": "10s", "Status": "passing"})
+            await client.register_consul(**WEB, Check={"CheckID": "c", "TTL": "10s", "Status": "passing"})
 
-    await register(client)
+    await client.register_consul(**WEB)
     await reregister()
     assert await status(client) == "ready"
     before, leases = registry.store.revision, list(registry.store.leases())
@@ -182,7 +180,7 @@ async def test_reregistration_renews_check_ttl(client: Any, registry: Any) -> No
 
     registry.renew_lease = record_renewal
     for _ in range(2):
-        await register(client, Check={"TTL": "10s", "Status": "passing"})
+        await client.register_consul(**WEB, Check={"TTL": "10s", "Status": "passing"})
     assert renewed == [lease.id for lease in registry.store.leases()]
 
 
@@ -190,12 +188,12 @@ MAINTENANCE = "_service_maintenance:web-1"
 
 
 async def test_reregistration_keeps_unlisted_checks_and_maintenance(client: Any) -> None:
-    await register(client, Check={"TTL": "10s", "Status": "passing"})
+    await client.register_consul(**WEB, Check={"TTL": "10s", "Status": "passing"})
     body = {"CheckID": "extra", "Name": "extra", "ServiceID": "web-1", "TTL": "5s", "Status": "passing"}
     await client.request("PUT", "/v1/agent/check/register", body)
     await client.request("PUT", "/v1/agent/service/maintenance/web-1?enable=true")
     session = (await client.request("PUT", "/v1/session/create", {"Checks": ["extra"]})).json["ID"]
-    await register(client, Tags=["v2"])
+    await client.register_consul(**WEB | {"Tags": ["v2"]})
     assert await status(client) == "maintenance"
     assert (await client.request("PUT", "/v1/agent/check/pass/extra")).status == 200
     assert len((await client.request("GET", f"/v1/session/info/{session}")).json) == 1
@@ -208,7 +206,7 @@ async def test_reregistration_keeps_unlisted_checks_and_maintenance(client: Any)
 
 
 async def test_deregistration_removes_many_checks(client: Any, registry: Any) -> None:
-    await register(client)
+    await client.register_consul(**WEB)
     for number in range(45):
         body = {"Name": f"c{number}", "ServiceID": "web-1", "TTL": "5s"}
         assert (await client.request("PUT", "/v1/agent/check/register", body)).status == 200
@@ -217,16 +215,18 @@ async def test_deregistration_removes_many_checks(client: Any, registry: Any) ->
 
 
 async def test_registration_under_new_name_replaces_service_and_checks(client: Any) -> None:
-    await register(client, Checks=[{"TTL": "10s"}, {"TTL": "20s", "Name": "second"}])
+    await client.register_consul(**WEB, Checks=[{"TTL": "10s"}, {"TTL": "20s", "Name": "second"}])
     assert list((await client.request("GET", "/v1/agent/checks")).json) == ["service:web-1:1", "service:web-1:2"]
-    await register(client, Name="api", Check={"TTL": "10s", "CheckID": "mine", "Status": "passing"})
+    await client.register_consul(
+        **WEB | {"Name": "api", "Check": {"TTL": "10s", "CheckID": "mine", "Status": "passing"}}
+    )
     assert list((await client.request("GET", "/v1/agent/checks")).json) == ["mine"]
     assert await health(client) == []
     assert len(await health(client, "api", "?passing=1")) == 1
 
 
 async def test_deregistration_leaves_no_keys(client: Any, registry: Any) -> None:
-    await register(client, Check={"TTL": "10s", "Status": "passing"})
+    await client.register_consul(**WEB, Check={"TTL": "10s", "Status": "passing"})
     await client.request("PUT", "/v1/agent/service/deregister/web-1")
     assert registry.store.keys("consul/") == []
     assert (await client.request("PUT", "/v1/agent/service/deregister/web-1")).status == 404
@@ -234,7 +234,7 @@ async def test_deregistration_leaves_no_keys(client: Any, registry: Any) -> None
 
 
 async def test_maintenance_removes_service_from_dns_and_shows_reason(client: Any) -> None:
-    await register(client)
+    await client.register_consul(**WEB)
     await client.request("PUT", "/v1/agent/service/maintenance/web-1?enable=True&reason=disk")
     assert await status(client) == "maintenance"
     check = (await client.request("GET", "/v1/agent/checks")).json["_service_maintenance:web-1"]
@@ -245,7 +245,7 @@ async def test_maintenance_removes_service_from_dns_and_shows_reason(client: Any
 
 
 async def test_separately_registered_check_affects_its_service(client: Any) -> None:
-    await register(client)
+    await client.register_consul(**WEB)
     body = {"Name": "extra", "ServiceID": "web-1", "TTL": "5s", "Notes": "n"}
     await client.request("PUT", "/v1/agent/check/register", body)
     assert await status(client) == "not_ready"
@@ -254,7 +254,7 @@ async def test_separately_registered_check_affects_its_service(client: Any) -> N
 
 
 async def test_agent_check_is_listed_but_affects_no_service(client: Any) -> None:
-    await register(client)
+    await client.register_consul(**WEB)
     await client.request("PUT", "/v1/agent/check/register", {"Name": "host", "TTL": "5s"})
     assert "host" in (await client.request("GET", "/v1/agent/checks")).json
     assert len(await health(client, query="?passing")) == 1
@@ -262,19 +262,19 @@ async def test_agent_check_is_listed_but_affects_no_service(client: Any) -> None
 
 async def test_check_interval_and_timeout_are_go_durations(client: Any) -> None:
     """A Go client rejects the whole list if one duration is invalid."""
-    await register(client, Checks=[{"TTL": "10s", "Interval": None, "Timeout": 1_500_000_000}])
+    await client.register_consul(**WEB, Checks=[{"TTL": "10s", "Interval": None, "Timeout": 1_500_000_000}])
     assert (await client.request("GET", "/v1/agent/checks")).json["service:web-1"]["Definition"] == {
         "ttl": "10s",
         "timeout": "1500ms",
     }
-    await register(client, Checks=[{"TTL": "10s", "Interval": "1m30s"}])
+    await client.register_consul(**WEB, Checks=[{"TTL": "10s", "Interval": "1m30s"}])
     [check] = (await client.request("GET", "/v1/health/checks/web")).json
     assert check["Definition"] == {"ttl": "10s", "interval": "90000ms"}
 
 
 async def test_hash_blocking_query_returns_when_service_changes(client: Any, waiters: Any) -> None:
     """``consul watch -type=agent_service`` blocks by hash, and would poll in a tight loop if it were ignored."""
-    await register(client, Check={"TTL": "10s"})
+    await client.register_consul(**WEB, Check={"TTL": "10s"})
     path = "/v1/agent/service/web-1"
     first = await client.request("GET", path)
     content_hash = first.json["ContentHash"]
@@ -283,10 +283,10 @@ async def test_hash_blocking_query_returns_when_service_changes(client: Any, wai
     waiting = asyncio.create_task(client.request("GET", f"{path}?hash={content_hash}&wait=60s"))
     await waiters(1)
     await client.request("PUT", "/v1/agent/check/pass/service:web-1")
-    await register(client, ID="web-2")
+    await client.register_consul(**WEB | {"ID": "web-2"})
     await waiters(1)
     assert not waiting.done()
-    await register(client, Port=9090)
+    await client.register_consul(**WEB | {"Port": 9090})
     response = (await waiting).json
     assert (response["Port"], response["ContentHash"] == content_hash) == (9090, False)
     waiting = asyncio.create_task(client.request("GET", f"{path}?hash={response['ContentHash']}&wait=60s"))
@@ -296,24 +296,24 @@ async def test_hash_blocking_query_returns_when_service_changes(client: Any, wai
 
 
 async def test_index_blocking_query_returns_when_service_changes(client: Any, waiters: Any) -> None:
-    await register(client)
-    await register(client, Name="db", ID="db")
+    await client.register_consul(**WEB)
+    await client.register_consul(**WEB | {"Name": "db", "ID": "db"})
     index = (await client.request("GET", "/v1/agent/service/web-1")).headers["X-Consul-Index"]
     waiting = asyncio.create_task(client.request("GET", f"/v1/agent/service/web-1?index={index}&wait=60s"))
     await waiters(1)
-    await register(client, Port=9090)
+    await client.register_consul(**WEB | {"Port": 9090})
     assert (await waiting).json["Port"] == 9090
 
 
 async def test_script_check_is_listed_but_never_run(client: Any) -> None:
-    await register(client, Check={"Args": ["touch", "/tmp/x"], "Interval": "1s", "Status": "passing"})
+    await client.register_consul(**WEB, Check={"Args": ["touch", "/tmp/x"], "Interval": "1s", "Status": "passing"})
     check = (await client.request("GET", "/v1/agent/checks")).json["service:web-1"]
     assert (check["Type"], check["Status"]) == ("script", "critical")
     assert (await client.request("PUT", "/v1/agent/check/pass/service:web-1")).status == 400
 
 
 async def test_agent_health_endpoints_report_status_in_http_code(client: Any) -> None:
-    await register(client, Check={"TTL": "10s"})
+    await client.register_consul(**WEB, Check={"TTL": "10s"})
     for verb, code in (("pass", 200), ("warn", 429), ("fail", 503)):
         await client.request("PUT", f"/v1/agent/check/{verb}/service:web-1")
         assert (await client.request("GET", "/v1/agent/health/service/id/web-1")).status == code
@@ -352,6 +352,7 @@ async def test_agent_health_endpoints_report_status_in_http_code(client: Any) ->
         ({"Name": "web", "Weights": {"Passing": -1}}, 400, "Weights.Passing"),
     ],
 )
+@current_level_only
 async def test_invalid_registration_is_rejected_and_writes_nothing(
     client: Any, registry: Any, body: Any, status: int, text: str
 ) -> None:
@@ -388,16 +389,16 @@ async def test_check_for_unknown_service_is_404_and_writes_nothing(client: Any, 
 
 
 async def test_pass_after_lease_expiry_grants_new_lease(client: Any, registry: Any) -> None:
-    await register(client, Check={"TTL": "10s"})
+    await client.register_consul(**WEB, Check={"TTL": "10s"})
     await client.request("PUT", "/v1/agent/check/pass/service:web-1")
     [lease] = registry.store.leases()
-    registry._apply(encode(Evict(1, ((lease.id, lease.version, None),))))
+    registry.apply(Evict(1, ((lease.id, lease.version, None),)))
     assert (await client.request("PUT", "/v1/agent/check/pass/service:web-1")).status == 200
     assert len(list(registry.store.leases())) == 1
 
 
 async def test_concurrent_reports_of_one_check_both_succeed(client: Any, registry: Any) -> None:
-    await register(client, Check={"TTL": "10s"})
+    await client.register_consul(**WEB, Check={"TTL": "10s"})
     write, others, outputs = registry.write, [], []
 
     async def interrupted(command: Any, **options: Any) -> Any:

@@ -12,6 +12,8 @@ from discovery.api.consul.backend import catalog_index
 from discovery.api.consul.protocol import names
 from discovery.command import Delete, Put
 from discovery.store import Store
+from harness.api.registry import MemoryRegistry
+from harness.api.server import serving
 from harness.waiting import until
 
 pytestmark = pytest.mark.usefixtures("agent_scope")
@@ -63,7 +65,7 @@ async def compact(client: Any, registry: Any) -> None:
 
 def restart(registry: Any) -> Any:
     """Return a registry that has loaded a snapshot of this one."""
-    restarted = type(registry)()
+    restarted = MemoryRegistry()
     restarted.store, restarted.level = Store.load(registry.store.snapshot().chunks()), registry.level
     return restarted
 
@@ -144,11 +146,9 @@ async def test_forgotten_removals_move_only_the_index_of_absent_services(
     assert await index(client, "health/service/web") == web
 
 
-async def test_index_does_not_go_backwards_after_a_response_of_a_restarted_node(
-    client: Any, registry: Any, node: Any
-) -> None:
+async def test_index_does_not_go_backwards_after_a_response_of_a_restarted_node(client: Any, registry: Any) -> None:
     await compact(client, registry)
-    async with node(restart(registry)) as other:
+    async with serving(restart(registry)) as other:
         known = await index(other, "health/service/web")
     assert known > await index(client, "health/service/web")
     await compact(client, registry)
@@ -178,13 +178,13 @@ async def test_edited_id_key_wakes_queries(client: Any, registry: Any) -> None:
 
 
 async def test_restart_lists_the_services_of_a_node_once(
-    client: Any, registry: Any, node: Any, monkeypatch: pytest.MonkeyPatch
+    client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for notes in "abcd":
         await put(client, "catalog/register", NODE | {"Check": NODE_CHECK | {"Notes": notes}})
     await put(client, "catalog/register", NODE | {"Service": WEB | {"Port": 81}})
     instances_on, nodes = catalog_index._instances_on, []
     monkeypatch.setattr(catalog_index, "_instances_on", lambda *args: nodes.append(args[1]) or instances_on(*args))
-    async with node(restart(registry)) as other:
+    async with serving(restart(registry)) as other:
         assert await index(other, "health/service/web") == registry.store.revision
     assert nodes == ["h1"]

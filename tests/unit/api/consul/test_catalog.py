@@ -11,6 +11,7 @@ from discovery.core import feature_levels
 from discovery.model import InstanceRecord
 
 pytestmark = pytest.mark.usefixtures("level")
+current_level_only = pytest.mark.parametrize("level", [feature_levels.LEVEL], indirect=True)
 
 NATIVE = "/api/v1/namespaces/default/services/web/instances"
 ROUTER = {
@@ -81,6 +82,7 @@ async def test_deregister_check_service_and_node(level: int, client: Any, regist
     assert (await client.request("PUT", "/v1/catalog/deregister", {"Node": "router"})).json is True
 
 
+@current_level_only
 async def test_native_instance_is_listed_with_synthetic_check(client: Any) -> None:
     await client.request("PUT", f"{NATIVE}/web-0", {"address": "10.0.0.7", "ports": {"http": 80}, "status": "draining"})
     [instance] = await get(client, "health/service/web")
@@ -92,6 +94,7 @@ async def test_native_instance_is_listed_with_synthetic_check(client: Any) -> No
     assert await get(client, "health/service/web?passing") == []
 
 
+@current_level_only
 async def test_cluster_members_are_listed_as_consul_service(client: Any) -> None:
     [item] = await get(client, "catalog/service/consul")
     assert (item["Node"], item["ServicePort"], item["ServiceName"]) == ("n1", 8300, "consul")
@@ -151,6 +154,7 @@ async def test_blocking_query_waits_for_missing_service(client: Any) -> None:
         ({"Node": "a", "Address": "no address", "Service": {"Service": "x"}}, 400, "no valid address"),
     ],
 )
+@current_level_only
 async def test_invalid_registration_is_rejected_and_writes_nothing(
     client: Any, registry: Any, body: Any, status: int, text: str
 ) -> None:

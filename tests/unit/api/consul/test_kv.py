@@ -13,6 +13,7 @@ from discovery import limits
 from discovery.command import Put, PutToken
 from discovery.core import feature_levels
 from discovery.security import tokens
+from harness.api.server import serving
 from harness.waiting import until
 
 
@@ -354,11 +355,11 @@ async def test_index_never_decreases_as_keys_come_and_go(client: Any) -> None:
             assert indexes[query] >= before, (step, query)
 
 
-async def test_index_of_missing_key_hides_unreadable_neighbors(node: Any, registry: Any) -> None:
+async def test_index_of_missing_key_hides_unreadable_neighbors(registry: Any) -> None:
     text, token = tokens.generate("app", ("read:key:consul/kv/config/app/*",))
     await registry.write(PutToken(token))
     headers = {"X-Consul-Token": text}
-    async with node(registry, anonymous="none") as client:
+    async with serving(registry, anonymous="none") as client:
         index = await index_of(client, "config/app/dev/?recurse", headers)
         await registry.write(Put("consul/kv/config/secret", b""))
         assert await index_of(client, "config/app/dev/?recurse", headers) == index

@@ -24,6 +24,9 @@ from discovery.errors import PreconditionFailed
 from discovery.model import Instance, InstanceRecord, Mirror, MirroredCheck, Port, is_instance_id
 from discovery.security import tokens
 from discovery.store import Store
+from harness.api.registry import MemoryRegistry
+from harness.api.server import serving
+from harness.scale import scaled
 from harness.waiting import until
 
 SERF = MirroredCheck("serfHealth", "Serf Health Status", "passing", of_node=True)
@@ -193,12 +196,12 @@ async def random_write(rng: random.Random, client: Any, registry: Any) -> None:
         await registry.write(Deregister(spec.namespace, "web", spec.id))
 
 
-async def test_lists_and_indexes_follow_random_writes(client: Any, registry: Any, node: Any) -> None:
+async def test_lists_and_indexes_follow_random_writes(client: Any, registry: Any) -> None:
     routes = ["health/service/web", "catalog/services", "catalog/nodes", "health/state/any"]
     paths = [f"/v1/{route}?dc={dc}" for route in (*routes, "health/node/h1", "catalog/node/h2") for dc in ("", "east")]
     rng, last = random.Random(1), dict[str, tuple[int, bytes]]()
     await put(registry, at_site("east", "first"))
-    for step in range(80):
+    for step in range(scaled(40, 80)):
         await random_write(rng, client, registry)
         for path in paths:
             response = await client.request("GET", path)
@@ -206,9 +209,9 @@ async def test_lists_and_indexes_follow_random_writes(client: Any, registry: Any
             assert current[0] > last.get(path, (0,))[0] or current == last[path], (step, path)
             last[path] = current
         if step % 8 == 7:  # a restarted node has no cache, and must not miss a change
-            restarted = type(registry)()
+            restarted = MemoryRegistry()
             restarted.store, restarted.level = Store.load(registry.store.snapshot().chunks()), registry.level
-            async with node(restarted) as other:
+            async with serving(restarted) as other:
                 for path, (index, body) in last.items():
                     response = await other.request("GET", path)
                     assert response.body == body, (step, path)
@@ -229,7 +232,7 @@ async def test_removal_wakes_blocking_query(client: Any, registry: Any, route: s
     assert '"h1"' not in json.dumps(await asyncio.wait_for(waiting, 30))
 
 
-async def test_restarted_node_dates_the_removal_of_a_mirror(client: Any, registry: Any, node: Any) -> None:
+async def test_restarted_node_dates_the_removal_of_a_mirror(client: Any, registry: Any) -> None:
     await put(registry, copy_of("h1", "w1"))
     await put(registry, copy_of("h1", "w2"))
     with pytest.MonkeyPatch.context() as patch:
@@ -238,20 +241,20 @@ async def test_restarted_node_dates_the_removal_of_a_mirror(client: Any, registr
             await registry.write(Put(f"k{number}", b""))
         await registry.write(Deregister("default", "web", mirror_id("h1", "w2")))
     assert registry.store.floor
-    restarted = type(registry)()
+    restarted = MemoryRegistry()
     restarted.store = Store.load(registry.store.snapshot().chunks())
-    async with node(restarted) as other:
+    async with serving(restarted) as other:
         response = await other.request("GET", "/v1/catalog/node/h1")
     assert int(response.headers["X-Consul-Index"]) == registry.store.revision
 
 
-async def test_loading_a_state_does_not_replay_its_mirrors(registry: Any, node: Any, monkeypatch: Any) -> None:
+async def test_loading_a_state_does_not_replay_its_mirrors(registry: Any, monkeypatch: Any) -> None:
     await put(registry, copy_of("h1"))
     await put(registry, copy_of("h2"))
-    restarted = type(registry)()
+    restarted = MemoryRegistry()
     restarted.store = Store.load(registry.store.snapshot().chunks())
     monkeypatch.delattr(MirrorIndex, "update")
-    async with node(restarted) as other:
+    async with serving(restarted) as other:
         assert {"h1", "h2"} <= {item["Node"] for item in await get(other, "catalog/nodes")}
 
 
@@ -488,13 +491,13 @@ async def test_stale_site_has_no_known_leader(client: Any, registry: Any) -> Non
 @pytest.mark.parametrize(
     ("rule", "visible"), [("read:default/web", True), ("read:default@east", True), ("read:default@west", False)]
 )
-async def test_site_respects_tokens(registry: Any, node: Any, rule: str, visible: bool) -> None:
+async def test_site_respects_tokens(registry: Any, rule: str, visible: bool) -> None:
     await put(registry, at_site("east"))
     secret, token = tokens.generate("reader@n1", (rule,))
     paths = ["health/service/web", "catalog/services", "catalog/nodes", "catalog/node/h1"]
-    async with node(registry, "read") as everything:
+    async with serving(registry, "read") as everything:
         assert all([await get(everything, f"{path}?dc=east") for path in paths])
-    async with node(registry, "none", token) as narrow:
+    async with serving(registry, "none", token) as narrow:
         narrow.headers = {"Authorization": f"Bearer {secret}"}
         assert [bool(await get(narrow, f"{path}?dc=east")) for path in paths] == [visible] * len(paths)
 

@@ -26,6 +26,7 @@ from discovery.command import PutToken
 from discovery.core.agents import AgentInfo
 from discovery.errors import FieldError, NotApplied, OutcomeUnknown, Unavailable
 from discovery.security import tokens
+from harness.api.server import serving
 from harness.waiting import until
 
 INSTANCES = "/api/v1/namespaces/default/services/web/instances"
@@ -56,7 +57,7 @@ async def create_token(registry: Any, name: str, *rules: str) -> str:
 
 
 @pytest.fixture
-def edge(registry: Any, node: Any) -> Callable[..., Any]:
+def edge(registry: Any) -> Callable[..., Any]:
     """A context manager that serves an edge whose copy is the node's store, and yields a client of it."""
 
     def serve(*urls: str, registration: Any = NO_AGENT, token: str = "", name: str = "e1", **settings: Any) -> Any:
@@ -67,7 +68,7 @@ def edge(registry: Any, node: Any) -> Callable[..., Any]:
         replica.node_id, replica.token_required = name, False
         link = Link(Upstream(lambda: urls), registration, lambda: token, caught_up, settings.pop("certificate", False))
         agent = AgentInfo(name, "10.0.0.4", "edge")
-        return node(replica, **{"anonymous": "inherit", **settings}, link=link, agent=agent)
+        return serving(replica, **{"anonymous": "inherit", **settings}, link=link, agent=agent)
 
     return serve
 
@@ -361,11 +362,11 @@ async def test_events_and_audit_log_name_the_client(registry, agent_scope, clien
     assert "operator request: 10.0.0.9 PUT" in caplog.text
 
 
-async def test_node_believes_the_description_only_with_the_permission(registry, agent_scope, client, node) -> None:
+async def test_node_believes_the_description_only_with_the_permission(registry, agent_scope, client) -> None:
     await client.add_edge("e1", "10.0.0.4")
     app = bearer(await create_token(registry, "app", "register:key:*"))
     permitted = {"X-Registry-Agent-Token": await create_token(registry, "edge", "register:system/agents")}
-    async with node(registry, "none") as closed:
+    async with serving(registry, "none") as closed:
         for vouching in ({}, {"X-Registry-Agent-Token": "edge.wrong"}):
             assert (await closed.via("e1").request("PUT", "/api/v1/kv/a", b"", app | vouching)).status == 403
             assert (await closed.remote("10.0.0.9").request("PUT", "/api/v1/kv/a", b"", app | vouching)).status == 200
@@ -430,9 +431,9 @@ async def test_open_node_grants_no_more_than_the_policy_of_the_edge(registry, cl
         assert local.server.app.link.upstream.requests == forwarded
 
 
-async def test_edge_that_inherits_its_policy_reloads_only_for_operators(registry, client, node, edge) -> None:
+async def test_edge_that_inherits_its_policy_reloads_only_for_operators(registry, client, edge) -> None:
     operator, reloads = bearer(await create_token(registry, "admin", "operate")), AsyncMock()
-    async with node(registry, "read") as readable, edge(url(readable), reload=reloads) as local:
+    async with serving(registry, "read") as readable, edge(url(readable), reload=reloads) as local:
         assert (await local.request("PUT", "/v1/agent/reload")).status == 403
         assert reloads.await_count == 0
         assert (await local.request("PUT", "/v1/agent/reload", None, operator)).status == 200
@@ -441,8 +442,8 @@ async def test_edge_that_inherits_its_policy_reloads_only_for_operators(registry
     assert reloads.await_count == 2
 
 
-async def test_rate_limit_counts_each_client_of_an_edge(registry: Any, node: Any) -> None:
-    async with node(registry, rate_limit=1) as limited, node(registry, "read", rate_limit=1) as closed:
+async def test_rate_limit_counts_each_client_of_an_edge(registry: Any) -> None:
+    async with serving(registry, rate_limit=1) as limited, serving(registry, "read", rate_limit=1) as closed:
         for server, expected in ((limited, {200}), (closed, {200, 429})):
             clients = [server.remote(f"10.0.0.{number}") for number in range(1, 40)]
             responses = await asyncio.gather(*(client.request("GET", "/api/v1/quotas") for client in clients))
@@ -454,7 +455,7 @@ async def test_rate_limit_counts_each_client_of_an_edge(registry: Any, node: Any
 # Batches
 
 
-async def test_renewals_are_batched_with_the_results_of_single_requests(registry, agent_scope, client, node, edge):
+async def test_renewals_are_batched_with_the_results_of_single_requests(registry, agent_scope, client, edge):
     web = bearer(await create_token(registry, "web", "register:default/web"))
     other = bearer(await create_token(registry, "other", "register:default/other"))
     leases = []
@@ -466,7 +467,7 @@ async def test_renewals_are_batched_with_the_results_of_single_requests(registry
     bad = [(path, headers) for path, _ in (good[0], good[40]) for headers in (other, {})]
     bad += [(f"{INSTANCES}/missing/heartbeat", web), (f"{INSTANCES}/i0/heartbeat?lease={leases[1]}", web)]
     bad += [("/api/v1/leases/00000000000000a1", web), ("/api/v1/leases/x", web)]
-    async with node(registry, "read") as closed, edge(url(closed)) as local:
+    async with serving(registry, "read") as closed, edge(url(closed)) as local:
 
         async def results(server: Any, requests: Any) -> list[tuple[int, Any]]:
             responses = await asyncio.gather(*(server.request("PUT", path, None, token) for path, token in requests))

@@ -14,6 +14,7 @@ from discovery.core import feature_levels, placement
 from discovery.feed import edge_frames
 from discovery.feed.frames import Splitter
 from discovery.security import tokens
+from harness.api.server import serving
 from harness.waiting import until
 
 SHOP = "/api/v1/namespaces/shop/services/web"
@@ -211,10 +212,10 @@ async def test_metrics_count_each_site(client: Any) -> None:
         ("register:shop@west", [403, 403, 403, 403]),
     ],
 )
-async def test_token_rules_for_mirror_namespaces(registry: Any, node: Any, rule: str, statuses: list[int]) -> None:
+async def test_token_rules_for_mirror_namespaces(registry: Any, rule: str, statuses: list[int]) -> None:
     text, token = tokens.generate("one", (rule,))
     await registry.write(PutToken(token))
-    async with node(registry, "none") as client:
+    async with serving(registry, "none") as client:
         client.headers = {"Authorization": f"Bearer {text}"}
         responses = [await client.request("GET", f"{service}/instances") for service in (SHOP, EAST)]
         responses += [await client.request("PUT", f"{service}/instances/a", {}) for service in (EAST, SHOP)]
@@ -231,11 +232,11 @@ async def test_token_rules_for_mirror_namespaces(registry: Any, node: Any, rule:
         ("register:shop", 201),
     ],
 )
-async def test_token_for_one_service_cannot_describe_a_node(registry: Any, node: Any, rule: str, status: int) -> None:
+async def test_token_for_one_service_cannot_describe_a_node(registry: Any, rule: str, status: int) -> None:
     text, token = tokens.generate("one", ("register:shop/web", rule))
     await registry.write(PutToken(token))
     body = {"address": "10.0.0.1", "mirror": MIRROR}
-    async with node(registry, "none") as client:
+    async with serving(registry, "none") as client:
         client.headers = {"Authorization": f"Bearer {text}"}
         assert (await client.request("PUT", f"{SHOP}/instances/a", body)).status == status
 

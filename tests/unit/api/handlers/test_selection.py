@@ -16,6 +16,7 @@ from discovery.command import Deregister, SetService
 from discovery.core.agents import AgentInfo
 from discovery.model import Policy, Port, Service
 from harness.api.server import serving
+from harness.waiting import until
 
 SELECTION = "/api/v1/namespaces/default/services/web/selection"
 CANARY = (("v1", 9_000), ("v2", 1_000))
@@ -108,9 +109,7 @@ async def test_policy_change_ends_a_blocking_query(client: Any, registry: Any) -
     registry.register("a", tags=("v1",))
     registry.register("b", tags=("v2",))
     blocked = asyncio.create_task(groups(client, f"?index={registry.store.revision}&wait=1m"))
-    while not client.server.app.long_polls.count:
-        assert not blocked.done()
-        await asyncio.sleep(0.01)
+    await until(lambda: client.server.app.long_polls.count)
     await configure(registry, split=(("v1", 0), ("v2", 10_000)))
     assert await asyncio.wait_for(blocked, 30) == [("v2", 100, None, ["b"])]
 

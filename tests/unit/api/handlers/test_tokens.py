@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -22,6 +21,7 @@ from discovery.dns.zone.settings import Settings
 from discovery.errors import NotApplied
 from discovery.model import Service, Token
 from discovery.security import tokens
+from harness.api.server import serving
 from harness.fakes.dns_case import Registry as DnsRegistry
 from harness.fakes.static_names import load_static
 from harness.waiting import until
@@ -34,9 +34,9 @@ def bearer(token: str) -> dict[str, str]:
 
 
 @pytest.fixture
-async def closed(registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]) -> AsyncIterator[Any]:
+async def closed(registry: Any) -> AsyncIterator[Any]:
     """A client of a node that allows nothing without a token."""
-    async with node(registry, "none", OWN) as client:
+    async with serving(registry, "none", OWN) as client:
         yield client
 
 
@@ -197,10 +197,8 @@ async def test_invalid_tokens_share_read_barriers_and_hide_which_names_exist(
         assert 1 <= registry.barriers - before <= 10
 
 
-async def test_token_adds_to_the_anonymous_permissions(
-    registry: Any, node: Callable[..., AbstractAsyncContextManager[Any]]
-) -> None:
-    async with node(registry, "read", OWN) as client:
+async def test_token_adds_to_the_anonymous_permissions(registry: Any) -> None:
+    async with serving(registry, "read", OWN) as client:
         path = "/api/v1/namespaces/a/services/db/instances/x"
         assert (await client.request("PUT", path, {"address": "10.0.0.1"}, bearer(OPERATOR))).status == 201
         web = bearer(await create_token(client, "web", "register:a/web"))

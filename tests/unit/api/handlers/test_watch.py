@@ -20,21 +20,15 @@ WEB_QUERY = "?namespace=default&service=web"
 SSE = {"Accept": "text/event-stream"}
 
 
-async def register(client: Any, id: str, service: str = "web") -> int:
-    path = f"/api/v1/namespaces/default/services/{service}/instances/{id}"
-    response = await client.request("PUT", path, {"address": "10.0.0.7"})
-    return int(response.json["revision"])
-
-
 async def put(client: Any, key: str, value: bytes = b"1") -> int:
     response = await client.request("PUT", f"/api/v1/kv/{key}", value)
     return int(response.json["revision"])
 
 
 async def test_watch_sends_the_state_then_synced_then_changes(client: Any) -> None:
-    await register(client, "web-1")
-    await register(client, "web-0")
-    await register(client, "db-0", "db")
+    await client.register("web-1")
+    await client.register("web-0")
+    await client.register("db-0", "db")
     async with client.watch(WEB_QUERY) as watch:
         state = await watch.take(3)
         assert [(line["kind"], line["revision"], line.get("id")) for line in state] == [
@@ -42,8 +36,8 @@ async def test_watch_sends_the_state_then_synced_then_changes(client: Any) -> No
             ("put", 2, "web-0"),
             ("synced", 3, None),
         ]
-        await register(client, "db-1", "db")
-        await register(client, "web-2")
+        await client.register("db-1", "db")
+        await client.register("web-2")
         await client.request("DELETE", f"{WEB}/instances/web-1")
         put, delete = await watch.take(2)
     assert (put["kind"], put["revision"], put["id"]) == ("put", 5, "web-2")
@@ -108,14 +102,14 @@ async def test_watch_covers_a_service_a_namespace_or_everything(client: Any, que
     async with client.watch(query) as watch:
         await watch.next()
         await put(client, "key")
-        await register(client, "web-0")
+        await client.register("web-0")
         assert (await watch.next())["id"] == "web-0"
 
 
 async def test_since_sends_later_changes_without_the_state(client: Any) -> None:
     for number in range(3):
-        await register(client, f"web-{number}")
-        await register(client, f"db-{number}", "db")
+        await client.register(f"web-{number}")
+        await client.register(f"db-{number}", "db")
     async with client.watch(f"{WEB_QUERY}&since=2") as watch:
         assert [(line["kind"], line["revision"]) for line in await watch.take(3)] == [
             ("put", 3),
@@ -126,7 +120,7 @@ async def test_since_sends_later_changes_without_the_state(client: Any) -> None:
 
 async def test_last_event_id_overrides_since(client: Any) -> None:
     for number in range(3):
-        await register(client, f"web-{number}")
+        await client.register(f"web-{number}")
     async with client.watch(f"{WEB_QUERY}&since=0", {**SSE, "Last-Event-ID": "2"}) as watch:
         assert [line["revision"] for line in await watch.until("synced")] == [3, 3]
 
@@ -134,7 +128,7 @@ async def test_last_event_id_overrides_since(client: Any) -> None:
 async def test_watch_resumes_from_a_partial_initial_state(client: Any) -> None:
     """The state is sent in revision order, so a client can resume after any complete revision."""
     for number in (1, 0, 2):
-        await register(client, f"web-{number}")
+        await client.register(f"web-{number}")
     await client.request("PUT", f"{WEB}/instances/web-1/status", {"status": "draining"})
     async with client.watch(WEB_QUERY) as watch:
         first = await watch.next()
@@ -231,7 +225,7 @@ async def test_quiet_watch_gets_progress(client: Any, monkeypatch: pytest.Monkey
 
 
 async def test_shutdown_ends_a_watch_with_the_revision_to_resume(client: Any, registry: Any) -> None:
-    await register(client, "web-0")
+    await client.register("web-0")
     async with client.watch(WEB_QUERY) as watch:
         await watch.until("synced")
         registry.waiting.close()

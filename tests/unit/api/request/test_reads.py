@@ -144,7 +144,7 @@ async def test_identical_blocking_queries_share_a_response(
     await fill(registry)
     identical = await waiting(client, 30, f"{WEB}/instances?", 1)
     other = await waiting(client, 31, f"{WEB}/instances?tag=v2&", 1)
-    await registry.write(Register(Instance("default", "web", "web-9", ("10.0.0.9",)), True, None, True, 0, 0, 9))
+    registry.register("web-9", addresses=("10.0.0.9",))
     responses = await asyncio.gather(*identical)
     assert len({response.body for response in responses}) == 1
     assert {len(response.json["instances"]) for response in responses} == {2}

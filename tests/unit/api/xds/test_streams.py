@@ -12,7 +12,7 @@ from discovery import limits
 from discovery.api.xds import server
 from discovery.api.xds.messages import CLUSTER, ENDPOINTS
 from discovery.api.xds.resource_cache import Resource
-from discovery.command import DropToken, PutToken, SetService, StartHistory, encode
+from discovery.command import DropToken, PutToken, SetService, StartHistory
 from discovery.model import Port, Service, Token
 from discovery.security import tokens
 from discovery.store import Store
@@ -303,7 +303,7 @@ async def test_replaced_store_sends_only_differences(xds: Any, registry: Any, se
     envoy.send(CLUSTER)
     envoy.accept(await envoy.receive())
     registry.store = Store()
-    registry._apply(encode(StartHistory("h2")))
+    registry.apply(StartHistory("h2"))
     registry.waiting.replaced()
     responses = [await envoy.receive() for _ in range(2)]
     assert {response.type_url: response.resources for response in responses} == {

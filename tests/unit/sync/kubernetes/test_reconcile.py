@@ -1,11 +1,10 @@
 """Replicas of the sync over one registry, in virtual time.
 
-The registry is the real state machine behind a small router. A replica can lag, pause before any request, or be killed.
+The registry is the real API over the real store. A replica can lag, pause before any request, or be killed.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import itertools
 import math
@@ -31,7 +30,8 @@ from discovery.sync.kubernetes.convert import AnswerMode
 from discovery.sync.kubernetes.objects import SERVICE_NAME_LABEL, EndpointSlice, ReflectorStatus, Service
 from discovery.sync.kubernetes.reflector import ApiServerError
 from discovery.sync.kubernetes.source import KubernetesSource
-from harness.fakes.sync_registry import Registry
+from harness.api.virtual_time import TimedRegistry
+from harness.scale import scaled
 
 TTL_S = 60.0
 TICK_S = 0.25
@@ -91,7 +91,7 @@ class Replica:
     """
 
     def __init__(
-        self, registry: Registry, cluster: Kubernetes, ttl_s: float, scopes: tuple[str, ...], answer: AnswerMode,
+        self, registry: TimedRegistry, cluster: Kubernetes, ttl_s: float, scopes: tuple[str, ...], answer: AnswerMode,
         keep_stale_s: float,
     ) -> None:  # fmt: skip
         self.lagging = self.paused = self.is_cut_off = False
@@ -163,11 +163,10 @@ class Replica:
 class World:
     """A registry with its leader, a cluster, and the running replicas."""
 
-    def __init__(self, runner: asyncio.Runner) -> None:
-        self.registry, self.cluster = Registry(), Kubernetes()
+    def __init__(self, registry: TimedRegistry) -> None:
+        self.registry, self.cluster = registry, Kubernetes()
         self.replicas: list[Replica] = []
         self._reaper = SyncReaper(self.registry)
-        self._runner = runner
 
     def start(
         self, cluster: Kubernetes | None = None, *, ttl_s: float = TTL_S, scopes: tuple[str, ...] = ("",),
@@ -210,7 +209,7 @@ class World:
                         self.kill(replica)
             self.wait(tick_s)
             self.registry.expire()
-        self._runner.run(self._reaper.sweep())
+        self.registry.loop.run_until_complete(self._reaper.sweep())
 
     def record(self, observe: Callable[[], Any]) -> list[Any]:
         """Return a list that receives each new value of ``observe()``, checked after every write."""
@@ -221,8 +220,8 @@ class World:
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    with asyncio.Runner() as runner:
-        yield World(runner)
+    with contextlib.closing(TimedRegistry()) as registry:
+        yield World(registry)
 
 
 # Leases
@@ -798,14 +797,8 @@ def check_random_history(world: World, seed: int) -> None:
     assert all(world.registry.settings(name) == model.Service("default", name) for name in ("web", "db"))
 
 
-@pytest.mark.parametrize("seed", [*range(8), 17, 165, 243, 288])
+@pytest.mark.parametrize("seed", scaled([0, 17, 165, 243, 288], range(400)))
 def test_two_replicas_match_the_cluster_within_3_s_of_each_fault(world: World, seed: int) -> None:
-    check_random_history(world, seed)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("seed", range(8, 400))
-def test_two_replicas_with_many_seeds(world: World, seed: int) -> None:
     check_random_history(world, seed)
 
 
@@ -900,7 +893,7 @@ def test_claims_of_an_earlier_version_are_taken_over_or_respected(world: World) 
 
 def test_instance_of_another_client_with_the_same_id_is_not_overwritten(world: World) -> None:
     theirs = model.Instance("default", "web", "blue:a", ("10.9.9.9",))
-    world.registry.apply(command.Register(theirs, True, None, True, 0, 0, 1))
+    world.registry.register(theirs)
     world.cluster.set("web", "a", "b")
     replica = world.start()
     world.run(5)
@@ -1022,7 +1015,8 @@ def test_policy_written_just_before_the_settings_are_deleted_stays(world: World)
     world.cluster.set("web", "a", **PUBLISH)
     world.start()
     world.run(2)
-    world.registry.after_put_service = lambda: world.registry.apply(command.SetService(theirs))
+    put = "PUT namespaces/default/services/web?"
+    world.registry.after_request = lambda request: request == put and world.registry.apply(command.SetService(theirs))
     world.cluster.delete("web")
     world.run(2)
     assert world.registry.settings() == theirs

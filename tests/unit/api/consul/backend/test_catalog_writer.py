@@ -16,7 +16,7 @@ from discovery.store import Store
 from harness.api.server import serving
 
 pytestmark = pytest.mark.usefixtures("level")
-atomic_only = pytest.mark.parametrize("level", [feature_levels.LEVEL], indirect=True)
+current_level_only = pytest.mark.parametrize("level", [feature_levels.LEVEL], indirect=True)
 
 REGISTER = "agent/service/register"
 PASSING = {"CheckID": "c", "TTL": "30s", "Status": "passing"}
@@ -191,7 +191,7 @@ async def test_registration_does_not_revive_an_expired_check(registry, put):
     assert registry.store.counts("default", "payments") == (1, 0)
 
 
-@atomic_only
+@current_level_only
 @pytest.mark.parametrize(
     ("path", "body"),
     [
@@ -224,7 +224,7 @@ async def test_concurrent_writes_to_one_service_all_succeed(registry, put, monke
     assert registry.store.counts("default", "payments") == (1, 1)
 
 
-@atomic_only
+@current_level_only
 async def test_concurrent_renames_leave_one_service(registry, put):
     record_calls(registry, "write")
     await asyncio.gather(*(put(REGISTER, {**PAYMENTS, "Name": f"name-{number}"}) for number in range(8)))
@@ -247,7 +247,7 @@ async def test_work_larger_than_a_command_is_completed(registry, put, monkeypatc
     assert [key for key, _ in registry.store.keys("") if "host.a" not in key] == []
 
 
-@atomic_only
+@current_level_only
 async def test_large_node_is_changed_in_short_steps(registry, put):
     """Planning does not pause, so one command for thousands of services would delay Raft's heartbeats."""
     for number in range(600):
@@ -271,7 +271,7 @@ async def test_each_step_of_a_node_check_continues_after_the_previous_one(regist
     assert len(examined) < 500
 
 
-@pytest.mark.parametrize("level", [feature_levels.ATOMIC - 1], indirect=True)
+@pytest.mark.parametrize("level", [feature_levels.EXACT], indirect=True)
 @pytest.mark.parametrize(
     ("path", "body", "service"),
     [
@@ -300,6 +300,7 @@ async def test_repeating_an_interrupted_request_takes_the_instance_out(registry,
     "body",
     [{"Node": "discovery", "ServiceID": "db:i:1"}, {"Node": "discovery", "CheckID": "service:db:i:1"}, {"Node": "n1"}],
 )
+@current_level_only
 async def test_catalog_deregister_refuses_native_instances_and_members(client, registry, put, body):
     instance = "/api/v1/namespaces/default/services/db/instances/i:1"
     assert (await client.request("PUT", instance, {"address": "10.0.0.1"})).status == 201

@@ -15,6 +15,7 @@ from discovery.api.consul.protocol import known_fields, parsing
 from discovery.api.consul.protocol.request import ConsulError, decode_object
 from discovery.core import feature_levels
 from discovery.core.agents import AgentInfo
+from harness.api.server import serving
 from harness.waiting import until
 
 REGISTER = "/v1/agent/service/register"
@@ -183,8 +184,8 @@ async def test_empty_id_is_rejected(client: Any) -> None:
     assert (response.status, response.body) == (400, b"Missing ID in the path")
 
 
-async def test_dc_parameter_must_name_configured_datacenter(node: Any, registry: Any) -> None:
-    async with node(registry, agent=AgentInfo("n1", "10.0.0.1", datacenter="eu")) as client:
+async def test_dc_parameter_must_name_configured_datacenter(registry: Any) -> None:
+    async with serving(registry, agent=AgentInfo("n1", "10.0.0.1", datacenter="eu")) as client:
         body = {"Node": "db", "Address": "10.0.0.2"}
         assert (await client.request("PUT", "/v1/catalog/register?dc=dc1", body)).status == 500
         assert (await client.request("PUT", "/v1/catalog/register?dc=eu", body)).status == 200

@@ -1,0 +1,171 @@
+"""A registry in virtual time whose real API a synchronous client calls without a socket."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable
+from typing import Any, Final
+from urllib.parse import unquote
+
+import uvloop
+
+from discovery import errors, model
+from discovery.api import Settings
+from discovery.client.protocol import API, Response
+from discovery.command import Command, Failure, Register, Revoke, TxnDone, Written
+from discovery.core.failure_text import to_exception
+from discovery.store import Outcome
+from harness.api.registry import MemoryRegistry
+from harness.api.server import make_server
+
+PAGE_SIZE: Final = 2  # smaller than any client's limit, so that lists are paginated
+_ERRORS: Final = {
+    400: errors.InvalidInput,
+    403: errors.Forbidden,
+    412: errors.PreconditionFailed,
+    503: errors.NotApplied,
+}
+_INSTANCE_WRITE: Final = re.compile(r"POST registrations|(PUT|DELETE) namespaces/.*/instances/")
+
+
+class _Pipe(asyncio.Transport):
+    """A connection to the HTTP server that exists only in memory."""
+
+    def __init__(self, server: asyncio.Protocol) -> None:
+        super().__init__({"peername": ("127.0.0.1", 40_000), "sockname": ("127.0.0.1", 8500)})
+        self._server = server
+        self._received = b""
+        server.connection_made(self)
+
+    def send(self, method: str, target: str, body: bytes) -> asyncio.Future[Response]:
+        self._response: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
+        head = f"{method} {target} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: {len(body)}\r\n\r\n"
+        self._server.data_received(head.encode() + body)
+        return self._response
+
+    def write(self, data: Any) -> None:
+        self._received += data
+        head, _, body = self._received.partition(b"\r\n\r\n")
+        status_line, *lines = head.decode().split("\r\n")
+        headers = {name.lower(): value for name, _, value in (line.partition(": ") for line in lines)}
+        if len(body) >= int(headers.get("content-length", 0)):
+            self._received = b""
+            self._response.set_result(Response(int(status_line.split()[1]), headers, body, ""))
+
+    def is_closing(self) -> bool:
+        return False
+
+    def close(self) -> None:
+        asyncio.get_running_loop().call_soon(self._server.connection_lost, None)
+
+
+class TimedRegistry(MemoryRegistry):
+    """A registry whose leases expire as a test advances ``now``. It owns an event loop, so call :meth:`close`.
+
+    Attributes:
+        now: the virtual time in seconds.
+        deadlines: when each lease expires, oldest lease first.
+        failures: the status to return, by request prefix (``PUT leases``). The prefix of an instance's ``PUT`` also
+            fails that item of a bulk registration.
+        write_s: the time that a request to write instances takes.
+        after_write: called after each command.
+        after_request: called with each request that was served.
+    """
+
+    def __init__(self) -> None:
+        self.now = self.write_s = 0.0
+        self.deadlines: dict[int, float] = {}
+        self.failures: dict[str, int] = {}
+        self.after_write: Callable[[], object] = lambda: None
+        self.after_request: Callable[[str], object] = lambda request: None
+        self._reads: dict[tuple[str, int], Response] = {}
+        super().__init__()
+        self.loop = uvloop.new_event_loop()
+        self.loop.run_until_complete(self._connect())
+
+    async def _connect(self) -> None:
+        self._server = make_server(self, Settings())
+        self._pipe = _Pipe(self._server())
+
+    def close(self) -> None:
+        """Stop the server and the event loop."""
+        self._server.pre_shutdown()
+        self.loop.run_until_complete(self._server.shutdown(1))
+        self.loop.close()
+
+    def send(self, method: str, path: str, body: bytes | None) -> Response:
+        """Serve one request, unless ``failures`` has a status for it."""
+        self.expire()
+        request = f"{method} {unquote(path.removeprefix(API).partition('?')[0])}?"
+        if (status := self._failure(request)) != 200:
+            return Response(status, {}, b'{"detail": "refused"}', "")
+        if _INSTANCE_WRITE.match(request):
+            self.now += self.write_s
+        response = self._read(path) if method == "GET" else self._serve(method, path, body or b"")
+        self.after_request(request)
+        return response
+
+    def _read(self, path: str) -> Response:
+        """Repeat the API's response until the next command, because most requests are the polls of an idle client."""
+        if (key := (path, self.level)) not in self._reads:
+            self._reads[key] = self._serve("GET", re.sub(r"\blimit=\d{2,}", f"limit={PAGE_SIZE}", path), b"")
+        return self._reads[key]
+
+    def _serve(self, method: str, target: str, body: bytes) -> Response:
+        response = self.loop.run_until_complete(self._exchange(method, target, body))
+        assert response.status != 500, response.body
+        return response
+
+    async def _exchange(self, method: str, target: str, body: bytes) -> Response:
+        return await self._pipe.send(method, target, body)
+
+    def _failure(self, request: str) -> int:
+        return next((status for prefix, status in self.failures.items() if request.startswith(prefix)), 200)
+
+    def apply(self, command: Command) -> Any:
+        """Apply a command, and raise its failure."""
+        if isinstance(result := super().apply(command), Failure):
+            raise to_exception(result)
+        return result
+
+    async def write(self, command: Command, **options: Any) -> Written | TxnDone:
+        if isinstance(command, Register):
+            spec = command.instance
+            status = self._failure(f"PUT namespaces/{spec.namespace}/services/{spec.service}/instances/{spec.id}?")
+            if status != 200:
+                raise _ERRORS[status]("refused")
+        return await super().write(command, **options)
+
+    def _applied(self, outcome: Outcome) -> None:
+        super()._applied(outcome)
+        self._reads.clear()
+        for effect in outcome.leases:
+            if effect.kind == "started":
+                self.deadlines[effect.id] = self.now + effect.ttl_ms / 1000
+            elif effect.kind == "gone":
+                del self.deadlines[effect.id]
+        self.after_write()
+
+    def _renew(self, id: int) -> model.Lease | None:
+        if (lease := super()._renew(id)) is not None:
+            self.deadlines[id] = self.now + lease.ttl_ms / 1000
+        return lease
+
+    def revoke(self, lease: int) -> None:
+        """End a lease."""
+        self.apply(Revoke(lease))
+
+    def expire(self) -> None:
+        """End the leases that are due."""
+        for lease in [lease for lease, deadline in self.deadlines.items() if deadline <= self.now]:
+            self.revoke(lease)
+
+    def pods(self, service: str = "web", namespace: str = "default") -> list[str]:
+        """Return the IDs of a service's instances without the prefix that names their Kubernetes cluster."""
+        return sorted(id.partition(":")[2] for id in self.store.instances(namespace, service))
+
+    def settings(self, service: str = "web") -> model.Service:
+        """Return a service's settings, or the defaults."""
+        record = self.store.service("default", service)
+        return record.spec if record else model.Service("default", service)
