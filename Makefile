@@ -27,14 +27,15 @@ HAVE_UV := $(shell uv --version 2>/dev/null)
 install = PYTHONSAFEPATH= $(if $(HAVE_UV),uv pip install --python $(1)/bin/python,$(1)/bin/python -m pip install --disable-pip-version-check) --quiet --no-deps
 
 SEEDS ?= 1..200
-T ?= tests
+PARTS ?= $(LONG_PARTS)
 BENCHMARKS ?= consul http xds slow_disk dns scale agents sync
 PROCFILE ?= Procfile
 # pytest-xdist workers. Tests that start processes mostly wait, so they get more workers than there are cores.
 CORES := $(shell nproc)
 CPU_WORKERS ?= $(shell echo $$(($(CORES) < 15 ? $(CORES) + 1 : 16)))
 PROCESS_WORKERS ?= $(shell echo $$(($(CORES) < 8 ? $(CORES) + 3 : 11)))
-SYSTEM_WORKERS ?= 4
+SYSTEM_WORKERS ?= 5
+FLEET_WORKERS ?= 6
 
 # Without this, `python -m` in this directory would import our `dns` package instead of dnspython.
 export PYTHONSAFEPATH := 1
@@ -47,11 +48,11 @@ help:
 	@echo 'make run          Run three nodes and a sample service. Ctrl-C stops them. Data is in .run/.'
 	@echo 'make test         Run the unit, simulation and loopback cluster tests. T=PATH selects some.'
 	@echo 'make test-system  Run the fault drills and the tests that need root or third-party programs.'
-	@echo 'make test-long    Run the slow tests: latency, power loss, thousands of seeds.'
+	@echo 'make test-long    Run the slow tests, for hours. PARTS selects some of: $(LONG_PARTS).'
 	@echo 'make check        Run lint, types and the unit tests.'
 	@echo 'make lint         Check style, formatting and import rules.'
 	@echo 'make types        Run mypy.'
-	@echo 'make coverage     Measure line and branch coverage, including daemon processes.'
+	@echo 'make coverage     Measure the branch coverage of test and test-system, including daemon processes.'
 	@echo 'make simulate     Run the simulator. SEEDS=1..1000 sets a range, SEEDS=17 replays one seed.'
 	@echo 'make bench        Run the benchmarks. BENCHMARKS=dns selects some, PAGE=docs/performance.md publishes them.'
 	@echo 'make fmt          Format the code and sort imports.'
@@ -66,27 +67,31 @@ run: $(STAMP)
 
 # Tests
 
-QUICK := -q -m "not long and not system"
-CPU_BOUND := tests/simulation tests/unit
+include tests/suites.mk
 
-# The CPU-bound tests run first, so that they do not slow down the tests that have deadlines. Tests of one file often
-# share a cluster, so the second run keeps each file on one worker.
+QUICK := -q -m "not long and not system"
+# The tests of a file often share a cluster, so each file stays on one worker. Files start in the order of the arguments.
+BY_FILE := --dist loadfile --no-loadscope-reorder
+
 test: $(STAMP)
-ifeq ($(T),tests)
-	$(PYTEST) $(QUICK) -n $(CPU_WORKERS) --dist worksteal $(CPU_BOUND)
-	$(PYTEST) $(QUICK) -n $(PROCESS_WORKERS) --dist loadfile tests/integration
-else
-	$(PYTEST) $(QUICK) $(T)
-endif
+	@$(PYTEST) $(QUICK) $(or $(T),-n $(PROCESS_WORKERS) $(BY_FILE) $(filter tests/integration/%,$(ORDERED_FILES)) $(CPU_BOUND))
 
 test-system: $(STAMP) packages clients programs wheels
-	$(PYTEST) -q -m "system and not long" -n $(SYSTEM_WORKERS) --dist loadfile $(T)
+	@$(PYTEST) -q -m "system and not long" -n $(SYSTEM_WORKERS) $(BY_FILE) $(or $(T),$(ORDERED_FILES) $(CPU_BOUND))
 
+# The parts run one after another, because some measure speed. A failed part does not stop the others.
+test-long: export TESTS_FULL := 1
 test-long: $(STAMP) packages clients programs slow-programs wheels
+ifdef T
 	$(PYTEST) -m long -s $(T)
+else
+	$(if $(filter-out $(LONG_PARTS),$(PARTS)),$(error PARTS can name: $(LONG_PARTS)))
+	@failed=; $(foreach part,$(PARTS),echo 'Part $(part)'; $(PYTEST) -q $(call long_arguments,$(part)) || failed+=' $(part)';) \
+		test -z "$$failed" || { echo "These parts failed:$$failed" >&2; exit 1; }
+endif
 
 check: lint types
-	$(PYTEST) $(QUICK) -n $(CPU_WORKERS) --dist worksteal tests/unit
+	@$(PYTEST) $(QUICK) -n $(CPU_WORKERS) --dist worksteal tests/unit
 
 lint: $(STAMP)
 	$(BIN)/ruff check .
@@ -98,7 +103,7 @@ types: $(STAMP)
 
 coverage: $(STAMP)
 	$(BIN)/coverage erase
-	$(BIN)/coverage run -m pytest -m "not long" $(T)
+	-$(MAKE) --keep-going test test-system PYTEST='$(BIN)/coverage run -m pytest'
 	$(BIN)/coverage combine --quiet
 	$(BIN)/coverage report --skip-covered
 

@@ -1,0 +1,28 @@
+# The order of the test files, and the parts of `make test-long`. The Makefile includes this file.
+
+files = $(foreach name,$(2),$(or $(wildcard tests/$(1)/test_$(name).py),$(error tests/suites.mk: tests/$(1)/test_$(name).py does not exist)))
+CPU_BOUND := tests/simulation tests/unit
+PROCESS_FILES := $(sort $(wildcard tests/drills/test_*.py tests/integration/test_*.py))
+
+# The tests of a file share a worker, so a slow file that starts late would run alone at the end.
+SLOW_FILES := $(call files,drills,rolling_upgrade containers image fleet drill) \
+	$(call files,integration,setup_hosts openapi ui kubernetes) \
+	$(call files,drills,first_use consul_sync agents drill_control failover) \
+	$(call files,integration,host_record cluster sync_cluster mtls join_command edge upgrade ui_pages)
+ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))
+
+# Each part takes less than 30 minutes on two cores. A file that no part names belongs to `features`.
+LONG_PARTS := properties fleet hosts faults load containers consul features
+LONG_fleet := $(call files,drills,fleet)
+LONG_hosts := $(call files,drills,agents checks edge_hosts join_renewal partitioned_hosts restore sites drill*)
+LONG_faults := $(call files,drills,clocks disk* expiry_bound failover host_faults linearizable membership network_faults power_loss recover* watches)
+LONG_load := $(call files,drills,edge_load first_use mass_expiry read_storm stall transfer_ttls visibility watch_load) \
+	$(call files,integration,disk_bound dns_floods dns_transfer dns_worker quotas raft*)
+LONG_containers := $(call files,drills,compose_hosts containers* image kubernetes_pods) $(call files,integration,engines kube*)
+LONG_consul := $(call files,drills,consul* patroni) $(call files,integration,consul*)
+LONG_features := $(filter-out $(foreach part,$(LONG_PARTS),$(LONG_$(part))),$(PROCESS_FILES))
+
+# `properties` repeats the unit tests with all their examples and seeds. The fleet mostly waits, so its seeds overlap.
+ARGUMENTS_properties = -m "not system" -n $(CPU_WORKERS) --dist worksteal $(CPU_BOUND)
+ARGUMENTS_fleet = -m long -n $(FLEET_WORKERS) --maxschedchunk 1 $(LONG_fleet)
+long_arguments = $(or $(ARGUMENTS_$(1)),-m long -s $(LONG_$(1)))
