@@ -11,6 +11,7 @@ from discovery import limits
 from discovery.command import Put, PutToken, Txn
 from discovery.core import feature_levels
 from discovery.security import tokens
+from harness.api.server import serving
 
 
 @pytest.fixture(params=[feature_levels.SITES, feature_levels.LEVEL])
@@ -268,13 +269,13 @@ async def test_agent_cannot_be_overwritten(client: Any, agent_scope: None) -> No
 
 
 @pytest.mark.usefixtures("batches")
-async def test_each_operation_needs_its_own_permission(registry: Any, request: pytest.FixtureRequest) -> None:
+async def test_each_operation_needs_its_own_permission(registry: Any) -> None:
     async def status(rule: str, *ops: Any) -> Any:
         text, token = tokens.generate(f"app-{registry.index}", (rule,))
         await registry.write(PutToken(token))
         return (await client.request("PUT", "/v1/txn", list(ops), {"X-Consul-Token": text})).status
 
-    async with request.getfixturevalue("node")(registry, anonymous="none") as client:
+    async with serving(registry, anonymous="none") as client:
         assert await status("register:default", node("set"), service("set")) == 200
         assert await status("register:default", node("set"), kv("get-or-empty", "a")) == 403
         assert await status("register:key:consul/kv/*", kv("set", "a")) == 200
