@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import socket
 
 import dnslib
 import pytest
+from click.testing import CliRunner
 
+from discovery.cli.explain.command import explain
 from harness.cluster.nodes import Node
 
 BLUE, GREEN, ELSEWHERE = "127.1.0.1", "127.2.0.1", "127.3.0.1"
@@ -74,3 +77,10 @@ def test_address_networks_survive_restart(node: Node) -> None:
     node.restart()
     assert node.request("GET", "namespaces/default/services/web/instances/w1").json()["networks"] == ["blue", "green"]
     assert addresses(query(node, BLUE)) == ["10.1.0.7"]
+
+
+def test_explain_resolves_for_the_network_of_another_client(node: Node) -> None:
+    for client in ("127.1.0.5", "127.2.0.5"):
+        result = CliRunner().invoke(explain, ["web", "--from", client, "--json", "--server", node.url])
+        answers = {answer["data"] for answer in json.loads(result.stdout)["answers"] if answer["type"] == "A"}
+        assert answers == {str(record.rdata) for record in query(node, client).rr}

@@ -365,3 +365,9 @@ async def test_index_of_missing_key_hides_unreadable_neighbors(registry: Any) ->
         assert await index_of(client, "config/app/dev/?recurse", headers) == index
         await registry.write(Put("consul/kv/config/app/a", b""))
         assert await index_of(client, "config/app/dev/?recurse", headers) > index
+
+
+async def test_keys_are_listed_in_the_order_of_their_names_and_not_of_their_escapes(client: Any) -> None:
+    for key in ("a/!", "a/%00"):
+        await put(client, key)
+    assert [entry["Key"] for entry in await get_list(client, "a/?recurse")] == ["a/\0", "a/!"]
