@@ -59,7 +59,8 @@ def call(host, method, path, body=None, **options):
 
 
 def register(host, service, id, address, **fields):
-    return call(host, "PUT", f"{SERVICES}/{service}/instances/{id}", {"address": address, "ttl": None, **fields})
+    response = host.register(service, id, address, ttl=None, **fields)
+    assert response.status == 201, response.body
 
 
 def resolves(hosts, name, *addresses):
@@ -97,6 +98,12 @@ def metrics_of(host):
 
 def local_paths(host):
     return f"/v1/health/service/app-{host.id}", f"/v1/kv/locks/{host.id}", f"/v1/session/node/{host.id}"
+
+
+def has_adopted(host):
+    """Return whether an agent's record has the service that the release registered on its host."""
+    record = host.data / "host.json"
+    return record.exists() and f"app-{host.id}-1" in record.read_text()
 
 
 class Data:
@@ -350,7 +357,8 @@ class Upgrade:
         call(new, "PUT", f"{SERVICES}/mixed", call(new, "GET", f"{SERVICES}/mixed"))  # it shows fields of later levels
         for request in () if self.has_agents else NEWER_THAN_0_1:
             refusal = new.request(*request)
-            assert (refusal.status, "feature level" in refusal.json()["detail"]) == (409, True), request
+            assert (refusal.status, b"feature level" in refusal.body) == (409, True), request
+        assert not has_adopted(new)  # its corrections would need level 12
         eventually(lambda: self.stored(new) == self.stored(self.nodes[2]), WAIT_S, "the same state in both versions")
 
     def stored(self, node):
@@ -535,7 +543,7 @@ class Upgrade:
         edge = self.edge
         if self.has_agents:
             self.report_passing(edge)  # tells the edge the client's token
-            eventually(lambda: "app-e1-1" in (edge.data / "host.json").read_text(), WAIT_S, "the edge's record")
+            eventually(lambda: has_adopted(edge), WAIT_S, "the edge's record")
         self.site.cluster.close()
         if self.has_agents:  # this needs level 12, and an agent that has adopted the services of its host
             eventually(lambda: edge.request("PUT", "/v1/agent/check/fail/service:app-e1-1").status == 200, WAIT_S)

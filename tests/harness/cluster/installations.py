@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 from discovery.errors import NotFound
 from discovery.supervisor import upgrade_status
 from harness.cluster.edges import Edge
-from harness.cluster.nodes import Cluster, HttpResponse, Node
+from harness.cluster.nodes import Cluster, HttpResponse, Node, bearer
 from harness.cluster.processes import alive
 from harness.cluster.releases import running_from
 from harness.cluster.setup_hosts import join_commands
@@ -71,7 +71,7 @@ class Host(Node):
     def request(self, method: str, path: str, body: object = None, **options: Any) -> HttpResponse:
         """Send an HTTP request. The options are ``headers``, another ``token``, and a ``connection`` to use."""
         token = options.get("token", self.token)
-        headers = options.get("headers", {}) | ({"Authorization": f"Bearer {token}"} if token else {})
+        headers = options.get("headers", {}) | (bearer(token) if token else {})
         data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
         with nullcontext(options["connection"]) if "connection" in options else self.connect() as connection:
             connection.request(method, path if path.startswith("/") else f"/api/v1/{path}", data, headers)
