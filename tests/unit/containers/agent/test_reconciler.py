@@ -339,3 +339,15 @@ async def test_sweep_removes_only_exited_containers_of_this_host_and_engine(reco
 def test_backoff_is_bounded(failures: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
     assert 0.05 <= reconciler_module.backoff_s(failures) <= 2.0
+
+
+async def test_status_change_keeps_the_time_of_the_next_heartbeat(
+    reconciler: Reconciler, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reconciler_module, "HEARTBEATS_PER_TTL", 0.001)  # no heartbeat falls due in this test
+    reconciler.set_claims("c1", [claim()])
+    await until(lambda: reconciler.planner.registered)
+    due_s = reconciler._renew_at[WEB]
+    reconciler.set_claims("c1", [claim(status="not_ready")])
+    await until(lambda: reconciler.planner.registered[WEB].status == "not_ready")
+    assert reconciler._renew_at[WEB] == due_s
