@@ -11,7 +11,7 @@ SLOW_FILES := $(call files,drills,rolling_upgrade containers image fleet drill) 
 	$(call files,integration,cluster mtls join_command edge upgrade enroll)
 ORDERED_FILES := $(SLOW_FILES) $(filter-out $(SLOW_FILES),$(PROCESS_FILES))
 
-# Each part takes less than 30 minutes on two cores. A file that no part names belongs to `features`.
+# Split a part that takes more than 30 minutes on two cores. A file that no part names belongs to `features`.
 LONG_PARTS := properties fleet hosts faults load containers consul features
 LONG_fleet := $(call files,drills,fleet)
 LONG_hosts := $(call files,drills,agents checks edge_hosts join_renewal partitioned_hosts restore sites drill*)
