@@ -16,50 +16,16 @@ from discovery.core.failure_text import to_exception
 from discovery.feed.frames import Sample
 from discovery.lease.heartbeats import CONFLICT, MISSING, PERMANENT, Beat, HeartbeatResult, Records, summary
 from discovery.model import Instance, Lease
-from discovery.raft.protocol.types import CertificateStatus, DiskStatus
+from discovery.raft.protocol.status import MemberStatus, RaftStatus
+from discovery.registry.readiness import Problem
 from discovery.registry.waiters import ChangeNotifier
 from discovery.store import Outcome, Store
 from harness.commands import registration
 
 START_MS = 1_700_000_000_000
-
-
-class Member(msgspec.Struct):
-    """A member of the cluster."""
-
-    id: str
-    raft: str
-    http: str
-    role: str
-    alive: bool
-    last_contact_ms: int | None
-    applied: int | None
-    problem: str = ""
-    level: int | None = feature_levels.LEVEL
-    version: str = "0.1"
-    raft_mismatch: str = ""
-
-
-class Status(msgspec.Struct):
-    """The Raft state of the node."""
-
-    leader: str | None
-    term: int
-    commit: int
-    applied: int
-    members: list[Member]
-    disk: DiskStatus = DiskStatus()
-    certificate: CertificateStatus | None = None
-    level: int = feature_levels.LEVEL
-    node: str = "n1"
-
-
-class ReadinessProblem(msgspec.Struct):
-    """A reason why the node is not ready."""
-
-    name: str
-    detail: str
-    areas: tuple[str, ...]
+_LEADER = MemberStatus(
+    "n1", "127.0.0.1:8300", "http://127.0.0.1:8500", "leader", True, 0, 7, level=feature_levels.LEVEL, version="0.1"
+)
 
 
 class MemoryRegistry:
@@ -72,6 +38,7 @@ class MemoryRegistry:
         self.store = Store()
         self.waiting = ChangeNotifier(lambda: self.store)
         self.node_id = "n1"
+        self._members = {"n1": _LEADER}
         self.samples: list[Any] = []
         self.evictions = SimpleNamespace(evicted=0)
         self.lead = SimpleNamespace(stalls=0)
@@ -87,7 +54,7 @@ class MemoryRegistry:
         self.now_ms = START_MS
         self.failure: errors.RegistryError | None = None
         self.visibility = (True, list[str]())
-        self.unready: list[ReadinessProblem] = []
+        self.unready: list[Problem] = []
         self.stale_ms = 0
         self.remaining_known = True
         self.barriers = 0
@@ -182,14 +149,18 @@ class MemoryRegistry:
     def is_member(self, node: str) -> bool:
         return any(member.id == node for member in self.status().members)
 
-    def status(self) -> Status:
-        members = [Member("n1", "127.0.0.1:8300", "http://127.0.0.1:8500", "leader", True, 0, 7)]
-        return Status("n1", 1, 7, 7, members, level=self.level)
+    def status(self) -> RaftStatus:
+        members = tuple(self._members.values())
+        return RaftStatus("n1", "leader", 1, "n1", True, 7, 7, 7, members, leaderless_s=0.0, level=self.level)
+
+    def set_member(self, id: str, **fields: Any) -> None:
+        """Change the status of a member. A new member starts as a copy of the leader."""
+        self._members[id] = msgspec.structs.replace(self._members.get(id, _LEADER), id=id, **fields)
 
     def enable_agents(self, settings: ClusterSettings = NEW_CLUSTER) -> None:
         """Store the cluster settings at the current feature level. By default, Consul IDs are then scoped to agents."""
         self.level = feature_levels.LEVEL
         assert isinstance(self.apply(Put(SETTINGS_KEY, msgspec.json.encode(settings))), Written)
 
-    def readiness(self) -> list[ReadinessProblem]:
+    def readiness(self) -> list[Problem]:
         return self.unready

@@ -339,15 +339,13 @@ async def test_session_finds_check_that_its_client_registered_elsewhere(client: 
 
 
 async def test_session_on_member_follows_lease_once_member_is_an_agent(
-    client: Any, registry: Any, leader: Leader, monkeypatch: pytest.MonkeyPatch
+    client: Any, registry: Any, leader: Leader
 ) -> None:
     """A member is unreachable during its restart, but its lease lives on."""
     await create_session(client, "early", Node="n1")
     await agent_membership.register(registry, AgentInfo("n1", "10.0.0.1"), "n1")
     await create_session(client, "late")
-    status = registry.status()
-    status.members[0].alive = False
-    monkeypatch.setattr(registry, "status", lambda: status)
+    registry.set_member("n1", alive=False)
     await leader.settle()
     assert await sessions(client) == {"early": "n1", "late": "n1"}
     await leader.fail("n1")

@@ -8,7 +8,6 @@ import re
 from types import SimpleNamespace
 from typing import Any
 
-import msgspec
 import pytest
 
 from discovery import limits
@@ -168,14 +167,12 @@ async def test_replaced_state_empties_the_cache(client: Any, registry: Any, monk
         registry.waiting.replaced()
 
 
-async def test_liveness_from_raft_is_not_cached(client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_liveness_from_raft_is_not_cached(client: Any, registry: Any) -> None:
     """Below the feature level of agents, a catalog node's ``serfHealth`` is that of the member with its name."""
     registry.level = feature_levels.EXACT
     await client.request("PUT", "/v1/catalog/register", {"Node": "n2", "Address": "::1", "Service": {"Service": "web"}})
     assert len(await get(client, "health/service/web?passing")) == 1
-    status = registry.status()
-    status.members.append(msgspec.structs.replace(status.members[0], id="n2", alive=False))
-    monkeypatch.setattr(registry, "status", lambda: status)
+    registry.set_member("n2", alive=False)
     assert await get(client, "health/service/web?passing") == []
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import msgspec
 import pytest
 
 
@@ -30,20 +29,16 @@ async def test_members_list_edges_as_clients(
     assert (described["Config"]["NodeName"], described["Member"]["Name"]) == (own, own)
 
 
-async def test_autopilot_reports_unreachable_member(
-    client: Any, registry: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    status = registry.status()
+async def test_autopilot_reports_unreachable_member(client: Any, registry: Any) -> None:
     for name, role in (("n2", "follower"), ("n3", "follower"), ("n4", "learner")):
-        status.members.append(msgspec.structs.replace(status.members[0], id=name, role=role))
-    monkeypatch.setattr(registry, "status", lambda: status)
+        registry.set_member(name, role=role)
     health = await get(client, "operator/autopilot/health")
     assert (health["Healthy"], health["FailureTolerance"]) == (True, 1)
     servers = (await get(client, "operator/raft/configuration"))["Servers"]
     assert [(server["Leader"], server["Voter"]) for server in servers] == [
         (True, True), (False, True), (False, True), (False, False)
     ]  # fmt: skip
-    status.members[1].alive = False
+    registry.set_member("n2", alive=False)
     response = await client.request("GET", "/v1/operator/autopilot/health")
     assert (response.status, response.json["Healthy"], response.json["FailureTolerance"]) == (429, False, 0)
     state = await get(client, "operator/autopilot/state")

@@ -10,7 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from discovery import limits
 from discovery.api.schema import views
 from discovery.core import feature_levels
-from harness.api.registry import ReadinessProblem
+from discovery.registry.readiness import Problem
 
 WEB = "/api/v1/namespaces/default/services/web"
 
@@ -130,7 +130,7 @@ async def test_resolve_uses_the_requester_or_the_client_parameter(
 
 
 async def test_healthz_succeeds_while_not_ready(client: Any, registry: Any) -> None:
-    registry.unready = [ReadinessProblem("leader", "no leader is known", ("writes",))]
+    registry.unready = [Problem("leader", "no leader is known", frozenset({"writes"}))]
     response = await client.request("GET", "/healthz?from=docker")
     assert (response.status, response.json) == (200, {"status": "ok"})
 
@@ -138,7 +138,7 @@ async def test_healthz_succeeds_while_not_ready(client: Any, registry: Any) -> N
 @pytest.mark.parametrize(("query", "status"), [("", 503), ("?for=writes", 503), ("?for=dns", 200), ("?for=reads", 200)])
 async def test_readyz_names_the_problems(client: Any, registry: Any, query: str, status: int) -> None:
     assert (await client.request("GET", f"/readyz{query}")).status == 200
-    registry.unready = [ReadinessProblem("leader", "no leader is known", ("writes",))]
+    registry.unready = [Problem("leader", "no leader is known", frozenset({"writes"}))]
     response = await client.request("GET", f"/readyz{query}")
     assert response.status == status
     if status == 503:

@@ -111,12 +111,11 @@ async def test_session_outlives_restarts_of_its_member_but_not_its_failure(
     client: Any, registry: Any, reaper: CheckReaper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     registry.level = feature_levels.EXACT
-    id, status = await create(client, Node="n1"), registry.status()
-    registry.status = lambda: status
+    id = await create(client, Node="n1")
     steps = [(0, False, [id]), (11, False, [id]), (12, True, [id]), (13, False, [id]), (25, False, [])]
     for now, is_alive, expected in steps:
         monkeypatch.setattr(session_reaper, "time", SimpleNamespace(monotonic=lambda now=now: now))
-        status.members[0].alive = is_alive
+        registry.set_member("n1", alive=is_alive)
         assert await reaper._process_due()
         assert await sessions(client) == expected
 
