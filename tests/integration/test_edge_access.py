@@ -110,15 +110,13 @@ def test_certificate_of_an_edge_does_not_widen_a_token(certified: tuple[Node, Ed
 def test_paused_node_drops_an_abandoned_request_over_tls(certified: tuple[Node, Edge]) -> None:
     node, edge = certified
     local = edge.operator
-    service = {"Name": "web", "Check": {"TTL": "9m"}}
-    assert edge.request("PUT", "/v1/agent/service/register", service, headers=local).status == 200
+    assert edge.request("PUT", "/v1/kv/abandoned", b"old", headers=local).status == 200
     node.signal_processes(signal.SIGSTOP)
     try:
-        response = edge.request("PUT", "/v1/agent/check/pass/service:web", headers=local, timeout_s=60)
+        response = edge.request("PUT", "/v1/kv/abandoned", b"new", headers=local, timeout_s=60)
         assert b"may or may not have been applied" in response.body
     finally:
         node.signal_processes(signal.SIGCONT)
     for _ in range(3):  # these follow any write that was waiting at the node
         eventually(lambda: edge.request("PUT", "kv/a", b"1", headers=local).status == 200, what="the node to resume")
-    checks = edge.request("GET", "/v1/health/checks/web?consistent", headers=local).json()
-    assert checks[0]["Status"] == "critical"
+    assert edge.request("GET", "/v1/kv/abandoned?raw&consistent", headers=local).body == b"old"
