@@ -54,6 +54,7 @@ class Host(Protocol):
     def requesting(self, name: Name) -> AbstractAsyncContextManager[None]: ...
     async def finish_removal(self, name: Name) -> None: ...
     def registered(self, name: Name, token: str, at_s: float) -> None: ...
+    def saving(self) -> AbstractAsyncContextManager[None]: ...
     async def save_registrations(self) -> None: ...
     def reported(self, id: str, status: CheckStatus, output: str, token: str, at_s: float) -> None: ...
     async def accept_report(self, id: str, status: CheckStatus, output: str, at_s: float) -> bool: ...
@@ -67,8 +68,9 @@ def with_record(routes: Iterable[Route], host: Host) -> Iterator[Route]:
     for route in routes:
         methods = dict(route.methods)
         for method, endpoint in route.methods.items():
-            if wrapper := _WRAPPERS.get((method, route.name)):
-                handler = update_wrapper(partial(wrapper, host, endpoint.handler), endpoint.handler)
+            key, handler = (method, route.name), endpoint.handler
+            for wrapper in filter(None, (_WRAPPERS.get(key), _save if key in _WITHDRAWALS else None)):
+                handler = update_wrapper(partial(wrapper, host, handler), handler)
                 methods[method] = structs.replace(endpoint, handler=handler)
         yield structs.replace(route, methods=methods)
 
@@ -99,6 +101,11 @@ def _may_speak_for(host: Host, call: Call, name: Name) -> bool:
 async def _read_body(call: Call) -> bytes:
     call.body = await read_body(call.app.bodies, call.request, limits.HTTP_BODY_BYTES_MAX)
     return call.body
+
+
+async def _save(host: Host, handler: Handler, call: Call) -> web.StreamResponse:
+    async with host.saving():
+        return await handler(call)
 
 
 # Registrations
@@ -160,7 +167,7 @@ async def _report(verb: str, host: Host, handler: Handler, call: Call) -> web.St
     if status != "critical":
         _require_waiting_client(host, call)
     if not (_may_speak_for(host, call, name) and host.must_queue(name)):
-        async with host.requesting(name):
+        async with contextlib.nullcontext() if status == "passing" else host.saving(), host.requesting(name):
             response = await handler(call)
             if response.status < 300:
                 host.reported(id, status, output, request_token(call), started_s)
@@ -255,3 +262,12 @@ _WRAPPERS: Final[dict[tuple[str, str], Callable[[Host, Handler, Call], Awaitable
     ("POST", "heartbeats"): _heartbeats,
     ("DELETE", "instance"): _deregister_instance,
 }
+_WITHDRAWALS: Final = frozenset(
+    {
+        *(("DELETE", name) for name in ("instance", "lease")),
+        *(("PUT", name) for name in ("status", "consul_txn", "consul_catalog_deregister", "consul_agent_maintenance")),
+        *(("PUT", f"consul_agent_service_{verb}") for verb in ("deregister", "maintenance")),
+        ("POST", "consul_catalog_deregister"),
+    }
+)
+"""The requests, besides TTL reports, with which a client takes a service out of DNS."""

@@ -114,6 +114,8 @@ class Host:
         record.applied(self._state.store, group, now)
         if (record.version, record.in_contact) != before:
             self._changed()
+        elif record.is_ahead_of(self._state.store):  # the log is being replayed
+            self._publish_soon()
 
     def replaced(self) -> None:
         """Compare everything again after the store was replaced."""
@@ -143,6 +145,9 @@ class Host:
         if self.record.is_settled and not self._has_overrides:
             return
         self.wake()
+        self._publish_soon()
+
+    def _publish_soon(self) -> None:
         if not self._is_publishing:  # an edge that catches up applies thousands of revisions in a row
             self._is_publishing = True
             asyncio.get_running_loop().call_soon(self._publish)
@@ -370,6 +375,17 @@ class Host:
         self.record.registered(self._state.store, name, at_s)
         self._accept_token(name, token)
         self._changed()
+
+    @contextlib.asynccontextmanager
+    async def saving(self) -> AsyncIterator[None]:
+        """Save the record if the block has changed it, so that a crash cannot put a service back into the host's DNS.
+
+        A node needs this too: without a leader, it does not know that the end of its log is committed.
+        """
+        version = self.record.version
+        yield
+        if self.record.version not in (version, self._saved_version):
+            await self.save()
 
     async def save_registrations(self) -> None:
         """Save the record of an edge before it acknowledges a registration. A node finds one again in its log."""

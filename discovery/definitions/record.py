@@ -204,6 +204,10 @@ class HostRecord:
 
     # Following the store
 
+    def is_ahead_of(self, store: Store) -> bool:
+        """Return whether a store lacks changes that the record has, as one does that was loaded after a crash."""
+        return store.history == self._history and store.revision < self._revision
+
     def replaced(self, store: Store, now: float) -> None:
         """Take note that the store was replaced."""
         self._needs_scan = True
@@ -545,15 +549,19 @@ class HostRecord:
         """Return the instances for which the host's DNS follows the record instead of the store."""
         found: dict[Location, InstanceRecord | None] = {}
         is_unscanned = store.history != self._history  # a restore may have brought removed entries back
+        is_ahead = self.is_ahead_of(store)
         for name, removal in self._removed.items():
-            if removal.location and (removal.pending or (is_unscanned and self._has_remnant(store, name, removal))):
+            is_stored = removal.pending or ((is_unscanned or is_ahead) and self._has_remnant(store, name, removal))
+            if removal.location and is_stored:
                 found[removal.location] = None
         node_checks = self._node_checks(store, now) if self._doubts else []
         for name in self._doubts:
             item = self.items[name]
             own = self._own_instance(item, node_checks, now)
-            if own is not None and self._is_alive(name, item.entry, now):
-                found[entries.location_of(own.spec)] = own
+            if own is not None:
+                location = entries.location_of(own.spec)
+                if self._is_alive(name, item.entry, now) or (is_ahead and store.instance(*location)):
+                    found[location] = own
         return found
 
     def _has_remnant(self, store: Store, name: Name, removal: Removal) -> bool:
@@ -633,7 +641,7 @@ def _failed_elsewhere(known: Entry, stored: Entry, id: str) -> bool:
 
 def _is_remnant(removal: Removal, stored: Entry, store: Store) -> bool:
     """Return whether a stored entry is the one that the host has removed, and not a later one of the same name."""
-    return stored.created == removal.created if removal.history == store.history else stored.created <= store.base
+    return stored.created <= (removal.created if removal.history == store.history else store.base)
 
 
 def _supersedes(entry: Entry, stored: Entry, store: Store) -> bool:

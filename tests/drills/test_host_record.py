@@ -12,7 +12,7 @@ import pytest
 
 from harness.cluster.edges import Edge, running_edge
 from harness.cluster.link import Link
-from harness.cluster.nodes import HOST, Node, bearer, free_port, running_node
+from harness.cluster.nodes import HOST, Node, bearer, free_port, running_cluster, running_node
 from harness.waiting import eventually
 
 REGISTER = "/v1/agent/service/register"
@@ -208,3 +208,34 @@ def test_checks_decide_at_the_end_of_maintenance(tmp_path: Path, port: socket.so
         assert node.request("PUT", f"{instance('live')}/status", {"status": "ready"}).status == 200
         eventually(lambda: resolves(node, "live"), what="the result of the last probe")
         assert not resolves(node, "dead")
+
+
+@pytest.mark.parametrize("role", ["node", "edge"])
+def test_crash_does_not_undo_what_an_agent_has_acknowledged(tmp_path: Path, role: str) -> None:
+    """The agent starts without a leader, from a saved state or a commit index that is older than its last answers."""
+    with contextlib.ExitStack() as stack:
+        cluster = stack.enter_context(running_cluster(tmp_path / "nodes"))
+        node = cluster.leader()
+        agent = node if role == "node" else stack.enter_context(running_edge(tmp_path / "edges", [node.url]))
+        for name in ("live", "left", "paused", "failed"):
+            check = {"TTL": "10m", "Status": "passing"} if name == "failed" else None
+            assert agent.request("PUT", REGISTER, {"Name": name, "Check": check}).status == 200
+        for name in ("deleted", "drained"):
+            assert agent.register(name, name, "10.0.0.1", ttl=600).status == 201
+        if role == "edge":
+            assert agent.terminate() == 0  # saves its state
+            agent.restart()
+        eventually(lambda: agent.request("PUT", "kv/a?visible=cluster", b"").status == 200, what="a write")
+
+        for _ in range(2):  # the saved state has only the first registration
+            assert agent.register("deleted", "deleted", "10.0.0.1", ttl=600).status < 300
+            assert agent.request("DELETE", instance("deleted")).status == 204
+        assert agent.request("PUT", f"{instance('drained')}/status", {"status": "draining"}).status == 200
+        for path in ("service/deregister/left", "check/fail/service:failed", "service/maintenance/paused?enable=true"):
+            assert agent.request("PUT", f"/v1/agent/{path}").status == 200
+        for host in (agent, *cluster.nodes):
+            host.close()
+
+        agent.start()
+        eventually(lambda: resolves(agent, "live"), what="the agent's DNS")
+        assert [name for name in ("deleted", "drained", "left", "failed", "paused") if resolves(agent, name)] == []
