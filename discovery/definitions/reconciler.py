@@ -195,7 +195,9 @@ class Reconciler:
                 outcome = await self._transport.correct(correction, token)
             except (ConsulError, ClientError) as error:
                 reason = error.text if isinstance(error, ConsulError) else error.detail
-                log.warning("cannot %s %s for this host, leaving it to its client: %s", correction.action, name, reason)
+                log.warning(
+                    "correction refused, leaving it to the client: cannot %s %s: %s", correction.action, name, reason
+                )
             host.corrected(correction, outcome, sent_s)
         if outcome == "full":
             self._over_quota[name] = now + REFUSAL_RETRY_S
