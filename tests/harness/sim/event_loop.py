@@ -61,6 +61,10 @@ class SimLoop(asyncio.BaseEventLoop):
         outer = asyncio._get_running_loop()
         if outer is self:
             return action(*arguments)
+        # Since Python 3.14 the current task belongs to the thread, so a task of the outer loop must step aside.
+        caller = None if outer is None else asyncio.current_task(outer)
+        if caller is not None:
+            asyncio._leave_task(caller.get_loop(), caller)
         asyncio._set_running_loop(self)
         try:
             result = action(*arguments)
@@ -69,6 +73,8 @@ class SimLoop(asyncio.BaseEventLoop):
             return result
         finally:
             asyncio._set_running_loop(outer)
+            if caller is not None:
+                asyncio._enter_task(caller.get_loop(), caller)
 
     def time(self) -> float:
         """Return the virtual time in seconds."""
