@@ -66,7 +66,9 @@ def _export_consul(prefix: str, stale: bool, connection: Mapping[str, Any]) -> l
     from discovery.api.consul.protocol import kv_entry, names  # loads the HTTP server, which only --consul needs
 
     entries = []
-    stored_prefix = os.path.commonprefix(names.kv_prefixes(prefix))  # noqa: RUF071 -- keys, not paths
+    stored_prefix, *others = names.kv_prefixes(prefix)
+    if others:
+        stored_prefix = stored_prefix[: stored_prefix.rindex("/") + 1]  # they differ only in their last segment
     for stored, (value, _) in _read_keys(stored_prefix, stale, connection).items():
         if (key := names.kv_name(stored)).startswith(prefix):
             entry = kv_entry.read(KeyRecord(value, 0, 0, 0, 0))
