@@ -37,7 +37,7 @@ INVALID_JSON: list[bytes] = [
     b"{", b"[]", b"5", b'"a"', b"\xff", b'{"a":}', b'{"Name":"\xff"}', b'{"Name":"\\ud800"}', b'{"ttl":NaN}',
     nested(450), nested(950), nested(100_000), b"[" * 100_000, b'{"ttl":1e999}', b"%PDF", b"a=b&c=d", b"\x00",
 ]  # fmt: skip
-UNREADABLE: list[bytes] = [b"{", b"[]", b"5", b"\xff", b'{"a":}', nested(100_000), b"%PDF"]
+UNREADABLE: list[bytes] = [b"{", b"[]", b"5", b"\xff", b'{"a":}', nested(100_000)[:-1], b"%PDF"]
 """Invalid for Envoy requests too, although most of their content is ignored."""
 TARGETS: list[tuple[str, str]] = [
     ("PUT", ONE), ("PUT", WEB), ("PUT", f"{ONE}/status"), ("POST", "/api/v1/heartbeats"), ("POST", "/api/v1/leases"),

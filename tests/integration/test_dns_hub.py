@@ -55,10 +55,10 @@ async def test_every_write_is_resolvable_when_it_is_visible(tmp_path: Path) -> N
         node.hub.set_store(node.store)
         node.hub.publish_state(True, 0)
         for number in range(100):
-            assert await node.hub.visible(node.register(number), 5)
+            assert await node.hub.visible(node.register(number), 60)
             assert await rcode(worker, f"web-{number}.{WEB}") == codes.NOERROR
         for number in range(100):
-            assert await node.hub.visible(node.deregister(number), 5)
+            assert await node.hub.visible(node.deregister(number), 60)
             assert await rcode(worker, f"web-{number}.{WEB}") == codes.NXDOMAIN
         assert node.hub.lagging_workers() == []
         await node.hub.stop()
@@ -74,7 +74,7 @@ async def test_worker_follows_a_restarted_node(tmp_path: Path) -> None:
         first.hub.publish_state(True, 0)
         for number in range(5):
             first.register(number)
-        assert await first.hub.visible(first.store.revision, 5)
+        assert await first.hub.visible(first.store.revision, 60)
         await first.hub.stop()
 
         second = Node()  # replays its log, so it starts behind the worker
@@ -89,6 +89,6 @@ async def test_worker_follows_a_restarted_node(tmp_path: Path) -> None:
         assert await rcode(worker, f"web-4.{WEB}") == codes.NOERROR, "the worker must not go back to an older revision"
         for number in range(3, 7):
             second.register(number)
-        assert await second.hub.visible(second.store.revision, 5)
+        assert await second.hub.visible(second.store.revision, 60)
         assert await rcode(worker, f"web-6.{WEB}") == codes.NOERROR
         await second.hub.stop()

@@ -293,6 +293,7 @@ async def test_removal_that_would_lose_the_quorum_is_rejected(members):
     leader = await members.elected()
     dead, alive = [node for node in members.rafts if node != leader]
     await members.stop(dead)
+    await until(lambda: not any(m.alive for m in members.rafts[leader].status().members if m.id == dead))
     with pytest.raises(Conflict, match="only 1 of 2 voters"):
         await members.rafts[alive].admin.remove(alive)
     await members.rafts[alive].admin.remove(dead)

@@ -215,7 +215,12 @@ async def test_full_send_buffer_closes_the_connection(pair, monkeypatch):
         sent += 1
         assert sent < 100
         await asyncio.sleep(0)
-    await until(lambda: ("disconnected", "n1", True) in other.events)
+
+    def is_disconnected():
+        other.transport.mark_processed()  # a receiver that has paused would not read up to the end of the stream
+        return ("disconnected", "n1", True) in other.events
+
+    await until(is_disconnected)
 
 
 async def test_address_of_the_wrong_node_is_logged(pair, caplog, reloader_of):
