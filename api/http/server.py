@@ -503,8 +503,9 @@ class Server(web.Server):
         self.clock += SWEEP_S
         timeout = RequestTimeout(f"the request headers must arrive within {limits.HTTP_HEADER_S_MAX:.0f} s")
         for connection in _started_by(self.awaiting_head.items(), now - limits.HTTP_HEADER_S_MAX):
-            self.refused += 1
-            connection.reject(timeout)
+            if not connection.is_held():  # its request has arrived, and waits for this server
+                self.refused += 1
+                connection.reject(timeout)
         for connection in _started_by(_starts(self.sending), now - limits.HTTP_SEND_S_MAX):
             self.refused += 1
             connection.drop()

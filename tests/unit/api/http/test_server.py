@@ -143,6 +143,19 @@ async def test_head_timeout_does_not_apply_to_idle_connections(client: Any, dial
     assert (await read_until_closed(reader)).startswith(b"HTTP/1.1 200 ")
 
 
+async def test_head_timeout_does_not_apply_to_a_read_that_waits_to_be_parsed(
+    client: Any, dial: Dial, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read = GET.replace(b"/healthz", b"/api/v1/namespaces")
+    monkeypatch.setattr(limits, "READ_ARRIVALS_MAX", 0)
+    held, _ = await dial(read)
+    silent, _ = await dial()
+    assert (await read_until_closed(silent)).startswith(b"HTTP/1.1 408 ")
+    monkeypatch.setattr(limits, "READ_ARRIVALS_MAX", 1)
+    await dial(read)  # reaches the limit, so the next iteration parses the held read
+    assert (await read_until_closed(held)).startswith(b"HTTP/1.1 200 ")
+
+
 async def test_head_timeout_applies_to_later_requests(client: Any, dial: Dial) -> None:
     reader, writer = await dial(GET.replace(b"Connection: close\r\n", b""))
     await reader.readuntil(b'{"status":"ok"}')
