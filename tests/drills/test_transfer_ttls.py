@@ -63,7 +63,7 @@ def test_a_planned_transfer_keeps_the_remaining_ttls(
 @pytest.mark.timeout(900)
 def test_a_stopping_leader_carries_100_000_leases_over(cluster: Cluster, tmp_path: Path) -> None:
     count, backup, source = 100_000, str(tmp_path / "backup"), Node("source", tmp_path)
-    dataset.populate_in_subprocess(source.data, count)
+    dataset.populate(source.data, count)
     try:
         cli("snapshot", "save", backup, "--server", source.start().wait_ready(300).url)
     finally:
