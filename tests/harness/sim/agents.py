@@ -208,9 +208,10 @@ class AgentSimulation:
             self._watcher.observe(machine.name, service, addresses, self.world.now, pinned)
 
     def _not_yet_told(self, machine: Machine) -> set[str]:
-        """Return the entries that an operator took out while their agent was frozen, until that agent has caught up.
+        """Return the entries that a thawed agent cannot yet know to be dead, until it has caught up.
 
-        It withdraws them when it thaws, and publishes them again if its checks pass before the operator's news arrives.
+        It replays what happened to the entries of other hosts, including a failure from which one recovered. It
+        withdraws its own when it thaws, and publishes them again if their checks pass before an operator's news comes.
         """
         revision, addresses = self._thawed.get(machine.name, (0, set()))
         return addresses if machine.state.store.revision < revision else set()
@@ -315,9 +316,9 @@ class AgentSimulation:
         agent = self.agents[fault.host]
         if fault.kind is FaultKind.FREEZE:
             published = agent.machine.published()
-            operated = {entry.address for entry in self.model.on(fault.host) if entry.operated}
+            outdated = {entry.address for entry in self.model if entry.operated or entry.host != fault.host}
             revision = max(machine.state.store.revision for machine in self._machines.values())
-            self._thawed[fault.host] = revision, published & operated
+            self._thawed[fault.host] = revision, published & outdated
             agent.resume()
             return
         if fault.kind in WIPING:
