@@ -123,7 +123,10 @@ class Remote:
     def _identify(self, client: Client) -> Identity:
         response = self._get(client, path("cluster"))
         with parsing(response.server):
-            return Identity(response.json().get("datacenter", "").lower(), response.headers[HISTORY])
+            identity = Identity(response.json().get("datacenter", "").lower(), response.headers[HISTORY])
+        if not identity.history:
+            raise SourceUnavailable(f"{response.server}: the server has not received the state of its cluster yet")
+        return identity
 
     def select(self, namespace: str, urls: Sequence[str]) -> Server:
         """Return the first of ``urls`` to prove that it is current. Raises SourceUnavailable."""

@@ -117,6 +117,15 @@ def test_another_kind_of_server_is_unavailable(response: tuple[int, object]) -> 
             Remote([server.url]).identity()
 
 
+def test_node_without_a_state_has_no_identity() -> None:
+    with stub_server() as starting, stub_server() as running:
+        starting.respond_with((200, {"datacenter": "east"}, {"X-Registry-History": ""}))
+        running.respond_with((200, {"datacenter": "east"}, {"X-Registry-History": "first"}))
+        assert Remote([starting.url, running.url]).identities() == {running.url: Identity("east", "first")}
+        with pytest.raises(SourceUnavailable, match="has not received the state of its cluster"):
+            Remote([starting.url]).identity()
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
