@@ -26,6 +26,10 @@ TTL_S = 5
 TAKEOVER_S_MAX = 20.0  # ten times the target
 
 
+class Listener(ThreadingHTTPServer):
+    request_queue_size = 128  # a connection beyond the backlog is retried after a second, which is a probe's timeout
+
+
 class Target:
     """An HTTP server that records which node probed which path, and when. It responds with ``status``."""
 
@@ -45,7 +49,7 @@ class Target:
             def log_message(self, *_: Any) -> None:
                 pass
 
-        self.server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        self.server = Listener(("127.0.0.1", 0), Handler)
         self.port = self.server.server_port
         self.thread = threading.Thread(target=self.server.serve_forever, daemon=True)
         self.thread.start()
@@ -68,8 +72,9 @@ def target() -> Iterator[Target]:
 
 
 def register_checked(node: Node, port: int) -> None:
+    """Register instances whose checks outlast a stall of the target, which runs in this process."""
     for number in range(INSTANCES):
-        check = {"type": "http", "port": port, "path": f"/{number}", "interval": 1, "failure_threshold": 2}
+        check = {"type": "http", "port": port, "path": f"/{number}", "interval": 1, "failure_threshold": 5}
         assert node.register("web", f"web-{number}", "127.0.0.1", ttl=TTL_S, checks=[check]).status == 201
 
 
@@ -119,7 +124,7 @@ def test_checks_fail_over_and_return_to_home_node(
     eventually(lambda: statuses(other) == {"not_ready": INSTANCES}, TAKEOVER_S_MAX, "all instances not ready")
     events = other.request("GET", "events?service=web").json()["events"]
     failed = [event for event in events if event["kind"] == "check_failed"]
-    assert len(failed) == INSTANCES
+    assert [event["detail"].rpartition(": ")[2] for event in failed] == ["status 500"] * INSTANCES
     assert {event["actor"] for event in failed} == {home.id}
     eventually(lambda: not statuses(other), TAKEOVER_S_MAX, "expiry of the failing instances")
 
@@ -144,7 +149,8 @@ def test_edge_runs_checks_of_both_apis_and_its_restart_changes_nothing(tmp_path:
         [node] = cluster.nodes
         eventually(lambda: node.request("GET", "/v1/catalog/node/e1").json(), what="the edge's registration")
         register_consul(edge, target)
-        check = {"type": "http", "port": target.port, "interval": 1, "failure_threshold": 1, "warning_statuses": [429]}
+        timing = {"interval": 3, "timeout": 3, "failure_threshold": 1}
+        check = {"type": "http", "port": target.port, "warning_statuses": [429], **timing}
         assert edge.register("web", "a", "127.0.0.1", ttl=TTL_S, checks=[check]).status == 201
         wait_for_consul_status(node, "passing")
         assert consul_check(node)["Output"] == f"HTTP GET http://localhost:{target.port}/consul: 204 No Content"
