@@ -10,12 +10,13 @@ from __future__ import annotations
 import base64
 import hashlib
 import re
-import ssl
 from collections.abc import Iterable
 from typing import Final, Literal
 
 import msgspec
 
+from discovery.core import trust
+from discovery.core.trust import certificates as certificates
 from discovery.errors import InvalidInput
 
 Role = Literal["node", "edge"]
@@ -24,7 +25,6 @@ RULES: Final[dict[Role, str]] = {"node": "register:system/join-node", "edge": "r
 """The only rule of the cluster token inside a join token."""
 CHARS_MAX: Final = 8192
 _FORM: Final = re.compile(r"discovery-(node|edge)-([A-Za-z0-9_-]*)")
-_CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]*-----END CERTIFICATE-----")
 _CHECKSUM_BYTES: Final = 4
 _CREATE: Final = "`discovery tokens join` on a node prints one"
 
@@ -96,15 +96,10 @@ def roles(rules: Iterable[str]) -> frozenset[Role]:
     return frozenset(role for role, rule in RULES.items() if rule in present or "operate" in present)
 
 
-def certificates(pem: str) -> list[str]:
-    """Return each certificate in a PEM text, without anything else that it contains, such as a key."""
-    return [block + "\n" for block in _CERTIFICATE.findall(pem)]
-
-
 def fingerprint(pem: str) -> str:
     """Return the SHA-256 digest, in hex, of the first certificate in a PEM text. Raises InvalidInput."""
     try:
-        return hashlib.sha256(ssl.PEM_cert_to_DER_cert(certificates(pem)[0])).hexdigest()
+        return trust.fingerprints(certificates(pem)[0])[0]
     except (IndexError, ValueError):
         raise InvalidInput("contains no PEM certificate") from None
 
