@@ -9,7 +9,6 @@ import logging
 import os
 import random
 import socket
-import ssl
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -197,7 +196,8 @@ class BaseClient:
         servers: one or more server URLs.
         token: an API token.
         token_file: a file with the token. It is read for every request, so the token can be rotated.
-        ca_file: the CA certificates that HTTPS servers are verified with, instead of the system's.
+        ca_file: the CA certificates that HTTPS servers are verified with, instead of the system's. It is read for
+            every new connection, so the CA can be rotated.
         namespace: the namespace of calls that name none.
         timeout: how long a call keeps retrying while no server can serve it.
 
@@ -221,18 +221,16 @@ class BaseClient:
         try:
             settings = profile.resolve(servers, token=token, token_file=token_file, ca_file=ca_file)
             self._token = user_files.read_token(settings.token_file) if settings.token_file else settings.token
-            self._tls_context: Callable[[], ssl.SSLContext] = functools.cache(
-                functools.partial(client_tls.context, settings.ca_file)
-            )
+            self._tls_context = functools.cache(functools.partial(client_tls.context, settings.ca_file))
             if settings.ca_file or any(url.startswith("https:") for url in settings.servers):
-                self._tls_context()
+                self._tls_context().refresh()
         except (ValueError, OSError) as error:
             raise errors.InvalidArgument(str(error)) from error
         if not self._token.isascii() or not self._token.isprintable():
             raise errors.InvalidArgument("the token must contain only printable ASCII characters")
         self.servers = settings.servers
         self.namespace = valid_name("namespace", namespace)
-        self._token_file = settings.token_file
+        self._token_file = settings.token_file and settings.token_file.absolute()  # a server may change its directory
         self._last_server = self.servers[0]
         server_timeout_s = SERVER_TIMEOUT_S if len(self.servers) > 1 else timeout_s
         home = self.servers[0] if len(self.servers) > 1 else ""

@@ -7,11 +7,12 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import socket
 import ssl
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, NamedTuple, Self
 
 from discovery.security.pem_files import normalized
 from discovery.system import user_files
@@ -19,6 +20,7 @@ from discovery.system import user_files
 CA_VARIABLE: Final = "DISCOVERY_CA_FILE"
 CERT_VARIABLE: Final = "DISCOVERY_CERT_FILE"
 KEY_VARIABLE: Final = "DISCOVERY_KEY_FILE"
+_CONTEXTS_MAX: Final = 32
 _EXPIRED: Final = 10  # X509_V_ERR_CERT_HAS_EXPIRED
 _UNTRUSTED: Final = frozenset({2, 7, 18, 19, 20, 21})  # X509_V_ERR_*: the issuer is unknown or did not sign it
 
@@ -71,25 +73,95 @@ def describe_error(error: Exception) -> str:
     return text or str(error) or type(error).__name__
 
 
-def context(ca_file: user_files.UserPath | None = None) -> ssl.SSLContext:
-    """Return the TLS context for a connection to a server. ``ca_file`` takes precedence over the variable.
+class PemFiles(NamedTuple):
+    """The files of a TLS client. Without ``ca`` it trusts the system's CAs. ``key`` defaults to ``cert``.
+
+    Attributes:
+        ca_label, cert_label: precede the path in an error message.
+        password: of the key. With ``None``, OpenSSL asks for it on the terminal.
+    """
+
+    ca: user_files.UserPath | None = None
+    cert: user_files.UserPath | None = None
+    key: user_files.UserPath | None = None
+    ca_label: str = ""
+    cert_label: str = ""
+    password: str | None = None
+
+    def contents(self) -> list[bytes | None]:
+        """Return the content of each file, or ``None`` for one that is not set or cannot be read."""
+        return [_content(path) for path in (self.ca or ssl.get_default_verify_paths().cafile, self.cert, self.key)]
+
+    def load(self) -> ssl.SSLContext:
+        """Return a context for the files as they are now. Raises an OSError that names the invalid file."""
+        culprit = f"{self.ca_label}{self.ca}"
+        try:
+            with normalized(self.ca) if self.ca else contextlib.nullcontext() as ca:
+                ssl_context = ssl.create_default_context(cafile=ca)
+            if self.cert:
+                culprit = f"{self.cert_label}{self.cert}"
+                with normalized(self.cert) as cert, normalized(self.key or self.cert) as key:
+                    ssl_context.load_cert_chain(cert, key, self.password)
+        except OSError as error:
+            raise OSError(f"{culprit}: {error.strerror or error}") from error
+        ssl_context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        ssl_context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # set from Python 3.13; rejects CAs without key identifiers
+        return ssl_context
+
+
+def _content(path: user_files.UserPath | None) -> bytes | None:
+    with contextlib.suppress(user_files.InvalidFile):
+        return user_files.read_bytes(path) if path else None
+    return None
+
+
+class ReloadingContext(ssl.SSLContext):
+    """A context that makes each new connection with the current content of its files. Thread-safe.
+
+    An HTTP library can keep it for the life of the process. While a file is missing or invalid, as happens while it
+    is rewritten, the last valid content stays in use. The object itself trusts no CA, and its settings have no effect.
 
     Raises:
-        OSError: a file cannot be read or is not PEM. The message names the file.
+        OSError: a file is invalid from the start.
     """
-    origin = "" if ca_file else f"{CA_VARIABLE}="
-    ca_file, cert = ca_file or os.environ.get(CA_VARIABLE), os.environ.get(CERT_VARIABLE)
-    try:
-        with normalized(ca_file) if ca_file else contextlib.nullcontext() as path:
-            ssl_context = ssl.create_default_context(cafile=path)
-    except OSError as error:
-        raise OSError(f"{origin}{ca_file}: {error.strerror or error}") from error
-    ssl_context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    ssl_context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # set from Python 3.13; rejects CAs without key identifiers
-    if cert:
-        try:
-            with normalized(cert) as cert_path, normalized(os.environ.get(KEY_VARIABLE) or cert) as key_path:
-                ssl_context.load_cert_chain(cert_path, key_path)
-        except OSError as error:
-            raise OSError(f"{CERT_VARIABLE}={cert}: {error.strerror or error}") from error
-    return ssl_context
+
+    def __new__(cls, _files: PemFiles) -> Self:
+        return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
+
+    def __init__(self, files: PemFiles) -> None:
+        self._files = files
+        self._loaded = files.contents(), files.load()
+
+    def refresh(self) -> None:
+        """Load the files if they have changed. Raises OSError."""
+        if (contents := self._files.contents()) != self._loaded[0]:
+            self._loaded = contents, self._files.load()
+
+    def current(self) -> ssl.SSLContext:
+        """Return the context for a new connection."""
+        with contextlib.suppress(OSError):
+            self.refresh()
+        return self._loaded[1]
+
+    def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
+        """Start a blocking connection."""
+        return self.current().wrap_socket(*args, **kwargs)
+
+    def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
+        """Start a connection of an event loop."""
+        return self.current().wrap_bio(*args, **kwargs)
+
+
+context_of: Final = functools.lru_cache(_CONTEXTS_MAX)(ReloadingContext)
+"""Return the process's context for some :class:`PemFiles`. Raises OSError if they have never been valid."""
+
+
+def context(ca_file: user_files.UserPath | None = None) -> ReloadingContext:
+    """Return the TLS context for connections to a server. ``ca_file`` takes precedence over the variable.
+
+    Raises:
+        OSError: a file has never been readable PEM. The message names the file.
+    """
+    paths = ca_file or os.environ.get(CA_VARIABLE), os.environ.get(CERT_VARIABLE), os.environ.get(KEY_VARIABLE)
+    ca, cert, key = (os.path.abspath(os.path.expanduser(path)) if path else None for path in paths)
+    return context_of(PemFiles(ca, cert, key, "" if ca_file else f"{CA_VARIABLE}=", f"{CERT_VARIABLE}="))

@@ -5,7 +5,6 @@ The engine is imported late, so that other commands start without it.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import logging
 import math
@@ -23,7 +22,7 @@ from discovery.cli.common import options
 from discovery.cli.common.command import CONNECTION_SECTION, Sections
 from discovery.client.http import Client
 from discovery.core import inputs, validation
-from discovery.security.pem_files import normalized
+from discovery.security import client_tls
 from discovery.sync.engine.model import Owner, Source, SourceUnavailable
 from discovery.sync.engine.settings import Settings
 from discovery.sync.engine.work_queue import WorkQueue
@@ -81,20 +80,12 @@ class SourceOptions:
             raise SourceUnavailable(f"cannot read --source-token-file {self.token_file}: {reason}") from None
 
     def tls_context(self) -> ssl.SSLContext:
-        """Read the certificate files, and return a context that verifies the source. Raises SourceUnavailable."""
-        flag = f"--source-ca {self.ca}"
+        """Return the context that verifies the source. Raises SourceUnavailable."""
+        files = client_tls.PemFiles(self.ca, self.cert, self.key, "--source-ca ", "--source-cert ", password="")
         try:
-            with normalized(self.ca) if self.ca else contextlib.nullcontext() as ca:
-                context = ssl.create_default_context(cafile=ca)
-            if self.cert is not None:
-                flag = f"--source-cert {self.cert} with its key"
-                with normalized(self.cert) as cert, normalized(self.key or self.cert) as key:
-                    context.load_cert_chain(cert, key, password="")  # never prompt
+            return client_tls.context_of(files)
         except OSError as error:
-            raise SourceUnavailable(f"cannot load {flag}: {error.strerror or error}; use unencrypted PEM") from None
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # set from Python 3.13; rejects CAs without key identifiers
-        return context
+            raise SourceUnavailable(f"cannot load {error}; use unencrypted PEM") from None
 
 
 def validate_label(ctx: click.Context, param: click.Parameter, value: str) -> str:

@@ -1,9 +1,11 @@
-"""Certificate errors name their remedy, in every client of the HTTP API."""
+"""Every client of the HTTP API explains certificate errors, and follows its CA file."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
+import math
 import socket
 import ssl
 import time
@@ -14,7 +16,8 @@ import pytest
 from click.testing import CliRunner
 
 from discovery.cli.root import group
-from discovery.client import async_http
+from discovery.cli.sync.common import SourceOptions
+from discovery.client import AsyncClient, Client, Unavailable, async_http, http, operations, profile
 from discovery.edge.feed_client import FeedClient
 from discovery.edge.replica import Replica
 from discovery.feed.server import FeedHub
@@ -97,6 +100,59 @@ def test_verification_is_the_same_on_every_python(tmp_path: Path, monkeypatch: p
         return strict
 
     monkeypatch.setattr(ssl, "create_default_context", create_strict)
-    context = client_tls.context(Authority(tmp_path).ca)
+    context = client_tls.context(Authority(tmp_path).ca).current()
     assert not context.verify_flags & ssl.VERIFY_X509_STRICT
     assert (context.verify_mode, context.check_hostname) == (ssl.CERT_REQUIRED, True)
+
+
+@contextlib.contextmanager
+def server_of(authority: Authority) -> Iterator[http_server.Server]:
+    """Run an HTTPS server that closes each connection after one response."""
+    files = authority.files("n1", "127.0.0.1")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(files.cert, files.key)
+    with http_server.server(context) as server:
+        server.respond_with((200, {"instances": []}, {"Connection": "close"}))
+        yield server
+
+
+@pytest.mark.parametrize("user", ["Client", "AsyncClient", "run", "agent", "source of a sync"])
+async def test_running_client_follows_its_ca_file_and_token_file(tmp_path, monkeypatch, user: str) -> None:
+    authority, other = Authority(tmp_path / "cluster"), Authority(tmp_path / "other")
+    ca_file, token_file = tmp_path / "ca.pem", tmp_path / "token"
+    ca_file.write_bytes(other.pair.cert)
+    token_file.write_text("old")
+    async with contextlib.AsyncExitStack() as stack:
+        server = stack.enter_context(server_of(authority))
+        profile.write(tmp_path / "client.toml", profile.Profile((server.url,), ca_file, token_file))
+        monkeypatch.setenv(profile.VARIABLE, str(tmp_path / "client.toml"))
+        if user in ("run", "agent"):
+            monkeypatch.setenv(client_tls.CA_VARIABLE, str(ca_file))
+        if user == "Client":
+            send = functools.partial(asyncio.to_thread, stack.enter_context(Client()).instances, "web")
+        elif user == "AsyncClient":
+            send = functools.partial((await stack.enter_async_context(AsyncClient())).instances, "web")
+        elif user == "agent":
+            agent = await stack.enter_async_context(async_http.AsyncClient([server.url], "", str(token_file)))
+            send = functools.partial(agent.send, "GET", "/")
+        else:
+            context = (
+                client_tls.context if user == "run" else functools.cache(SourceOptions((), ca=ca_file).tls_context)
+            )
+            client = stack.enter_context(http.Client([server.url], token_file=token_file, tls_context=context))
+            send = functools.partial(asyncio.to_thread, client.get, "/")
+        monkeypatch.setattr(operations, "retry_delay_s", lambda *_: math.inf)  # the library gives up after one attempt
+
+        async def assert_untrusted() -> None:
+            with pytest.raises((Unavailable, http.Unreachable), match="not signed by a trusted CA"):
+                await send()
+
+        await assert_untrusted()
+        ca_file.write_bytes(other.pair.cert + authority.pair.cert)
+        token_file.write_text("new")
+        await send()
+        assert server.requests[-1].headers["Authorization"] == "Bearer new"
+        ca_file.write_bytes(other.pair.cert[:100])  # it is being rewritten
+        await send()
+        ca_file.write_bytes(other.pair.cert)
+        await assert_untrusted()

@@ -130,6 +130,6 @@ def test_pem_files_may_have_a_byte_order_mark_crlf_and_indentation(tmp_path: Pat
     for path in (host.cert, host.key, host.ca, host.ca_key):
         path.write_bytes(b"\xef\xbb\xbf" + b"".join(b"  %s \r\n" % line for line in path.read_bytes().splitlines()))
     assert server_tls.load(host.files, "n1").expires == server_tls.load_https(host.files, "n1.test").expires
-    assert len(client_tls.context(host.ca).get_ca_certs()) == 1
+    assert len(client_tls.context(host.ca).current().get_ca_certs()) == 1
     host.now += LIFETIME_S
     assert host.renewer().report.managed[str(host.cert)].renewed

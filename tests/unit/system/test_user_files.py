@@ -66,7 +66,7 @@ FILES: dict[str, tuple[str, Callable[[Path], Any]]] = {
     "node.pem": (NODE.cert.decode(), read_node_files),
     "node.key": (NODE.key.decode(), read_node_files),
     "ca.pem": (AUTHORITY.cert.decode(), read_node_files),
-    "client-ca.pem": (AUTHORITY.cert.decode(), lambda path: client_tls.context(path).get_ca_certs()),
+    "client-ca.pem": (AUTHORITY.cert.decode(), lambda path: client_tls.PemFiles(path).load().get_ca_certs()),
     "native-body": (JSON, lambda path: codec.decode_json(path.read_bytes())),
     "consul-body": (JSON, lambda path: consul_request.decode_json(path.read_bytes())),
     "cni.conf": (JSON, lambda path: decode_config(path.read_bytes())),

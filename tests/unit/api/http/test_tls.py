@@ -72,7 +72,7 @@ async def served(
 @pytest.fixture
 def client_context(ca: Authority, monkeypatch: pytest.MonkeyPatch) -> ssl.SSLContext:
     monkeypatch.setenv(client_tls.CA_VARIABLE, ca.files("n1").ca)
-    return client_tls.context()
+    return client_tls.context().current()
 
 
 async def test_reload_uses_a_valid_certificate_and_ignores_an_invalid_one(
