@@ -1,19 +1,22 @@
 """The client profile: a TOML file with the servers, CA file and token file that clients use by default.
 
 The profile is ``$DISCOVERY_PROFILE``, or else the first of ``$XDG_CONFIG_HOME/discovery/client.toml`` and
-``/etc/discovery/client.toml`` that exists. An empty ``DISCOVERY_PROFILE`` means no profile.
+``/etc/discovery/client.toml`` that exists. An empty ``DISCOVERY_PROFILE`` means no profile. The members that have
+joined or left since it was written come from :mod:`discovery.client.known_cluster`.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import os
-import tempfile
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import urlsplit
 
+from discovery.client import known_cluster
 from discovery.client.servers import DEFAULT_SERVER, server_url, split_servers
 from discovery.security import client_tls
 from discovery.system import user_files
@@ -24,6 +27,8 @@ TOKEN_VARIABLE: Final = "DISCOVERY_TOKEN"  # noqa: S105
 TOKEN_FILE_VARIABLE: Final = "DISCOVERY_TOKEN_FILE"  # noqa: S105
 SYSTEM_PATH: Final = Path("/etc/discovery/client.toml")
 _KEYS: Final = ("servers", "ca_file", "token_file")
+_LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
+_HEADER: Final = "# You may edit this file. Clients also use the members in {record}, and skip those that have left.\n"
 
 
 class InvalidProfile(ValueError):
@@ -45,6 +50,7 @@ class Settings:
 
     Attributes:
         token_note: the reason why the profile's token is not used, to show after a 401 or 403; or empty.
+        login_profile: the profile, if it is in use and ``discovery login`` wrote it. The client keeps it current.
     """
 
     servers: tuple[str, ...]
@@ -52,11 +58,17 @@ class Settings:
     token_file: Path | None = None
     token: str = field(default="", repr=False)
     token_note: str = ""
+    login_profile: Path | None = None
 
 
 def user_path(environ: Mapping[str, str] = os.environ) -> Path:
     """Return the path of the current user's profile, which may not exist."""
     return Path(environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "discovery", "client.toml")
+
+
+def login_files(path: Path) -> tuple[Path, Path]:
+    """Return the CA file and the token file that ``discovery login`` writes for a profile."""
+    return path.parent / f"{path.stem}.ca.pem", path.parent / f"{path.stem}.token"
 
 
 def find(environ: Mapping[str, str] = os.environ) -> Path | None:
@@ -67,6 +79,15 @@ def find(environ: Mapping[str, str] = os.environ) -> Path | None:
 
 
 def read(path: Path) -> Profile:
+    """Read a profile, with the cluster's current members among its servers. Raises :class:`InvalidProfile`."""
+    written = read_as_written(path)
+    if written.ca_file is None:
+        return written
+    servers = known_cluster.load(written.ca_file).servers(written.servers)
+    return dataclasses.replace(written, servers=servers or written.servers)
+
+
+def read_as_written(path: Path) -> Profile:
     """Read a profile. Relative paths in it are relative to its directory. Raises :class:`InvalidProfile`."""
     try:
         return _parse(user_files.read_toml(path), path.parent)
@@ -102,18 +123,10 @@ def write(path: Path, profile: Profile) -> None:
         if file is not None:
             values[key] = os.path.abspath(file)
     text = "".join(f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in values.items())
+    if profile.ca_file is not None:
+        text = _HEADER.format(record=json.dumps(known_cluster.record_path(Path(profile.ca_file)).name)) + text
     path.parent.mkdir(parents=True, exist_ok=True)
-    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
-    try:
-        with open(descriptor, "w", encoding="utf-8") as stream:
-            stream.write(text)
-            stream.flush()
-            os.fsync(descriptor)
-        os.chmod(temporary, 0o644)
-        os.replace(temporary, path)
-    except BaseException:
-        os.unlink(temporary)
-        raise
+    user_files.replace(path, text.encode(), user_files.PUBLIC)
 
 
 def resolve(
@@ -140,26 +153,44 @@ def resolve(
     ca = _path(ca_file or environ.get(client_tls.CA_VARIABLE))
     if ca is None and len(foreign) < len(urls):
         ca = profile.ca_file
+    is_login = path and len(foreign) < len(urls) and profile.ca_file and _is_login(path, profile.ca_file)
+    settings = Settings(urls, ca, login_profile=path if is_login else None)
     for text, file in ((token, token_file), (environ.get(TOKEN_VARIABLE, ""), environ.get(TOKEN_FILE_VARIABLE))):
         if file:
-            return Settings(urls, ca, _path(file))
+            return dataclasses.replace(settings, token_file=_path(file))
         if text.strip():
-            return Settings(urls, ca, token=text.strip())
+            return dataclasses.replace(settings, token=text.strip())
     if profile.token_file is None:
-        return Settings(urls, ca)
+        return settings
     if foreign:
-        return Settings(urls, ca, token_note=f"no token was sent, because {foreign[0]} is not in the profile {path}")
-    if not os.access(profile.token_file, os.R_OK):
-        note = f"no token was sent, because this user cannot read {profile.token_file}, the token file of {path}"
-        return Settings(urls, ca, token_note=note)
-    return Settings(urls, ca, profile.token_file)
+        reason = f"{foreign[0]} is not in the profile {path}"
+    elif not os.access(profile.token_file, os.R_OK):
+        reason = f"this user cannot read {profile.token_file}, the token file of {path}"
+    else:
+        return dataclasses.replace(settings, token_file=profile.token_file)
+    return dataclasses.replace(settings, token_note=f"no token was sent, because {reason}")
+
+
+def _is_login(path: Path, ca_file: Path) -> bool:
+    return os.path.realpath(ca_file) == os.path.realpath(login_files(path)[0])
 
 
 def _complete(entry: str, profile: Profile) -> str:
-    """Return the URL of a server. Without a scheme, it is HTTPS if the profile lists the server that way."""
+    """Return the URL of a server, as the profile spells it if it lists that server.
+
+    An entry without a scheme matches HTTPS too. ``localhost`` matches a loopback address, and on its own any port.
+    Connecting to the profile's address keeps the token from another program that listens on the other IP version.
+    """
     url = server_url(entry)
-    secure = url.replace("http://", "https://", 1)
-    return secure if "://" not in entry and secure in profile.servers else url
+    given = urlsplit(url)
+    for server in profile.servers:
+        listed = urlsplit(server)
+        hosts = {given.hostname, listed.hostname}
+        is_host = len(hosts) == 1 or ("localhost" in hosts and hosts <= set(_LOOPBACK))
+        is_port = given.port == listed.port or entry.lower() == "localhost"
+        if is_host and is_port and given.path == listed.path and ("://" not in entry or given.scheme == listed.scheme):
+            return server
+    return url
 
 
 def _path(text: str | os.PathLike[str] | None) -> Path | None:

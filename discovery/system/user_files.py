@@ -1,4 +1,4 @@
-"""Read the files that users write, whichever editor or operating system saved them.
+"""Read the files that users write, whichever editor or operating system saved them, and replace files atomically.
 
 A byte order mark and CRLF line endings make no difference, and ``~`` is the home directory. This module imports no
 server code, because the client library uses it.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+import tempfile
 import tomllib
 from pathlib import Path
 from typing import Any, Final
@@ -17,6 +18,8 @@ from discovery.core import inputs
 
 STDIN: Final = "-"
 BYTES_MAX: Final = 16 * 1024 * 1024
+PUBLIC: Final = 0o644
+PRIVATE: Final = 0o600
 _TOML_POSITION: Final = re.compile(r" \(at line (\d+), column \d+\)\Z")
 
 UserPath = str | os.PathLike[str]
@@ -108,3 +111,24 @@ def read_pem(path: UserPath) -> str:
     """
     lines = (line.replace(inputs.BOM, "").strip() for line in read_text(path, errors="replace").split("\n"))
     return "".join(f"{line}\n" for line in lines if line).encode("ascii", "replace").decode()
+
+
+def replace(path: Path, content: bytes, mode: int) -> None:
+    """Replace a file atomically and durably. No other user can read it before it has its mode. Raises OSError."""
+    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
+    try:
+        with open(descriptor, "wb") as file:
+            file.write(content)
+            file.flush()
+            os.chmod(descriptor if os.chmod in os.supports_fd else temporary, mode)
+            os.fsync(descriptor)
+        os.replace(temporary, path)
+    except BaseException:
+        Path(temporary).unlink(missing_ok=True)
+        raise
+    if hasattr(os, "O_DIRECTORY"):
+        directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)

@@ -308,6 +308,7 @@ def test_client_needs_no_unix_or_server_module_and_deregisters_at_exit(server: A
             "core.inputs",
             "core.selection",
             "core.sites",
+            "core.trust",
             "limits",
             "security",
             "security.client_tls",

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.client import profile
+from discovery.client import known_cluster, profile
 from discovery.client.profile import InvalidProfile, Profile
 from discovery.client.servers import DEFAULT_SERVER, InvalidServer, server_url
 
@@ -100,3 +100,31 @@ def test_unreadable_profile_token_is_skipped_with_a_note(environ: dict[str, str]
     (tmp_path / "token").unlink()
     settings = profile.resolve(environ=environ)
     assert (settings.token_file, "cannot read" in settings.token_note) == (None, True)
+
+
+@pytest.mark.parametrize("local", ["https://127.0.0.1:8500", "http://127.0.0.1:8500", "https://[::1]:8500"])
+@pytest.mark.parametrize("typed", ["localhost", "LOCALHOST:8500", "{scheme}://localhost:8500/"])
+def test_localhost_is_the_agent_of_the_profile(environ: dict[str, str], tmp_path: Path, local: str, typed: str) -> None:
+    files = tmp_path / "ca.pem", tmp_path / "token"
+    profile.write(tmp_path / "client.toml", Profile((local, *SERVERS), *files))
+    settings = profile.resolve(typed.format(scheme=local.partition(":")[0]), environ=environ)
+    assert settings == profile.Settings((local,), *files)
+
+
+@pytest.mark.parametrize(
+    ("typed", "sent"),
+    [("localhost", True), ("localhost:8500", False), ("http://localhost:9000", False), ("127.0.0.2:9000", False)],
+)
+def test_only_bare_localhost_takes_the_port(environ: dict[str, str], tmp_path: Path, typed: str, sent: bool) -> None:
+    profile.write(tmp_path / "client.toml", Profile(("https://127.0.0.1:9000",), None, tmp_path / "token"))
+    assert (profile.resolve(typed, environ=environ).token_file is not None) == sent
+
+
+def test_profile_follows_the_members_and_keeps_a_load_balancer_first(environ: dict[str, str], tmp_path: Path) -> None:
+    file, balancer, new = tmp_path / "client.toml", "https://lb.example:443", "https://10.0.0.3:8500"
+    file.write_text(text := file.read_text().replace("servers = [", f'servers = ["{balancer}", '))
+    known_cluster.update(tmp_path / "ca.pem", SERVERS, None)
+    known_cluster.update(tmp_path / "ca.pem", [SERVERS[1], new, "http://10.0.0.4:8500", "", "https://a b"], None)
+    assert profile.resolve(environ=environ).servers == (balancer, SERVERS[1], new)
+    assert [profile.resolve(url, environ=environ).token_file is not None for url in (SERVERS[0], new)] == [False, True]
+    assert file.read_text() == text

@@ -1,0 +1,115 @@
+"""What a host has learned about its cluster: the members, and the CAs in its CA file.
+
+The record is beside the CA file; for ``ca.pem`` it is ``ca.cluster.json``. A profile that names the CA file takes its
+members from there, so the profile itself is never rewritten. A daemon may own both files without being able to choose
+which token file root sends to the cluster.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import os
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from discovery.client.servers import InvalidServer, server_url
+from discovery.core import trust
+from discovery.system import user_files
+
+DEPARTED_MAX: Final = 256
+
+
+@dataclass(frozen=True)
+class KnownCluster:
+    """The contents of the record.
+
+    Attributes:
+        members: the URLs of the members.
+        departed: the URLs of earlier members, oldest first.
+        authorities: the fingerprints of the CA certificates that the cluster trusts.
+    """
+
+    members: tuple[str, ...] = ()
+    departed: tuple[str, ...] = ()
+    authorities: tuple[str, ...] = ()
+
+    def servers(self, configured: Iterable[str]) -> tuple[str, ...]:
+        """Return the configured servers, except members that have left, and then the other members."""
+        return tuple(dict.fromkeys((*(url for url in configured if url not in self.departed), *self.members)))
+
+    def with_members(self, urls: Iterable[str]) -> KnownCluster:
+        """Return the record for the current members. Only HTTPS URLs count, and a list without any changes nothing."""
+        if not (members := _secure_urls(urls)):
+            return self
+        departed = [url for url in dict.fromkeys((*self.departed, *self.members)) if url not in members]
+        del departed[DEPARTED_MAX // 2 : -DEPARTED_MAX // 2]  # a profile lists either the first members or recent ones
+        return dataclasses.replace(self, members=members, departed=tuple(departed))
+
+
+def _secure_urls(texts: Iterable[str]) -> tuple[str, ...]:
+    urls = []
+    for text in texts:
+        with contextlib.suppress(InvalidServer):
+            urls.append(server_url(text))
+    return tuple(dict.fromkeys(url for url in urls if url.startswith("https://")))
+
+
+def target(ca_file: Path) -> Path:
+    """Return the file that a CA file links to, or the CA file itself. Only one link is followed."""
+    try:
+        return ca_file.parent / ca_file.readlink()
+    except OSError:
+        return ca_file
+
+
+def record_path(ca_file: Path) -> Path:
+    """Return the path of the record that belongs to a CA file."""
+    file = target(ca_file)
+    return file.parent / f"{file.stem}.cluster.json"
+
+
+def load(ca_file: Path) -> KnownCluster:
+    """Return the record of a CA file. A missing or damaged one is empty."""
+    try:
+        document = json.loads(user_files.read_bytes(record_path(ca_file)))
+        members, departed, authorities = (
+            tuple(map(str, document[key])) for key in ("members", "departed", "authorities")
+        )
+    except (ValueError, KeyError, TypeError, RecursionError):
+        return KnownCluster()
+    return KnownCluster(_secure_urls(members), departed, authorities)
+
+
+def update(ca_file: Path, members: Iterable[str], bundle: trust.Bundle | None) -> KnownCluster:
+    """Store the members and the CAs, and return the record. Each file is replaced atomically, and only if it changes.
+
+    Raises:
+        OSError: a file cannot be read or replaced.
+        ValueError: the CA file holds a malformed certificate.
+    """
+    previous = load(ca_file)
+    current = previous.with_members(members)
+    if bundle is not None:
+        file = target(ca_file)
+        content = _read(file)
+        merged = trust.merge(content.decode("latin-1"), bundle, previous.authorities).encode("latin-1")
+        if merged != content:
+            user_files.replace(file, merged, user_files.PUBLIC)
+        current = dataclasses.replace(current, authorities=trust.fingerprints(bundle.trusted))
+    if current != previous:
+        text = json.dumps(dataclasses.asdict(current), indent=2) + "\n"
+        user_files.replace(record_path(ca_file), text.encode(), user_files.PUBLIC)
+    return current
+
+
+def _read(file: Path) -> bytes:
+    """Read a CA file, but not through a link: root would publish whatever the directory's owner has linked to."""
+    try:
+        with open(os.open(file, os.O_RDONLY | getattr(os, "O_NOFOLLOW", 0)), "rb") as stream:
+            return stream.read()
+    except FileNotFoundError:
+        return b""
