@@ -16,7 +16,7 @@ from datetime import timedelta
 from typing import Final, Required, TypeAlias, TypedDict, cast, get_args
 
 from discovery import limits
-from discovery.client import bulk, errors, profile
+from discovery.client import bulk, errors, follower, profile
 from discovery.client.cache_state import CacheState
 from discovery.client.group_state import GroupState
 from discovery.client.instance import Instance, Status, select, unique_id
@@ -236,6 +236,8 @@ class BaseClient:
         home = self.servers[0] if len(self.servers) > 1 else ""
         self._operations = Operations(clock, timeout_s, server_timeout_s, settings.token_note, home)
         self._closed = False
+        if settings.login_profile is not None:
+            follower.shared(settings.login_profile.absolute()).follow(self)
         self._setup()
 
     def _setup(self) -> None:
