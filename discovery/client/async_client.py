@@ -6,18 +6,26 @@ import abc
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping
-from typing import Any, Self, Unpack
+from typing import Any, NamedTuple, Self, Unpack
 
 from discovery.client import async_http, base
 from discovery.client.async_runner import AsyncRunner
 from discovery.client.base import Duration, InstanceSpec, RegisterOptions
 from discovery.client.cache_state import CacheState
+from discovery.client.forks import Owned, PerProcess
 from discovery.client.group_state import GroupState
 from discovery.client.instance import Instance, Status, tag_set
 from discovery.client.lock_state import LockState
 from discovery.client.operations import Fence, KeyValue, Operations
-from discovery.client.registration_state import RegistrationState
+from discovery.client.protocol import Operation, T
 from discovery.client.service_state import Selection
+
+
+class _Work(NamedTuple):
+    """The connections and the background work of a client in one process."""
+
+    requests: AsyncRunner
+    closers: list[Callable[[], Awaitable[None]]]
 
 
 class AsyncClient(base.BaseClient):
@@ -30,9 +38,8 @@ class AsyncClient(base.BaseClient):
     """
 
     def _setup(self) -> None:
-        self._requests = self._runner()
-        self._closers: list[Callable[[], Awaitable[None]]] = []
-        self.kv = AsyncKV(self._operations, self._requests)
+        self._work = PerProcess(lambda: _Work(self._runner(), [])).get
+        self.kv = AsyncKV(self._operations, self)
 
     def register(self, service: str, **options: Unpack[RegisterOptions]) -> AsyncServiceRegistration:
         """Return a registration, which starts with ``async with`` or ``await``."""
@@ -50,7 +57,7 @@ class AsyncClient(base.BaseClient):
     ) -> list[Instance]:  # fmt: skip
         """Return this site's instances that have the status (any if ``None``), the tags and the metadata."""
         operation = self._operations.service(namespace or self.namespace, base.valid_name("service", service), strong)
-        return base.matching((await self._requests.run(operation)).instances, status, tags, meta)
+        return base.matching((await self._run(operation)).instances, status, tags, meta)
 
     async def pick(
         self, service: str, *, namespace: str | None = None, tags: str | Iterable[str] = (),
@@ -59,7 +66,7 @@ class AsyncClient(base.BaseClient):
         """Choose a ready instance by the service's policy, priority and weight. Raises :class:`NoInstances`."""
         name, tags = base.valid_name("service", service), tag_set(tags)
         operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta)
-        return base.pick(await self._requests.run(operation), tags, meta)
+        return base.pick(await self._run(operation), tags, meta)
 
     async def select(
         self, service: str, *, namespace: str | None = None, tags: str | Iterable[str] = (),
@@ -68,7 +75,7 @@ class AsyncClient(base.BaseClient):
         """Return the groups that :meth:`pick` chooses from, and the effect of each rule of the policy."""
         name, tags = base.valid_name("service", service), tag_set(tags)
         operation = self._operations.service_with_failover(namespace or self.namespace, name, tags, meta, strong)
-        return (await self._requests.run(operation)).select(tags, meta)
+        return (await self._run(operation)).select(tags, meta)
 
     def watch(self, service: str, *, namespace: str | None = None, wait: bool = True) -> AsyncInstanceCache:
         """Return a cache of the instances of a service, which starts with ``async with`` or ``await``."""
@@ -85,7 +92,7 @@ class AsyncClient(base.BaseClient):
         """Deregister, release all locks and end all tasks. Calls in other tasks raise :class:`ClientClosed`."""
         self._closed = True
         async with contextlib.AsyncExitStack() as stack:
-            for closer in (*self._closers, self._requests.stop):
+            for closer in (*self._work().closers, self._work().requests.stop):
                 stack.push_async_callback(closer)
 
     async def __aenter__(self) -> Self:
@@ -99,20 +106,25 @@ class AsyncClient(base.BaseClient):
         transport = async_http.AsyncClient(self._server_order(), self._token, token_file, self._tls_context)
         return AsyncRunner(transport, self._on_response)
 
+    async def _run(self, operation: Operation[T]) -> T:
+        self._require_open()
+        return await self._work().requests.run(operation)
+
     def _adopt(self, closer: Callable[[], Awaitable[None]]) -> None:
         self._require_open()
-        self._closers.append(closer)
+        self._work().closers.append(closer)
 
     def _forget(self, closer: Callable[[], Awaitable[None]]) -> None:
-        self._closers = [other for other in self._closers if other != closer]
+        closers = self._work().closers
+        closers[:] = [other for other in closers if other != closer]
 
 
 class AsyncKV:
     """The key-value store, as in :class:`discovery.client.KV`."""
 
-    def __init__(self, operations: Operations, runner: AsyncRunner) -> None:
+    def __init__(self, operations: Operations, client: AsyncClient) -> None:
         self._operations = operations
-        self._run = runner.run
+        self._run = client._run
 
     async def get(self, key: str, *, strong: bool = True) -> KeyValue | None:
         """Return a key, or ``None`` if it does not exist."""
@@ -133,22 +145,30 @@ class AsyncKV:
         return await self._run(self._operations.delete(key, if_revision))
 
 
-class _Background(abc.ABC):
+class _Background(Owned, abc.ABC):
     """Background work that starts once, with ``await`` or ``async with``."""
 
     _client: AsyncClient
-    _started = False
 
     @abc.abstractmethod
     async def _start(self) -> None: ...
 
     @abc.abstractmethod
-    async def close(self) -> None: ...
+    async def _stop(self) -> None: ...
+
+    async def close(self) -> None:
+        """End the work, and deregister any instances. If no server responds, they expire after their TTL."""
+        if not self._is_inherited:
+            try:
+                await self._stop()
+            finally:
+                self._client._forget(self.close)
 
     async def __aenter__(self) -> Self:
-        if not self._started:
+        self._require_own()
+        if not self._pid:
             self._client._adopt(self.close)
-            self._started = True
+            self._own()
             try:
                 await self._start()
             except BaseException:
@@ -167,10 +187,10 @@ class AsyncServiceRegistration(base.BaseRegistration, _Background):
     """An instance that a task keeps registered."""
 
     def __init__(self, client: AsyncClient, plan: base.RegistrationPlan) -> None:
-        super().__init__(plan, RegistrationState(plan.path, plan.body, plan.ttl_s, plan.log))
+        super().__init__(plan, client._registration_state(plan))
         self._client = client
         self._runner = client._runner()
-        self._task: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[object] | None = None
 
     async def _start(self) -> None:
         if self._plan.wait:
@@ -179,19 +199,19 @@ class AsyncServiceRegistration(base.BaseRegistration, _Background):
 
     def set_status(self, status: Status) -> None:
         """Report a status in the background. It does not end an operator's drain."""
+        self._require_own()
         self._state.set_status(base.valid_status(status))
         self._runner.wake()
 
-    async def close(self) -> None:
-        """Drain if that was requested, and deregister. If no server responds, the instance expires after its TTL."""
+    async def _stop(self) -> None:
         self._state.leave()
         self._runner.wake()
         try:
-            if self._task is not None:
-                await asyncio.wait([self._task])
+            self._task = self._task or self._runner.start("discovery-registration", self._state.remove())
+            await asyncio.wait([self._task])
         finally:
-            await self._runner.stop()
-            self._client._forget(self.close)
+            with contextlib.closing(self._state.workers):
+                await self._runner.stop()
 
 
 class AsyncRegistrationGroup(base.BaseGroup, _Background):
@@ -207,8 +227,7 @@ class AsyncRegistrationGroup(base.BaseGroup, _Background):
         await self._runner.run(self._state.register_first())
         self._task = self._runner.start("discovery-group", self._state.keep())
 
-    async def close(self) -> None:
-        """Deregister the instances. If no server responds, they expire after the TTL."""
+    async def _stop(self) -> None:
         self._state.leave()
         self._runner.wake()
         try:
@@ -216,7 +235,6 @@ class AsyncRegistrationGroup(base.BaseGroup, _Background):
             await asyncio.wait([self._task])
         finally:
             await self._runner.stop()
-            self._client._forget(self.close)
 
 
 class AsyncInstanceCache(base.BaseCache, _Background):
@@ -238,35 +256,38 @@ class AsyncInstanceCache(base.BaseCache, _Background):
             self._client._require_open()
             self._require_loaded()
 
-    async def close(self) -> None:
-        """Stop following the service."""
+    async def _stop(self) -> None:
         await self._runner.stop()
         self._state.connected = False
-        self._client._forget(self.close)
 
 
 class AsyncLock(base.BaseLock):
-    """A distributed lock for one contender. It is not reentrant, and can be acquired again after a release.
-
-    Attributes:
-        lost: set when the lock may have been lost, before another client can acquire it.
-    """
+    """A distributed lock for one contender. It is not reentrant, and can be acquired again after a release."""
 
     def __init__(
         self, client: AsyncClient, name: str, ttl: Duration, timeout: Duration | None,
         on_lost: Callable[[], object] | None,
     ) -> None:  # fmt: skip
         super().__init__(name, ttl, timeout, on_lost)
-        self.lost = asyncio.Event()
+        self._lost = asyncio.Event()
         self._client = client
         self._runner: AsyncRunner | None = None
 
+    @property
+    def lost(self) -> asyncio.Event:
+        """An event that is set when the lock may have been lost, before another client can acquire it."""
+        if self._is_inherited:
+            self._lost = asyncio.Event()
+            self._lost.set()
+        return self._lost
+
     async def acquire(self) -> Self:
         """Wait for the lock. Contenders get it in the order of their arrival. Raises :class:`LockTimeout`."""
-        if self._runner is not None:
+        if self._runner is not None and not self._is_inherited:
             raise self._in_use()
         self._client._adopt(self.release)
         self.lost.clear()
+        self._own()
         state = self._state = self._client._lock_state(self.name, self._ttl_s)
         runner = self._runner = self._client._runner()
         try:
@@ -280,7 +301,7 @@ class AsyncLock(base.BaseLock):
 
     async def release(self) -> None:
         """Release the lock, if it was acquired. If no server responds, it is passed on after its TTL."""
-        if self._state is not None:
+        if self._state is not None and not self._is_inherited:
             await self._release(self._state)
 
     async def _release(self, state: LockState) -> None:

@@ -18,13 +18,17 @@ from typing import Final, Required, TypeAlias, TypedDict, cast, get_args
 from discovery import limits
 from discovery.client import bulk, errors, follower, profile
 from discovery.client.cache_state import CacheState
+from discovery.client.forks import Owned
 from discovery.client.group_state import GroupState
 from discovery.client.instance import Instance, Status, select, unique_id
 from discovery.client.lock_state import LockState
 from discovery.client.operations import SERVER_TIMEOUT_S, Operations
 from discovery.client.protocol import Response, instance_path
-from discovery.client.registration_state import Phase, RegistrationState
+from discovery.client.registration_state import Phase
+from discovery.client.servers import split_servers
 from discovery.client.service_state import Selection, ServiceState
+from discovery.client.worker_file import WorkerFile
+from discovery.client.worker_state import WorkerState
 from discovery.core import inputs
 from discovery.security import client_tls
 from discovery.system import user_files
@@ -218,6 +222,7 @@ class BaseClient:
         timeout_s = seconds("timeout", timeout)
         if not 0 < timeout_s <= TIMEOUT_S_MAX:
             raise errors.InvalidArgument(f"timeout must be more than 0 and at most {TIMEOUT_S_MAX:g} seconds")
+        servers = split_servers(servers)
         try:
             settings = profile.resolve(servers, token=token, token_file=token_file, ca_file=ca_file)
             self._token = user_files.read_token(settings.token_file) if settings.token_file else settings.token
@@ -229,6 +234,8 @@ class BaseClient:
         if not self._token.isascii() or not self._token.isprintable():
             raise errors.InvalidArgument("the token must contain only printable ASCII characters")
         self.servers = settings.servers
+        # Workers that start at different times must agree on this, although the servers of a profile change.
+        self._cluster_name = servers or os.environ.get(profile.SERVER_VARIABLE) or str(profile.find())
         self.namespace = valid_name("namespace", namespace)
         self._token_file = settings.token_file and settings.token_file.absolute()  # a server may change its directory
         self._last_server = self.servers[0]
@@ -256,6 +263,10 @@ class BaseClient:
         index = self.servers.index(self._last_server)
         return self.servers[index:] + self.servers[:index]
 
+    def _registration_state(self, plan: RegistrationPlan) -> WorkerState:
+        workers = WorkerFile([self._cluster_name, plan.key, plan.body.get("addresses"), plan.body["ports"]])
+        return WorkerState(plan.path, plan.body, plan.ttl_s, plan.log, workers)
+
     def _group_state(self, specs: Iterable[InstanceSpec], ttl: Duration) -> GroupState:
         items: dict[tuple[str, str, str], bulk.Item] = {}
         for spec in specs:
@@ -270,10 +281,10 @@ class BaseClient:
         return LockState(self._operations, name, ttl_s, f"{socket.gethostname()} pid {os.getpid()}")
 
 
-class BaseRegistration:
+class BaseRegistration(Owned):
     """The readable state of a registration. ``id`` is the id of the instance."""
 
-    def __init__(self, plan: RegistrationPlan, state: RegistrationState) -> None:
+    def __init__(self, plan: RegistrationPlan, state: WorkerState) -> None:
         self.id = plan.id
         self._plan = plan
         self._state = state
@@ -283,12 +294,12 @@ class BaseRegistration:
     @property
     def state(self) -> Phase:
         """``registering``, ``registered``, ``retrying``, ``superseded`` or ``closed``."""
-        return self._state.phase
+        return "closed" if self._is_inherited else self._state.phase
 
     @property
     def error(self) -> str | None:
         """The reason why the state is ``retrying`` or ``superseded``."""
-        return self._state.error or None
+        return str(self._fork_error()) if self._is_inherited else self._state.error or None
 
     @property
     def instance(self) -> Instance | None:
@@ -296,7 +307,7 @@ class BaseRegistration:
         return self._state.instance
 
 
-class BaseGroup:
+class BaseGroup(Owned):
     """The readable state of the instances of ``register_many``."""
 
     def __init__(self, state: GroupState) -> None:
@@ -315,10 +326,10 @@ class BaseGroup:
     @property
     def error(self) -> str | None:
         """The reason why the last heartbeat, or the registration of a lost instance, failed."""
-        return self._state.error or None
+        return str(self._fork_error()) if self._is_inherited else self._state.error or None
 
 
-class BaseCache:
+class BaseCache(Owned):
     """The readable state of a cache. Reading it sends no request."""
 
     def __init__(self, state: CacheState) -> None:
@@ -328,37 +339,47 @@ class BaseCache:
         self, *, status: Status | None = "ready", tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None
     ) -> list[Instance]:
         """Return the last known instances that have the status (any if ``None``), the tags and the metadata."""
-        return matching(self._state.current.instances, status, tags, meta)
+        return matching(self._followed().current.instances, status, tags, meta)
 
     def pick(self, *, tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None) -> Instance:
         """Choose a ready instance by the service's policy, priority and weight. Raises :class:`NoInstances`."""
-        return pick(self._state.current, tags, meta)
+        return pick(self._followed().current, tags, meta)
 
     def select(self, *, tags: str | Iterable[str] = (), meta: Mapping[str, str] | None = None) -> Selection:
         """Return the groups that :meth:`pick` chooses from, and the effect of each rule of the policy."""
-        return self._state.current.select(tags, meta)
+        return self._followed().current.select(tags, meta)
 
     @property
     def connected(self) -> bool:
         """Whether the cache follows a node that is in contact with the leader."""
-        return self._state.connected
+        return self._revive() and self._state.connected
 
     @property
     def staleness(self) -> float:
         """Seconds since the instances were last known to be current; infinite before the first load."""
+        self._revive()
         return self._state.staleness_s
 
     @property
     def error(self) -> errors.DiscoveryError | None:
         """The reason why the cache is not connected."""
-        return self._state.error
+        return self._state.error if self._revive() else self._fork_error()
+
+    def _revive(self) -> bool:
+        """Return whether the cache works in this process. A subclass may restart one that was inherited."""
+        return not self._is_inherited
+
+    def _followed(self) -> CacheState:
+        if not self._revive():
+            raise self._fork_error()
+        return self._state
 
     def _require_loaded(self) -> None:
         if not self._state.loaded:
             raise self._state.error or errors.Unavailable(f"timed out loading the instances of {self._state.service}")
 
 
-class BaseLock:
+class BaseLock(Owned):
     """The readable state of a lock. It describes the last acquisition."""
 
     def __init__(
@@ -375,7 +396,7 @@ class BaseLock:
     @property
     def held(self) -> bool:
         """Whether the lock is held. It is computed from the clock, so it is also right after a pause of the process."""
-        return self._state is not None and self._state.held
+        return self._state is not None and self._state.held and not self._is_inherited
 
     @property
     def token(self) -> int:
@@ -388,6 +409,8 @@ class BaseLock:
         return self._acquired().key
 
     def _acquired(self) -> LockState:
+        if self._is_inherited:
+            raise errors.LockLost(f"lock {self.name!r} is not held: {self._fork_error()}")
         if self._state is None or not self._state.token:
             raise errors.LockLost(f"lock {self.name!r} has not been acquired")
         return self._state

@@ -58,6 +58,12 @@ class CacheState:
         self._is_local = not sites.is_mirror(namespace)
         self._restart()
 
+    def successor(self, on_loaded: Callable[[], object]) -> CacheState:
+        """Return a cache of the same service that has the instances of this one until it has loaded its own."""
+        state = CacheState(self._operations, self._query["namespace"], self.service, on_loaded)
+        state.current, state._confirmed_at = self.current, self._confirmed_at
+        return state
+
     def _restart(self) -> None:
         """Load the state from the start. ``current`` is kept until the new state is complete."""
         self._by_site: dict[str, dict[str, Instance]] = {}  # the watched namespace is the site ""

@@ -1,4 +1,4 @@
-"""Keep one instance registered with blocking I/O, for ``discovery run``, the container hooks and the library."""
+"""Keep one instance registered with blocking I/O, for ``discovery run`` and the container hooks."""
 
 from __future__ import annotations
 

@@ -4,24 +4,34 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import os
 import threading
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from typing import Final, Self, Unpack
 
 from discovery.client import base, errors, http
 from discovery.client.base import Duration, InstanceSpec, RegisterOptions
 from discovery.client.cache_state import CacheState
+from discovery.client.forks import PerProcess
 from discovery.client.group_state import GroupState
 from discovery.client.instance import Instance, Status, tag_set
 from discovery.client.lock_state import LockState
-from discovery.client.operations import Fence, KeyValue, Operations
+from discovery.client.operations import SERVER_TIMEOUT_S, Fence, KeyValue, Operations
 from discovery.client.protocol import Operation, T
-from discovery.client.registration import KeepAlive, Registration
 from discovery.client.runner import Runner
 from discovery.client.service_state import Selection
 
 IDLE_RUNNERS_MAX: Final = 8
+
+
+@dataclass
+class _Work:
+    """The connections and the background work of a client in one process."""
+
+    mutex: threading.RLock = field(default_factory=threading.RLock)
+    idle: list[Runner] = field(default_factory=list)
+    busy: set[Runner] = field(default_factory=set)
+    closers: list[Callable[[], None]] = field(default_factory=list)
 
 
 class Client(base.BaseClient):
@@ -35,11 +45,7 @@ class Client(base.BaseClient):
 
     def _setup(self) -> None:
         self.kv = KV(self._operations, self)
-        self._mutex = threading.RLock()
-        self._idle: list[Runner] = []
-        self._busy: set[Runner] = set()
-        self._closers: list[Callable[[], None]] = []
-        self._pid = os.getpid()
+        self._work = PerProcess(_Work).get
 
     def register(self, service: str, **options: Unpack[RegisterOptions]) -> ServiceRegistration:
         """Register an instance and keep it registered until the result or the client is closed.
@@ -110,12 +116,11 @@ class Client(base.BaseClient):
 
     def close(self) -> None:
         """Deregister, release all locks and stop all threads. Calls in other threads raise :class:`ClientClosed`."""
-        if os.getpid() != self._pid:  # the registrations and locks belong to the parent of this process
-            return
-        with self._mutex:
+        work = self._work()
+        with work.mutex:
             self._closed = True
-            closers, idle, self._idle = self._closers[::-1], self._idle, []
-            for runner in self._busy:
+            closers, idle, work.idle = work.closers[::-1], work.idle, []
+            for runner in work.busy:
                 runner.stop()
         for runner in idle:
             runner.close()
@@ -137,33 +142,36 @@ class Client(base.BaseClient):
         return Runner(self._transport(), self._on_response)
 
     def _run(self, operation: Operation[T]) -> T:
-        with self._mutex:
+        work = self._work()
+        with work.mutex:
             self._require_open()
-            runner = self._idle.pop() if self._idle else self._runner()
-            self._busy.add(runner)
+            runner = work.idle.pop() if work.idle else self._runner()
+            work.busy.add(runner)
         try:
             return runner.run(operation)
         finally:
-            with self._mutex:
-                self._busy.remove(runner)
-                if self._closed or len(self._idle) >= IDLE_RUNNERS_MAX:
+            with work.mutex:
+                work.busy.remove(runner)
+                if self._closed or len(work.idle) >= IDLE_RUNNERS_MAX:
                     runner.close()
                 else:
-                    self._idle.append(runner)
+                    work.idle.append(runner)
 
     def _adopt(self, start: Callable[[], object], closer: Callable[[], None]) -> None:
         """Start background work, and have ``closer`` called when the client is closed or the interpreter exits."""
-        with self._mutex:
+        work = self._work()
+        with work.mutex:
             self._require_open()
             start()
-            if not self._closers:
+            if not work.closers:
                 atexit.register(self.close)
-            self._closers.append(closer)
+            work.closers.append(closer)
 
     def _forget(self, closer: Callable[[], None]) -> None:
-        with self._mutex:
-            self._closers = [other for other in self._closers if other != closer]
-            if not self._closers:
+        work = self._work()
+        with work.mutex:
+            work.closers = [other for other in work.closers if other != closer]
+            if not work.closers:
                 atexit.unregister(self.close)
 
 
@@ -200,29 +208,36 @@ class ServiceRegistration(base.BaseRegistration):
     """An instance that a thread keeps registered."""
 
     def __init__(self, client: Client, plan: base.RegistrationPlan) -> None:
+        state = client._registration_state(plan)
+        super().__init__(plan, state)
         self._client = client
-        self._transport = client._transport()
-        registration = Registration(self._transport, plan.path, plan.body, plan.ttl_s, plan.log)
-        super().__init__(plan, registration)
-        self._thread = KeepAlive(registration, plan.drain_s)
+        self._runner = client._runner()
+        self._ended = threading.Event()
+        self._own()
         try:
             if plan.wait:
-                client._run(registration.register_first(client._operations))
-            client._adopt(self._thread.start, self.close)
+                client._run(state.register_first(client._operations))
+            keep = state.keep(base.clock, plan.drain_s)
+            client._adopt(lambda: self._runner.start("discovery-registration", keep, self._ended.set), self.close)
         except BaseException:
-            with self._transport:
-                registration.deregister()
+            with contextlib.closing(self._runner), contextlib.closing(state.workers):
+                self._runner.run(state.remove())
             raise
 
     def set_status(self, status: Status) -> None:
         """Report a status in the background. It does not end an operator's drain."""
-        self._thread.set_status(base.valid_status(status))
+        self._require_own()
+        self._state.set_status(base.valid_status(status))
+        self._runner.wake()
 
     def close(self) -> None:
         """Drain if that was requested, and deregister. If no server responds, the instance expires after its TTL."""
-        self._thread.leave()
-        self._thread.join()
-        self._transport.close()
+        if self._is_inherited:
+            return
+        self._state.leave()
+        self._runner.wake()
+        self._ended.wait()
+        self._runner.stop()
         self._client._forget(self.close)
 
     def __enter__(self) -> Self:
@@ -240,6 +255,7 @@ class RegistrationGroup(base.BaseGroup):
         self._client = client
         self._runner = client._runner()
         self._ended = threading.Event()
+        self._own()
         try:
             client._run(state.register_first())
             client._adopt(lambda: self._runner.start("discovery-group", state.keep(), self._ended.set), self.close)
@@ -250,6 +266,8 @@ class RegistrationGroup(base.BaseGroup):
 
     def close(self) -> None:
         """Deregister the instances. If no server responds, they expire after the TTL."""
+        if self._is_inherited:
+            return
         self._state.leave()
         self._runner.wake()
         self._ended.wait()
@@ -266,25 +284,51 @@ class InstanceCache(base.BaseCache):
     """The instances of a service, kept current by a thread. It keeps the last known ones through an outage."""
 
     def __init__(self, client: Client, namespace: str, service: str, wait: bool) -> None:
-        settled = threading.Event()
-        super().__init__(CacheState(client._operations, namespace, service, settled.set))
+        self._settled = threading.Event()
+        super().__init__(CacheState(client._operations, namespace, service, self._settled.set))
         self._client = client
-        self._runner = client._runner()
-        client._adopt(lambda: self._runner.start("discovery-watch", self._state.follow(), settled.set), self.close)
+        self._is_closed = False
+        self._reload_deadline = 0.0
+        self._start()
         try:
             if wait:
-                settled.wait(client._operations.timeout_s)
+                self._settled.wait(client._operations.timeout_s)
                 client._require_open()
                 self._require_loaded()
         except BaseException:
             self.close()
             raise
 
+    def _start(self) -> None:
+        runner = self._runner = self._client._runner()
+        self._client._adopt(
+            lambda: runner.start("discovery-watch", self._state.follow(), self._settled.set), self.close
+        )
+        self._own()
+
+    def _revive(self) -> bool:
+        """Restart the watch at its first use after a fork, and wait briefly for the changes since the fork."""
+        if self._is_inherited:
+            with self._client._work().mutex:
+                if self._is_closed or self._client._closed:
+                    return not self._is_inherited
+                if self._is_inherited:
+                    self._settled = threading.Event()
+                    self._state = self._state.successor(self._settled.set)
+                    self._reload_deadline = base.clock() + SERVER_TIMEOUT_S
+                    self._start()
+        if self._reload_deadline:
+            self._settled.wait(max(0.0, self._reload_deadline - base.clock()))
+            self._reload_deadline = 0.0
+        return True
+
     def close(self) -> None:
         """Stop following the service."""
-        self._runner.stop()
-        self._state.connected = False
-        self._client._forget(self.close)
+        self._is_closed = True
+        if not self._is_inherited:
+            self._runner.stop()
+            self._state.connected = False
+            self._client._forget(self.close)
 
     def __enter__(self) -> Self:
         return self
@@ -294,19 +338,23 @@ class InstanceCache(base.BaseCache):
 
 
 class Lock(base.BaseLock):
-    """A distributed lock for one contender. It is not reentrant, and can be acquired again after a release.
-
-    Attributes:
-        lost: set when the lock may have been lost, before another client can acquire it.
-    """
+    """A distributed lock for one contender. It is not reentrant, and can be acquired again after a release."""
 
     def __init__(
         self, client: Client, name: str, ttl: Duration, timeout: Duration | None, on_lost: Callable[[], object] | None
     ) -> None:
         super().__init__(name, ttl, timeout, on_lost)
-        self.lost = threading.Event()
+        self._lost = threading.Event()
         self._client = client
         self._runners: tuple[Runner, ...] = ()
+
+    @property
+    def lost(self) -> threading.Event:
+        """An event that is set when the lock may have been lost, before another client can acquire it."""
+        if self._is_inherited:
+            self._lost = threading.Event()
+            self._lost.set()
+        return self._lost
 
     def acquire(self) -> Self:
         """Wait for the lock. Contenders get it in the order of their arrival. Raises :class:`LockTimeout`."""
@@ -315,20 +363,21 @@ class Lock(base.BaseLock):
         waiter, keeper, monitor = runners = client._runner(), client._runner(), client._runner()
 
         def start() -> None:
-            if self._runners:
+            if self._runners and not self._is_inherited:
                 raise self._in_use()
             self.lost.clear()
+            self._own()
             self._state, self._runners = state, runners
             keeper.start("discovery-lock", state.keep(), monitor.wake)
 
         client._adopt(start, self.release)
         try:
             waiter.run(state.acquire(self._timeout_s))
-            with client._mutex:
+            with client._work().mutex:
                 if self._runners is not runners:
                     raise errors.ClientClosed(f"lock {self.name!r} was released while it was being acquired")
                 monitor.start(
-                    "discovery-lock-monitor", state.monitor(), lambda: self._report_loss(state, self.lost.set)
+                    "discovery-lock-monitor", state.monitor(), lambda: self._report_loss(state, self._lost.set)
                 )
         except BaseException:
             self._release(state)
@@ -340,11 +389,11 @@ class Lock(base.BaseLock):
 
     def release(self) -> None:
         """Release the lock, if it was acquired. If no server responds, it is passed on after its TTL."""
-        if self._state is not None:
+        if self._state is not None and not self._is_inherited:
             self._release(self._state)
 
     def _release(self, state: LockState) -> None:
-        with self._client._mutex:
+        with self._client._work().mutex:
             if self._state is not state or not self._runners:
                 return
             runners, self._runners = self._runners, ()

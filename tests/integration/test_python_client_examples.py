@@ -1,9 +1,12 @@
-"""The examples in docs/examples/python, run against a real node."""
+"""The examples in docs/examples/python, run against a real node, also under servers with several workers."""
 
 from __future__ import annotations
 
 import contextlib
+import functools
+import itertools
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -12,7 +15,11 @@ from pathlib import Path
 import pytest
 
 from discovery.client import Client
-from harness.cluster.nodes import Node, free_port, request
+from harness.cluster.cli import run_cli
+from harness.cluster.edges import running_edge
+from harness.cluster.nodes import Node, free_port, querying
+from harness.cluster.nodes import request as http_request
+from harness.cluster.processes import children
 from harness.cluster.requirements import require_client
 from harness.waiting import eventually
 
@@ -45,17 +52,97 @@ def registered(node: Node, argv: list[str], **environ: str) -> Iterator[tuple[su
 
 def test_script_example(node: Node) -> None:
     with registered(node, [sys.executable, str(EXAMPLES / "script.py"), str(free_port())]) as (child, url):
-        assert request(url, "GET", "/").body == b"hello\n"
+        assert http_request(url, "GET", "/").body == b"hello\n"
         assert child.stdout.readline() == "10.0.0.7 5432\n"
 
 
+GUNICORN = ["gunicorn", "--workers", "2", "--bind", "127.0.0.1:{port}", "--pythonpath", str(EXAMPLES)]
+ASGI = [*GUNICORN, "--worker-class", "uvicorn_worker.UvicornWorker", "fastapi_app:app"]
+SERVERS = {
+    "gunicorn": [*GUNICORN, "wsgi_app:app"],
+    "gunicorn-preload": [*GUNICORN, "--preload", "wsgi_app:app"],
+    "gunicorn-uvicorn": ASGI,
+    "gunicorn-uvicorn-preload": [*ASGI, "--preload"],
+    "uvicorn": ["uvicorn", "--workers", "2", "--app-dir", str(EXAMPLES), "fastapi_app:app"],
+}
+IN_CI = {("gunicorn", "node"), ("gunicorn-uvicorn", "node")}
+
+
+@pytest.fixture(scope="module")
+def edge(node: Node, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    with running_edge(tmp_path_factory.mktemp("edge"), [node.url]) as edge:
+        yield edge
+
+
+class Application:
+    """An example under a server with two workers."""
+
+    def __init__(self, server: str, agent: Node, folder: Path) -> None:
+        python, port = require_client(), free_port()
+        [applications] = Path(python).parents[1].glob("lib/*/site-packages")  # first: both have `opentelemetry`
+        path = [ROOT, applications, Path(pytest.__file__).parents[1], os.environ.get("PYTHONPATH", folder)]
+        environment = {**os.environ, "DISCOVERY_SERVER": agent.url, "PYTHONPATH": ":".join(map(str, path))}
+        environment |= dict.fromkeys(("PORT", "UVICORN_PORT"), str(port))
+        environment |= dict.fromkeys(("TMPDIR", "HOME", "XDG_RUNTIME_DIR"), str(folder))
+        argv = [python, "-B", "-m", *(argument.replace("{port}", str(port)) for argument in SERVERS[server])]
+        self.url, self.log, self._folder = f"http://127.0.0.1:{port}", folder / "log", folder
+        with self.log.open("w") as log:
+            self.process = subprocess.Popen(argv, env=environment, stdout=log, stderr=log, start_new_session=True)
+
+    def registered_workers(self) -> list[int]:
+        """Return the processes that take part in the registration: those with a lock on the workers' file."""
+        inodes = {str(file.stat().st_ino) for file in self._folder.glob("discovery-workers-*")}
+        locks = [line.split() for line in Path("/proc/locks").read_text().splitlines()]
+        pids = {int(lock[4]) for lock in locks if lock[5].rpartition(":")[2] in inodes and lock[3] == "READ"}
+        return sorted(pids & set(children(self.process.pid)))
+
+    def replace_worker(self, how: signal.Signals, is_preloaded: bool) -> None:
+        """End the oldest worker, and wait for its successor."""
+        workers = functools.partial(children, self.process.pid) if is_preloaded else self.registered_workers
+        before = eventually(lambda: len(pids := workers()) == 2 and pids, 90)
+        os.kill(before[0], how)
+        eventually(lambda: len(set(workers()) - {before[0]}) == 2, 90)
+
+    def close(self) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.wait()
+
+
 @pytest.mark.system
-def test_fastapi_example(node: Node) -> None:
-    python = require_client()
-    argv = [python, "-B", "-m", "uvicorn", "--app-dir", str(EXAMPLES), "fastapi_app:app"]
-    [applications] = Path(python).parents[1].glob("lib/*/site-packages")  # first: both have a package `opentelemetry`
-    path = f"{ROOT}:{applications}:{Path(pytest.__file__).parents[1]}"
-    with registered(node, argv, UVICORN_PORT=str(free_port()), PYTHONPATH=path) as (_, url):
-        assert request(url, "GET", "/").json() == {"db": "10.0.0.7:5432"}
-        node.request("DELETE", "namespaces/default/services/db/instances/a")
-        eventually(lambda: request(url, "GET", "/").status == 503)
+@pytest.mark.parametrize(
+    ("server", "role"),
+    [
+        pytest.param(*case, marks=() if case in IN_CI else pytest.mark.long)
+        for case in itertools.product(SERVERS, ("node", "edge"))
+    ],
+)
+def test_service_stays_in_dns_while_workers_are_replaced(node: Node, server: str, role: str, request, tmp_path) -> None:
+    agent, is_preloaded = request.getfixturevalue(role), server == "gunicorn-preload"
+    with Client(node.url) as client, contextlib.closing(Application(server, agent, tmp_path)) as application:
+        [instance] = eventually(lambda: client.instances("web"), 90)
+        eventually(lambda: agent.query("web.default").addresses)
+        with querying(agent, "web.default") as answers:
+            for how in (signal.SIGTERM, signal.SIGKILL):
+                application.replace_worker(how, is_preloaded)
+            if is_preloaded:
+                application.process.send_signal(signal.SIGHUP)
+            assert b"10.0.0.7:5432" in http_request(application.url, "GET", "/").body
+            node.request("DELETE", "namespaces/default/services/db/instances/a")
+            eventually(lambda: http_request(application.url, "GET", "/").status == 503)
+        assert set(answers) == {instance.address}
+        assert "registration of" not in application.log.read_text()
+
+        run_cli("drain", "web", instance.id, "--server", node.url)
+        with querying(node, "web.default") as answers:
+            application.replace_worker(signal.SIGKILL, is_preloaded)
+            if server == "gunicorn":  # a reload stops all workers before the new ones have started
+                before = set(application.registered_workers())
+                application.process.send_signal(signal.SIGHUP)
+                eventually(lambda: len(set(application.registered_workers()) - before) == 2, 90)
+        assert set(answers) <= {""}
+        assert [item.status for item in eventually(lambda: client.instances("web", status=None))] == ["draining"]
+
+        application.process.terminate()
+        application.process.wait(90)
+        assert client.instances("web", status=None, strong=True) == []

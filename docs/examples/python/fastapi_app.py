@@ -1,6 +1,7 @@
 """A FastAPI application that registers as "web" and picks an instance of "db" for each request.
 
-Run with: UVICORN_PORT=8080 uvicorn fastapi_app:app
+Run with: UVICORN_PORT=8080 uvicorn --host 0.0.0.0 --workers 2 fastapi_app:app
+or with:  PORT=8080 gunicorn --workers 2 --worker-class uvicorn_worker.UvicornWorker fastapi_app:app
 """
 
 import os
@@ -9,20 +10,20 @@ from contextlib import asynccontextmanager
 
 from fastapi import FastAPI, HTTPException, Request
 
-from discovery.client import AsyncClient, NoInstances
+from discovery.client import AsyncClient, NoInstances, Unavailable
 
-PORT = int(os.environ.get("UVICORN_PORT", "8000"))
-CHECK = {"type": "tcp", "port": PORT, "interval": 1}
+PORT = int(os.environ.get("UVICORN_PORT") or os.environ.get("PORT") or 8000)
 
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    # Uvicorn listens only after this startup. With the check, the instance is not ready until the port is open.
-    async with (
-        AsyncClient() as client,
-        client.watch("db") as app.state.databases,
-        client.register("web", port=PORT, ttl=10, status="not_ready", checks=[CHECK]),
-    ):
+    async with AsyncClient() as client:
+        try:
+            app.state.databases = await client.watch("db")
+        except Unavailable:  # the server stops all workers if one fails to start
+            app.state.databases = await client.watch("db", wait=False)
+        # Uvicorn listens only after this startup, so register in the background.
+        await client.register("web", port=PORT, ttl=10, wait=False)
         yield
 
 

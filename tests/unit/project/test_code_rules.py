@@ -34,7 +34,11 @@ BANS = [
     (r"\blogging\.(?:debug|info|warning|error|exception)\(", "code", "a call to the module's logger"),
     (r"^\s*print\(", "daemon", "a log message; stdout is reserved for the ready line"),
     (r"\b(?:eval|exec)\(", "code tests", "a parser"),
-    (r"\bos\.fork\(|\bmultiprocessing\b", "code", "subprocess with `-m`; forking a process with threads can hang"),
+    (
+        r"\bos\.fork\(|(?:import|from) multiprocessing\b",
+        "code",
+        "subprocess with `-m`; forking a process with threads can hang",
+    ),
     (r"\bshell=True\b|\bos\.system\(", "code tests", "a list of arguments"),
     (r"\{error or ", "code", "`str(error) or`; an exception is always true"),
     (r"\bexcept:\s*$", "code tests", "the expected exception types"),

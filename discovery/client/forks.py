@@ -1,0 +1,72 @@
+"""Keep a forked child apart from its parent's threads, locks and connections.
+
+Objects compare process IDs when they are used. A fork handler could only start threads in every child, and servers
+that fork in C do not run it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import weakref
+from collections.abc import Callable
+from typing import Final, Generic, TypeVar
+
+from discovery.client.errors import ClientClosed
+
+T = TypeVar("T")
+
+_sockets: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
+
+
+class PerProcess(Generic[T]):
+    """A value that each process creates for itself on first use. Thread-safe, without a lock that a fork could copy.
+
+    A child keeps the values of its ancestors, because their finalizers would act on the ancestors' connections.
+    """
+
+    def __init__(self, create: Callable[[], T]) -> None:
+        self._create = create
+        self._values: dict[int, T] = {}
+
+    def get(self) -> T:
+        """Return the value of this process."""
+        pid = os.getpid()
+        return self._values[pid] if pid in self._values else self._values.setdefault(pid, self._create())
+
+
+class Owned:
+    """Background work that belongs to the process that started it."""
+
+    _pid = 0
+
+    def _own(self) -> None:
+        self._pid = os.getpid()
+
+    @property
+    def _is_inherited(self) -> bool:
+        return self._pid not in (0, os.getpid())
+
+    def _fork_error(self) -> ClientClosed:
+        return ClientClosed(f"it belongs to process {self._pid}, which started it before a fork; start another one")
+
+    def _require_own(self) -> None:
+        if self._is_inherited:
+            raise self._fork_error()
+
+
+def close_in_children(sock: socket.socket) -> None:
+    """Have a forked child close its copy of a socket, which would keep the connection open after the parent ends it."""
+    _sockets.add(sock)
+
+
+def _close_sockets() -> None:
+    for sock in list(_sockets):
+        with contextlib.suppress(OSError):
+            os.close(sock.detach())  # close() would wait for the readers of the parent's threads
+    _sockets.clear()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_close_sockets)

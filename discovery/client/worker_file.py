@@ -1,0 +1,184 @@
+"""The file through which the worker processes of a host share one registration.
+
+Workers hold POSIX locks on single bytes of it. The kernel releases those when a worker dies, and a forked child does
+not inherit them. Where there are no such locks or no temporary directory, each process acts as the only worker.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import logging
+import os
+import sys
+import tempfile
+from typing import Final
+
+from discovery.client.forks import PerProcess
+from discovery.client.worker_state import Record
+
+try:
+    import fcntl
+except ImportError:
+    _HAS_LOCKS = False
+else:
+    _HAS_LOCKS = True
+
+logger: Final = logging.getLogger("discovery.client")
+
+_TURN, _PRESENT, _READY = range(3)  # the bytes: one worker at a time; every worker; every worker that is ready
+_RECORD_BYTES: Final = 256
+# Closing any descriptor of a file ends all locks of the process on it, so a process may open each file only once.
+_users: Final[PerProcess[dict[str, WorkerFile]]] = PerProcess(dict)
+
+
+def server_name() -> str:
+    """Return a name for the server that manages this process and replaces its workers, or an empty string."""
+    spawner = sys.modules.get("multiprocessing.process")
+    is_worker = "gunicorn.arbiter" in sys.modules or (spawner is not None and spawner.parent_process() is not None)
+    return f"{os.getppid()}/{os.getpgrp()}" if is_worker else ""
+
+
+class WorkerFile:
+    """An implementation of :class:`discovery.client.worker_state.Workers`. No method blocks or raises OSError.
+
+    Args:
+        identity: a JSON value that is equal for the workers of one instance.
+    """
+
+    def __init__(self, identity: object) -> None:
+        self.server = ""
+        self._identity = identity
+        self._path = ""
+        self._fd: int | None = None
+        self._is_alone = not _HAS_LOCKS
+        self._is_present = False
+
+    def begin_turn(self) -> bool:
+        """Join the workers and take the turn. Return false if another worker has it, or is deregistering."""
+        try:
+            return self._is_alone or self._try_turn()
+        except OSError as error:
+            self._give_up(error)
+            return True
+
+    def _try_turn(self) -> bool:
+        if self._fd is None:
+            self._open()
+        if self._is_alone:
+            return True
+        if self._lock(_TURN, fcntl.LOCK_EX) and (self._is_present or self._join()):
+            if self.is_intact():
+                return True
+            self.close()  # the last worker has removed it
+        self.end_turn()
+        return False
+
+    def _open(self) -> None:
+        self.server = server_name()
+        digest = hashlib.sha256(json.dumps([os.geteuid(), self._identity]).encode()).hexdigest()
+        self._path = os.path.join(tempfile.gettempdir(), f"discovery-workers-{digest[:32]}")
+        if _users.get().setdefault(self._path, self) is not self:
+            self._is_alone = True
+            return
+        self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        status = os.fstat(self._fd)
+        if status.st_uid != os.geteuid() or status.st_nlink > 1:
+            raise OSError(f"{self._path} is not a private file of this user")
+
+    def _join(self) -> bool:
+        """Become present. The first worker of a new server forgets the record of an earlier server."""
+        if self._lock(_PRESENT, fcntl.LOCK_EX):
+            record, server = self._load()
+            if not (self.server and server == self.server) and not record.is_draining:
+                self.write(Record())
+        self._is_present = self._lock(_PRESENT, fcntl.LOCK_SH)
+        return self._is_present
+
+    def _lock(self, byte: int, mode: int) -> bool:
+        if self._fd is not None:
+            try:
+                fcntl.lockf(self._fd, mode if mode == fcntl.LOCK_UN else mode | fcntl.LOCK_NB, 1, byte)
+            except (BlockingIOError, PermissionError):
+                return False
+            except OSError as error:
+                self._give_up(error)
+        return True
+
+    def _unlock(self, *bytes_: int) -> None:
+        for byte in bytes_ if self._fd is not None else ():
+            self._lock(byte, fcntl.LOCK_UN)
+
+    def _give_up(self, error: OSError) -> None:
+        level = logging.WARNING if self.server else logging.DEBUG
+        logger.log(
+            level, "cannot share the registration with other workers; set TMPDIR to a writable directory: %s", error
+        )
+        self.close()
+        self._is_alone = True
+
+    def end_turn(self) -> None:
+        """Let another worker take the turn."""
+        self._unlock(_TURN)
+
+    def is_intact(self) -> bool:
+        """Return whether the file is still in place, and keep the cleaners of temporary files away from it."""
+        if self._fd is None:
+            return True
+        with contextlib.suppress(OSError):
+            os.utime(self._fd)
+        with contextlib.suppress(OSError):
+            return os.path.samestat(os.fstat(self._fd), os.lstat(self._path))
+        return False
+
+    def _load(self) -> tuple[Record, str]:
+        with contextlib.suppress(OSError, ValueError, TypeError):
+            if self._fd is not None:
+                lease, status, server = json.loads(os.pread(self._fd, _RECORD_BYTES, 0))
+                return Record(lease, status), server
+        return Record(), ""
+
+    def read(self) -> Record:
+        """Return the record."""
+        return self._load()[0]
+
+    def write(self, record: Record) -> None:
+        """Replace the record."""
+        try:
+            if self._fd is not None:
+                os.pwrite(self._fd, json.dumps([*record, self.server]).encode().ljust(_RECORD_BYTES), 0)
+        except OSError as error:
+            self._give_up(error)
+
+    def set_ready(self, is_ready: bool) -> None:
+        """Tell the other workers whether this one is ready. A worker may become ready only in its turn."""
+        if self._fd is not None:
+            self._lock(_READY, fcntl.LOCK_SH if is_ready else fcntl.LOCK_UN)
+
+    def any_ready(self) -> bool:
+        """Return whether another worker is ready. It must be the turn of this one, which is not ready."""
+        found = self._fd is not None and not self._lock(_READY, fcntl.LOCK_EX)
+        self._unlock(_READY)
+        return found
+
+    def leave(self) -> bool:
+        """Leave the workers, and return whether none is left. If so, none can join until :meth:`admit`."""
+        self._is_present = False
+        self._unlock(_TURN, _READY, _PRESENT)  # of several that leave at once, the last finds no lock
+        return self._is_alone if self._fd is None else self._lock(_PRESENT, fcntl.LOCK_EX)
+
+    def admit(self) -> None:
+        """Let workers join again."""
+        self._unlock(_PRESENT)
+
+    def close(self, *, remove: bool = False) -> None:
+        """Release all locks. Only the last worker may ``remove`` the file."""
+        if self._fd is not None:
+            if remove and self.is_intact():
+                with contextlib.suppress(OSError):
+                    os.unlink(self._path)
+            os.close(self._fd)
+        if _users.get().get(self._path) is self:
+            del _users.get()[self._path]
+        self._fd, self._is_present = None, False

@@ -1,0 +1,194 @@
+"""The logic of a registration that the worker processes of one server share. Free of I/O.
+
+All workers renew the same lease, so the loss of one changes nothing in the registry. They take turns to register and
+to report a status, and only the last one to leave deregisters. The instance is ready while any worker is.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple, Protocol
+
+from discovery.client import errors
+from discovery.client.protocol import Clock, Operation, Request, Response, Unreachable, path
+from discovery.client.registration_state import CHECK_STATUSES, DRAINING, LEAVE_TIMEOUT_S, RegistrationState, with_lease
+
+TURN_RETRY_S: Final = 0.02
+_SERVING: Final = (None, "ready")
+
+
+class Record(NamedTuple):
+    """The state that the workers share: their lease, and the last status that one of them sent."""
+
+    lease: str | None = None
+    status: str | None = None
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether the workers have drained the instance themselves."""
+        return self.status not in (None, *CHECK_STATUSES)
+
+
+class Workers(Protocol):
+    """One worker's view of the others. :class:`discovery.client.worker_file.WorkerFile` describes the methods.
+
+    Attributes:
+        server: the name of the server that replaces workers, or an empty string.
+    """
+
+    server: str
+
+    def begin_turn(self) -> bool: ...
+    def end_turn(self) -> None: ...
+    def is_intact(self) -> bool: ...
+    def read(self) -> Record: ...
+    def write(self, record: Record) -> None: ...
+    def set_ready(self, is_ready: bool) -> None: ...
+    def any_ready(self) -> bool: ...
+    def leave(self) -> bool: ...
+    def admit(self) -> None: ...
+    def close(self, *, remove: bool = False) -> None: ...
+
+
+class WorkerState(RegistrationState):
+    """One worker's part in a registration."""
+
+    def __init__(
+        self, path: str, body: Mapping[str, object], ttl_s: float | None, log: Callable[[str], None], workers: Workers
+    ) -> None:
+        super().__init__(path, body, ttl_s, log)
+        self.workers = workers
+        self._loss: Response | None = None  # the response which said that `_lost_lease` does not hold the instance
+        self._is_withheld = False  # the status was not sent, because the instance existed when this worker joined
+
+    def set_status(self, status: str) -> None:
+        """Set the status of this worker. Thread-safe."""
+        if self._is_withheld and not self._leaving:
+            self._is_withheld, self._reported_status = False, None
+        super().set_status(status)
+
+    def keep(self, clock: Clock, drain_s: float | None) -> Operation[None]:
+        """Take part until :meth:`leave` is called, or the operation is interrupted."""
+        with contextlib.closing(self.workers):
+            yield from super().keep(clock, drain_s)
+
+    def advance(self) -> Operation[float]:
+        """Take one step, and join the workers again if their file was removed."""
+        if not self.workers.is_intact() and self.lease is not None and not self._draining:
+            self._lost_lease, self.lease, self._loss = self.lease, None, None
+        return (yield from super().advance())
+
+    def _on_renew_response(self, response: Response) -> float:
+        """Consult the record after a conflict too, because another worker may have replaced a lost lease."""
+        if response.status in (404, 409):
+            self._loss = response
+        if response.status != 409 or self._draining:
+            return super()._on_renew_response(response)
+        self._lost_lease, self.lease = self.lease, None
+        return 0.0
+
+    def _register(self, status: str | None) -> Operation[float]:
+        if self._draining:
+            return self.interval_s
+        if not self.workers.begin_turn():
+            self.error = self.error or "another worker is registering or deregistering the instance"
+            return TURN_RETRY_S
+        try:
+            return (yield from self._register_in_turn(status))
+        finally:
+            self.workers.end_turn()
+
+    def _register_in_turn(self, status: str | None) -> Operation[float]:
+        record = self.workers.read()
+        if record.lease not in (None, self._lost_lease):
+            self._lost_lease, self._loss, self._attempt_key = record.lease, None, ""
+        response = self._loss
+        if response is None and self._lost_lease is not None:
+            target = with_lease(f"{self.path}/heartbeat", self._lost_lease)
+            response = yield Request("PUT", target, timeout_s=self._heartbeat_timeout_s)
+        if response is not None and errors.is_temporary(response):
+            return self._on_error_response("cannot register", response)
+        if response is not None and response.status == 409 and self._registered is not None:
+            self.lease = self._lost_lease  # only a worker that starts takes the id back from another client
+            return self._on_error_response("cannot renew", response)
+        is_joining = response is not None and response.ok
+        is_outvoted = self._is_outvoted(status)
+        sent = _status_to_send("ready" if is_outvoted and not is_joining else status, record, is_joining)
+        reported = self._reported_status if is_joining and self._registered is not None else status
+        delay_s = yield from super()._register(sent)
+        self._reported_status = None if is_outvoted else reported
+        if self.lease is not None:
+            self.workers.write(Record(self.lease, sent or (record.status if is_joining else None)))
+            self._is_withheld = is_joining and sent is None and status not in _SERVING
+        return delay_s
+
+    def _is_outvoted(self, status: str | None) -> bool:
+        """Publish whether this worker is ready, and return whether another one keeps the instance ready instead."""
+        self.workers.set_ready(status in _SERVING)
+        return status not in _SERVING and self.workers.any_ready()
+
+    def _report_status(self, status: str | None) -> Operation[float | None]:
+        if not self.workers.begin_turn():
+            response = yield self._request("PUT", "/heartbeat", timeout_s=self._heartbeat_timeout_s)
+            delay_s = self._on_renew_response(response)
+            return min(delay_s, 10 * TURN_RETRY_S) if response.ok else delay_s
+        try:
+            if self._is_outvoted(status):
+                self._reported_status = None  # try again at each heartbeat
+                return None
+            record = self.workers.read()
+            self._sent_status = record.status or self._sent_status
+            try:
+                return (yield from super()._report_status(status))
+            finally:
+                self.workers.write(Record(record.lease or self.lease, self._sent_status))
+        finally:
+            self.workers.end_turn()
+
+    def _is_last(self) -> bool:
+        """Leave the workers. The last one takes over their lease, and the others forget it."""
+        is_last = self.workers.leave()
+        self.lease = (self.workers.read().lease or self.lease) if is_last else None
+        return is_last
+
+    def start_drain(self) -> Operation[None]:
+        """Drain the instance if this is the last worker. One that starts meanwhile ends that drain."""
+        if self._is_last():
+            self.workers.write(Record(self.lease, DRAINING))
+            yield from super().start_drain()
+            self.workers.admit()
+        else:
+            self._skip_drain = True
+            self.workers.close()
+
+    def remove(self, reason: str = "", detail: str = "") -> Operation[bool]:
+        """Deregister the instance if this is the last worker."""
+        if not self._is_last():
+            return False
+        if self.workers.server and self.lease is not None and (yield from self._revoke_if_drained(self.lease)):
+            return True
+        gone = yield from super().remove(reason, detail)
+        self.workers.close(remove=gone or not self.workers.server)
+        return gone
+
+    def _revoke_if_drained(self, lease: str) -> Operation[bool]:
+        """Remove a drained instance by revoking its lease, and return whether that happened.
+
+        The server may be about to replace its last worker. Deregistering would end the operator's drain, whereas the
+        registry keeps it for the worker that names the lease in the record.
+        """
+        with contextlib.suppress(Unreachable, ValueError, LookupError, TypeError):
+            response = yield Request("GET", f"{self.path}?consistency=strong", timeout_s=LEAVE_TIMEOUT_S)
+            if response.status == 404:  # it has expired, and the registry may remember a drain
+                return True
+            if response.json()["status"] not in CHECK_STATUSES:
+                return bool((yield Request("DELETE", path("leases", lease), timeout_s=LEAVE_TIMEOUT_S)).ok)
+        return False
+
+
+def _status_to_send(status: str | None, record: Record, is_joining: bool) -> str | None:
+    """Return the status for a registration. A worker that joins can only improve the status that the workers set."""
+    if record.is_draining or (record.status == "not_ready" and status in _SERVING):
+        return status or "ready"
+    return None if is_joining else status
