@@ -9,7 +9,6 @@ from __future__ import annotations
 import dataclasses
 import json
 import logging
-import math
 from collections.abc import Sequence
 from typing import Final
 
@@ -17,24 +16,16 @@ from discovery.client import bulk, errors
 from discovery.client.instance import Instance
 from discovery.client.operations import Operations
 from discovery.client.problem import format_problem
-from discovery.client.protocol import (
-    HEARTBEATS_PER_TTL,
-    Operation,
-    Request,
-    Response,
-    Sleep,
-    Unreachable,
-    path,
-    retry_delay_s,
-)
-from discovery.client.registration_state import LEAVE_TIMEOUT_S, heartbeat_timeout_s
+from discovery.client.protocol import Operation, Request, Response, Sleep, Unreachable, path
+from discovery.client.registration_state import LEAVE_TIMEOUT_S
+from discovery.client.renewal import Renewal
 
 logger: Final = logging.getLogger("discovery.client")
 
 _REFUSALS: Final = tuple(filter(bulk.is_refusal, range(400, 500)))
 
 
-class GroupState:
+class GroupState(Renewal):
     """The registrations of one call of ``register_many``.
 
     Attributes:
@@ -43,15 +34,12 @@ class GroupState:
     """
 
     def __init__(self, operations: Operations, items: Sequence[bulk.Item], ttl_s: float) -> None:
+        super().__init__(ttl_s)
         self.results: list[Instance | errors.DiscoveryError] = []
         self.error = ""
         self._operations = operations
         self._items = list(items)
-        self._ttl_s = ttl_s
-        self._interval_s = ttl_s / HEARTBEATS_PER_TTL
-        self._lease = ""
         self._holders: dict[tuple[str, str, str], str] = {}  # the lease with which each instance was last registered
-        self._renewed_at = -math.inf
         self._leaving = False
 
     def leave(self) -> None:
@@ -61,7 +49,7 @@ class GroupState:
     def register_first(self) -> Operation[None]:
         """Register every item, and drop those that are refused. Raises RequestRejected, Unavailable."""
         responses = yield from self._register(self._items)
-        if not self._lease:
+        if not self.lease:
             raise errors.Unavailable("the lease expired during the registration; use a longer ttl")
         self.results = [self._result(response) for response in responses]
         self._items = [item for item in self._items if item.key in self._holders]
@@ -76,11 +64,9 @@ class GroupState:
 
     def keep(self) -> Operation[None]:
         """Keep the instances registered until :meth:`leave` is called, then deregister them."""
-        clock, failures = self._operations.clock, 0
-        due = self._renewed_at + self._interval_s
         while not self._leaving:
-            if (now := clock()) < due:
-                yield Sleep(due - now)
+            if (now := self._operations.clock()) < self.due_at:
+                yield Sleep(self.due_at - now)
                 continue
             try:
                 error = yield from self._heartbeat()
@@ -88,13 +74,13 @@ class GroupState:
                 error = str(failure)
             if error and error != self.error:
                 logger.warning("registration of %d instances: %s", len(self._items), error)
-            self.error, failures = error, failures + 1 if error else 0
-            due = now + min(retry_delay_s(failures) if error else math.inf, self._interval_s)
+            self.error = error
+            self.schedule(now, ok=not error)
         yield from self.remove()
 
     def remove(self) -> Operation[None]:
         """Revoke the lease. If no server responds, it expires."""
-        lease, self._lease = self._lease, ""
+        lease, self.lease = self.lease, None
         try:
             if lease:
                 yield Request("DELETE", path("leases", lease), timeout_s=LEAVE_TIMEOUT_S)
@@ -103,17 +89,13 @@ class GroupState:
 
     def _heartbeat(self) -> Operation[str]:
         """Renew the instances and register the missing ones. Return why that failed, or an empty string."""
-        started = self._operations.clock()
-        beats = [[*item.key, self._lease or self._holders[item.key]] for item in self._items]
+        beats = [[*item.key, self.lease or self._holders[item.key]] for item in self._items]
         body = json.dumps({"instances": beats}).encode()
-        response = yield Request("POST", path("heartbeats"), body, timeout_s=heartbeat_timeout_s(self._interval_s))
+        response = yield Request("POST", path("heartbeats"), body, timeout_s=self.timeout_s)
         if not response.ok:
             return format_problem(response)
         with errors.parsing(response):
-            result = response.json()
-            missing = {tuple(key) for key in result["missing"]}
-            if result["renewed"]:
-                self._renewed_at = started
+            missing = {tuple(key) for key in response.json()["missing"]}
         if not missing:
             return ""
         # Name the lost lease, so that the server keeps a status that an operator set.
@@ -124,20 +106,19 @@ class GroupState:
     def _register(self, items: Sequence[bulk.Item]) -> Operation[list[Response]]:
         """Attach the items to the lease, or to a new one if it has ended."""
         yield from self._renew_if_due()
-        lease = self._lease or (yield from self._grant())
+        lease = self.lease or (yield from self._grant())
         attached = [dataclasses.replace(item, body={**item.body, "lease": lease}) for item in items]
         responses = yield from bulk.register(attached, self._send)
         self._holders |= {item.key: lease for item, response in zip(items, responses, strict=True) if response.ok}
         if any(response.status == 404 for response in responses):
-            self._lease = ""
+            self.lose()
         return responses
 
     def _grant(self) -> Operation[str]:
-        self._renewed_at = self._operations.clock()
-        response = yield from self._operations.call("POST", path("leases"), json.dumps({"ttl": self._ttl_s}).encode())
+        sent_at = self._operations.clock()
+        response = yield from self._operations.call("POST", path("leases"), json.dumps({"ttl": self.ttl_s}).encode())
         with errors.parsing(response):
-            self._lease = str(response.json()["id"])
-        return self._lease
+            return self.hold(response.json(), sent_at)
 
     def _send(self, method: str, target: str, body: bytes) -> Operation[Response]:
         """Send registrations without an idempotency key, for which the cluster would store one result per item.
@@ -151,9 +132,7 @@ class GroupState:
         return (yield from self._operations.call(method, target, body, allow=_REFUSALS, keyed=False))
 
     def _renew_if_due(self) -> Operation[None]:
-        now = self._operations.clock()
-        if self._lease and now >= self._renewed_at + self._interval_s:
-            if (yield from self._operations.call("PUT", path("leases", self._lease), allow=(404,))).ok:
-                self._renewed_at = now
-            else:
-                self._lease = ""
+        if self.lease and (now := self._operations.clock()) >= self.due_at:
+            response = yield from self._operations.call("PUT", path("leases", self.lease), allow=(404,))
+            with errors.parsing(response):
+                self.on_renewal(response, now)

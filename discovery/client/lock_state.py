@@ -18,18 +18,8 @@ from typing import Final
 
 from discovery.client import errors
 from discovery.client.operations import KeyValue, Operations
-from discovery.client.protocol import (
-    HEARTBEATS_PER_TTL,
-    Operation,
-    Request,
-    Response,
-    Sleep,
-    Unreachable,
-    path,
-    retry_delay_s,
-    with_query,
-)
-from discovery.client.registration_state import heartbeat_timeout_s
+from discovery.client.protocol import Operation, Request, Response, Sleep, Unreachable, path, retry_delay_s, with_query
+from discovery.client.renewal import Renewal
 
 PREFIX: Final = "locks/"
 SAFE_TTL_FRACTION: Final = 0.9  # the rest allows for clock drift, and for the delay in signaling the loss
@@ -51,8 +41,8 @@ class LockState:
         self.name = name
         self.token = 0
         self.key = ""
-        self._interval_s = ttl_s / HEARTBEATS_PER_TTL
-        self._timeout_s = heartbeat_timeout_s(self._interval_s)
+        pace = Renewal(ttl_s)
+        self._interval_s, self._timeout_s = pace.interval_s, pace.timeout_s
         self._operations = operations
         self._clock = operations.clock
         self._prefix = f"{PREFIX}{name}/"

@@ -20,8 +20,6 @@ from discovery.client.instance import Instance
 from discovery.client.operations import Operations
 from discovery.client.problem import format_problem
 from discovery.client.protocol import (
-    HEARTBEATS_PER_TTL,
-    RETRY_S_MAX,
     Clock,
     Operation,
     Request,
@@ -29,24 +27,17 @@ from discovery.client.protocol import (
     Sleep,
     Unreachable,
     new_idempotency_key,
-    retry_delay_s,
     with_query,
 )
+from discovery.client.renewal import Renewal
 
 Phase: TypeAlias = Literal["registering", "registered", "retrying", "superseded", "closed"]
 
-HEARTBEAT_TIMEOUT_S_MAX: Final = 5.0  # per server, before failing over to the next
-HEARTBEAT_TIMEOUT_S_MIN: Final = 0.25
 REGISTER_TIMEOUT_S_MAX: Final = 10.0
 CHECK_STATUSES: Final = ("ready", "not_ready")  # the statuses that check results may change
 DRAINING: Final = "draining"
 GONE_STATUSES: Final = (204, 200, 404, 409)  # responses to a DELETE which mean that this lease no longer holds the id
 LEAVE_TIMEOUT_S: Final = 1.0  # per server, for each of the drain and deregister requests
-
-
-def heartbeat_timeout_s(interval_s: float) -> float:
-    """Return the time to wait for one server, which leaves time to try several others before the lease expires."""
-    return min(max(interval_s / 2, HEARTBEAT_TIMEOUT_S_MIN), HEARTBEAT_TIMEOUT_S_MAX)
 
 
 def with_lease(path: str, lease: str | None) -> str:
@@ -55,7 +46,7 @@ def with_lease(path: str, lease: str | None) -> str:
     return path + (query.replace("?", "&", 1) if "?" in path else query)
 
 
-class RegistrationState:
+class RegistrationState(Renewal):
     """The registration of one instance and its lease.
 
     Args:
@@ -74,18 +65,15 @@ class RegistrationState:
         self, path: str, body: Mapping[str, object], ttl_s: float | None, log: Callable[[str], None],
         *, only_new: bool = False,
     ) -> None:  # fmt: skip
+        super().__init__(ttl_s or limits.LEASE_TTL_MS_DEFAULT / 1000)
         self.path = path
         self._body = dict(body if ttl_s is None else {**body, "ttl": ttl_s})
-        self._ttl_s = ttl_s or limits.LEASE_TTL_MS_DEFAULT / 1000
         self._log = log
         self._last_message = ""
-        self._failures = 0
         self._condition = {"if_revision": 0} if only_new else {}
         self._attempt_key = ""  # reused while the outcome is unknown, so that a retry does not conflict with itself
         self._status: str | None = None  # None: use the status in the body, or leave it to the server
         self._reported_status: str | None = None
-        self.lease: str | None = None
-        self._lost_lease: str | None = None
         self._conflict: Response | None = None  # the last response, if it said that the id is taken
         self._sent_status: str | None = None  # the last status that may have reached a server
         self._leaving = self._skip_drain = self._draining = False
@@ -101,11 +89,6 @@ class RegistrationState:
             return None
         with errors.parsing(self._registered):
             return Instance.from_json(self._registered.json())
-
-    @property
-    def interval_s(self) -> float:
-        """Seconds from one heartbeat to the next."""
-        return self._ttl_s / HEARTBEATS_PER_TTL
 
     def set_status(self, status: str) -> None:
         """Set the status to report from the next step on. Thread-safe."""
@@ -163,17 +146,14 @@ class RegistrationState:
                 return (yield from self._register(status))
             if status != self._reported_status and (due := (yield from self._report_status(status))) is not None:
                 return due
-            return self._on_renew_response(
-                (yield self._request("PUT", "/heartbeat", timeout_s=self._heartbeat_timeout_s))
-            )
+            return (yield from self._heartbeat())
         except Unreachable as error:
             return self._back_off(str(error))
         except (ValueError, KeyError, TypeError) as error:  # for example, an error page from a proxy
             return self._back_off(f"unexpected response: {type(error).__name__}: {error}")
 
-    @property
-    def _heartbeat_timeout_s(self) -> float:
-        return heartbeat_timeout_s(self.interval_s)
+    def _heartbeat(self) -> Operation[float]:
+        return self._on_renew_response((yield self._request("PUT", "/heartbeat", timeout_s=self.timeout_s)))
 
     def _register(self, status: str | None) -> Operation[float]:
         if self._draining:  # the registration was lost during shutdown; do not restore it
@@ -187,9 +167,7 @@ class RegistrationState:
         self._attempt_key = self._attempt_key or new_idempotency_key()
         timeout_s = min(max(self.interval_s, 2.0), REGISTER_TIMEOUT_S_MAX)
         headers = {"Idempotency-Key": f"{self._attempt_key}-{status}"}
-        # Name the lost lease, so that the server recognizes the previous holder and keeps a status that an operator
-        # set.
-        path = with_lease(with_query(self.path, self._condition), self._lost_lease)
+        path = with_lease(with_query(self.path, self._condition), self.lost_lease)
         self._sent_status = status
         response: Response = yield Request("PUT", path, body, headers, timeout_s)
         self._last_response = response
@@ -199,7 +177,7 @@ class RegistrationState:
         return self._on_register_response(response)
 
     def _read(self) -> Request:
-        return Request("GET", with_query(self.path, {"consistency": "strong"}), timeout_s=self._heartbeat_timeout_s)
+        return Request("GET", with_query(self.path, {"consistency": "strong"}), timeout_s=self.timeout_s)
 
     def _report_status(self, status: str | None) -> Operation[float | None]:
         """Report a new status, unless an operator has drained the instance.
@@ -214,7 +192,7 @@ class RegistrationState:
         if response.ok:
             self._sent_status, self._reported_status = status, None  # unknown until the response arrives
             response = yield self._request(
-                "PUT", "/status", json.dumps({"status": status}).encode(), timeout_s=self._heartbeat_timeout_s
+                "PUT", "/status", json.dumps({"status": status}).encode(), timeout_s=self.timeout_s
             )
         if not response.ok:
             return self._on_renew_response(response)
@@ -230,22 +208,20 @@ class RegistrationState:
             self._attempt_key = ""
         if not response.ok:
             return self._on_error_response("cannot register", response)
-        lease = response.json()["lease"]
-        self.lease, self._ttl_s, self._failures = lease["id"], float(lease["ttl"]), 0
+        self.hold(response.json()["lease"])
         self.phase, self.error, self._registered = "registered", "", response
         self._log_once(f"registered as {self.path.rsplit('/', 1)[1]} via {response.server}, lease {self.lease}")
         if (status := response.json().get("status")) in (DRAINING, "maintenance"):
             self._log_once(f"the status is {status}: the instance stays out of DNS until it is set to ready")
-        return self.interval_s
+        return self.schedule()
 
     def _on_renew_response(self, response: Response) -> float:
         if response.ok:
-            self.phase, self.error, self._failures = "registered", "", 0
-            self._last_message = ""
-            return self.interval_s
+            self.phase, self.error, self._last_message = "registered", "", ""
+            return self.schedule()
         if response.status == 404:
             self._log_once(f"the registration is gone ({response.server}); registering again")
-            self._lost_lease, self.lease = self.lease, None
+            self.lose()
             self.phase = "registering"
             return 0.0
         return self._on_error_response("cannot renew", response)
@@ -260,11 +236,10 @@ class RegistrationState:
         return self.interval_s
 
     def _back_off(self, text: str) -> float:
-        """Log a failure and return the retry delay: 0.1, 0.2, 0.4 … 2 s, but at most the heartbeat interval."""
+        """Log a failure and return the retry delay."""
         self._log_once(f"retrying: {text}")
         self.phase, self.error = "retrying", text
-        self._failures += 1
-        return retry_delay_s(self._failures, min(RETRY_S_MAX, self.interval_s))
+        return self.schedule(ok=False)
 
     def _log_once(self, text: str) -> None:
         """Log a message unless it repeats the previous one."""

@@ -59,7 +59,7 @@ class WorkerState(RegistrationState):
     ) -> None:
         super().__init__(path, body, ttl_s, log)
         self.workers = workers
-        self._loss: Response | None = None  # the response which said that `_lost_lease` does not hold the instance
+        self._loss: Response | None = None  # the response which said that `lost_lease` does not hold the instance
         self._is_withheld = False  # the status was not sent, because the instance existed when this worker joined
 
     def set_status(self, status: str) -> None:
@@ -76,7 +76,8 @@ class WorkerState(RegistrationState):
     def advance(self) -> Operation[float]:
         """Take one step, and join the workers again if their file was removed."""
         if not self.workers.is_intact() and self.lease is not None and not self._draining:
-            self._lost_lease, self.lease, self._loss = self.lease, None, None
+            self.lose()
+            self._loss = None
         return (yield from super().advance())
 
     def _on_renew_response(self, response: Response) -> float:
@@ -85,7 +86,7 @@ class WorkerState(RegistrationState):
             self._loss = response
         if response.status != 409 or self._draining:
             return super()._on_renew_response(response)
-        self._lost_lease, self.lease = self.lease, None
+        self.lose()
         return 0.0
 
     def _register(self, status: str | None) -> Operation[float]:
@@ -101,16 +102,16 @@ class WorkerState(RegistrationState):
 
     def _register_in_turn(self, status: str | None) -> Operation[float]:
         record = self.workers.read()
-        if record.lease not in (None, self._lost_lease):
-            self._lost_lease, self._loss, self._attempt_key = record.lease, None, ""
+        if record.lease not in (None, self.lost_lease):
+            self.lost_lease, self._loss, self._attempt_key = record.lease, None, ""
         response = self._loss
-        if response is None and self._lost_lease is not None:
-            target = with_lease(f"{self.path}/heartbeat", self._lost_lease)
-            response = yield Request("PUT", target, timeout_s=self._heartbeat_timeout_s)
+        if response is None and self.lost_lease is not None:
+            target = with_lease(f"{self.path}/heartbeat", self.lost_lease)
+            response = yield Request("PUT", target, timeout_s=self.timeout_s)
         if response is not None and errors.is_temporary(response):
             return self._on_error_response("cannot register", response)
         if response is not None and response.status == 409 and self._registered is not None:
-            self.lease = self._lost_lease  # only a worker that starts takes the id back from another client
+            self.lease = self.lost_lease  # only a worker that starts takes the id back from another client
             return self._on_error_response("cannot renew", response)
         is_joining = response is not None and response.ok
         is_outvoted = self._is_outvoted(status)
@@ -130,9 +131,7 @@ class WorkerState(RegistrationState):
 
     def _report_status(self, status: str | None) -> Operation[float | None]:
         if not self.workers.begin_turn():
-            response = yield self._request("PUT", "/heartbeat", timeout_s=self._heartbeat_timeout_s)
-            delay_s = self._on_renew_response(response)
-            return min(delay_s, 10 * TURN_RETRY_S) if response.ok else delay_s
+            return min((yield from self._heartbeat()), 10 * TURN_RETRY_S)
         try:
             if self._is_outvoted(status):
                 self._reported_status = None  # try again at each heartbeat

@@ -35,13 +35,11 @@ class Registered(msgspec.Struct, frozen=True):
     Args:
         container: the container id.
         lease: the lease id, or ``None`` if it has no lease.
-        ttl_s: the TTL of the lease.
         revision: the last known modification revision.
     """
 
     container: str
     lease: str | None
-    ttl_s: float
     revision: int
     body: Mapping[str, object]
     status: Status

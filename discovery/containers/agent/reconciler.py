@@ -17,7 +17,8 @@ from typing import Any, Final, NamedTuple
 from discovery import limits
 from discovery.client import bulk
 from discovery.client.async_http import API, AsyncClient, Response, Unreachable
-from discovery.client.protocol import HEARTBEATS_PER_TTL, instance_path, retry_delay_s
+from discovery.client.protocol import instance_path, retry_delay_s
+from discovery.client.renewal import Renewal
 from discovery.containers.agent.plan import (
     DIED,
     NO_CAUSE,
@@ -37,8 +38,7 @@ from discovery.containers.model.desired import META_ENGINE, META_HOST, META_ID, 
 logger: Final = logging.getLogger(__name__)
 
 HEARTBEAT_BATCH_MAX: Final = 5_000
-BATCH_WINDOW_FRACTION: Final = 0.2  # of the heartbeat interval; leases that are due within this window join the batch
-HEARTBEAT_TIMEOUT_S_MAX: Final = 2.5  # per server; a node itself times out after 2 s
+BATCH_WINDOW: Final = 0.2  # of the heartbeat interval; leases that are due within this window join the batch
 ID_TAKEN_RETRY_S: Final = 1.0
 REJECTED_RETRY_S: Final = 30.0
 CONCURRENT_REQUESTS_MAX: Final = 64
@@ -92,7 +92,7 @@ class Reconciler:
         self._telemetry = telemetry
         self._start_task = tasks.start
         self._wakeups: dict[Key, asyncio.Event] = {}  # one per key that has a running task
-        self._renew_at: dict[Key, float] = {}
+        self._renewals: dict[Key, Renewal] = {}
         self._schedule_changed = asyncio.Event()  # set when a heartbeat is scheduled
         self._request_slots = asyncio.Semaphore(CONCURRENT_REQUESTS_MAX)
 
@@ -137,8 +137,7 @@ class Reconciler:
 
     async def _register(self, key: Key, action: Register) -> float:
         claim = action.claim
-        # If the lease expired while an operator had set the instance to draining, naming that lease restores the
-        # status.
+        # Naming the lost lease restores an operator's drain.
         response = await self._put(claim, self.planner.lost_lease(claim), 0)
         if response.ok:
             return self._record_success(key, claim, response, "registered")
@@ -239,14 +238,14 @@ class Reconciler:
         self, key: Key, claim: Claim, response: Response, change: str, *, renewed: bool = True
     ) -> float:
         lease = response.value["lease"]
-        ttl_s = float(lease["ttl"]) if lease else 0.0
         registration = Registered(
-            claim.container, lease and lease["id"], ttl_s, response.value["revision"], claim.body, claim.status
+            claim.container, lease and lease["id"], response.value["revision"], claim.body, claim.status
         )
         self.planner.mark_registered(key, registration)
         # A status change does not renew the lease, so it must not postpone the heartbeat.
-        if lease and (renewed or key not in self._renew_at):
-            self._renew_at[key] = asyncio.get_running_loop().time() + ttl_s / HEARTBEATS_PER_TTL
+        if lease and (renewed or key not in self._renewals):
+            self._renewals[key] = Renewal(float(lease["ttl"]), lease["id"])
+            self._renewals[key].schedule(asyncio.get_running_loop().time())
             self._schedule_changed.set()
         self._telemetry.clear_refusals(claim.container, ID_TAKEN, REJECTED_BY_REGISTRY, key=key)
         self._telemetry.registry_changed(change, key, f"container {claim.name}")
@@ -255,7 +254,7 @@ class Reconciler:
     def _mark_lost(self, key: Key, lease: str | None) -> bool:
         if not self.planner.mark_lost(key, lease):
             return False
-        self._renew_at.pop(key, None)
+        self._renewals.pop(key, None)
         return True
 
     def _on_rejected(self, claim: Claim, response: Response) -> float:
@@ -269,45 +268,34 @@ class Reconciler:
 
     async def run_heartbeats(self) -> None:
         """Renew the leases of all registrations in batches, forever."""
-        failures = 0
         while True:
             now = asyncio.get_running_loop().time()
-            next_at = min(self._renew_at.values(), default=now + 3600.0)
+            next_at = min((renewal.due_at for renewal in self._renewals.values()), default=now + 3600.0)
             if next_at > now:
                 self._schedule_changed.clear()
                 await wait_for_event(self._schedule_changed, next_at - now)
                 continue
+            due = [item for item in self._renewals.items() if item[1].due_at <= now + item[1].interval_s * BATCH_WINDOW]
             try:
-                await self._renew(self._due(now))
-                failures = 0
+                lost: set[Key] | None = await self._renew(due := due[:HEARTBEAT_BATCH_MAX])
             except REGISTRY_ERRORS as error:
-                failures += 1
                 self._telemetry.registry_unreachable(describe_error(error))
-                await asyncio.sleep(backoff_s(failures))
+                lost = None
+            for key, renewal in due:
+                renewal.schedule(now, ok=lost is not None)
+                if lost and key in lost and self._mark_lost(key, renewal.lease):
+                    self._trigger(key)
 
-    def _due(self, now: float) -> list[tuple[Key, Registered]]:
-        registered = self.planner.registered
-        due = [
-            (key, registered[key])
-            for key, renew_at in self._renew_at.items()
-            if renew_at <= now + registered[key].ttl_s / HEARTBEATS_PER_TTL * BATCH_WINDOW_FRACTION
-        ]
-        return due[:HEARTBEAT_BATCH_MAX]
-
-    async def _renew(self, due: list[tuple[Key, Registered]]) -> None:
-        started = asyncio.get_running_loop().time()
-        timeout_s = max(0.5, min(HEARTBEAT_TIMEOUT_S_MAX, *(registration.ttl_s / 4 for _, registration in due)))
-        items = [[*key, registration.lease] for key, registration in due]
+    async def _renew(self, due: list[tuple[Key, Renewal]]) -> set[Key]:
+        """Send one batch of heartbeats, and return the instances that their leases no longer hold."""
+        timeout_s = min(renewal.timeout_s for _, renewal in due)
+        items = [[*key, renewal.lease] for key, renewal in due]
         response = await self._client.send("POST", f"{API}/heartbeats", None, {"instances": items}, timeout_s=timeout_s)
         if not response.ok:
             raise Unreachable(f"{response.server}: {response.error_text()}")
         lost = {tuple(names) for kind in ("missing", "conflict") for names in response.value[kind]}
         self._telemetry.leases_renewed(len(due) - len(lost), len(lost))
-        for key, registration in due:
-            if key in lost and self._mark_lost(key, registration.lease):
-                self._trigger(key)
-            elif key in self._renew_at and key not in lost:
-                self._renew_at[key] = started + registration.ttl_s / HEARTBEATS_PER_TTL
+        return lost
 
     # Cleanup after a previous agent
 
@@ -363,9 +351,7 @@ def _meta(claim: Claim) -> dict[str, str]:
 def _from_response(container: str, instance: dict[str, Any]) -> Registered:
     """Convert an instance returned by the API to a :class:`Registered`."""
     lease = instance["lease"]
-    return Registered(
-        container, lease and lease["id"], lease["ttl"] if lease else 0.0, instance["revision"], {}, instance["status"]
-    )
+    return Registered(container, lease and lease["id"], instance["revision"], {}, instance["status"])
 
 
 _HANDLERS: Final[dict[type, Any]] = {

@@ -12,6 +12,7 @@ fill one lease after another, so neither a service nor the sync is limited by th
 from __future__ import annotations
 
 import logging
+import math
 import zlib
 from collections.abc import Callable
 from http import HTTPStatus
@@ -19,7 +20,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.client.protocol import HEARTBEATS_PER_TTL
+from discovery.client.renewal import Renewal
 from discovery.core import sync_keys
 from discovery.sync.engine.model import Coverage, Key
 from discovery.sync.engine.observer import Observer
@@ -41,7 +42,6 @@ class Leases:
 
     Attributes:
         renew_at: the time of the next renewal.
-        shortest_ttl_s: the shortest TTL at the last renewal.
     """
 
     def __init__(
@@ -49,7 +49,6 @@ class Leases:
         on_lost: Callable[[str, Callable[[Key], bool]], None],
     ) -> None:  # fmt: skip
         self.renew_at = clock()
-        self.shortest_ttl_s = ttl_s
         self._registry = registry
         self._observer = observer
         self._ttl_s = ttl_s
@@ -57,7 +56,7 @@ class Leases:
         self._clock = clock
         self._prefix = f"kv/{registry.owner.prefix}"
         self._shared: dict[int, str] = {}
-        self._ids: set[str] = set()  # the values of `_shared`
+        self._held: dict[str, Renewal] = {}  # the values of `_shared`, and `_own`
         self._open = (-1, 0)  # the shard that is being filled, and the room that it has left
         self._refill_at = clock()
         self._own = ""
@@ -66,11 +65,11 @@ class Leases:
     def adopt(self) -> None:
         """Take over the shared leases in the observer's copy of the keys, and notice those that have ended."""
         for shard, lease in list(self._shared.items()):
-            if self._observer.leases.get(shard) != lease and self._renew(lease) is None:
-                self.lost(lease)
+            if self._observer.leases.get(shard) != lease:
+                self._renew(lease)
         for shard, lease in self._observer.leases.items():
             if self._shared.get(shard) != lease:
-                self._hold(shard, lease)
+                self._share(shard, Renewal(self._ttl_s, lease))
 
     def announce(self, coverage: Coverage) -> None:
         """Store this replica's key, unless it is up to date. If the token forbids that, hold a shared lease."""
@@ -78,7 +77,7 @@ class Leases:
             self.any()
             return
         while not self._own or self._observer.replicas.get(self._own) != coverage:
-            self._own = self._own or self._grant()
+            self._own = self._own or self._hold(self._grant())
             path = f"{self._prefix}{sync_keys.REPLICA}/{self._own}?lease={self._own}"
             status = self._registry.request("PUT", path, msgspec.json.encode(coverage), allow=(403, 404)).status
             if status == HTTPStatus.FORBIDDEN:
@@ -108,12 +107,16 @@ class Leases:
 
     def is_shared(self, lease: str) -> bool:
         """Return whether a lease is one of the shared leases."""
-        return lease in self._ids
+        return lease in self._held and lease != self._own
 
-    def _hold(self, shard: int, lease: str) -> None:
-        self._shared[shard] = lease
-        self._ids = set(self._shared.values())
-        self.renew_at = self._clock()
+    def _hold(self, renewal: Renewal) -> str:
+        lease = str(renewal.lease)
+        self._held[lease], self.renew_at = renewal, min(self.renew_at, renewal.due_at)
+        return lease
+
+    def _share(self, shard: int, renewal: Renewal) -> None:
+        self._held.pop(self._shared.get(shard, ""), None)
+        self._shared[shard] = self._hold(renewal)
 
     def others_cover(self, namespace: str) -> bool:
         """Return whether another replica may mirror a namespace."""
@@ -125,26 +128,25 @@ class Leases:
             return {Coverage()}
         return {coverage for lease, coverage in self._observer.replicas.items() if lease != self._own}
 
-    def renew_if_due(self) -> None:
-        """Renew all leases if due. A lease keeps the TTL that it was granted with, so the shortest sets the pace."""
-        now = self._clock()
-        if now < self.renew_at:
-            return
-        shortest_s = self._ttl_s
-        for lease in filter(None, [*self._shared.values(), self._own]):
-            if (ttl_s := self._renew(lease)) is None:
-                self.lost(lease)
-            else:
-                shortest_s = min(shortest_s, ttl_s)
-        self.shortest_ttl_s = shortest_s
-        self.renew_at = now + shortest_s / HEARTBEATS_PER_TTL
+    def renew_if_due(self, *, everything: bool = False) -> None:
+        """Renew the leases that are due, or ``everything``. Each keeps the TTL that it was granted with."""
+        if everything or self._clock() >= self.renew_at:
+            for lease, renewal in list(self._held.items()):
+                if everything or self._clock() >= renewal.due_at:
+                    self._renew(lease)
+            self.renew_at = min((renewal.due_at for renewal in self._held.values()), default=math.inf)
+
+    @property
+    def shortest_ttl_s(self) -> float:
+        """The shortest TTL of the leases."""
+        return min([self._ttl_s, *(renewal.ttl_s for renewal in self._held.values())])
 
     def lost(self, lease: str) -> None:
         """Forget a lease that has ended."""
         logger.warning("lease %s has expired; registering again", lease)
         shards = {shard for shard, other in self._shared.items() if other == lease}
         self._shared = {shard: other for shard, other in self._shared.items() if other != lease}
-        self._ids.discard(lease)
+        self._held.pop(lease, None)
         self._observer.leases = {shard: other for shard, other in self._observer.leases.items() if other != lease}
         if self._own == lease:
             self._own = ""
@@ -171,13 +173,9 @@ class Leases:
         path = f"{self._prefix}{sync_keys.LEASE}/{shard}"
         while shard not in self._shared:
             response = self._registry.request("GET", f"{path}?consistency=strong", allow=(404,))
-            lease = response.body.decode("ascii") if response.ok else self._grant()
-            if response.ok:
-                self._hold(shard, lease)
-            elif self._store(path, lease):
-                renew_at = min(self.renew_at, self._clock() + self._ttl_s / HEARTBEATS_PER_TTL)
-                self._hold(shard, lease)
-                self.renew_at = renew_at  # renewing all leases for each new one would take quadratic time
+            renewal = Renewal(self._ttl_s, response.body.decode("ascii")) if response.ok else self._grant()
+            if response.ok or self._store(path, str(renewal.lease)):
+                self._share(shard, renewal)
         return self._shared[shard]
 
     def _store(self, path: str, lease: str) -> bool:
@@ -188,13 +186,15 @@ class Leases:
         self._registry.request("DELETE", f"leases/{lease}", allow=(404,))
         return False
 
-    def _grant(self) -> str:
-        return str(self._registry.request("POST", "leases", {"ttl": self._ttl_s}).json()["id"])
+    def _grant(self) -> Renewal:
+        renewal, now = Renewal(self._ttl_s), self._clock()
+        renewal.hold(self._registry.request("POST", "leases", {"ttl": self._ttl_s}).json(), now)
+        return renewal
 
-    def _renew(self, lease: str) -> float | None:
-        """Renew a lease and return its TTL, or ``None`` if it has ended."""
-        response = self._registry.request("PUT", f"leases/{lease}", allow=(404,))
-        return float(response.json()["ttl"]) if response.ok else None
+    def _renew(self, lease: str) -> None:
+        now = self._clock()
+        if not self._held[lease].on_renewal(self._registry.request("PUT", f"leases/{lease}", allow=(404,)), now):
+            self.lost(lease)
 
 
 def _shard(key: Key) -> int:

@@ -156,8 +156,7 @@ class Reconciler:
 
     def leave(self) -> float:
         """Renew the leases a last time and stop counting as connected. Return for how long the data lasts."""
-        self._leases.renew_at = self._clock()
-        self._leases.renew_if_due()
+        self._leases.renew_if_due(everything=True)
         self._staleness.disconnect()
         return self._leases.shortest_ttl_s
 

@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from discovery.client.protocol import HEARTBEATS_PER_TTL
+from discovery.client.renewal import Renewal
 from discovery.core import sync_keys
 from discovery.sync.engine.leases import ANNOUNCE_RETRY_S, Leases
 from discovery.sync.engine.model import SourceHealth
@@ -52,14 +52,17 @@ class Staleness:
         self._observer = observer
         self._leases = leases
         self._keep_s = settings.keep_stale_s
-        self._ttl_s = min(settings.ttl_s, CONNECTED_TTL_S)
         self._clock = clock
         self._wall_clock = wall_clock
         self._path = f"kv/{sync_keys.stale_key(registry.owner.sync)}"
-        self._lease = ""
-        self._renew_at = self._retry_at = clock()
+        self._renewal = Renewal(min(settings.ttl_s, CONNECTED_TTL_S))
+        self._retry_at = clock()
         self._alone_at: float | None = None  # when this replica found that none is connected
         self._failed_at: dict[str, float] = {}  # by part that was seen to be followed; infinite while it is
+
+    @property
+    def _lease(self) -> str:
+        return self._renewal.lease or ""
 
     def update(self, health: SourceHealth) -> None:
         """Publish this replica's state, given the observer's copy of the keys. Raises the errors of the registry."""
@@ -102,10 +105,8 @@ class Staleness:
 
     def renew_if_due(self) -> None:
         """Renew the lease of the ``connected`` key."""
-        if self._lease and self._clock() >= self._renew_at:
-            self._renew_at = self._clock() + self._ttl_s / HEARTBEATS_PER_TTL
-            if not self._registry.request("PUT", f"leases/{self._lease}", allow=(403, 404)).ok:
-                self._lease = ""
+        if self._lease and (now := self._clock()) >= self._renewal.due_at:
+            self._renewal.on_renewal(self._registry.request("PUT", f"leases/{self._lease}", allow=(403, 404)), now)
 
     def disconnect(self) -> None:
         """Delete the ``connected`` key."""
@@ -113,7 +114,7 @@ class Staleness:
             self._registry.request("DELETE", f"leases/{self._lease}", allow=(403, 404))
             self._observer.connected.discard(self._lease)
             self._observer.partial.pop(self._lease, None)
-            self._lease = ""
+            self._renewal.lose()
 
     def _connect(self, parts: frozenset[str] | None = None) -> None:
         """Store the ``connected`` key, with the followed parts unless they are the whole source."""
@@ -123,12 +124,12 @@ class Staleness:
             return
         with self._tolerating_rejection():
             if not self._lease:
-                self._lease = str(self._registry.request("POST", "leases", {"ttl": self._ttl_s}).json()["id"])
-                self._renew_at = self._clock() + self._ttl_s / HEARTBEATS_PER_TTL
+                response = self._registry.request("POST", "leases", {"ttl": self._renewal.ttl_s})
+                self._renewal.hold(response.json(), self._clock())
             path = f"kv/{self._registry.owner.prefix}{sync_keys.CONNECTED}/{self._lease}?lease={self._lease}"
             value = b"" if parts is None else msgspec.json.encode(sorted(parts))
             if not self._registry.request("PUT", path, value, allow=(404,)).ok:
-                self._lease = ""
+                self._renewal.lose()
 
     def _unmark(self) -> None:
         if self._observer.stale is not None and self._registry.request("DELETE", self._path, allow=(403, 404)).ok:

@@ -20,7 +20,7 @@ def claim(container: str = "c1", key: Key = WEB, started_at: str = "1", status: 
 
 
 def as_registered(source: Claim, lease: str = "L") -> Registered:
-    return Registered(source.container, lease, 15.0, 1, source.body, source.status)
+    return Registered(source.container, lease, 1, source.body, source.status)
 
 
 def test_new_claim_is_registered() -> None:

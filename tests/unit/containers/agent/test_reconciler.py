@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from discovery.client import renewal
 from discovery.client.async_http import AsyncClient, Response, Unreachable
 from discovery.command import Deregister
 from discovery.containers.agent import reconciler as reconciler_module
@@ -85,7 +86,7 @@ class Api(AsyncClient):
 def fast_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reconciler_module, "retry_delay_s", lambda failures: min(0.001 * 2 ** (failures - 1), 0.01))
     monkeypatch.setattr(reconciler_module, "ID_TAKEN_RETRY_S", 0.01)
-    monkeypatch.setattr(reconciler_module, "HEARTBEATS_PER_TTL", 10)
+    monkeypatch.setattr(renewal, "HEARTBEATS_PER_TTL", 10)
 
 
 @pytest.fixture
@@ -344,10 +345,10 @@ def test_backoff_is_bounded(failures: int, monkeypatch: pytest.MonkeyPatch) -> N
 async def test_status_change_keeps_the_time_of_the_next_heartbeat(
     reconciler: Reconciler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reconciler_module, "HEARTBEATS_PER_TTL", 0.001)  # no heartbeat falls due in this test
+    monkeypatch.setattr(renewal, "HEARTBEATS_PER_TTL", 0.001)  # no heartbeat falls due in this test
     reconciler.set_claims("c1", [claim()])
     await until(lambda: reconciler.planner.registered)
-    due_s = reconciler._renew_at[WEB]
+    due_s = reconciler._renewals[WEB].due_at
     reconciler.set_claims("c1", [claim(status="not_ready")])
     await until(lambda: reconciler.planner.registered[WEB].status == "not_ready")
-    assert reconciler._renew_at[WEB] == due_s
+    assert reconciler._renewals[WEB].due_at == due_s
